@@ -46,7 +46,7 @@ UNKNOWN: Final = "the cluster's users can't be read: check `dwcp status`"
 NOT_ENABLED: Final = "authentication is not enabled"
 NO_ADMIN: Final = (
     "the gateway's client may not read the cluster's users: give it `admin: true` in spec.access, "
-    "or start the gateway with --users"
+    "or start the gateway with --users. In a cluster of several sites, only --users works"
 )
 DAMAGED: Final = (
     "the cluster's users are damaged: run `dwcp gateway disable-auth`, and create them again"

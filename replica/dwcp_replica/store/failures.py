@@ -47,11 +47,24 @@ ACCESS_TOO_LARGE: Final = Failure(
     Code.RESOURCE_EXHAUSTED, "the permissions of all clients would take more than 4 MiB"
 )
 ACCOUNTS_CHANGED: Final = Failure(Code.ABORTED, "users or roles were changed at the same time")
+NO_MACHINE: Final = Failure(
+    Code.UNIMPLEMENTED,
+    "this cluster runs no state machine of its own, only the key store: start every replica with "
+    "--machine module:Class",
+)
 ANSWER_TOO_LARGE: Final = Failure(
     Code.RESOURCE_EXHAUSTED,
     "the answer is larger than the limit: use limit, keys_only or a narrower range, leave out "
     "prev_kv, or split the transaction",
 )
+
+
+def too_many_site_leases(share: int) -> Failure:
+    """The failure if a site has used its share of leases."""
+    return Failure(
+        Code.RESOURCE_EXHAUSTED,
+        f"this site has used its share of {share} leases: revoke some, or share one among keys",
+    )
 
 
 def too_many_leases(owned: int) -> Failure:

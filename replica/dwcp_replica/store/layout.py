@@ -8,7 +8,7 @@
     13  ff, number of the block      up to 32 small events, see kv/event_log.py
     14  lease id                     Lease
     15  00, number of a renewal      the id of the lease, while this is its latest renewal
-    15  01, client key               the number of leases that the client owns
+    15  01, owner                    the number of leases that a client or a site owns
     15  02                           a Voter for each member that has voted on leases
     16  lease id, key                (nothing): a key attached to a lease
     17  client key                   Access: a client's permissions
@@ -123,7 +123,7 @@ class Event(Struct, frozen=True, array_like=True):
 
 
 class Lease(Struct, frozen=True, array_like=True):
-    """A lease of `ttl` seconds, which the client `owner` has granted.
+    """A lease of `ttl` seconds, which the client or site `owner` has granted.
 
     `renewal` is the number of its latest renewal, or of its grant, and `stamp_ms` is the agreed
     time of that. `votes` has, by member, the sequence of its latest vote on this renewal, and True

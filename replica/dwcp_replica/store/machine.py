@@ -162,6 +162,8 @@ class Embedded:
 
         The machine shares the quota of `keys`. After an exception, nothing has changed.
         """
+        if not keys.access.may_command(moment.client):
+            return failures.PERMISSION_DENIED
         head = keys.keys.head
         unmeasured_bytes = head.unmeasured_bytes + len(command) + RECORD_OVERHEAD_BYTES
         is_due = unmeasured_bytes > max(head.machine_bytes // 8, UNMEASURED_BYTES_MIN)

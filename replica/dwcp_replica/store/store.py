@@ -32,7 +32,6 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.wire.chain import Entry
-from dwcp.wire.codes import Code
 from dwcp.wire.envelope import (
     Batch,
     Envelope,
@@ -99,11 +98,6 @@ _DEFERRED: Final = Deferred()
 _FAILED: Final = (failures.INTERNAL, 0)
 _NO_BODY: Final = EnvelopeBody(session=0, sequence=0, acked=0, operations=())
 _Result = TypeVar("_Result")
-_NO_MACHINE: Final = Failure(
-    Code.UNIMPLEMENTED,
-    "this cluster runs no state machine of its own, only the key store: start every replica with "
-    "--machine module:Class",
-)
 
 
 class Outcome(Struct, frozen=True):
@@ -215,11 +209,8 @@ class Store:
         self.record = record
         self.modes.enter(record)
         self._sessions.enter(record)
-        self._keys.leases.enter(record)
-        self._keys.set_parameters(record.parameters)
-        clients = frozenset(client.key for client in record.clients)
-        self._keys.access.set_clients(clients, record.clients)
-        for former in self._refused.keys() - clients:
+        self._keys.enter(record)
+        for former in self._refused.keys() - {client.key for client in record.clients}:
             del self._refused[former]
 
     def look_ahead(self, entry: Entry, record: EpochRecord) -> None:
@@ -624,7 +615,7 @@ class Store:
 
     def _command(self, payload: bytes, client: bytes) -> tuple[Result, int]:
         if self._machine is None:
-            return _NO_MACHINE, 0
+            return failures.NO_MACHINE, 0
         moment = Moment(self.applied_index, self.stamp_ms, client)
         answer = self._machine.apply(payload, moment, self._keys)
         if isinstance(answer, Failure):

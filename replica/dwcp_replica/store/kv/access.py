@@ -17,6 +17,8 @@ A lease belongs to the client that granted it. Whoever renews it, revokes it or 
 decides how long the owner's keys live. A client may do this only if it is the owner, or may write
 every key that the owner may write. Gateways with equal permissions thus share their leases. If the
 owner is no longer a client, the permission to write the lease's keys is enough.
+
+In a cluster of sites, no stored entry counts (site_rights.py), and a lease belongs to a site.
 """
 
 from __future__ import annotations
@@ -53,8 +55,10 @@ from dwcp.wire.operations import (
     TxnRequest,
 )
 from dwcp.wire.records import ClientIdentity
+from dwcp.wire.sites import Sites
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.leases import Leases
+from dwcp_replica.store.kv.site_rights import MACHINE_KEY, SiteRights
 from dwcp_replica.store.layout import ACCESS, FROM_KEY, after, decoder, encode, record_bytes
 from dwcp_replica.store.meter import Meter
 from dwcp_replica.store.undo import UndoRecords
@@ -86,14 +90,21 @@ class AccessTable:
         self._latest: tuple[bytes, Access | None] | None = None
         """The entry that was read last. All operations of an envelope need the same one."""
         self._leases = leases
+        self._sites: SiteRights | None = None
         self._by_name: dict[bytes, bytes] = {}
         """The record with the restored rights of each client's name."""
         self.clients: frozenset[bytes] | None = None
         """The public keys of the current epoch's clients. None: permissions are not checked."""
 
-    def set_clients(self, clients: frozenset[bytes], names: Iterable[ClientIdentity] = ()) -> None:
+    def set_clients(
+        self,
+        clients: frozenset[bytes],
+        names: Iterable[ClientIdentity] = (),
+        sites: Sites | None = None,
+    ) -> None:
         """Set the keys of the epoch's clients. All other keys have no permissions."""
         self.clients = clients
+        self._sites = None if sites is None else SiteRights(sites)
         self._by_name = {one.key: _BY_NAME + one.name.encode() for one in names}
         self._latest = None
 
@@ -114,6 +125,8 @@ class AccessTable:
 
     def _entry(self, client: bytes) -> Access | None:
         if self._latest is None or self._latest[0] != client:
+            if self._sites is not None:
+                return self._sites.access.get(client, NOTHING)
             data = self._records.get(ACCESS + client)
             if data is None and client in self._by_name:
                 data = self._records.get(self._by_name[client])
@@ -156,6 +169,14 @@ class AccessTable:
         entry = self.of(client)
         return entry is None or entry.admin
 
+    def may_command(self, client: bytes) -> bool:
+        """True if the client may send commands to a user's machine."""
+        return self._sites is None or self.refusal(client, PutRequest(MACHINE_KEY)) is None
+
+    def lease_owner(self, client: bytes) -> bytes:
+        """Who owns the leases that this client grants: the client, or its site."""
+        return client if self._sites is None else self._sites.owners.get(client, client)
+
     def refusal(self, client: bytes, operation: KeyOperation) -> Failure | None:
         """Check whether a client may execute an operation. Returns None if it may."""
         entry = self.of(client)
@@ -190,7 +211,7 @@ class AccessTable:
                 is_new = type(operation) is LeaseGrantRequest
                 return writes and (is_new or self._may_use(client, entry, operation.id))
             case LeaseRevokeRequest(id=id_):
-                return self._may_use(client, entry, id_)
+                return self._may_revoke(client, entry, id_)
             case LeaseTimeToLiveRequest(id=id_, keys=True):
                 # The answer lists the names of the lease's keys.
                 return self._covers_keys(entry, id_, write=False)
@@ -206,6 +227,8 @@ class AccessTable:
             return True
         if not self.knows(client):
             return False
+        if self._sites is not None:
+            return self._sites.site_of(lease.owner) == self.lease_owner(client)
         if not self.knows(lease.owner):  # for example, a gateway's key was replaced
             return self._covers_keys(entry, id_, write=True)
         mine, owners = self._records.get(ACCESS + client), self._records.get(ACCESS + lease.owner)
@@ -215,6 +238,16 @@ class AccessTable:
             pairs = len(entry.grants) * len(owners or b"") // _GRANT_BYTES
             self._meter.charge(pairs // GRANTS_PER_UNIT)
         return _may_write_as_much(mine, owners)
+
+    def _may_revoke(self, client: bytes, entry: Access, id_: int) -> bool:
+        if self._sites is None or (lease := self._leases.get(id_)) is None:
+            return self._may_use(client, entry, id_)
+        site = self._sites.site_of(lease.owner)
+        # An evicted site may have left leases that last for years, so others can revoke those.
+        if site not in (None, self.lease_owner(client)) or not any(g.write for g in entry.grants):
+            return False
+        is_unlimited = site is not None and client in self._sites.unlimited
+        return is_unlimited or self._covers_keys(entry, id_, write=True)
 
     def _covers_keys(self, entry: Access, id_: int, *, write: bool) -> bool:
         keys = self._leases.attached(id_)

@@ -55,7 +55,8 @@ from dwcp.wire.operations import (
     TxnRequest,
 )
 from dwcp.wire.query import results_hash
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import EpochRecord, Parameters
+from dwcp.wire.sites import sites_of
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.access import GRANTS_PER_UNIT, AccessTable
 from dwcp_replica.store.kv.accounts import AccountTable
@@ -134,6 +135,13 @@ class KeyStore:
         self._saved = data
         self._documents: list[DocumentRequest] = []
         self._marks: list[tuple[KeyHead, int]] = []
+
+    def enter(self, record: EpochRecord) -> None:
+        """Use an epoch's rules. This changes no state: members call it at different times."""
+        sites = sites_of(record)
+        self.leases.enter(record)
+        self.set_parameters(record.parameters)
+        self.access.set_clients(frozenset(one.key for one in record.clients), record.clients, sites)
 
     def set_parameters(self, parameters: Parameters) -> None:
         """Use an epoch's quota and schedule of compactions. This changes no state."""
@@ -415,7 +423,7 @@ class KeyStore:
         self.meter.charge(WRITE_UNITS)
         match operation:
             case LeaseGrantRequest():
-                return self.leases.grant(operation, client)
+                return self.leases.grant(operation, self.access.lease_owner(client))
             case LeaseRevokeRequest():
                 with self.meter.exempt():
                     return self.leases.revoke(operation)

@@ -15,7 +15,8 @@ vote is ignored when none is left. An honest member names a renewal once as half
 expired, and again after an outage. Credits for both come with the clients' renewals, so a liar can
 only add work in proportion to theirs. They don't come with time, which a leader could hold back.
 
-*Fair share.* An eighth of all leases is reserved, in equal parts for each client.
+*Fair share.* An eighth of all leases is reserved, in equal parts for each client. Sites share
+nothing: each has an equal part, and together their leases take at most a sixteenth of the quota.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.quorum import liars
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.sites import sites_of
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.layout import (
@@ -73,6 +75,8 @@ CREDITS_PER_VOTE: Final = 32
 """With these, leases still end after any number of outages."""
 ID_OVERHEAD_BYTES: Final = 9
 _RESERVED_PART: Final = 8
+_QUOTA_BYTES_PER_LEASE: Final = 16 * 640
+"""Sixteen times the size of a lease and its renewal, rounded up."""
 
 Voters = dict[bytes, Voter]
 """By the members' public keys."""
@@ -99,6 +103,7 @@ class Leases:
         """The agreed time. It only serves to estimate the remaining time."""
         self._members: tuple[bytes, ...] = (b"",)
         self._needed = self._clients = 1
+        self._per_site: int | None = None
 
     def enter(self, record: EpochRecord) -> None:
         """Start an epoch: from now on, only the votes of its members count."""
@@ -106,6 +111,9 @@ class Leases:
         # With f+1 votes, at least one honest member has seen the whole time pass.
         self._needed = liars(len(record.members), record.trust) + 1
         self._clients = max(1, len(record.clients))
+        sites = sites_of(record)
+        most = min(self._leases_max, record.parameters.quota_bytes // _QUOTA_BYTES_PER_LEASE)
+        self._per_site = None if sites is None else most // len(sites.lists)
 
     def set_time(self, stamp_ms: int) -> None:
         """Set the agreed time, at the start of each entry."""
@@ -113,22 +121,25 @@ class Leases:
 
     # --- operations of clients ----------------------------------------------------------------
 
-    def grant(self, request: LeaseGrantRequest, client: bytes) -> LeaseGrantResponse | Failure:
-        """Create a lease that belongs to `client`."""
+    def grant(self, request: LeaseGrantRequest, owner: bytes) -> LeaseGrantResponse | Failure:
+        """Create a lease that belongs to a client or a site."""
         if request.ttl > TTL_MAX:
             return failures.TTL_TOO_LARGE
         if request.id and self.get(request.id) is not None:
             return failures.LEASE_EXISTS
         if self._keys.head.refuses_writes:
             return failures.NO_SPACE
-        reserved, owned = self._leases_max // _RESERVED_PART, self._owned(client)
+        reserved, owned = self._leases_max // _RESERVED_PART, self._owned(owner)
         has_reserve = owned < reserved // self._clients
-        if self._keys.head.leases >= self._leases_max - (0 if has_reserve else reserved):
+        if self._per_site is not None:
+            if owned >= self._per_site:
+                return failures.too_many_site_leases(self._per_site)
+        elif self._keys.head.leases >= self._leases_max - (0 if has_reserve else reserved):
             return failures.too_many_leases(owned)
         id_ = request.id or self._choose_id()
         ttl = max(request.ttl, TTL_MIN)
-        self._renew(id_, ttl, client)
-        self._count(client, 1)
+        self._renew(id_, ttl, owner)
+        self._count(owner, 1)
         return LeaseGrantResponse(id_, ttl)
 
     def revoke(self, request: LeaseRevokeRequest) -> LeaseRevokeResponse | Failure:

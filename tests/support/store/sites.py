@@ -1,0 +1,98 @@
+"""A Store whose clients belong to sites. A client is named by its site, or like "paris.web"."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from dwcp.wire.envelope import Envelope, EnvelopeBody
+from dwcp.wire.operations import OpenSession
+from dwcp.wire.records import ClientIdentity, EpochRecord
+from dwcp.wire.signing import ZERO_HASH, digest
+from dwcp.wire.sites import Policy, Prefix, Site, SiteClient, SiteList, Sites
+from dwcp_replica.store import Store, StoreLimits
+from dwcp_replica.store.records import MemoryRecords
+from dwcp_sim.world.process import reraise
+from support.store.driver import GENESIS, Driver, results_of
+from support.store.failing import Flaky
+
+MIB = 1024**2
+SITES = ("paris", "ohio", "tokyo", "perth")
+PREFIXES = (Prefix("shared/", MIB, SITES), *(Prefix(f"{s}/", MIB, (s,)) for s in SITES))
+
+
+def key_of(client: str) -> bytes:
+    return digest("client", client.encode())
+
+
+def client(name: str, **fields: Any) -> SiteClient:
+    return replace(SiteClient(name.replace(".", "-"), key_of(name), bytes(64)), **fields)
+
+
+def with_sites(
+    record: EpochRecord,
+    prefixes: tuple[Prefix, ...] = PREFIXES,
+    names: tuple[str, ...] = SITES,
+    **clients: list[SiteClient],
+) -> EpochRecord:
+    """The next epoch's record. It keeps the members and is not signed: a store checks neither."""
+    sites = tuple(Site(name, digest("site", name.encode()), f"{name}:1") for name in names)
+    lists = tuple(
+        SiteList(
+            site=name,
+            policy=ZERO_HASH,
+            expires_ms=0,
+            members=(),
+            clients=tuple(clients.get(name, [client(name)])),
+        )
+        for name in names
+    )
+    policy = Policy(1, sites, prefixes, founder="paris")
+    fields = Sites(policy, lists).record_fields(record.parameters) | {"members": record.members}
+    return replace(record, epoch=record.epoch + 1, **fields)
+
+
+class SitesStore(Driver):
+    """Starts without sites, and with "paris" as its only client."""
+
+    def __init__(self, limits: StoreLimits | None = None, machine: Any = None) -> None:
+        super().__init__()
+        self.genesis = replace(GENESIS, clients=(ClientIdentity("paris", key_of("paris")),))
+        self.records = Flaky()
+        self.store = Store(self.genesis, limits, self.records, machine)
+        self.store.on_error(reraise)
+        self._sessions: dict[str, int] = {}
+        self._sequences: Counter[int] = Counter()
+
+    def change(self, *arguments: Any, **fields: Any) -> SitesStore:
+        self.store.enter(with_sites(self.store.record, *arguments, **fields))
+        return self
+
+    def restarted(self) -> Store:
+        self.store.commit()
+        store = Store(self.genesis, records=MemoryRecords(self.records.committed))
+        store.enter(self.store.record)
+        store.on_error(reraise)
+        return store
+
+    def try_open(self, name: str) -> Any:
+        opening = OpenSession(self.store.applied_index.to_bytes(16, "big"), self.stamp_ms)
+        return results_of(self.one(_envelope(name, EnvelopeBody(0, 0, 0, (opening,)))))[0]
+
+    def request(self, name: str, *operations: Any) -> Envelope:
+        if name not in self._sessions:
+            self._sessions[name] = self.try_open(name).session
+        self._sequences[session := self._sessions[name]] += 1
+        sequence = self._sequences[session]
+        return _envelope(name, EnvelopeBody(session, sequence, sequence - 1, operations))
+
+    def run(self, name: str, *operations: Any) -> Any:
+        """Execute a request in an entry of its own, and return its last result."""
+        return results_of(self.one(self.request(name, *operations)))[-1]
+
+
+def _envelope(name: str, body: EnvelopeBody) -> Envelope:
+    return Envelope(key_of(name), msgspec.msgpack.encode(body), bytes(64))
