@@ -52,8 +52,8 @@ VALID_MS: Final = 600_000
 """For how long a site signs an approval or a list."""
 NAMESPACE: Final = "sites"
 """The namespace in a genesis that sites create together. Each may really use another."""
-SHARED_BYTES: Final = 16 * 1024**2
-"""The store's room for sessions, leases and settings."""
+PLACE_BYTES: Final = 16 * 1024**2
+"""What each place adds to the quota, so that a site's shares suffice even with small prefixes."""
 
 
 class Site(Struct, frozen=True, omit_defaults=True):
@@ -104,8 +104,8 @@ class Policy(Struct, frozen=True, omit_defaults=True):
 
     @property
     def quota_bytes(self) -> int:
-        """The quota of the whole store: the prefixes, and as much again for their history."""
-        return 2 * sum(prefix.quota_bytes for prefix in self.prefixes) + SHARED_BYTES
+        """The quota of the whole store: the prefixes, and room for history and leases."""
+        return 2 * sum(prefix.quota_bytes for prefix in self.prefixes) + self.places * PLACE_BYTES
 
     def site(self, name: str) -> Site | None:
         """The site with this name, or None."""

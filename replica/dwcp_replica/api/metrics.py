@@ -236,6 +236,17 @@ class ReplicaMetrics:
         self.store_quota = self._gauge("store_quota_bytes", "Quota of the store.")
         self.store_full = self._gauge("store_full", "1 while the alarm NOSPACE is raised.")
         self.compacted = self._gauge("store_compact_revision", "Revision of the last compaction.")
+        self._prefix_gauges = (
+            self._gauge("store_prefix_bytes", "With sites: size of a prefix's keys.", ("prefix",)),
+            self._gauge("store_prefix_quota_bytes", "With sites: quota of a prefix.", ("prefix",)),
+        )
+
+    def show_prefixes(self, prefixes: dict[str, tuple[int, int]]) -> None:
+        """Set the size and the quota of each prefix, and end the series of former ones."""
+        for at, gauge in enumerate(self._prefix_gauges):
+            gauge.clear()
+            for prefix, sizes in prefixes.items():
+                gauge.labels(prefix).set(sizes[at])
 
     def show_store(self, store: StoreView) -> None:
         """Set the gauges of the store's size."""

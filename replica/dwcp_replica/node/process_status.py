@@ -118,6 +118,8 @@ def refresh(
     metrics.pending.set(status.pending)
     metrics.revision.set(running.store.revision)
     metrics.show_store(running.store.key_store.quota.view())
+    if (site_quota := running.store.key_store.quota.sites) is not None:
+        metrics.show_prefixes(site_quota.view())
     metrics.pre_prepare_log_size.set(status.pre_prepare_log_size)
     metrics.prepare_log_size.set(status.prepare_log_size)
     metrics.commit_log_size.set(status.commit_log_size)

@@ -59,6 +59,15 @@ ANSWER_TOO_LARGE: Final = Failure(
 )
 
 
+def prefix_full(prefix: str, quota_bytes: int) -> Failure:
+    """The failure if a write does not fit the quota of its prefix."""
+    return Failure(
+        Code.RESOURCE_EXHAUSTED,
+        f'the prefix "{prefix}" would exceed its quota of {quota_bytes} bytes: delete keys there, '
+        "or raise the quota in the policy",
+    )
+
+
 def too_many_site_leases(share: int) -> Failure:
     """The failure if a site has used its share of leases."""
     return Failure(

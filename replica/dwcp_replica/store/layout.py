@@ -17,6 +17,7 @@
     19  digest of a document's name  Frontier: up to which its operations are deleted
     1a  member key                   Votes: for frontiers
     1b  revision, place in it        a list of deleted keys, see kv/pending_deletes.py
+    1c  (nothing)                    Usage: only with sites, see kv/prefix_usage.py
     1d  (nothing)                    Disks: the members' reports, see kv/disks.py
     1f  (nothing), or "d"            the gateways' accounts: their version, and their data
 
@@ -58,12 +59,13 @@ STRATEGIES: Final = b"\x18"
 FRONTIER: Final = b"\x19"
 VOTES: Final = b"\x1a"
 PENDING: Final = b"\x1b"
+USAGE: Final = b"\x1c"
 DISKS: Final = b"\x1d"
 ACCOUNTS: Final = b"\x1f"
 
 HISTORY: Final = (EVENT, DEAD)
 """The kinds of records that a compaction can delete."""
-_UNCOUNTED: Final = (KEY_HEAD, VOTERS, VOTES, DISKS, PENDING)
+_UNCOUNTED: Final = (KEY_HEAD, VOTERS, VOTES, DISKS, PENDING, USAGE)
 RECORD_OVERHEAD_BYTES: Final = 80
 """What the database and the digest add to each record, besides a second copy of its key."""
 TOMBSTONE_BYTES: Final = 160

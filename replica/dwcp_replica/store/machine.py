@@ -167,7 +167,7 @@ class Embedded:
         head = keys.keys.head
         unmeasured_bytes = head.unmeasured_bytes + len(command) + RECORD_OVERHEAD_BYTES
         is_due = unmeasured_bytes > max(head.machine_bytes // 8, UNMEASURED_BYTES_MIN)
-        measures = self._has_records or is_due or head.refuses_writes
+        measures = self._has_records or is_due or head.refuses_writes or keys.quota.machine_overflow
         before_bytes = self._size_bytes(keys.meter) if measures else 0
         self.mark()
         self._unsaved.append((command, moment))
@@ -179,11 +179,11 @@ class Embedded:
             raise
         if not measures:
             head.set_machine_sizes(head.machine_bytes, unmeasured_bytes)
-        elif not keys.quota.resize_machine(
+        elif failure := keys.quota.resize_machine(
             head.machine_bytes if self._has_records else before_bytes, added_bytes
         ):
             self.undo()
-            return failures.NO_SPACE
+            return failure
         self.keep()
         return answer
 

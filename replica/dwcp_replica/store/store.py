@@ -243,7 +243,7 @@ class Store:
         # A leader must not turn the time back: expired nonces would be accepted again.
         now_ms = self.stamp_ms = max(self.stamp_ms, self.start_ms + batch.stamp_ms)
         self.wall_ms = self.modes.wall_ms = batch.wall_ms
-        keys.leases.set_time(now_ms)
+        keys.begin_entry(now_ms)
         self._place, self._known_failures = 0, self.failed.take_known_failures(index)
         advance = partial(keys.advance, now_ms, is_idle=not batch.envelopes)
         self._housekeep("keys", advance, is_due=keys.is_due(now_ms))
@@ -565,11 +565,11 @@ class Store:
         """
         limits, meter = self._limits, self._keys.meter
         results: list[Result] = []
-        size_bytes, has_failed, is_fast = 0, False, True
+        size_bytes, has_stopped, is_fast = 0, False, True
         used_max = meter.used + (limits.small_budget if is_small else limits.envelope_budget)
         while len(results) < len(operations):
             operation, left = operations[len(results)], used_max - meter.used
-            is_spent = has_failed or size_bytes > limits.shared_bytes or left < 0
+            is_spent = has_stopped or size_bytes > limits.shared_bytes or left < 0
             is_failing = len(results) + 1 == failing
             if is_spent and type(operation) is not CloseSession:
                 results.append(_DEFERRED)
@@ -584,7 +584,7 @@ class Store:
             one = partial(self._run_one, operation, client, left if is_small else None)
             result, used_bytes = (None if is_failing else self.guarded(one)) or _FAILED
             size_bytes += used_bytes
-            has_failed = result is failures.INTERNAL
+            has_stopped = result is failures.INTERNAL or type(result) is Deferred
             results.append(_DEFERRED if is_small and result is failures.OVER_BUDGET else result)
         return tuple(results)
 

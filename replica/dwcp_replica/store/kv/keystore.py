@@ -24,6 +24,7 @@ from dwcp.wire.operations import (
     AlarmRequest,
     AlarmResponse,
     CompactionRequest,
+    Deferred,
     DefragmentRequest,
     DefragmentResponse,
     DeleteRangeRequest,
@@ -48,15 +49,17 @@ from dwcp.wire.operations import (
     PageRequest,
     PageResponse,
     PutRequest,
+    PutResponse,
     RangeRequest,
     Result,
     StatusRequest,
     StatusResponse,
     TxnRequest,
+    TxnResponse,
 )
 from dwcp.wire.query import results_hash
 from dwcp.wire.records import EpochRecord, Parameters
-from dwcp.wire.sites import sites_of
+from dwcp.wire.sites import Sites, sites_of
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.access import GRANTS_PER_UNIT, AccessTable
 from dwcp_replica.store.kv.accounts import AccountTable
@@ -67,6 +70,7 @@ from dwcp_replica.store.kv.frontiers import FrontierTable
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.leases import ID_OVERHEAD_BYTES, Leases
 from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_replica.store.kv.prefix_usage import Usage
 from dwcp_replica.store.kv.quota import Quota
 from dwcp_replica.store.kv.strategies import StrategyTable
 from dwcp_replica.store.kv.txn import Transactions, answer_bytes, check
@@ -77,6 +81,7 @@ from dwcp_replica.store.undo import UndoRecords
 
 _ADDITIONS: Final = (PutRequest, TxnRequest, LeaseGrantRequest)
 """The operations that the quota can refuse."""
+_PUT_RESULTS: Final = (PutResponse, TxnResponse)
 _SETTINGS_READS: Final = (
     AccessGetRequest,
     AccountsGetRequest,
@@ -123,6 +128,7 @@ class KeyStore:
         head = KeyHead() if data is None else _decode_head(data)
         self._records = UndoRecords(records, head.size_bytes, head.history_bytes)
         self.keys = Mvcc(self._records, head)
+        self._usage = self.keys.records.usage
         self.set_parameters(Parameters())
         self.leases = Leases(self.keys, limits.leases)
         self._transactions = Transactions(self.keys)
@@ -134,24 +140,26 @@ class KeyStore:
         self.disks = DiskTable(self._records)
         self._saved = data
         self._documents: list[DocumentRequest] = []
-        self._marks: list[tuple[KeyHead, int]] = []
+        self._marks: list[tuple[KeyHead, int, Usage]] = []
 
     def enter(self, record: EpochRecord) -> None:
         """Use an epoch's rules. This changes no state: members call it at different times."""
         sites = sites_of(record)
         self.leases.enter(record)
-        self.set_parameters(record.parameters)
+        self.set_parameters(record.parameters, sites)
         self.access.set_clients(frozenset(one.key for one in record.clients), record.clients, sites)
 
-    def set_parameters(self, parameters: Parameters) -> None:
+    def set_parameters(self, parameters: Parameters, sites: Sites | None = None) -> None:
         """Use an epoch's quota and schedule of compactions. This changes no state."""
-        self.quota = Quota(self.keys, self._records, parameters.quota_bytes)
+        self.quota = Quota(self.keys, self._records, parameters.quota_bytes, sites)
         self.compactor = Compactor(self.keys, self.quota, parameters)
 
     def mark(self) -> None:
         """Start changes that `keep` or `undo` must end. Marks nest."""
         self._records.mark()
-        self._marks.append((structs.replace(self.keys.head), len(self._documents)))
+        self._marks.append(
+            (structs.replace(self.keys.head), len(self._documents), self._usage.state)
+        )
 
     def keep(self) -> None:
         """Keep the changes since the last `mark`."""
@@ -160,7 +168,8 @@ class KeyStore:
 
     def undo(self) -> None:
         """Undo the changes since the last `mark`. Every cache must be reset here."""
-        head, documents = self._marks.pop()
+        head, documents, usage = self._marks.pop()
+        self._usage.restore(usage)
         restored = self._records.undo()
         self.keys.undone(head, restored)
         del self._documents[documents:]
@@ -180,6 +189,14 @@ class KeyStore:
         """The newest revision."""
         return self.keys.head.revision
 
+    def begin_entry(self, stamp_ms: int) -> None:
+        """Set the agreed time, and start to follow the policy of the entry's epoch."""
+        self.leases.set_time(stamp_ms)
+        if self.quota.sites is not None:
+            self.quota.sites.begin_entry(stamp_ms)
+        elif self._usage.state.prefixes:  # a single operator has restored the backup of sites
+            self._usage.follow((), ())
+
     def is_due(self, stamp_ms: int) -> bool:
         """True if `advance` has more to do than to set the time."""
         return self.compactor.is_due(stamp_ms) or self.keys.head.full != self.quota.is_full
@@ -195,6 +212,7 @@ class KeyStore:
 
     def save(self) -> None:
         """End an entry."""
+        self._usage.save()
         self.keys.head.set_sizes(self._records.size_bytes, self._records.history_bytes)
         data = encode(self.keys.head)
         if data != self._saved:
@@ -217,9 +235,19 @@ class KeyStore:
         if entry is not None:
             run = takewhile(lambda one: self._may_put(client, one), run)
         budget = min(budget, self._limits.operation_budget)
+        free_bytes = self.quota.free_bytes
+        if (sites := self.quota.sites) is not None:
+            first, size_bytes = operations[start], self.quota.size_bytes
+            prefix = self._usage.prefix_of(first.key) if type(first) is PutRequest else None
+            if prefix is None:
+                return 0
+            run = takewhile(lambda one: type(one) is PutRequest and one.key.startswith(prefix), run)
+            free_bytes = min(free_bytes, sites.free_bytes(client, prefix))
         self.mark()
         try:
-            done = self.keys.put_run(run, self.quota.free_bytes, budget)
+            done = self.keys.put_run(run, free_bytes, budget)
+            if sites is not None:
+                sites.charge(client, self.quota.size_bytes - size_bytes)
         except Exception:
             self.undo()
             raise
@@ -260,15 +288,21 @@ class KeyStore:
         self, operation: KeyOperation, answer_bytes_max: int, client: bytes
     ) -> tuple[Result, int]:
         before = self.quota.data_bytes, self.quota.size_bytes
+        sites, usage = self.quota.sites, self._usage.state
         self.mark()
         try:
             result, size_bytes = self._metered(operation, answer_bytes_max, client)
             if type(result) is not Failure and self._is_refused(operation, *before):
                 result, size_bytes = failures.NO_SPACE, 0
+            # Reads that skip the log come here too. They leave the usage as it is.
+            if sites and self._usage.state is not usage and type(result) in _PUT_RESULTS:
+                refusal = sites.admit(client, usage, self.quota.size_bytes - before[1])
+                if refusal is not None:
+                    result, size_bytes = refusal, 0
         except Exception:
             self.undo()
             raise
-        if type(result) is Failure:
+        if type(result) is Failure or type(result) is Deferred:
             full = self.keys.head.full
             self.undo()
             if result is failures.NO_SPACE:

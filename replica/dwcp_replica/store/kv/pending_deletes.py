@@ -33,6 +33,7 @@ from sortedcontainers import SortedDict, SortedList, SortedSet
 
 from dwcp_replica.store.kv.event_log import EventLog, Position
 from dwcp_replica.store.kv.fast_put import jumps
+from dwcp_replica.store.kv.prefix_usage import PrefixUsage
 from dwcp_replica.store.layout import (
     ATTACHED,
     DEAD,
@@ -157,6 +158,7 @@ class KeyRecords:
         self._large: Any = SortedSet()
         """The pending keys whose large values a scan has read. Like the gaps, this is a cache."""
         self.digest = records.digest
+        self.usage = PrefixUsage(records)
         for name, data in records.scan(PENDING, after(PENDING)):
             self._remember(name, one := _decode_list(data))
             self._join(name, one.keys)
@@ -164,7 +166,7 @@ class KeyRecords:
     @property
     def has_work(self) -> bool:
         """True if `advance` would change something."""
-        return bool(self._unweighed) or self._excess_keys > 0
+        return bool(self._unweighed) or self._excess_keys > 0 or bool(self.usage.uncounted)
 
     @property
     def _excess_keys(self) -> int:
@@ -333,6 +335,8 @@ class KeyRecords:
         """See Records."""
         if self._pending:
             self._before_write(key)
+        if self.usage.state.prefixes:
+            self._count({key: value})
         self._records.set(key, value)
 
     def update(self, changes: Mapping[bytes, bytes | None]) -> None:
@@ -340,13 +344,22 @@ class KeyRecords:
         if self._pending:
             for key in changes:
                 self._before_write(key)
+        if self.usage.state.prefixes:
+            self._count(changes)
         self._records.update(changes)
 
     def remove(self, key: bytes) -> None:
         """See Records."""
         if self._pending:
             self._before_write(key)
+        if self.usage.state.prefixes:
+            self._count({key: None})
         self._records.remove(key)
+
+    def _count(self, changes: Mapping[bytes, bytes | None]) -> None:
+        for key, value in changes.items():
+            if key.startswith(LIVE):
+                self.usage.change(key[1:], self._records.get(key), value)
 
     def _before_write(self, record_key: bytes) -> None:
         if (start := _KEY_STARTS.get(record_key[:1])) is None:
@@ -390,13 +403,18 @@ class KeyRecords:
         self._limit_gaps()
 
     def advance(self, *, is_short: bool = False) -> None:
-        """Do one slice of the work that deletes leave to later entries."""
+        """Do one slice of the work that deletes and new prefixes leave to later entries."""
+        self.usage.count(self._is_weighed)
         parts = SHORT_SLICES_PER_SLICE if is_short else 1
         keys_max, bytes_max = max(1, SLICE_KEYS_MAX // parts), SLICE_BYTES_MAX // parts
         if self._unweighed:
             self._weigh(keys_max * WEIGHED_PER_FINISHED, bytes_max)
         if (excess := self._excess_keys) > 0:
             self._finish(islice(self._listed(), min(excess, keys_max)), bytes_max)
+
+    def _is_weighed(self, key: bytes) -> bool:
+        one = self._lists.get(self._pending.get(key), _NO_LIST)
+        return key in one.keys[: one.weighed]
 
     def _weigh(self, keys_max: int, bytes_max: int) -> None:
         get = self._records.get
@@ -408,6 +426,8 @@ class KeyRecords:
                 if key:
                     data = get(record_key := LIVE + key) or b""
                     size_bytes += record_bytes(record_key, data)
+                    if self.usage.state.prefixes:
+                        self.usage.change(key, data, None)
                     if lease := _decode_newest(data).now.lease:
                         size_bytes += record_bytes(ATTACHED + signed(lease) + key, b"")
                     if (bytes_max := bytes_max - KEY_BYTE_WEIGHT * len(key) - len(data)) <= 0:
@@ -459,6 +479,8 @@ class KeyRecords:
             one.keys[position[1] - first] = b""
             if position[1] - first < one.weighed:
                 one.size_bytes -= weight
+            else:
+                self.usage.change(key, data, None)
             finished.append(key)
             size_bytes += KEY_BYTE_WEIGHT * len(key) + len(data)
             if size_bytes >= bytes_max:

@@ -12,6 +12,9 @@ machine. It has two parts:
 A full store refuses only puts, new leases, and commands that enlarge a user's machine. A deletion
 needs no room, because each key's size includes its tombstone. Sessions, settings and the votes of
 members have small limits of their own.
+
+With sites, the size of the data raises no alarm, because one site's data would then stop the writes
+of all. Each prefix has a quota instead (site_quota.py).
 """
 
 from __future__ import annotations
@@ -20,9 +23,15 @@ from typing import Final
 
 from msgspec import structs
 
+from dwcp.wire.operations import Failure
+from dwcp.wire.sites import Sites
 from dwcp.wire.status import StoreView
+from dwcp_replica.store import failures
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_replica.store.kv.site_quota import SiteQuota
+from dwcp_replica.store.kv.site_rights import MACHINE_KEY
+from dwcp_replica.store.meter import UNLIMITED
 from dwcp_replica.store.undo import UndoRecords
 
 FULL_SIXTEENTHS: Final = 15
@@ -37,7 +46,10 @@ That is more than a request's overwrites add, unless they copy large values with
 class Quota:
     """The size of the store, compared with `quota_bytes`. Its lasting state is in the KeyHead."""
 
-    def __init__(self, keys: Mvcc, records: UndoRecords, quota_bytes: int) -> None:
+    def __init__(
+        self, keys: Mvcc, records: UndoRecords, quota_bytes: int, sites: Sites | None
+    ) -> None:
+        self.sites = None if sites is None else SiteQuota(keys, sites)
         self._keys = keys
         self._records = records
         self.quota_bytes = quota_bytes
@@ -121,14 +133,20 @@ class Quota:
         self.head.set_full(full=full)
         self.update_alarm()
 
-    def resize_machine(self, before_bytes: int, added_bytes: int) -> bool:
-        """Count a command of a user's machine. Returns False if the caller must undo it."""
+    @property
+    def machine_overflow(self) -> Failure | None:
+        """The failure if there are sites, and the prefix of a user's machine is above its quota."""
+        return None if self.sites is None else self.sites.overflow(MACHINE_KEY)
+
+    def resize_machine(self, before_bytes: int, added_bytes: int) -> Failure | None:
+        """Count a command of a user's machine. After a Failure, the caller must undo it."""
         self.head.set_machine_sizes(before_bytes + added_bytes)
-        if self.admit() or added_bytes <= 0:
-            return True
+        failure = self.machine_overflow if self.admit() else failures.NO_SPACE
+        if failure is None or added_bytes <= 0:
+            return None
         self.head.set_machine_sizes(before_bytes)
         self.refuse(full=self.head.full)
-        return False
+        return failure
 
     @property
     def alarms(self) -> tuple[str, ...]:
@@ -147,4 +165,6 @@ class Quota:
         )
 
     def _data_bytes_max(self, *, is_full: bool) -> int:
+        if self.sites is not None:
+            return UNLIMITED
         return self.quota_bytes * (RECOVERED_SIXTEENTHS if is_full else FULL_SIXTEENTHS) // 16
