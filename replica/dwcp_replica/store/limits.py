@@ -17,6 +17,7 @@ class StoreLimits:
       remaining ones are deferred. A replica does nothing else while it executes an envelope.
     - `entry_budget`: once a client has done this much work, each of its further envelopes gets only
       `small_budget`. What needs more is deferred. Each log entry forgives `envelope_budget`.
+      The clients of a site count as one.
     - `answer_bytes`: the maximum size of one operation's result.
     - `shared_bytes`: once an envelope's results are larger, the remaining operations are deferred.
       This size and `answer_bytes` together must fit into one message.

@@ -26,7 +26,8 @@ writes first loses only its large results.
 *Budget.* A full store still accepts sessions, so they have a budget beside the quota: an eighth of
 it. One half is for the answers of all sessions. Beyond it, the client that keeps the most loses
 answers. The other half limits the number of sessions, and a quarter of that is reserved, in equal
-parts for each client.
+parts for each client. With sites, each site has an equal share of both halves. A session remembers
+its site, so new client keys don't give a site more.
 
 *Expiry.* A session expires after `idle_ms` of agreed time without a new request. Refused and
 repeated requests do not count as activity.
@@ -49,6 +50,7 @@ from dwcp.wire.codes import Code
 from dwcp.wire.envelope import EnvelopeBody, decode_results
 from dwcp.wire.operations import Dropped, Failure, OpenSession
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.sites import SITE_CLIENTS_MAX, sites_of
 from dwcp_replica.store.records import Reading
 
 SHORT_SHARE: Final = 8
@@ -123,6 +125,7 @@ class Session(Struct):
     replies: dict[int, StoredReply] = field(default_factory=dict)
     kept_bytes: int = 0
     closing: tuple[int, StoredReply] | None = None
+    site: bytes = b""
 
     def low_after(self, acked: int) -> int:
         """The value of `low` after an acknowledgement.
@@ -187,12 +190,20 @@ class Sessions:
         """The sessions that changed since `mark`, as they were, and whether they were closed."""
         self._number_before = 1
         self._half_budget_bytes, self._clients = BUDGET_BYTES_MIN // 2, 1
+        self.site_of: dict[bytes, bytes] = {}
+        """By client. A site with a new key starts afresh: a thief may have used up its share."""
+        self._sites = 1
         self._clear()
 
     def enter(self, record: EpochRecord) -> None:
         """Start an epoch: its quota and its clients determine the budget."""
         self._half_budget_bytes = max(record.parameters.quota_bytes // 8, BUDGET_BYTES_MIN) // 2
         self._clients = max(1, len(record.clients))
+        self.site_of = {}
+        if (sites := sites_of(record)) is not None:
+            keys = {site.name: b"site" + site.key for site in sites.policy.sites}
+            self.site_of = {client: keys[name] for client, name in sites.owners()}
+            self._sites = len(keys)
 
     def _clear(self) -> None:
         self._open: OrderedDict[int, Session] = OrderedDict()
@@ -203,6 +214,7 @@ class Sessions:
         self._by_nonce: dict[tuple[bytes, bytes], Session] = {}
         self._open_count: dict[bytes, int] = {}
         self._closed_count: dict[bytes, int] = {}
+        """Both by client and by site."""
         self._kept_bytes = 0
 
     def mark(self) -> None:
@@ -306,6 +318,12 @@ class Sessions:
         own_bytes = self._open_count.get(client, 0) * open_bytes
         own_bytes += self._closed_count.get(client, 0) * closed_bytes
         reserved_bytes = self._half_budget_bytes // 4
+        if site := self.site_of.get(client):
+            all_bytes = self._open_count.get(site, 0) * open_bytes
+            all_bytes += self._closed_count.get(site, 0) * closed_bytes
+            reserved_bytes //= self._sites
+            has_reserve = own_bytes * SITE_CLIENTS_MAX < reserved_bytes
+            return all_bytes < (4 if has_reserve else 3) * reserved_bytes
         return all_bytes < 3 * reserved_bytes or own_bytes * self._clients < reserved_bytes
 
     def _judge_gone(self, client: bytes, body: EnvelopeBody, request: bytes) -> Answered | Refused:
@@ -340,7 +358,7 @@ class Sessions:
             self._will_change(self._closed[self._closed_until[0][1]])
             _, number = heapq.heappop(self._closed_until)
             session = self._closed.pop(number)
-            _add(self._closed_count, session.client, -1)
+            _add(self._closed_count, session, -1)
             self._forget(session)
 
     def open(
@@ -354,13 +372,14 @@ class Sessions:
             time_ms=operation.time_ms,
             opened=reply,
             active_ms=stamp_ms,
+            site=self.site_of.get(client, b""),
         )
         assert (client, operation.nonce) not in self._by_nonce, "a nonce opens one session"
         self._before.setdefault(session.number, None)
         self.next_number += 1
         self._open[session.number] = session
         self._by_nonce[(client, operation.nonce)] = session
-        _add(self._open_count, client, 1)
+        _add(self._open_count, session, 1)
         self._touch(session)
 
     def record(self, fresh: Fresh, body: EnvelopeBody, reply: StoredReply, stamp_ms: int) -> None:
@@ -399,11 +418,11 @@ class Sessions:
         self._closed[session.number] = session
         until_ms = session.time_ms + self._limits.open_tolerance_ms
         heapq.heappush(self._closed_until, (until_ms, session.number))
-        _add(self._closed_count, session.client, 1)
+        _add(self._closed_count, session, 1)
 
     def _remove_open(self, session: Session) -> None:
         del self._open[session.number]
-        _add(self._open_count, session.client, -1)
+        _add(self._open_count, session, -1)
         for sequence in list(session.replies):
             self._drop_reply(session, sequence)
 
@@ -421,15 +440,22 @@ class Sessions:
         self._kept_bytes += size_bytes
 
     def _limit_all_replies(self) -> None:
-        """While all answers are too large, halve the largest session of the largest client."""
+        """While all answers are too large, halve a session: by largest site, client and session."""
         while self._kept_bytes > self._half_budget_bytes:
             by_client: Counter[bytes] = Counter()
+            by_site: Counter[bytes] = Counter()
             for one in self._open.values():
                 by_client[one.client] += one.kept_bytes
+                by_site[one.site] += one.kept_bytes
             # The order of `_open` is not the same after a restart, so the number breaks ties.
             session = max(
                 self._open.values(),
-                key=lambda one: (by_client[one.client], one.kept_bytes, -one.number),
+                key=lambda one: (
+                    by_site[one.site],
+                    by_client[one.client],
+                    one.kept_bytes,
+                    -one.number,
+                ),
             )
             self._will_change(session)
             self._limit_reply_bytes(session, session.kept_bytes // 2)
@@ -502,7 +528,7 @@ class Sessions:
                 self._remember_closed(session)
             else:
                 self._open[session.number] = session
-                _add(self._open_count, session.client, 1)
+                _add(self._open_count, session, 1)
                 self._kept_bytes += session.kept_bytes
 
     def _touch(self, session: Session) -> None:
@@ -543,10 +569,11 @@ class _SessionRecord(Struct, frozen=True, array_like=True):
     low: int
     closing: tuple[int, StoredReply] | None
     is_closed: bool
+    site: bytes = b""
 
 
 def _session_bytes(session: Session, *, is_closed: bool) -> bytes:
-    return msgspec.msgpack.encode(
+    fields = structs.astuple(
         _SessionRecord(
             session.number,
             session.client,
@@ -557,8 +584,10 @@ def _session_bytes(session: Session, *, is_closed: bool) -> bytes:
             session.low,
             session.closing,
             is_closed,
+            session.site,
         )
     )
+    return msgspec.msgpack.encode(fields if session.site else fields[:-1])  # keeps older digests
 
 
 def _session_of(value: bytes) -> tuple[Session, bool]:
@@ -573,17 +602,19 @@ def _session_of(value: bytes) -> tuple[Session, bool]:
         active_ms=record.active_ms,
         low=record.low,
         closing=record.closing,
+        site=record.site,
     )
     return session, record.is_closed
 
 
-def _add(counts: dict[bytes, int], client: bytes, change: int) -> None:
-    count = counts.get(client, 0) + change
-    assert count >= 0, "a count of sessions fell below 0"
-    if count:
-        counts[client] = count
-    else:
-        del counts[client]
+def _add(counts: dict[bytes, int], session: Session, change: int) -> None:
+    for owner in filter(None, (session.client, session.site)):
+        count = counts.get(owner, 0) + change
+        assert count >= 0, "a count of sessions fell below 0"
+        if count:
+            counts[owner] = count
+        else:
+            del counts[owner]
 
 
 def _reused(body: EnvelopeBody) -> Refused:

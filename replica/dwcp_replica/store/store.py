@@ -165,7 +165,7 @@ class Store:
         self._refused: defaultdict[bytes, dict[bytes, Outcome]] = defaultdict(dict)
         """Answers to refused requests, which no session stores. Clients may ask for them again."""
         self._spent: dict[bytes, int] = {}
-        """The recent work of each client, see `StoreLimits.entry_budget`."""
+        """The recent work of each client or site, see `StoreLimits.entry_budget`."""
         self._on_error: Callable[[Exception], None] = lambda _error: None
         self._place = 0
         """The number of the current envelope or housekeeping task in its entry."""
@@ -529,7 +529,8 @@ class Store:
 
     def _run(self, fresh: Fresh, client: bytes, body: EnvelopeBody, request: bytes) -> Outcome:
         meter, limits = self._keys.meter, self._limits
-        began, is_small = meter.used, self._spent.get(client, 0) > limits.entry_budget
+        payer = self._sessions.site_of.get(client, client)
+        began, is_small = meter.used, self._spent.get(payer, 0) > limits.entry_budget
         revision = self.revision
         self._keys.quota.begin_request()
         failing = self._known_failures.get(self._place, 0)
@@ -546,7 +547,7 @@ class Store:
             self._sessions.close(fresh, body, reply)
         else:
             self._sessions.record(fresh, body, reply, self.stamp_ms)
-        self._spent[client] = self._spent.get(client, 0) + cost
+        self._spent[payer] = self._spent.get(payer, 0) + cost
         return outcome
 
     def _run_all(
