@@ -11,7 +11,9 @@ from pathlib import Path
 
 import psutil
 import pytest
+import yaml
 
+from support.cli.sites import NAMES, free_address, local_sites
 from support.collector import collecting
 from support.pages import DOCS, Page, stop, until
 from support.peers.s3 import s3_server
@@ -55,6 +57,22 @@ def test_the_coordination_guide_works(here: Path) -> None:
     with Page("how-to/coordination.md", here) as page:
         up(page)
         page.run("dwcp lock", "dwcp put accounts/ann", "python examples/transfer.py")
+
+
+def test_the_sites_guide_works(here: Path) -> None:
+    with local_sites(here) as sites, Page("how-to/sites.md", here) as page:
+        page.own["paris.example:7000"] = free_address()
+        page.save("site.yaml", "kind: DWCPCluster")
+        page.own["9f2c..."] = re.findall("[0-9a-f]{64}", page.run("dwcp up"))[0]
+        page.callback(page.sh, "dwcp down")
+        others = [sites.add(name) for name in NAMES[1:]]
+        for site, key in zip(others, ("41d7...", "c0a8...", "77be..."), strict=True):
+            page.own |= {key: site.line["key"], f"{site.name}.example:7000": site.line["address"]}
+        page.save("policy.yaml", "policy:")
+        page.sh("cat policy.yaml >> site.yaml")
+        for site in others:
+            site.apply(**yaml.safe_load((here / "policy.yaml").read_text()))
+        assert "Available" in page.run("dwcp up")
 
 
 def test_the_members_guide_works(here: Path) -> None:

@@ -23,6 +23,7 @@ NAMES = sorted(
 )
 WHOLE = {
     "tutorial/local.md": "test_tutorial.py",
+    "tutorial/sites.md": "test_tutorial.py",
     "tutorial/kubernetes.md": "kube/guides/test_tutorial.py",
     "how-to/operations.md": "test_handbook.py",
 }

@@ -16,8 +16,9 @@ ROOT = Path(__file__).resolve().parent.parent
 
 @pytest.mark.processes
 @pytest.mark.timeout(300)
-def test_the_commands_of_the_tutorial_print_what_it_shows(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["local.md", pytest.param("sites.md", marks=pytest.mark.e2e)])
+def test_the_commands_of_the_tutorial_print_what_it_shows(tmp_path: Path, name: str) -> None:
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
     programs = Path(sys.executable).parent
     environment = {**os.environ, "PATH": f"{programs}:{os.environ['PATH']}", "DWCP_GATEWAY": "off"}
-    pages.run(ROOT / "docs" / "tutorial" / "local.md", tmp_path, environment)
+    pages.run(ROOT / "docs" / "tutorial" / name, tmp_path, environment)

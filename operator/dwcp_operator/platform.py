@@ -7,6 +7,7 @@ raise ActionError: the loop reports it and tries again in the next round.
 from collections.abc import Awaitable, Collection, Iterator, Mapping
 from typing import Protocol
 
+from dwcp.identity import Ed25519Signer
 from dwcp_operator.cluster_state import (
     AdminKeys,
     ClientKey,
@@ -96,6 +97,9 @@ class Platform(Protocol):
         """Stop the member and keep its volume; False if there was nothing to stop."""
 
     # --- keys and genesis ------------------------------------------------------------------------
+
+    def site_key(self) -> Ed25519Signer:
+        """The key of spec.site. Raises StoreError."""
 
     def admin_keys(self) -> AdminKeys:
         """The admin's keys. Raises StoreError."""

@@ -159,6 +159,7 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
 @click.option(
     "--features", default=",".join(sorted(DEFAULT_FEATURES)), help="Parts of mode detection."
 )
+@click.option("--site-key", type=bytes.fromhex, metavar="HEX", help="Public key of its site.")
 @click.option("--test-strategy", hidden=True)
 def _command(
     data: Path,
@@ -174,6 +175,7 @@ def _command(
     log_retention_bytes: int,
     restore: str | None,
     restore_tls: Path | None,
+    site_key: bytes | None,
     test_strategy: str | None,
     features: str,
     client_tls_certificate: Path | None,
@@ -199,6 +201,7 @@ def _command(
         log_retention_bytes=log_retention_bytes,
         restore=restore,
         restore_tls=restore_tls,
+        site_key=site_key,
         features=_features(features),
     )
     _check_machine(config.machine)

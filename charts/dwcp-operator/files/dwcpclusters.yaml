@@ -6612,6 +6612,10 @@ spec:
                 description: 'Hash of the genesis record, on which every client''s trust is based: 64
                   hex digits.'
                 type: string
+              clusterVersion:
+                description: The cluster version. The members raise it once all of them support a higher
+                  one.
+                type: integer
               storageSize:
                 description: The size that was last requested for the volumes, such as 2Gi. spec.storage.size
                   cannot be smaller.
@@ -7115,6 +7119,7 @@ spec:
                       - NodesSpread
                       - StoreFull
                       - Encrypted
+                      - SitesIndependent
                       - Ready
                       - Stalled
                     status:

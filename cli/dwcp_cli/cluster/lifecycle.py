@@ -158,6 +158,9 @@ def up(
         if file is not None:
             _apply(file, data_dir, timeout_s)
         return
+    if not layout.genesis.exists() and _print_policy_lines(layout):
+        lock.release()
+        return
     if is_default:
         say(f"Creating a cluster with four members in {data_dir}.")
     layout.gateway_port.unlink(missing_ok=True)
@@ -197,7 +200,7 @@ def _prepare(file: Path | None, data_dir: Path) -> tuple[Layout, Lock]:
 
 def _apply(file: Path, data_dir: Path, timeout_s: float) -> None:
     """Apply the manifest to the cluster that runs in this directory."""
-    from dwcp_operator.local.control import follow
+    from dwcp_operator.local.control import follow, waits_for_sites
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.layout import Layout, apply
 
@@ -206,7 +209,27 @@ def _apply(file: Path, data_dir: Path, timeout_s: float) -> None:
         generation = apply(layout, _load_manifest(file, data_dir), partial(_announce, data_dir))
         with if_interrupted(CHANGE_CONTINUES):
             status = follow(layout, generation, timeout_s, _print_event)
-    show(status.manifest(), f"{file} is applied. Mode {status.mode_reason}.")
+    if status.policy is not None:
+        _print_warnings(status)
+    if waiting := waits_for_sites(status):
+        show(status.manifest(), f"{file} is saved, and this site is {cell_text(waiting)}")
+    elif not _print_policy_lines(layout):
+        show(status.manifest(), f"{file} is applied. Mode {status.mode_reason}.")
+
+
+def _print_policy_lines(layout: Layout) -> bool:
+    """If this is a site without a policy, print what it adds to one, and return True."""
+    from dwcp_operator.local.errors import LocalError
+    from dwcp_operator.local.layout import policy_lines
+
+    spec = _load_manifest(None, layout.root).spec
+    if spec.site is None or spec.policy is not None:
+        return False
+    with exit_on(EXIT_REFUSED, LocalError):
+        lines = policy_lines(layout, spec)
+    click.echo("Add this to spec.policy at every site, and apply the manifest again:", err=True)
+    show(lines, "\n".join(lines.values()))
+    return True
 
 
 def _move_gateway(data_dir: Path, port: int | None, *, is_only_change: bool) -> None:
@@ -260,6 +283,8 @@ def _preview(file: Path | None, data_dir: Path) -> None:
             if wanted.spec.restore is not None:
                 check_backup(wanted.spec.restore, wanted.spec)
             new = f"create a cluster with {wanted.spec.replicas} members in {data_dir}"
+            if wanted.spec.site is not None:
+                new = f"create the site {wanted.spec.site.name} in {data_dir}"
             update = Update(wanted, [new], [])
     _announce(data_dir, update)
     ending = (
@@ -306,7 +331,7 @@ def _detach(
     *,
     allow_strategies: bool,
 ) -> None:
-    from dwcp_operator.local.control import down, start_detached, wait_available
+    from dwcp_operator.local.control import down, start_detached, wait_available, waits_for_sites
     from dwcp_operator.local.errors import LocalError
 
     supervisor = start_detached(
@@ -324,7 +349,7 @@ def _detach(
             down(layout)
         raise
     _print_up(layout, status)
-    if gateway_port is not None:
+    if gateway_port is not None and not waits_for_sites(status):
         _await_gateway(layout, gateway_port)
     say(f"The supervisor runs in the background (pid {supervisor.pid}).")
 
@@ -335,16 +360,25 @@ def _print_event(line: str) -> None:
 
 def _print_up(layout: Layout, status: ClusterStatus) -> None:
     from dwcp._client.directory import data_flag
-    from dwcp_operator.local.control import printable
+    from dwcp_operator.local.control import printable, waits_for_sites
     from dwcp_operator.status.cluster_status import is_available
 
+    if waiting := waits_for_sites(status):
+        show(status.manifest(), f"This site is {cell_text(waiting)}")
+        return
     show(status.manifest(), _members_table(printable(layout, status)["members"]))
     data = data_flag(_relative(layout.root))
+    _print_warnings(status)
+    if is_available(status) and status.policy is not None:
+        say(f"Available. See the sites with: dwcp status {data}")
+    elif is_available(status):
+        say(f"Available. Try: dwcp put {data} colour blue; dwcp get {data} colour")
+
+
+def _print_warnings(status: ClusterStatus) -> None:
     for condition in status.conditions:
         if (condition.type, condition.status) in (("Available", "False"), ("Degraded", "True")):
             say(f"Warning: {cell_text(condition.message)}")
-    if is_available(status):
-        say(f"Available. Try: dwcp put {data} colour blue; dwcp get {data} colour")
 
 
 def _relative(path: Path) -> Path:
@@ -442,9 +476,11 @@ def _watch_status(read: Callable[[], dict[str, Any]], output: str) -> NoReturn:
 
 def _print_status(tree: Mapping[str, Any]) -> None:
     shown = {k: tree.get(k) for k in ("mode", "epoch", "term", "leader")}
+    shown["cluster version"] = tree.get("clusterVersion")
     where = "  ".join(f"{k} {'-' if v is None else v}" for k, v in shown.items())
     click.echo(f"{tree['namespace']}/{tree['cluster']}  {where}\n")
     click.echo(_members_table(tree["members"]) + "\n")
+    _print_sites(tree.get("policy"), tree.get("sites", ()))
     for member in tree["members"]:
         for what in ("illness", "suspicion"):
             if member.get(what):
@@ -469,6 +505,26 @@ def _print_status(tree: Mapping[str, Any]) -> None:
     click.echo(table(None, rows), nl=bool(rows))
     if tree.get("seenByClient"):
         click.echo("\nAs seen by a client. It cannot see processes, or changes that are pending.")
+
+
+def _print_sites(policy: Mapping[str, Any] | None, sites: Sequence[Mapping[str, Any]]) -> None:
+    if policy is None:
+        return
+    names = [site["name"] for site in sites if site["joined"]]
+
+    def row(site: Mapping[str, Any]) -> list[object]:
+        ready, versions = f"{site['ready']}/{len(site['members'])}", ", ".join(site["versions"])
+        trips_us = map(site["roundTripsUs"].get, names)
+        trips = (None if us is None else f"{us / 1000:.1f} ms" for us in trips_us)
+        applied = site.get("policyVersion")
+        return [site["name"], site["address"], ready, versions or None, applied, *trips]
+
+    headings = ["SITE", "ADDRESS", "READY", "VERSION", "POLICY", *(f"TO {n}" for n in names)]
+    lines = [f"this site: {policy['line']}", f"agreed policy: {policy.get('version', 'none')}"]
+    lines += [f"pending: {policy['pending']}"] if policy.get("pending") else []
+    lines += [f"  {change}" for change in policy["changes"]]
+    lines += [site["problem"] for site in sites if site.get("problem")]
+    click.echo("\n".join([table(headings, map(row, sites)), "", *map(cell_text, lines), ""]))
 
 
 def _describe_term_reasons(tree: Mapping[str, Any]) -> str:

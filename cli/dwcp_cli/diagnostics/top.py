@@ -199,6 +199,7 @@ class Top(App[None]):
     def _show_status(self, status: dict[str, Any]) -> None:
         conditions = ((c["type"], c["status"], c["message"]) for c in status.get("conditions", []))
         problems = [text for kind, value, text in conditions if (kind, value) in PROBLEMS]
+        problems += filter(None, [status.get("policy", {}).get("pending")])
         # Members choose some of these texts, and invalid markup would end the program.
         summary = Text.assemble(
             (f"{status['namespace']}/{status['cluster']}", "bold"),

@@ -36,20 +36,25 @@ def load_genesis(data_dir: Path) -> SignedGenesis:
 def load_admin_key(data_dir: Path, record: EpochRecord | None = None) -> Ed25519Signer:
     """Load the admin key. Raises NoClusterError.
 
-    If `record` names the next key of a rotation that is not finished, load that one.
+    If `record` names the next key of a rotation that is not finished, load that one. If it has
+    sites, load the site's key.
     """
     with suppress(KeyFileError):
         successor = Ed25519Signer.load(data_dir / "admin.next.key")
         if record is not None and record.admin == successor.public_key:
             return successor
     try:
-        return Ed25519Signer.load(data_dir / "admin.key")
+        return Ed25519Signer.load(
+            data_dir / ("site.key" if record and record.extension else "admin.key")
+        )
     except KeyFileError as error:
         raise NoClusterError(str(error)) from None
 
 
 def admin_key_of(data_dir: Path, record: EpochRecord) -> Ed25519Signer:
     """Load the admin key that `record` names. Raises AdminError if the directory lacks it."""
+    if record.extension:
+        raise AdminError("this cluster has sites and no admin key: change spec.policy")
     key = load_admin_key(data_dir, record)
     if key.public_key != record.admin:
         raise AdminError(

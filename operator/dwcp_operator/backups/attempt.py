@@ -17,11 +17,14 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from dwcp._client.directory import trust_in
 from dwcp._net.fetch_records import http_session
 from dwcp.errors import BadCluster
 from dwcp.wire.backup import PART_BYTES_MAX, BackupDamagedError, BackupHead, framed, parts_of
 from dwcp.wire.records import EpochRecord, Member
+from dwcp.wire.sites import owner_key
 from dwcp_console.maintenance import LAST_BACKUP_FILE
 from dwcp_operator.admin.directory import Warn, load_admin_key, load_genesis, load_records
 from dwcp_operator.admin.epochs import fetch_chain
@@ -33,6 +36,7 @@ from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_operator.backups.witnesses import Witnesses
+from dwcp_operator.resource.sites import inside_url
 from dwcp_replica.node.restore_backup import pieces_of
 from dwcp_replica.store.backup.documents import LOST
 from dwcp_runtime.expiry import time_text
@@ -192,7 +196,8 @@ class Attempt:
                     problem = "its state has documents in it"
                 elif self._is_padded(replay.importer.used_bytes - used_bytes):
                     problem = "it is much larger than its content"
-                elif problem is None and chain is None:
+                # A site can ask no other witness, and its own member is as safe as this process.
+                elif problem is None and chain is None and not record.extension:
                     problem = witnesses.state_problem(replay, member)
                 if problem is None:
                     return self._add_documents(replay, files)
@@ -228,14 +233,26 @@ class Attempt:
             except NoAnswerError:
                 raise BadCluster(f"the cluster cannot be reached. {_USE_VOLUMES}") from None
             record = self._record = records.current
-            folder = self._file.parent
+            folder, sources = self._file.parent, self._sources(record)
+            asked = replace(record, members=tuple(sources.values()))
             try:
                 files = await download.download_documents(
-                    http, record, self._permit, folder, self._trust
+                    http, asked, self._permit, folder, self._trust
                 )
             except NotTakenError as error:
                 raise NotTakenError(f"{error}. {_USE_VOLUMES}") from None
-            return record, files, *await download.members_of(http, records, self._trust)
+            members, index_min = await download.members_of(http, records, self._trust)
+            return record, files, [sources[m] for m in members if m in sources], index_min
+
+    def _sources(self, record: EpochRecord) -> dict[Member, Member]:
+        """The members that accept our permit, and where. A site's are on this host."""
+        if not record.extension:
+            return {member: member for member in record.members}
+        key = load_admin_key(self._data_dir, record).public_key
+        own = [member for member in record.members if owner_key(record, member.identity) == key]
+        if not own:
+            raise BadCluster(f"this site has no member in the cluster. {_USE_VOLUMES}")
+        return {member: replace(member, client=inside_url(member.client)) for member in own}
 
     async def _download(self, member: Member, after: int | None) -> None:
         async with http_session() as http:

@@ -104,6 +104,8 @@ def spec_of(record: EpochRecord) -> ClusterSpec:
         "quota": f"{quota_mib}Mi",
         "storage": {"size": f"{max(1024, 4 * quota_mib)}Mi"},
     }
+    if record.extension:  # the clients belong to the sites
+        del fields["clients"]
     if record.trust != "Crash" and not policy.detect:
         fields["mode"] = policy.first
     return ClusterSpec.model_validate(fields)

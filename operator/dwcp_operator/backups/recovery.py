@@ -89,6 +89,10 @@ def draft_recovery(
     Raises AdminError, BackupError, OSError, QuorumAliveError.
     """
     genesis = load_genesis(data_dir).record
+    if (data_dir / "site.key").exists():
+        raise BackupError(
+            "sites recover together: see docs/how-to/sites.md#recover-from-a-lost-quorum"
+        )
     load_admin_key(data_dir)  # the new cluster needs it
     backup = _backup_beside(new_dir)
     if backup.exists() or (new_dir.exists() and any(new_dir.iterdir())):

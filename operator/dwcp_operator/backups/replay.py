@@ -91,7 +91,8 @@ class Verified:
 class Replay:
     """Restores files, up to the time `at_ms`, and writes what it uses to `out`.
 
-    With `starts_cluster`, the origin has a first revision that was never used.
+    With `starts_cluster`, the origin has a first revision that was never used: `revision`, if
+    that is given and high enough.
 
     Methods raise BackupError, also once the monotonic clock passes `ends_s`. After an error the
     object cannot be used again.
@@ -105,11 +106,15 @@ class Replay:
         ends_s: float = math.inf,
         *,
         starts_cluster: bool = False,
+        revision: int | None = None,
     ) -> None:
         machine = load_machine(os.environ.get("DWCP_MACHINE"))
         records = LmdbRecords.temporary()  # because the state is not encrypted
         weakref.finalize(self, records.close)
-        jump = first_revision if starts_cluster else lambda revision: revision + 1
+
+        def jump(last: int) -> int:
+            return first_revision(last, revision) if starts_cluster else last + 1
+
         self.importer = Importer(records, Ed25519Verifier(), machine, jump)
         self._skips_documents = False
         self.document_lists = 0

@@ -74,7 +74,7 @@ class AdminKey:
         before, chain, keys = self._platform.state.status, self._chain(), self._stored()
         known = None if before is None else before.admin_key
         if chain is None:
-            return known
+            return known if self._genesis.is_admin else None
         members = None if before is None else before.membership
         self._remember_own(keys, () if members is None else members.joining)
         record, foreign = chain.current, [] if known is None else [*known.foreign_changes]
@@ -134,7 +134,7 @@ class AdminKey:
         """The epoch records, unless the members have yet to show the newest."""
         known = self._genesis.membership()
         is_current = self._genesis.published and known is not None and known.is_current
-        return self._genesis.chain if is_current else None
+        return self._genesis.chain if is_current and self._genesis.is_admin else None
 
     def concerns(self, status: AdminKeyStatus | None) -> Iterator[Concern]:
         """What the user must do about the key."""

@@ -98,15 +98,18 @@ class Clients:
             changed = await self._genesis.publish()
         except ActionError as error:
             failure = error  # it must not keep a client from being revoked
-        await self._set_rights(votes=votes)
-        await self.order(settled=votes and self._are_rights_set())
+        if self._genesis.is_admin:
+            await self._set_rights(votes=votes)
+            await self.order(settled=votes and self._are_rights_set())
+        elif self._keys() == self._genesis.own_clients(self._chain.current):
+            await self._remove_former()  # a site's list changes its clients: see site.py
         if failure is not None:
             raise failure
         return changed
 
     async def create_keys(self) -> None:
         """Create the keys that are missing, were revoked, or that an annotation asks to replace."""
-        await self._platform.restore_client_keys(clients_of(self._chain.current))
+        await self._platform.restore_client_keys(self._genesis.own_clients(self._chain.current))
         cluster, keys = self._platform.state.cluster, self._platform.client_keys()
         self._removed -= {*cluster.spec.clients}
         lost = self._lost()
@@ -125,7 +128,7 @@ class Clients:
         usable = {
             n for n, key in keys.items() if not is_revoked(self._chain, key.signer.public_key)
         }
-        named = clients_of(self._chain.current)
+        named = self._genesis.own_clients(self._chain.current)
         return {name: named[name] for name in wanted if name in named and name not in usable}
 
     def concerns(self) -> Iterator[Concern]:
@@ -174,7 +177,7 @@ class Clients:
 
     async def _remove_former(self) -> None:
         """Remove the keys of revoked clients, once for each client."""
-        former = {client.name for record in self._chain.records for client in record.clients}
+        former = {name for one in self._chain.records for name in self._genesis.own_clients(one)}
         for name in sorted(former - {*self._platform.state.cluster.spec.clients} - self._removed):
             await self._platform.remove_client(name)
             self._removed.add(name)
@@ -184,7 +187,7 @@ class Clients:
     async def _set_rights(self, *, votes: bool) -> None:
         """Read the rights from the log if a check is due, and apply the differences."""
         spec, before = self._platform.state.cluster.spec, self._platform.state.status
-        if spec.access is None or not votes:
+        if spec.access is None or spec.policy is not None or not votes:
             return
         wanted = wanted_rights(spec.clients, spec.access)
         roster = roster_of(self._chain.current, self._keys())
@@ -206,12 +209,14 @@ class Clients:
     def pending(self) -> tuple[str, ...]:
         """The client settings that are not applied yet, one phrase each."""
         spec, chain = self._platform.state.cluster.spec, self._genesis.chain
-        if chain is None or not self._genesis.published:
+        if chain is None or not self._genesis.published or not self._genesis.is_admin:
             return ()
         differing = {*clients_of(chain.current)} ^ {*spec.clients}
         phrases = [f"client {name}" for name in sorted(differing)]
-        if spec.access is not None and self._rights.is_outdated(
-            wanted_rights(spec.clients, spec.access)
+        if (
+            spec.access is not None
+            and spec.policy is None
+            and self._rights.is_outdated(wanted_rights(spec.clients, spec.access))
         ):
             phrases.append("rights of clients")
         return tuple(phrases)
@@ -219,7 +224,7 @@ class Clients:
     def status(self) -> tuple[AccessStatus, ...]:
         """The clients' rights as last read from the log, or else from the stored status."""
         before = self._platform.state.status
-        if self._platform.state.cluster.spec.access is None:
+        if self._platform.state.cluster.spec.access is None or not self._genesis.is_admin:
             return ()
         if self._rights.status is not None:
             return self._rights.status
@@ -237,6 +242,9 @@ class Clients:
         Raises BadCluster.
         """
         assert self._genesis.signed is not None, "the genesis is published"
+        standing = self._genesis.standing
+        if standing is not None and not (standing.is_admin or standing.listed):
+            raise BadCluster("this site is not part of the cluster")
         try:
             key = self._platform.client_keys().get(name)
             pem = self._platform.authority()

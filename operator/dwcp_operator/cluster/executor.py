@@ -13,6 +13,7 @@ from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.member_changes import MemberChanges
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer
+from dwcp_operator.cluster.site import SiteAgent
 from dwcp_operator.errors import ActionError, RefusedError
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.change import wanted_change
@@ -61,6 +62,13 @@ class Executor:
                 if await self._try(f"{name} {member}".rstrip(), self._do(step, seen, target)):
                     self._metrics.steps.labels(name).inc()
         await self._try("clients", self._serve_clients(votes=votes))
+
+    async def act_for(self, site: SiteAgent) -> bool:
+        """Let the site publish its notice and orders. True if it has stored a genesis."""
+        self.failures.pop("sites", None)
+        had_genesis = self._genesis.signed is not None
+        await self._try("sites", site.act())
+        return not had_genesis and self._genesis.signed is not None
 
     async def _serve_clients(self, *, votes: bool) -> None:
         self.files_changed = await self.clients.round(votes=votes)

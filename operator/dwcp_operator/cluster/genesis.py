@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 import msgspec
@@ -35,6 +36,7 @@ from dwcp.wire.signing import ZERO_HASH
 from dwcp_operator.errors import StoreError
 from dwcp_operator.plan.observation import GenesisHeld, Membership
 from dwcp_operator.plan.parameters import parameters_of
+from dwcp_operator.plan.site import Standing
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import MembershipStatus
@@ -54,10 +56,19 @@ class Genesis:
         """The verified origin from the backup that the cluster starts from."""
         self.published = False
         """True when clients can read the complete genesis."""
+        self._site: Standing | None = None
 
     def refresh(self) -> None:
         """Load the stored genesis. Raises StoreError if it belongs to another cluster."""
-        stored = self._platform.state.genesis
+        stored, cluster = self._platform.state.genesis, self._platform.state.cluster
+        if (site := cluster.spec.site) is not None:
+            self._site = Standing(
+                cluster=cluster.metadata.name,
+                name=site.name,
+                address=site.address,
+                key=self._platform.site_key().public_key,
+                wanted=cluster.spec.policy.encoded() if cluster.spec.policy else None,
+            )
         if stored is None:
             self.signed, self.chain, self.published = None, None, False
             return
@@ -73,6 +84,35 @@ class Genesis:
             with suppress(StoreError):  # the members have the signatures too, and it is overwritten
                 self.collect(self._checked(stored.published, stored.place))
 
+    @property
+    def standing(self) -> Standing | None:
+        """Where this site stands by the newest record. None without spec.site."""
+        if self._site is None or self.chain is None:
+            return self._site
+        return replace(
+            self._site,
+            genesis=self.chain.genesis.hash(),
+            record=self.chain.current,
+            is_founded=self.signed is not None and is_complete(self.signed),
+            is_creator=self.chain.genesis.cluster_id.hex() == self._platform.state.cluster_id,
+        )
+
+    @property
+    def is_admin(self) -> bool:
+        """True if this operator manages the whole cluster with the admin key."""
+        return (standing := self.standing) is None or standing.is_admin
+
+    def owns(self, member: str) -> bool:
+        """False for a member of another site."""
+        return (standing := self.standing) is None or standing.owns(member)
+
+    def own_clients(self, record: EpochRecord) -> dict[str, bytes]:
+        """The public keys of this operator's clients in a record, by their names in the spec."""
+        standing = self.standing
+        if standing is None or (standing := replace(standing, record=record)).is_admin:
+            return {client.name: client.key for client in record.clients}
+        return {one.name: one.key for one in standing.listed.clients} if standing.listed else {}
+
     def held(self) -> GenesisHeld | None:
         """The state of the genesis, for the planner."""
         if self.signed is None or self.chain is None:
@@ -82,7 +122,7 @@ class Genesis:
             signed = frozenset(m.name for m in members)
         else:
             places = zip(members, self.signed.member_sigs, strict=True)
-            signed = frozenset(m.name for m, sig in places if sig)
+            signed = frozenset(m.name for m, sig in places if sig or m.is_vacant)
         return GenesisHeld(
             hash=self.signed.record.hash(),
             identities={m.name: m.identity for m in members},
@@ -191,6 +231,12 @@ class Genesis:
             raise StoreError(f"a member holds a genesis that is not this cluster's: {problem}")
         await self._store(signed, chain)
 
+    async def share(self, signed: SignedGenesis, chain: RecordChain | None = None) -> None:
+        """Store a genesis that the sites' notices vouch for. Raises ActionError."""
+        if problem := check_genesis(signed, Ed25519Verifier()) or self._foreign(signed.record):
+            raise StoreError(f"the genesis of the sites cannot be used: {problem}")
+        await self._store(signed, chain or RecordChain(signed.record, Ed25519Verifier()))
+
     async def _store(self, signed: SignedGenesis, chain: RecordChain) -> None:
         epochs = records_file(chain.shortest()) if chain.certified else None
         await self._platform.store_genesis(msgspec.msgpack.encode(signed), epochs)
@@ -212,7 +258,7 @@ class Genesis:
         files = {GENESIS_FILE: msgspec.msgpack.encode(self.signed)}
         if self.chain.certified:
             files[EPOCHS_FILE] = records_file(self.chain.shortest())
-        named = {client.name: client.key for client in self.chain.current.clients}
+        named = self.own_clients(self.chain.current)
         keys = self._platform.client_keys()
         clients = [name for name, key in keys.items() if named.get(name) == key.signer.public_key]
         changed = await self._platform.publish(files, clients)
@@ -238,6 +284,8 @@ class Genesis:
         """Why a genesis record belongs to another cluster, or None if it belongs to this one."""
         state = self._platform.state
         metadata, cluster_id = state.cluster.metadata, state.cluster_id
+        if self._site is not None:  # it has not chosen the id, the namespace or the other members
+            return None if record.cluster == metadata.name else f"it belongs to {record.cluster}"
         if record.cluster_id.hex() != cluster_id:
             return f"it has cluster id {record.cluster_id.hex()}, not {cluster_id}"
         if (record.cluster, record.namespace) != (metadata.name, metadata.namespace):

@@ -11,7 +11,7 @@ import hmac
 
 import msgspec
 
-from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.epoch_chain import Invitation, RecordChain
 from dwcp.wire.members import admin_orders as changes
 from dwcp.wire.records import Member
 from dwcp_operator.cluster.genesis import Genesis, member_of
@@ -35,7 +35,10 @@ class MemberChanges:
         probe = self._observer.probe(member)
         if probe is None or token is None:
             raise ProbeError(f"{member} has no address or no token yet")
-        invitation = changes.invitation(signed, self._chain, self._genesis.admin_key())
+        if self._genesis.is_admin:
+            invitation = changes.invitation(signed, self._chain, self._genesis.admin_key())
+        else:  # a site vouches for the records with the MAC alone
+            invitation = Invitation(signed, tuple(self._chain.certified))
         body = msgspec.msgpack.encode(invitation)
         # A new replica knows no admin key yet. Without the MAC, anybody who reaches its port could
         # invite it into another cluster.

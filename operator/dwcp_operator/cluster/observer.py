@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 import aiohttp
@@ -17,10 +19,11 @@ from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import json_decoder_of
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.records import Identity, SignedGenesis, is_complete
+from dwcp.wire.records import Identity, Member, SignedGenesis, is_complete
 from dwcp.wire.status import StatusView
 from dwcp_operator.cluster.genesis import Genesis
-from dwcp_operator.cluster.probe import TIMEOUT, Probe, ProbeError, checked_genesis
+from dwcp_operator.cluster.polls import Polls
+from dwcp_operator.cluster.probe import TIMEOUT, Probe, ProbeError, checked_genesis, remote_probe
 from dwcp_operator.plan.backoff import restart
 from dwcp_operator.plan.observation import GenesisSeen, MemberObserved, Observed, Report, Volume
 from dwcp_operator.platform import Platform
@@ -34,6 +37,7 @@ ANSWER_S_MAX: Final = 5.0
 """A late answer counts only this long after the question. The member may have stopped since."""
 
 _Shown = tuple[bytes | None, GenesisSeen | None, Report | None]
+_Remote = tuple[Report | None, tuple[CertifiedRecord, ...]]
 
 
 def utc_now() -> str:
@@ -63,6 +67,7 @@ class Observer:
         self._asking: dict[str, asyncio.Task[_Shown | str | None]] = {}
         self._asked_s: dict[str, float] = {}
         self._late: set[str] = set()
+        self._polls: Polls[Member, _Remote] = Polls(0.1)
         self.problems: dict[str, str] = {}
         """Problems with members whose answers failed verification."""
 
@@ -72,9 +77,12 @@ class Observer:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self._polls.close()
 
     def probe(self, member: str) -> Probe | None:
         """A probe for the member's current address, or None if it has no address."""
+        if (remote := self._remote_members().get(member)) is not None:
+            return None if remote.is_vacant else remote_probe(self._http, remote)
         url = self._platform.contact(member).current_url
         return None if url is None else Probe(self._http, member, url)
 
@@ -84,7 +92,8 @@ class Observer:
 
     def replicas(self) -> list[MemberObserved]:
         """The members and those that are to join, as the platform sees them. Asks none of them."""
-        return list(map(self._platform.member, (*self._members, *self._platform.state.joining)))
+        own = filter(self._genesis.owns, self._members)
+        return list(map(self._platform.member, (*own, *self._platform.state.joining)))
 
     @property
     def _members(self) -> tuple[str, ...]:
@@ -97,12 +106,16 @@ class Observer:
         status = self._platform.state.status
         known = status.membership if status is not None else None
         await self._follow(known.epoch if known is not None else 0)
+        remote = await self._observe_remote()
         members = await self._observe_members()
         # One member's word is enough here: it only makes us ask for records, and each record must
         # be certified by the epoch before it.
         newest = max((m.report.epoch for m in members if m.report is not None), default=0)
         if await self._follow(newest):
             members = await self._observe_members()  # some may sign with another key now
+        if self._genesis.standing is not None:
+            seen = {m.name: m for m in (*remote, *members)}
+            members = [seen.get(n, MemberObserved(name=n, is_remote=True)) for n in self._members]
         joining = await asyncio.gather(*map(self._learner, self._platform.state.joining))
         signed = self._genesis.signed is not None
         backup = await self._platform.served_backup(begun=signed)
@@ -120,7 +133,9 @@ class Observer:
         )
 
     async def _observe_members(self) -> list[MemberObserved]:
-        members = [self._platform.member(name) for name in self._members]
+        members = [
+            self._platform.member(name) for name in self._members if self._genesis.owns(name)
+        ]
         running = {member.name for member in members if member.running}
         self._late &= running
         known = {*self._members, *self._platform.state.joining}
@@ -130,6 +145,44 @@ class Observer:
         for name in self._asking.keys() - running:
             self._asking.pop(name).cancel()
         return await asyncio.gather(*map(self._member, members))
+
+    # --- members of other sites ------------------------------------------------------------------
+
+    def _remote_members(self) -> dict[str, Member]:
+        standing = self._genesis.standing
+        if standing is None or standing.record is None:
+            return {}
+        return {m.name: m for m in standing.record.members if not standing.owns(m.name)}
+
+    async def _observe_remote(self) -> list[MemberObserved]:
+        """Their latest answers. Records come along, so a false epoch delays only its sender."""
+        chain, members = self._genesis.chain, self._remote_members().values()
+        if chain is None:
+            return []
+        asked = {m: partial(self._ask_remote, m, chain) for m in members if not m.is_vacant}
+        reports = {}
+        for member, ((report, records), age_s) in (await self._polls.ask(asked)).items():
+            chain.extend(records)
+            if report is not None and age_s <= ANSWER_S_MAX:
+                reports[member] = replace(report, age_ms=int(age_s * 1000))
+        return [
+            MemberObserved(
+                name=member.name,
+                is_remote=True,
+                running=not member.is_vacant,
+                endpoint="" if member.is_vacant else member.client,
+                report=reports.get(member),
+            )
+            for member in members
+        ]
+
+    async def _ask_remote(self, member: Member, chain: RecordChain) -> _Remote:
+        probe, report = remote_probe(self._http, member), None
+        with suppress(ProbeError):
+            report = await probe.report(chain.genesis, utc_now(), chain.current)
+            if report is not None and report.epoch > chain.current.epoch:
+                return report, await probe.records(chain.current.epoch)
+        return report, ()
 
     # --- epochs ----------------------------------------------------------------------------------
 

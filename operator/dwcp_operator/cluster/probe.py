@@ -24,18 +24,23 @@ from dwcp._net.http_body import read_body
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import decoder_of, json_decoder_of
 from dwcp.wire.epochs import CertifiedRecord, Records
+from dwcp.wire.members.notices import NONCE_HEADER, NOTICE_BYTES_MAX, NOTICE_PATH, put_signing_bytes
 from dwcp.wire.members.rekey import NextKey, next_key_fault, request_key
-from dwcp.wire.records import EpochRecord, Identity, SignedGenesis, check_genesis, scope_of
+from dwcp.wire.records import EpochRecord, Identity, Member, SignedGenesis, check_genesis, scope_of
 from dwcp.wire.signing import Signer
 from dwcp.wire.status import StatusView
 from dwcp_operator.errors import ActionError
 from dwcp_operator.plan.observation import EvidenceSeen, Report, SwitchSeen
+from dwcp_operator.status.grouping import plain
 
 BODY_BYTES_MAX: Final = 1024 * 1024
 NONCE_BYTES: Final = 32
 MESSAGE_CHARS_MAX: Final = 300
 """The maximum length of an error message that is quoted from a member."""
 TIMEOUT: Final = aiohttp.ClientTimeout(total=2.0)
+REMOTE_S_MAX: Final = 4.0
+"""The timeout for another site. A new connection takes three round trips."""
+ROUND_TRIP_US_MAX: Final = 60_000_000
 
 
 _decode_status: Callable[[bytes], StatusView] = json_decoder_of(StatusView)
@@ -63,12 +68,22 @@ class Answer:
 
 
 class Probe:
-    """One replica's client API at `url`."""
+    """One replica's client API at `url`. `certificate` is the fingerprint that it must have."""
 
-    def __init__(self, http: aiohttp.ClientSession, name: str, url: str) -> None:
+    def __init__(
+        self,
+        http: aiohttp.ClientSession,
+        name: str,
+        url: str,
+        *,
+        certificate: bytes | None = None,
+        timeout_s: float | None = None,
+    ) -> None:
         self._http = http
         self.name = name
-        self._url = url
+        self.url = url
+        self._pin = aiohttp.Fingerprint(certificate) if certificate else None
+        self._timeout = aiohttp.ClientTimeout(total=timeout_s) if timeout_s else TIMEOUT
 
     async def report(
         self, genesis: EpochRecord, now: str, record: EpochRecord | None = None
@@ -194,6 +209,17 @@ class Probe:
             raise ProbeError(f"{self.name} answered with another genesis")
         return returned
 
+    async def notice(self) -> bytes:
+        """The notice of the replica's site, unverified. Empty if it has none. Raises ProbeError."""
+        return (await self._get("notice")).body[:NOTICE_BYTES_MAX]
+
+    async def leave_notice(self, signed: bytes, site: Signer) -> None:
+        """Give one of the site's own replicas this notice, unless it has it. Raises ProbeError."""
+        answer = await self._get("notice")
+        if answer.body != signed:
+            sig = site.sign(put_signing_bytes(plain(answer.headers.get(NONCE_HEADER, "")), signed))
+            await self.post("PUT", NOTICE_PATH, sig + signed)
+
     async def _get(self, what: str, query: str = "") -> Answer:
         answer = await self._request("GET", f"/dwcp/v1/{what}{query}")
         if answer.status != 200:
@@ -209,21 +235,27 @@ class Probe:
         headers: dict[str, str] | None = None,
     ) -> Answer:
         try:
-            # TLS is not verified: a signature, proof or MAC authenticates each answer, and the
+            # Without a pin, a signature, proof or MAC still authenticates each answer. The
             # certificate of a waiting member is not known yet. See Identity for the one exception.
             async with self._http.request(
                 method,
-                self._url + path,
+                self.url + path,
                 data=data,
                 headers=headers,
-                timeout=TIMEOUT,
-                ssl=False,
+                timeout=self._timeout,
+                ssl=self._pin or False,
             ) as response:
                 body = await read_body(response, BODY_BYTES_MAX)
                 return Answer(response.status, response.headers, body)
-        except (aiohttp.ClientError, TimeoutError) as error:
+        except (aiohttp.ClientError, OSError) as error:
             what = str(error) or type(error).__name__
             raise ProbeError(f"{self.name} does not answer: {what}") from None
+
+
+def remote_probe(http: aiohttp.ClientSession, member: Member) -> Probe:
+    """A probe for another site's member. That site chose the address, so TLS is checked."""
+    pin = member.certificate
+    return Probe(http, member.name, member.client, certificate=pin, timeout_s=REMOTE_S_MAX)
 
 
 async def post_to_all(probes: Mapping[str, Probe | None], path: str, body: bytes) -> None:
@@ -313,9 +345,10 @@ def _report(status: StatusView, now: str) -> Report | None:
         stable_checkpoint=status.stable_checkpoint,
         stable_state=status.stable_state or "",
         ready=status.ready,
-        mute=status.mute,
+        mute=status.mute and plain(status.mute),
         evidence=tuple(
-            EvidenceSeen(e.member, e.kind, e.view, e.index) for e in status.evidence[:64]
+            EvidenceSeen(plain(e.member), plain(e.kind), e.view, e.index)
+            for e in status.evidence[:64]
         ),
         seen_at=now,
         settled=status.settled,
@@ -333,6 +366,13 @@ def _report(status: StatusView, now: str) -> Report | None:
         view_reason=_view_reason(status),
         round_trip_us=None if status.modes is None else status.modes.reach.rtt_us,
         clock_skew_ms=status.clock_skew_ms,
+        clock_ms=status.clock_ms,
+        version=plain(status.version, 32),
+        round_trips_us={
+            peer.name: peer.rtt_us
+            for peer in status.peers[:64]
+            if peer.rtt_us is not None and 0 <= peer.rtt_us <= ROUND_TRIP_US_MAX
+        },
     )
 
 

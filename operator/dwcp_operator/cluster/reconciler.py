@@ -25,6 +25,7 @@ from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer, utc_now
 from dwcp_operator.cluster.request_check import RequestCheck
+from dwcp_operator.cluster.site import SiteAgent
 from dwcp_operator.errors import StoreError, UndecidedError, UnreadableError
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, desired, rollout
@@ -42,12 +43,13 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_operator.status.cluster_status import cluster_status, has_quorum, is_available
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.conditions import Situation, situation
+from dwcp_operator.status.conditions import Reason, Situation, situation
 from dwcp_operator.status.confirmation import QuorumLossFilter
 from dwcp_operator.status.event_reasons import EventReason
 from dwcp_operator.status.failures import FailureClock, failing_since, observed_at, with_failing
 from dwcp_operator.status.grouping import grouped
 from dwcp_operator.status.readiness import Readiness
+from dwcp_operator.status.sites import site_concerns, with_sites
 from dwcp_operator.status.transitions import Transition, transitions
 from dwcp_operator.status.upgrade import upgrade_status
 from dwcp_operator.status.warning_events import Warnings, votes_needed
@@ -68,7 +70,7 @@ CONFIRM_S: Final = 0.1
 LAST_SEEN_S: Final = 60.0
 """How often the status is written just to show that members still answer."""
 LONG_WAITS: Final = frozenset(
-    {WaitReason.WINDOW, WaitReason.PAUSED, WaitReason.GROWTH, WaitReason.GATEWAYS}
+    {WaitReason.WINDOW, WaitReason.PAUSED, WaitReason.GROWTH, WaitReason.GATEWAYS, WaitReason.SITES}
 )
 TROUBLE_ROUNDS_SHOWN: Final = 5
 """An error that lasts this many rounds is not transient, and appears in the status."""
@@ -97,6 +99,7 @@ class Reconciler:
         self._genesis = Genesis(platform)
         self._observer = Observer(platform, self._genesis, http)
         self._executor = Executor(platform, self._genesis, self._observer, metrics)
+        self._site = SiteAgent(platform, self._genesis, self._observer, http)
         self._admin_key = self._executor.admin_key
         self._agreed = AgreedSettings(
             self._executor.clients.connect_administrator, partial(_log.info, "agreed: %s")
@@ -135,6 +138,7 @@ class Reconciler:
     async def _disconnect(self) -> None:
         await self._agreed.close()
         await self._check.close()
+        await self._site.close()
         await self._observer.close()
 
     async def round(self) -> float | None:
@@ -193,10 +197,12 @@ class Reconciler:
             again = acts or bool(failures) or self._executor.files_changed
             again = again or (self._quorum_since is not None and bool(self._admin_key.pending()))
             self._stale = self._stale or again
+        if not paused and await self._executor.act_for(self._site):
+            return await self._round(full=True)
         state = self._platform.state
         documents, before = state.cluster.spec.documents, state.status
         ready = self._genesis.published and has_quorum(before)
-        if documents is not None and ready and not paused:
+        if documents is not None and ready and not paused and self._genesis.is_admin:
             self._agreed.want(documents.settings())
         seen = self._with_waits(seen)
         self._settled = not seen.steps and not self._losses(seen)
@@ -212,7 +218,9 @@ class Reconciler:
 
     def _losses(self, seen: Situation) -> tuple[Concern, ...]:
         """Problems that the user may solve without causing an event, as by restoring a Secret."""
-        return (*self._platform.concerns(seen), *self._executor.clients.concerns())
+        standing = self._genesis.standing
+        of_site = site_concerns(standing, was_listed=self._site.was_listed) if standing else ()
+        return (*of_site, *self._platform.concerns(seen), *self._executor.clients.concerns())
 
     def _with_waits(self, seen: Situation) -> Situation:
         return replace(seen, steps=(*seen.steps, *self._platform.waits(seen)))
@@ -232,7 +240,8 @@ class Reconciler:
         else:
             asked = status.membership.joining if status and status.membership else ()
             joining = tuple(name for name in asked if name not in known.used)
-            self._platform.set_members(known.members, joining, known.plain)
+            own = tuple(filter(self._genesis.owns, known.members))
+            self._platform.set_members(own, joining, known.plain)
         self._read_at, self._stale = began, False
         return True
 
@@ -248,14 +257,20 @@ class Reconciler:
 
     async def _observe_and_plan(self, target: Rollout) -> Situation:
         """Observe the members, and plan."""
-        wanted = self._wanted(target)
+        wanted, standing = self._wanted(target), self._genesis.standing
         watched_s = time.monotonic() - (self._quorum_since or time.monotonic())
         observed = await self._observer.observe()
+        # A new record can change what a site may do, even if the members stay.
+        if self._genesis.standing != standing and await self._read():
+            return await self._observe_and_plan(
+                rollout(self._platform.state.cluster, self._platform.state.status)
+            )
         observed = with_failing(observed, *self._failure_times(observed), watched_s)
         # A new operator keeps the last verdict until its own first request has a result.
         before = RequestResult() if is_available(self._platform.state.status) else None
         observed = replace(observed, request=self._check.result or before)
-        return situation(wanted, observed, plan(wanted, observed))
+        waits = await self._site.observe(wanted, observed)
+        return situation(wanted, observed, (*plan(wanted, observed), *waits))
 
     def _failure_times(self, observed: Observed) -> tuple[ClusterStatus | None, str]:
         """The last status and the time of this observation, by the same wall clock."""
@@ -267,12 +282,16 @@ class Reconciler:
         if not seen.begun or len(seen.good) < quorum(seen.n):
             return seen
         ill = sum(bool(m.report and m.report.illness) for m in seen.observed.members)
-        timeout_ms = self._platform.state.cluster.spec.request_timeout_ms
-        self._check.start_if_due(timeout_ms, is_urgent=ill > faulty_max(seen.n))
+        self._check.start_if_due(self._request_timeout_ms, is_urgent=ill > faulty_max(seen.n))
         if full:  # a busy operator's next round can be far away
             await self._check.wait_for_first(BUSY_S)
         request = self._check.result or seen.observed.request
         return replace(seen, observed=replace(seen.observed, request=request))
+
+    @property
+    def _request_timeout_ms(self) -> int:
+        standing, spec = self._genesis.standing, self._platform.state.cluster.spec
+        return (standing.agreed if standing and standing.agreed else spec).request_timeout_ms
 
     def _wanted(self, target: Rollout) -> Desired:
         cluster, chain = self._platform.state.cluster, self._genesis.chain
@@ -281,6 +300,8 @@ class Reconciler:
         asked = desired(cluster, target, time.time_ns() // 1_000_000, members)
         state = self._platform.state
         asked = replace(asked, adopt=state.is_adopted, restore=asked.restore or state.is_recovered)
+        if (standing := self._genesis.standing) is not None:
+            asked = standing.desired(asked)
         wanted = with_settings(asked, record, cluster.spec, self._observer.replicas())
         pending = (*self._executor.clients.pending(), *self._admin_key.pending())
         return replace(wanted, settings=(*wanted.settings, *pending))
@@ -293,7 +314,7 @@ class Reconciler:
         try:
             seen = await self._observe_and_plan(target)
             if seen.begun and len(seen.good) >= quorum(seen.n):
-                await self._check.run(self._platform.state.cluster.spec.request_timeout_ms)
+                await self._check.run(self._request_timeout_ms)
             observed = replace(seen.observed, request=self._check.result)
             return self._status(self._with_waits(replace(seen, observed=observed)), target)
         finally:
@@ -376,13 +397,18 @@ class Reconciler:
         admin_key, certificates = self._admin_key.status(now), state.certificates
         keys = {"admin_key": admin_key, "certificates": certificate_status(certificates)}
         status = status.model_copy(update={**update, **keys})
+        if (chain := self._genesis.chain) is not None:
+            ids = {"cluster_id": chain.genesis.cluster_id.hex()}
+            status = status.model_copy(update={**ids, "cluster_version": chain.current.version})
+        if self._site.notices is not None:
+            status = with_sites(status, before, seen, self._site.notices, now)
         expiring = certificate_concerns(certificates, time.time())
         lost = self._losses(seen)
         refused = [Concern(EventReason.SPEC_REFUSED, "Spec refused", r) for r in state.refusals]
         concerns = (*self._admin_key.concerns(admin_key), *refused, *lost, *expiring)
         for concern in (*concerns, *state.concerns):
             status = _with_trouble(before, status, concern.message, concern.reason)
-            if status.summary == "Healthy":
+            if status.summary == "Healthy" or concern.reason is Reason.SITE_EVICTED:
                 status = status.model_copy(update={"summary": concern.summary})
         return self._readiness.added(
             before,
@@ -466,7 +492,9 @@ def _without_progress(status: ClusterStatus) -> ClusterStatus:
     members = tuple(member.model_copy(update=quiet) for member in status.members)
     sizes = {"size_bytes": 0, "data_bytes": 0}
     store = None if status.store is None else status.store.model_copy(update=sizes)
-    return status.model_copy(update={"members": members, "mode_reason": "", "store": store})
+    sites = tuple(site.model_copy(update={"round_trips_us": {}}) for site in status.sites or ())
+    update = {"members": members, "mode_reason": "", "store": store, "sites": sites}
+    return status.model_copy(update=update)
 
 
 def _progress(status: ClusterStatus) -> tuple[object, ...]:

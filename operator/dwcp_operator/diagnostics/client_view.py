@@ -28,7 +28,7 @@ from dwcp_operator.admin.directory import load_trust
 from dwcp_operator.admin.epochs import MODES, fetch_chain
 from dwcp_operator.admin.errors import NoAnswerError, NoClusterError
 from dwcp_operator.cluster.observer import utc_now
-from dwcp_operator.cluster.probe import MESSAGE_CHARS_MAX, Probe, ProbeError
+from dwcp_operator.cluster.probe import MESSAGE_CHARS_MAX, Probe, ProbeError, remote_probe
 from dwcp_operator.cluster.request_check import REQUEST_TIMEOUTS, TIMEOUT_MS_MIN
 from dwcp_operator.plan.observation import (
     Desired,
@@ -69,7 +69,7 @@ class ClientView:
             record = await self._newest_record(http)
 
             async def ask(member: Member) -> Report | str:
-                probe = Probe(http, member.name, member.client)
+                probe = self._probe(http, member)
                 try:
                     report = await probe.report(self._genesis, utc_now(), record)
                 except ProbeError as error:
@@ -87,7 +87,7 @@ class ClientView:
         async with http_session() as http:
 
             async def ask(member: Member) -> tuple[str, Any]:
-                probe = Probe(http, member.name, member.client)
+                probe = self._probe(http, member)
                 try:
                     report = await probe.status(self._genesis, member.identity)
                 except ProbeError as error:
@@ -96,6 +96,10 @@ class ClientView:
 
             record = await self._newest_record(http)
             return dict(await asyncio.gather(*map(ask, record.members)))
+
+    def _probe(self, http: aiohttp.ClientSession, member: Member) -> Probe:
+        has_sites = bool(self._chain.current.extension)
+        return remote_probe(http, member) if has_sites else Probe(http, member.name, member.client)
 
     async def _newest_record(self, http: aiohttp.ClientSession) -> EpochRecord:
         known = self._chain.shortest()
@@ -174,6 +178,7 @@ def status_of(
         **{key: known.get(key) for key in ("mode", "epoch", "term", "leader")},
         **known,
         "summary": summary,
+        "clusterVersion": record.version,
         "seenByClient": True,
         "members": [
             member.model_dump(mode="json", by_alias=True)

@@ -435,6 +435,10 @@ class KubePlatform:
 
     # --- keys ------------------------------------------------------------------------------------
 
+    def site_key(self) -> Ed25519Signer:
+        """Raises StoreError. The CRD has no spec.site either."""
+        raise StoreError("sites are not supported on Kubernetes yet: remove spec.site")
+
     def admin_keys(self) -> AdminKeys:
         """The admin's keys. Raises StoreError if they are missing."""
         return credentials.admin_of(credentials.admin_secret(self._current))

@@ -19,6 +19,8 @@ from dwcp_operator.local.layout import Layout, open_layout
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.status.cluster_status import has_quorum
 
+_BY_POLICY = "the sites set the number of members together: change spec.policy"
+
 
 class NotAMemberError(RefusedChangeError):
     """The cluster has no member with that name."""
@@ -30,6 +32,8 @@ class NoQuorumError(RefusedChangeError):
 
 def scale(layout: Layout, replicas: int, timeout_s: float, emit: control.Emit) -> ClusterStatus:
     """Change the number of members."""
+    if open_layout(layout.root)[2].spec.policy is not None:
+        raise RefusedChangeError(_BY_POLICY)
     generation = manifest_edits.edit(layout, manifest_edits.scale(replicas))
     return control.follow(layout, generation, timeout_s, emit)
 
@@ -51,6 +55,10 @@ async def request_member_change(layout: Layout, remove: Sequence[str], differenc
     if not has_quorum(status):
         raise NoQuorumError(f"the members cannot agree on a change: {available.message}")
     replicas = len(status.members) + difference
+    if (spec := open_layout(layout.root)[2].spec).policy is not None:
+        if difference:
+            raise RefusedChangeError(_BY_POLICY)
+        replicas = spec.replicas
     return manifest_edits.edit(layout, manifest_edits.remove_members(remove, replicas))
 
 
@@ -64,6 +72,8 @@ def rotate_member_key(layout: Layout, name: str, timeout_s: float) -> None:
 
 def rotate_admin_key(layout: Layout, timeout_s: float) -> EpochRecord:
     """Replace the admin key, and wait until the old one is erased. Raises KeyFileError too."""
+    if control.newest_record(layout).extension:
+        raise RefusedChangeError("this cluster has sites and no admin key: change spec.policy")
     status = asyncio.run(control.observe(layout)).admin_key
     old = Ed25519Signer.load(layout.admin_key).public_key
     if status is not None and not status.held:
@@ -83,6 +93,12 @@ def _check_members(status: ClusterStatus, names: Sequence[str]) -> None:
             f"{unknown[0]} is not a member of epoch {status.epoch}: its members are "
             f"{', '.join(members)}"
         )
+    if status.policy is not None and status.policy.version is not None:
+        own = [
+            n for one in status.sites or () if one.name == status.policy.site for n in one.members
+        ]
+        if others := [name for name in names if name not in own]:
+            raise NotAMemberError(f"{others[0]} is not this site's member: ask its own site")
 
 
 def add_client(
@@ -92,6 +108,7 @@ def add_client(
     # Once spec.access exists, every client that it does not name gets all rights. That would
     # silently lift the limits that were set through the API.
     needs_check = rights is not None and open_layout(layout.root)[2].spec.access is None
+    needs_check = needs_check and not control.newest_record(layout).extension
     if needs_check and (limited := asyncio.run(_limited_clients(layout))):
         raise RefusedChangeError(
             f"the rights of {', '.join(limited)} were not set in the manifest, and would be lost: "
@@ -109,13 +126,13 @@ def revoke_client(layout: Layout, name: str, timeout_s: float) -> EpochRecord:
 
 def rotate_client_key(layout: Layout, name: str, timeout_s: float) -> EpochRecord:
     """Give a client a new key."""
-    before = _client_keys(control.newest_record(layout)).get(name)
+    before = control.own_clients(layout, control.newest_record(layout)).get(name)
     manifest_edits.edit(layout, manifest_edits.rotate_client_key(name))
     return _wait_for_clients(layout, lambda keys: keys.get(name) not in (None, before), timeout_s)
 
 
 async def _limited_clients(layout: Layout) -> list[str]:
-    keys = _client_keys(control.newest_record(layout))
+    keys = control.own_clients(layout, control.newest_record(layout))
     try:
         async with Client.from_directory(layout.root, documents=False) as client:
             return [name for name, key in keys.items() if await client.access(key) is not None]
@@ -123,11 +140,9 @@ async def _limited_clients(layout: Layout) -> list[str]:
         raise RefusedChangeError(f"the current rights of clients cannot be read: {error}") from None
 
 
-def _client_keys(record: EpochRecord) -> dict[str, bytes]:
-    return {client.name: client.key for client in record.clients}
-
-
 def _wait_for_clients(
     layout: Layout, matches: Callable[[dict[str, bytes]], bool], timeout_s: float
 ) -> EpochRecord:
-    return control.wait_for_record(layout, lambda record: matches(_client_keys(record)), timeout_s)
+    return control.wait_for_record(
+        layout, lambda record: matches(control.own_clients(layout, record)), timeout_s
+    )

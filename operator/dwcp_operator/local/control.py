@@ -38,6 +38,7 @@ from dwcp_operator.local.processes import (
 )
 from dwcp_operator.local.status_file import forget_health, read_status, status_tree
 from dwcp_operator.local.supervisor import Supervisor
+from dwcp_operator.plan.steps import WaitReason
 from dwcp_operator.resource.cluster import PAUSED_ANNOTATION, ClusterStatus
 from dwcp_operator.status.cluster_status import available_reason, has_quorum
 from dwcp_operator.status.conditions import Reason
@@ -91,7 +92,9 @@ def _without_supervisor(status: ClusterStatus, layout: Layout) -> ClusterStatus:
         "message": f"no supervisor runs: start it with `dwcp up {layout.flag}`",
     }
     updates = {"Progressing": idle, "Ready": idle}
-    if status.replicas == 0:  # the advice for lost members would alarm after `dwcp down`
+    if (
+        status.replicas == 0 and status.policy is None
+    ):  # the advice for lost members would alarm after `dwcp down`
         updates["Available"] = {"message": f"no member runs: run `dwcp up {layout.flag}`"}
     shown = (c for c in status.conditions if c.type != "Stalled")
     conditions = tuple(c.model_copy(update=updates.get(c.type, {})) for c in shown)
@@ -108,6 +111,19 @@ def newest_record(layout: Layout) -> EpochRecord:
     except BadCluster as error:
         raise NotADataDirectoryError(str(error)) from None
     return directory.records[-1].record if directory.records else directory.genesis.record
+
+
+def own_clients(layout: Layout, record: EpochRecord) -> dict[str, bytes]:
+    """The public keys of this directory's clients in a record, by their names in the manifest."""
+    site = open_layout(layout.root)[2].spec.site if record.extension else None
+    end = f".{site.name}" if site else ""
+    return {c.name.removesuffix(end): c.key for c in record.clients if c.name.endswith(end)}
+
+
+def waits_for_sites(status: ClusterStatus) -> str | None:
+    """The message, if nothing is left to do until somebody acts at another site."""
+    doing = (c for c in status.conditions if c.type == "Progressing")
+    return next((c.message for c in doing if c.reason == WaitReason.SITES), None)
 
 
 def wait_for_record(
@@ -128,7 +144,7 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
     Raises RefusedChangeError, OSError.
     """
     names = open_layout(layout.root)[2].spec.clients
-    if name not in {client.name for client in newest_record(layout).clients} & {*names}:
+    if name not in own_clients(layout, newest_record(layout)).keys() & {*names}:
         raise RefusedChangeError(f"{name} is not a client: the clients are {', '.join(names)}")
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     if any((directory / file).exists() for file in (CLIENT_KEY_FILE, GENESIS_FILE)):
@@ -155,18 +171,25 @@ class _Start:
     def is_complete(self, status: ClusterStatus | None) -> bool:
         """True if the cluster serves, and all members are ready or have had their time."""
         self._status = status
+        if status is not None and (waits_for_sites(status) or status.summary == "Evicted"):
+            return True
         if status is None or available_reason(status) not in _SERVING:
             return False
         now = time.monotonic()
         if self._stragglers_until is None:
             self._stragglers_until = min(now + STRAGGLERS_S, self.deadline - 1.0)
-        return status.ready_replicas == len(status.members) or now >= self._stragglers_until
+        vacant = status.policy.vacant if status.policy else 0
+        return (
+            status.ready_replicas + vacant == len(status.members) or now >= self._stragglers_until
+        )
 
     def progress(self) -> str:
         """Describe which members the start is waiting for, and how much time is left."""
         status, left_s = self._status, max(0, self.deadline - time.monotonic())
         line = f"waiting for {'all members' if has_quorum(status) else 'a quorum'}"
         line += f" ({left_s:.0f} s left)"
+        if status is not None and status.policy is not None and status.policy.pending:
+            return f"{line}: {status.policy.pending}"
         if status is None or not status.members:
             return line
         missing = [member.name for member in status.members if not member.ready]
@@ -185,8 +208,11 @@ _SERVING: Final = (Reason.REQUESTS_SUCCEED, Reason.STORE_FULL)
 
 
 def _is_new(layout: Layout) -> bool:
-    """True for a cluster that has never run. Any other may be serving reads, or catching up."""
-    return not layout.genesis.exists()
+    """True for a cluster that has never run. Any other may be serving reads, or catching up.
+
+    A site keeps running too, because the other sites may be waiting for it.
+    """
+    return not layout.genesis.exists() and not layout.site_key.exists()
 
 
 async def run_here(
@@ -346,7 +372,7 @@ def follow(layout: Layout, generation: int, timeout_s: float, emit: Emit) -> Clu
         if status and status.conditions and status.observed_generation >= generation:
             conditions = {condition.type: condition for condition in status.conditions}
             doing, settled = conditions["Progressing"], conditions["ModeSettled"]
-            if doing.status == "False" and settled.status == "True":
+            if (doing.status == "False" and settled.status == "True") or waits_for_sites(status):
                 return status
             step, now = (settled if doing.status == "False" else doing).message, time.monotonic()
             if step != last_step or now >= report_at:

@@ -17,8 +17,9 @@ import yaml
 from msgspec import Struct
 from pydantic import ValidationError
 
-from dwcp._client.directory import data_flag, no_cluster
-from dwcp.wire.records import CLUSTER_ID_BYTES, OLDER_FORMAT, STATE_FORMAT, Origin
+from dwcp._client.directory import data_flag, no_cluster, stored_records
+from dwcp.identity import Ed25519Signer, KeyFileError
+from dwcp.wire.records import CLUSTER_ID_BYTES, OLDER_FORMAT, STATE_FORMAT, Origin, decode_genesis
 from dwcp_operator.local import merge, ports
 from dwcp_operator.local.errors import (
     AlreadyRunningError,
@@ -37,11 +38,13 @@ from dwcp_operator.resource.cluster import (
     DWCPCluster,
 )
 from dwcp_operator.resource.manifest import load_manifest
+from dwcp_operator.resource.sites import is_founding, policy_line
+from dwcp_runtime.addresses import join_address
 from dwcp_runtime.files import DRAFTS, replace_file, write_once
 
 
 class MemberPorts(Struct, frozen=True, rename="camel"):
-    """A member's name and its two ports on the loopback.
+    """A member's name and its two ports. Only the member of a site has another `host`.
 
     `listen_port` is where the member listens for its peers if a proxy (`dwcp torture`) has the
     port that the genesis names. Otherwise it is 0.
@@ -51,6 +54,7 @@ class MemberPorts(Struct, frozen=True, rename="camel"):
     client_port: int
     peer_port: int
     listen_port: int = 0
+    host: str = ports.LOOPBACK
 
     @property
     def client_url(self) -> str:
@@ -60,12 +64,12 @@ class MemberPorts(Struct, frozen=True, rename="camel"):
     @property
     def client_address(self) -> str:
         """host:port of the client API."""
-        return f"{ports.LOOPBACK}:{self.client_port}"
+        return join_address(self.host, self.client_port)
 
     @property
     def peer_address(self) -> str:
         """host:port where peers reach it."""
-        return f"{ports.LOOPBACK}:{self.peer_port}"
+        return join_address(self.host, self.peer_port)
 
     @property
     def own_ports(self) -> tuple[int, int]:
@@ -112,6 +116,8 @@ class Layout:
         """The private key that signs the genesis and orders."""
         self.next_admin_key = root / "admin.next.key"
         """Its successor, during a rotation."""
+        self.site_key = root / "site.key"
+        """The private key of spec.site."""
         self.record = root / "genesis-record.msgpack"
         """The genesis record with the admin's signature, before members have signed."""
         self.origin = root / "origin.msgpack"
@@ -256,6 +262,7 @@ def prepare(
 def check_new(path: Path, wanted: DWCPCluster) -> None:
     """Check that a cluster can be created here. Raises LocalError."""
     _refuse_foreign_fields(Layout(path.absolute()), wanted)
+    _check_site(Layout(path.absolute()), None, wanted.spec)
     if path.exists():
         _check_unused(path)
 
@@ -286,6 +293,7 @@ def _check_unused(path: Path) -> None:
         "restored.dwcpbackup",
         "origin.msgpack",
         "admin.key",
+        "site.key",
         "client.key",
         "clients",
     }
@@ -297,7 +305,7 @@ def _check_unused(path: Path) -> None:
 
 
 def _make(layout: Layout, wanted: DWCPCluster) -> None:
-    names = wanted.member_names
+    names = () if wanted.spec.site else wanted.member_names  # a site has fixed ports
     source = wanted.spec.restore
     if source is not None:
         path, origin = check_backup(source, wanted.spec)
@@ -306,7 +314,7 @@ def _make(layout: Layout, wanted: DWCPCluster) -> None:
     else:  # an interrupted start with another manifest may have left them
         layout.backup.unlink(missing_ok=True)
         layout.origin.unlink(missing_ok=True)
-    chosen = ports.choose(2 * len(names))
+    chosen = ports.choose(2 * len(names)) if names else ()
     pairs = zip(names, chosen[: len(names)], chosen[len(names) :], strict=True)
     cluster = ClusterFile(
         format=STATE_FORMAT,
@@ -425,6 +433,7 @@ def _check_change(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> N
                 f"{layout.root} holds the cluster with {field}={held}, and the manifest says "
                 f"{asked}: name another directory with --data"
             )
+    _check_site(layout, before.spec, wanted.spec)
     if refused := rules.forbidden_changes(before.spec.manifest(), wanted.spec.manifest()):
         raise RefusedChangeError("\n".join(refused))
 
@@ -448,6 +457,7 @@ def _indented(cluster: ClusterFile) -> bytes:
 
 
 def _store_manifest(layout: Layout, wanted: DWCPCluster, generation: int) -> None:
+    _prepare_site(layout, wanted.spec)
     metadata = {"name": wanted.metadata.name, "namespace": wanted.metadata.namespace}
     tree = {
         "apiVersion": API_VERSION,
@@ -486,3 +496,89 @@ def read_process(file: Path) -> SupervisorFile | None:
         return msgspec.json.decode(file.read_bytes(), type=SupervisorFile)
     except (FileNotFoundError, msgspec.DecodeError):
         return None
+
+
+# --- sites ----------------------------------------------------------------------------------------
+
+
+def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -> None:
+    """Check spec.site and spec.policy against this directory. Raises RefusedChangeError."""
+    site, has_begun = spec.site, layout.record.exists() or layout.genesis.exists()
+    if before and before.site and (site is None or site.name != before.site.name):
+        raise RefusedChangeError(
+            f"{layout.root} belongs to the site {before.site.name}: keep spec.site.name, or name "
+            "another directory with --data"
+        )
+    if site is not None and spec.fast_reads and not has_begun:
+        raise RefusedChangeError("spec.fastReads is not supported for a new site: remove it")
+    if site is None or spec.policy is None:
+        return
+    if not layout.site_key.exists():
+        raise RefusedChangeError(
+            f"{layout.site_key} is missing: restore it. For a new site, apply the manifest "
+            "without spec.policy first, which creates the key"
+        )
+    if has_begun and _has_policy(layout):
+        return  # a site may approve its own eviction, or its next key
+    policy, key = spec.policy.encoded(), _public_key(layout.site_key)
+    line = policy.site(site.name)
+    if line is None or (line.key, line.address) != (key, site.address):
+        what = (
+            "no line" if line is None else "another key" if line.key != key else "another address"
+        )
+        raise RefusedChangeError(
+            f"spec.policy.sites has {what} for {site.name}. Its line is:\n{policy_line(site, key)}"
+        )
+    is_creator = has_begun and layout.admin_key.exists()
+    if is_creator and (policy.version, policy.founder) != (1, site.name):
+        raise RefusedChangeError(
+            f"this cluster exists: give its first policy version: 1 and founder: {site.name}"
+        )
+    if not has_begun and (policy.version, policy.founder) == (1, site.name):
+        raise RefusedChangeError(f"{layout.root} has no cluster: remove spec.policy.founder")
+    if is_founding(policy) and (policy.origin is None) != (spec.restore is None):
+        raise RefusedChangeError("set both spec.bootstrap and spec.policy.origin, or neither")
+
+
+def _has_policy(layout: Layout) -> bool:
+    try:
+        file = layout.genesis if layout.genesis.exists() else layout.record
+        later = stored_records(layout.root)
+        newest = later[-1].record if later else decode_genesis(file.read_bytes()).record
+    except (OSError, msgspec.DecodeError) as error:
+        raise RefusedChangeError(f"the records in {layout.root} cannot be read: {error}") from None
+    return bool(newest.extension)
+
+
+def _prepare_site(layout: Layout, spec: ClusterSpec) -> None:
+    """Create the site's key, and compute the policy's origin. Raises RefusedChangeError."""
+    if spec.site is None:
+        return
+    write_once(layout.site_key, Ed25519Signer.generate().seed.hex().encode() + b"\n")
+    if spec.policy and spec.policy.origin and spec.restore and not layout.record.exists():
+        from dwcp_operator.local.restore import origin_of  # loads half of the replica
+
+        origin = origin_of(spec.restore, spec.policy.origin.revision)[1]
+        if origin.hash().hex() != spec.policy.origin.hash:
+            raise RefusedChangeError(
+                f"spec.policy.origin does not match this backup, which ends at entry "
+                f"{origin.index}: all sites need the same file and the same acceptedLoss"
+            )
+        replace_file(layout.origin, msgspec.msgpack.encode(origin))
+
+
+def policy_lines(layout: Layout, spec: ClusterSpec) -> dict[str, str]:
+    """What this site adds to a first policy: its `line`, and the `origin` of a recovery."""
+    assert spec.site is not None, "asked for a site"
+    lines = {"line": policy_line(spec.site, _public_key(layout.site_key))}
+    if spec.restore is not None and not layout.genesis.exists():
+        origin = msgspec.msgpack.decode(layout.origin.read_bytes(), type=Origin)
+        lines["origin"] = f'origin: {{revision: {origin.revision}, hash: "{origin.hash().hex()}"}}'
+    return lines
+
+
+def _public_key(file: Path) -> bytes:
+    try:
+        return Ed25519Signer.load(file).public_key
+    except KeyFileError as error:
+        raise RefusedChangeError(str(error)) from None

@@ -52,7 +52,10 @@ def describe_changes(before: Tree, after: Tree) -> list[str]:
     lines += [f"client {name} is revoked, and its key is deleted" for name in revoked]
     lines += _changed_rights(_keyed(before), _keyed(after))
     for path, old, new in _differences("spec", before, after):
-        if path not in ("spec.clients", "spec.access"):
+        if path in ("spec.policy.sites", "spec.policy.prefixes"):
+            lines += [f"{path}: - {_shown(item)}" for item in old or () if item not in new]
+            lines += [f"{path}: + {_shown(item)}" for item in new if item not in (old or ())]
+        elif path not in ("spec.clients", "spec.access"):
             lines.append(f"{path}: {_shown(old)} -> {_shown(new)}")
     return lines
 

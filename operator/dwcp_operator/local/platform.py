@@ -55,9 +55,11 @@ from dwcp_operator.resource.pods import (
     tracing_variables,
 )
 from dwcp_operator.resource.rules import duration_ms
+from dwcp_operator.resource.sites import inside_url, slot_ports, slot_urls
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventKind, EventReason
+from dwcp_runtime.addresses import split_address
 from dwcp_runtime.files import PUBLIC, replace_file, sync_directory, write_once
 
 IDENTITY_FILE: Final = "identity.key"
@@ -166,6 +168,8 @@ class LocalPlatform:
     def note_ready(self) -> None:
         """Record which members are ready, and remove tokens that are no longer needed."""
         for member in self.status.members if self.status is not None else ():
+            if self._ports(member.name) is None:
+                continue  # another site runs it
             self._processes.note_ready(member.name, ready=member.ready)
             if member.ready:
                 self._layout.token(member.name).unlink(missing_ok=True)
@@ -232,7 +236,25 @@ class LocalPlatform:
             serving=run.ready_since is not None,
             unready_for_ms=0 if run.process is None or ready_ms else run.process.age_ms(),
             steady_for_ms=ready_ms,
+            needs_restart=self._must_move(name),
         )
+
+    def _must_move(self, name: str) -> bool:
+        """True if the site's address was corrected before any record names the member."""
+        site, place = self._cluster.spec.site, self._ports(name)
+        if site is None or place is None or self._stored_genesis is not None:
+            return False
+        return place.client_url not in slot_urls(site.address)
+
+    def _take_slot(self, name: str, address: str) -> None:
+        """Raises ActionError. A port that another program has is reported at the start."""
+        others = tuple(member for member in self._file.members if member.name != name)
+        taken = {port for member in others for port in member.own_ports}
+        port = next((one for one in slot_ports(address) if taken.isdisjoint((one, one + 1))), None)
+        if port is None:
+            raise ActionError(f"all ports of {address} are in use: replace fewer members at once")
+        place = MemberPorts(name, port, port + 1, host=split_address(address)[0])
+        self._store(members=(*others, place))
 
     def _has_volume(self, name: str) -> bool:
         volume = self._layout.volume(name)
@@ -247,7 +269,8 @@ class LocalPlatform:
         token = None if token is None else token.strip()
         if place is None:
             return MemberContact("", "", None, token)
-        return MemberContact(place.peer_address, place.client_url, place.client_url, token)
+        url = place.client_url
+        return MemberContact(place.peer_address, url, inside_url(url), token)
 
     def genesis_on_volume(self, name: str) -> bytes | None:
         """The genesis in the member's directory."""
@@ -255,7 +278,11 @@ class LocalPlatform:
 
     async def ensure_volume(self, name: str) -> None:
         """Choose ports, and create the directory. Local volumes have no size."""
-        if self._ports(name) is None:
+        if (site := self._cluster.spec.site) and self._ports(name) is None:
+            if (self._layout.volume(name) / FORMER_FILE).exists():  # a learner that never joined
+                shutil.rmtree(self._layout.volume(name))
+            self._take_slot(name, site.address)
+        elif self._ports(name) is None:
             proxied = any(member.listen_port for member in self._file.members)
             client, peer, own = ports.choose(3, taken=self._file.taken_ports)
             new_ports = MemberPorts(name, client, peer, listen_port=own if proxied else 0)
@@ -276,12 +303,17 @@ class LocalPlatform:
     ) -> None:
         """Start the member's process."""
         del next_members  # there is only one machine
+        if (site := self._cluster.spec.site) and self._must_move(name):
+            self._take_slot(name, site.address)
         place, everyone = self._ports(name), self._everyone()
-        assert place is not None, f"{name} has no ports: its volume comes first"
+        if place is None:
+            raise ActionError(f"{name} has no ports: its volume comes first")
         if not published:
             self._create_token(name)
         command = member_command(self._layout, self._file, place)
         command += template.arguments(everyone.index(name), len(everyone))
+        if site is not None:
+            command += ["--site-key", self.site_key().public_key.hex()]
         if self._layout.token(name).exists():
             command += ["--token-file", str(self._layout.token(name))]
         if self._layout.backup.exists() and name not in self._joining:
@@ -338,6 +370,14 @@ class LocalPlatform:
         names = self._cluster.spec.clients
         return {name: self._layout.client_key(i, name) for i, name in enumerate(names)}
 
+    def _first_keys(self) -> list[Path]:
+        admin = [] if self._cluster.spec.site else [self._layout.admin_key]
+        return [*admin, *self._key_files().values()]
+
+    def site_key(self) -> Ed25519Signer:
+        """The site's key. Raises StoreError if it is missing."""
+        return _load(self._layout.site_key)
+
     def admin_keys(self) -> AdminKeys:
         """The admin's keys. Raises StoreError if they are missing."""
         following = self._layout.next_admin_key
@@ -366,13 +406,13 @@ class LocalPlatform:
 
     def has_keys(self, *, tokens: bool) -> bool:
         """Whether all key files, and with `tokens` all tokens, exist."""
-        needed = [self._layout.admin_key, *self._key_files().values()]
+        needed = self._first_keys()
         needed += [self._layout.token(name) for name in self._everyone()] if tokens else []
         return all(path.exists() for path in needed)
 
     async def create_keys(self) -> None:
         """Create the keys and tokens that are missing; what exists stays."""
-        for path in (self._layout.admin_key, *self._key_files().values()):
+        for path in self._first_keys():
             path.parent.mkdir(exist_ok=True, mode=0o700)
             write_once(path, _new_key())
         for name in self._everyone():

@@ -19,7 +19,8 @@ from typing import Final
 import psutil
 
 from dwcp_operator.local.layout import ClusterFile, Layout, MemberPorts, SupervisorFile
-from dwcp_operator.local.ports import LOOPBACK
+from dwcp_operator.resource.sites import listen_host
+from dwcp_runtime.addresses import join_address
 
 VERSION: Final = version("dwcp")
 ALLOW_STRATEGIES: Final = "DWCP_ALLOW_TEST_STRATEGIES"
@@ -31,14 +32,15 @@ SUPERVISOR_MODULE: Final = "dwcp_operator.local"
 
 def member_command(layout: Layout, cluster: ClusterFile, member: MemberPorts) -> list[str]:
     """The command that runs a member, without optional arguments."""
+    client, peer = (join_address(listen_host(member.host), port) for port in member.own_ports)
     return [
         *(sys.executable, "-P", "-m", REPLICA_MODULE),
         *("--data", str(layout.volume(member.name))),
         *("--name", member.name),
         *("--cluster", cluster.name),
         *("--namespace", cluster.namespace),
-        *("--client-listen", member.client_address),
-        *("--peer-listen", f"{LOOPBACK}:{member.own_ports[1]}"),
+        *("--client-listen", client),
+        *("--peer-listen", peer),
         "--client-tls",
     ]
 

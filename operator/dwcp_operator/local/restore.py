@@ -15,8 +15,11 @@ from dwcp_operator.resource.cluster import BackupSource
 from dwcp_replica.node.restore_backup import pieces_of
 
 
-def origin_of(source: BackupSource) -> tuple[Path, Origin]:
-    """The backup's absolute path and its verified origin. Raises RefusedChangeError."""
+def origin_of(source: BackupSource, revision: int | None = None) -> tuple[Path, Origin]:
+    """The backup's absolute path and its verified origin. Raises RefusedChangeError.
+
+    `revision` is the first revision, if sites have agreed on one.
+    """
     if source.file is None or any((source.claim, source.s3, source.key_secret_name, source.time)):
         raise RefusedChangeError(
             "claim, s3, keySecretName and time of spec.bootstrap.backup are for Kubernetes: write "
@@ -25,7 +28,7 @@ def origin_of(source: BackupSource) -> tuple[Path, Origin]:
     path = Path(source.file).absolute()
     # A valid backup of another cluster verifies too. Only this hash says that it is the data that
     # the user asked for.
-    replay = Replay(bytes.fromhex(source.genesis_hash), starts_cluster=True)
+    replay = Replay(bytes.fromhex(source.genesis_hash), starts_cluster=True, revision=revision)
     try:
         replay.take_stored(str(path), decrypt(pieces_of(path), None))
         origin = replay.finish().origin

@@ -91,6 +91,12 @@ def agreement(reports: Mapping[str, Report], n: int) -> Agreement:
     )
 
 
+def cluster_clock_ms(reports: Mapping[str, Report], n: int) -> int | None:
+    """The cluster's clock, between the readings of two honest members. None without a quorum."""
+    readings = (r.clock_ms + r.age_ms for r in reports.values() if r.clock_ms is not None)
+    return _median(readings, quorum(n))
+
+
 def _median(values: Iterable[int | None], needed: int) -> int | None:
     """The lower median of at least `needed` values; it lies between two honest ones."""
     known = sorted(value for value in values if value is not None)

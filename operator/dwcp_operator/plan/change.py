@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from itertools import count, islice
 
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.agreement import (
@@ -50,7 +51,7 @@ def wanted_change(desired: Desired, observed: Observed) -> Change | None:
         return None
     present = known.members
     going = leaving(desired, observed, present)
-    need = desired.count - (len(present) - len(going))
+    need = desired.count - (len(observed.own(present)) - len(going))
     if not going and not need:
         return None
     joining = _joining(desired, observed, need)
@@ -67,15 +68,18 @@ def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]
     waiting = [
         m.name
         for m in observed.joining
-        if m.name not in known.used and not _is_given_up(desired, m)
+        if m.name not in known.used and not _is_given_up(desired, m) and not desired.is_misplaced(m)
     ][:need]
-    prefix = f"{desired.cluster}-"
+    prefix = desired.prefix
     taken = {*known.used, *(m.name for m in observed.joining)}
-    numbers = [int(n.removeprefix(prefix)) for n in taken if n.removeprefix(prefix).isdecimal()]
+    # The thief of a site's former key may have used the highest possible number.
+    ours = {m.name for m in (*observed.own(known.members), *observed.joining)}
+    below = ours if desired.has_policy else taken
+    numbers = [int(n.removeprefix(prefix)) for n in below if n.removeprefix(prefix).isdecimal()]
     # A name is never reused: the former member's volume is kept under that name, and the new
     # replica would start on it.
-    first = max(numbers, default=-1) + 1
-    return (*waiting, *(f"{prefix}{first + i}" for i in range(need - len(waiting))))
+    names = (f"{prefix}{number}" for number in count(max(numbers, default=-1) + 1))
+    return (*waiting, *islice((n for n in names if n not in taken), need - len(waiting)))
 
 
 def _is_given_up(desired: Desired, member: MemberObserved) -> bool:
@@ -87,15 +91,26 @@ def change(desired: Desired, observed: Observed) -> Iterator[Step]:
     """The steps that lead to the desired members, and that stop former ones."""
     wanted = wanted_change(desired, observed)
     if wanted is None:
-        yield from _clean_up(observed, ())
+        yield from _clean_up(desired, observed, ())
         return
-    yield from _clean_up(observed, wanted.joining)
+    yield from _clean_up(desired, observed, wanted.joining)
     seen = {member.name: member for member in observed.joining}
     if not wanted.joining or all(name in seen for name in wanted.joining):
         joining = [seen[name] for name in wanted.joining]
         yield from _advance(desired, wanted, observed, joining)
     else:
         yield WaitFor(WaitReason.LEARNERS, wanted.joining)  # their names are being saved
+
+
+def next_own_members(desired: Desired, observed: Observed) -> tuple[tuple[str, ...], bool]:
+    """The members for a site's next list, and whether some still learn. Empty if unknown."""
+    names, is_learning = desired.members, False
+    if wanted_change(desired, observed) is not None:
+        orders = [step for step in change(desired, observed) if isinstance(step, steps.ORDERS)]
+        names = orders[0].members if orders else ()
+        is_learning = not any(isinstance(step, steps.OrderMembers) for step in orders)
+    own = tuple(member.name for member in observed.own(names))
+    return own if len(own) == desired.count else (), is_learning
 
 
 def _advance(
@@ -120,10 +135,12 @@ def _advance(
         if not _has_caught_up(member, agreed):
             waits.append(member.name)
     learners = tuple(m.name for m in joining if m.report is not None)
-    if waits and len(learners) == len(joining):
+    # Members forget a site's learners with each epoch, and its list is their only announcement.
+    behind = waits or _without_documents(wanted, observed)
+    if (behind if desired.has_policy else waits) and len(learners) == len(joining):
         yield steps.AnnounceMembers(wanted.members)
-    if waits := waits or _without_documents(wanted, observed):
-        yield WaitFor(WaitReason.LEARNERS, tuple(waits))
+    if behind:
+        yield WaitFor(WaitReason.LEARNERS, tuple(behind))
     elif _is_safe(wanted, known.members, good):
         yield steps.OrderMembers(wanted.members)
     else:
@@ -171,7 +188,7 @@ def is_under_way(step: Step) -> bool:
     return not isinstance(step, steps.RemoveMember)
 
 
-def _clean_up(observed: Observed, joining: tuple[str, ...]) -> Iterator[Step]:
+def _clean_up(desired: Desired, observed: Observed, joining: tuple[str, ...]) -> Iterator[Step]:
     """Stop former members, once a quorum of the members has settled in the new epoch."""
     known = observed.membership
     if known is None or not known.is_current:
@@ -180,6 +197,8 @@ def _clean_up(observed: Observed, joining: tuple[str, ...]) -> Iterator[Step]:
     settled = has_settled(known, reports)
     abandoned = [m.name for m in observed.joining if m.running and m.name not in joining]
     for name in (*observed.former, *abandoned):
+        if desired.site is not None and name in known.members:
+            continue  # it still votes, even if this directory has the wrong site key
         # Until a quorum has the start of the epoch, a former member may have entries that the new
         # members still need.
         if settled or name not in known.used:

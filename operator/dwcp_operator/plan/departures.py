@@ -34,6 +34,8 @@ class DepartureReason(StrEnum):
     FAILING = "it has not voted, or has lagged, for longer than spec.replaceAfter"
     STORAGE_CLASS = "its volume is of another StorageClass"
     NO_TLS = "it serves clients without TLS"
+    MISPLACED = "it is not at the address in spec.site"
+    OLD_KEY = "a new key was requested"
     FEWER = "the cluster is scaling down"
 
 
@@ -52,7 +54,7 @@ def leaving(
     reports = verified_reports(observed)
     agreed = agreement(reports, len(present))
     good = good_members(present, reports, agreed)
-    members = [observed.member(name) for name in present]
+    members = list(observed.own(present))
     # Do not abandon a running change because one observation found no quorum.
     may_time_out = len(good) >= quorum(len(present)) or bool(observed.joining)
     reasons: dict[str, DepartureReason] = {}
@@ -73,7 +75,7 @@ def leaving(
             reasons[member.name] = DepartureReason.FAILING
     staying = [member for member in members if member.name not in reasons]
     reasons |= dict.fromkeys(_surplus(desired, staying, good), DepartureReason.FEWER)
-    if not reasons and len(present) == desired.count:
+    if not reasons and len(members) == desired.count:
         # As in a rolling update, give clients time to forget the old addresses.
         pause_ms = desired.rolling.steady_ms
         steady = all(
@@ -114,4 +116,7 @@ def _outdated(
     reasons = dict.fromkeys(other, DepartureReason.STORAGE_CLASS)
     if desired.require_tls and known is not None:
         reasons |= dict.fromkeys(known.plain, DepartureReason.NO_TLS)
+    reasons |= {m.name: DepartureReason.MISPLACED for m in members if desired.is_misplaced(m)}
+    if desired.has_policy and known is not None:
+        reasons |= {m.name: DepartureReason.OLD_KEY for m in members if m.name in known.old_keys}
     return dict(sorted(reasons.items(), key=lambda one: one[0] == agreed.primary)[:1])

@@ -78,6 +78,20 @@ class ModeRule:
 
 
 @dataclass(frozen=True, slots=True)
+class SiteRule:
+    """The site for which the planner acts, and the URLs that its members can have.
+
+    `has_policy`: members change by the site's signed list, and not with the admin key. `turn` is
+    its position among the sites, and their number.
+    """
+
+    name: str
+    urls: tuple[str, ...]
+    has_policy: bool = True
+    turn: tuple[int, int] | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Desired:
     """What the resource asks for: members by name, in the order of their numbers.
 
@@ -96,6 +110,7 @@ class Desired:
     - `hand_over`: "EPOCH/VIEW". The leader of that view is to hand over.
     - `settings`: changes that the members have yet to agree on, such as "mode Datacenter".
     - `mode`: the inputs that decide which mode runs.
+    - `site`: with it, `count` is the number of this site's own members.
     """
 
     cluster: str
@@ -116,6 +131,23 @@ class Desired:
     mode: ModeRule = ModeRule()
     hand_over: str | None = None
     limits_nodes: bool = False
+    site: SiteRule | None = None
+
+    @property
+    def prefix(self) -> str:
+        """The name of a new member, without its number."""
+        return f"{self.cluster}-{self.site.name}-" if self.site else f"{self.cluster}-"
+
+    @property
+    def has_policy(self) -> bool:
+        """True if the members do not change with the admin key."""
+        return self.site is not None and self.site.has_policy
+
+    def is_misplaced(self, member: MemberObserved) -> bool:
+        """True for a replica without the site's name or address."""
+        if self.site is None or not member.endpoint:
+            return False
+        return member.endpoint not in self.site.urls or not member.name.startswith(self.prefix)
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +203,8 @@ class Report:
     The signature shows that the member sent it, not that it is true. `seen_at` is RFC 3339.
     `illness` is the member's reason for not committing. `suspects` maps suspected members to a
     reason. `round_trip_us` is its measured round trip to a quorum. `clock_skew_ms` is how far its
-    wall clock is ahead of those of most members.
+    wall clock is ahead of those of most members. `clock_ms` is its reading of the cluster's clock.
+    `age_ms` is the time since another site's member was asked.
     """
 
     epoch: int
@@ -199,6 +232,10 @@ class Report:
     disk: DiskView | None = None
     epoch_reason: str | None = None
     view_reason: str | None = None
+    version: str = ""
+    round_trips_us: Mapping[str, int] = field(default_factory=dict)
+    clock_ms: int | None = None
+    age_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -244,6 +281,7 @@ class MemberObserved:
     - `failing_for_ms`: how long it has not voted, or has lagged, while the others had a quorum.
     - `cause`: why it does not run, if the platform knows.
     - `evicted`: it is being stopped on purpose, as by a drain.
+    - `is_remote`: another site runs it, so only its report is known.
     """
 
     name: str
@@ -270,6 +308,7 @@ class MemberObserved:
     failing_for_ms: int = 0
     cause: Cause | None = None
     evicted: bool = False
+    is_remote: bool = False
 
     @property
     def ready(self) -> bool:
@@ -310,6 +349,10 @@ class Observed:
     joining: tuple[MemberObserved, ...] = ()
     former: tuple[str, ...] = ()
     request: RequestResult | None = None
+
+    def own(self, names: tuple[str, ...]) -> tuple[MemberObserved, ...]:
+        """The members with these names, except for those of other sites."""
+        return tuple(member for member in map(self.member, names) if not member.is_remote)
 
     def member(self, name: str) -> MemberObserved:
         """The member with this name; one without volume and process when it is not listed."""

@@ -28,6 +28,8 @@ def parameters_of(
 
     The quota does not rise while one of `members` has a smaller volume than the spec asks for.
     """
+    if present is not None and spec.policy is not None:
+        return present  # only the policy changes them
     quota_bytes, compaction = spec.quota_bytes, spec.compaction or Compaction()
     volume_bytes = rules.size_bytes(spec.storage.size) or 0
     if present is not None and not all(has_grown(member, volume_bytes) for member in members):
@@ -76,7 +78,7 @@ def protocol_for(record: EpochRecord, wanted: Parameters) -> Protocol:
 
 def mode_rule(record: EpochRecord, spec: ClusterSpec) -> ModeRule:
     """What decides the mode of a cluster with this record and this resource."""
-    policy = parameters_of(spec).modes
+    policy = (record.parameters if record.extension or spec.policy else parameters_of(spec)).modes
     held = {None: None, "pbft": "Internet", "raft": "Datacenter"}
     return ModeRule(
         fixed=None if policy.detect else policy.first,
@@ -117,5 +119,5 @@ def with_settings(
     if record is None:
         return desired
     wanted = parameters_of(spec, record.parameters, members)
-    due = tuple(parameter_changes(record.parameters, wanted))
+    due = () if desired.has_policy else tuple(parameter_changes(record.parameters, wanted))
     return replace(desired, settings=due, mode=mode_rule(record, spec))

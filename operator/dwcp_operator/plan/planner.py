@@ -43,7 +43,7 @@ def plan(desired: Desired, observed: Observed) -> tuple[Step, ...]:
         return (WaitFor(WaitReason.PAUSED, ()),)
     if not observed.keys and observed.genesis is None:
         return (steps.EnsureKeys(),)
-    members = tuple(observed.member(name) for name in desired.members)
+    members = observed.own(desired.members)
     planned: list[Step] = []
     genesis = observed.genesis
     if desired.hibernate and genesis is not None and genesis.complete and not genesis.published:
@@ -55,10 +55,12 @@ def plan(desired: Desired, observed: Observed) -> tuple[Step, ...]:
     for member in members:
         planned.extend(_run(desired, observed.genesis, member))
     planned.extend(_serve(desired, observed, members))
-    if observed.genesis is None:
-        planned.extend(_begin(desired, observed.source, members))
-    else:
+    if observed.genesis is not None:
         planned.extend(_distribute_genesis(observed.genesis, members))
+    elif desired.site is None:  # sites get their genesis from each other: see cluster/site.py
+        planned.extend(_begin(desired, observed.source, members))
+    elif unknown := tuple(m.name for m in members if m.identity is None):
+        planned.append(WaitFor(WaitReason.IDENTITY, unknown))
     changing = tuple(change(desired, observed))
     # one change at a time: members are not restarted while others take their places
     rolling = () if any(map(is_under_way, changing)) else tuple(roll(desired, observed))
@@ -66,6 +68,9 @@ def plan(desired: Desired, observed: Observed) -> tuple[Step, ...]:
     keys = tuple(rekey(desired, observed)) if idle and not any(map(is_under_way, changing)) else ()
     if desired.settings and is_begun(observed.genesis):
         planned.append(WaitFor(WaitReason.SETTINGS, desired.settings))  # see cluster/clients.py
+    if desired.has_policy and any(isinstance(step, steps.ORDERS) for step in changing):
+        # The site signs a list instead, and says what that waits for.
+        changing = tuple(s for s in changing if not isinstance(s, (*steps.ORDERS, WaitFor)))
     return (*planned, *grow(desired, members), *changing, *rolling, *keys)
 
 

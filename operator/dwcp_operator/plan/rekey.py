@@ -23,6 +23,8 @@ def rekey(desired: Desired, observed: Observed) -> Iterator[Step]:
     known = observed.membership
     if known is None or not known.is_current or not known.old_keys or desired.hibernate:
         return
+    if desired.has_policy:
+        return  # a site replaces the member instead: see departures.py
     reports = verified_reports(observed)
     agreed = agreement(reports, len(known.members))
     good = good_members(known.members, reports, agreed)

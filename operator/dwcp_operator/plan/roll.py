@@ -14,13 +14,25 @@ it ends with that view and is never carried out twice.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
-from dwcp_operator.plan.agreement import Agreement, agreement, good_members, verified_reports
+from dwcp_operator.plan.agreement import (
+    Agreement,
+    agreement,
+    cluster_clock_ms,
+    good_members,
+    verified_reports,
+)
 from dwcp_operator.plan.backoff import restart
 from dwcp_operator.plan.departures import LAG_MAX
 from dwcp_operator.plan.observation import Desired, GenesisHeld, MemberObserved, Observed, Volume
 from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.plan.steps import ReportRollFailed, RollMember, Step, WaitFor, WaitReason
+
+TURN_MS: Final = 6000
+OPEN_MS: Final = 2000
+"""A site stops a member only this early in its turn, so that the next site sees the effect."""
+REPORT_AGE_MS_MAX: Final = 2500
 
 
 def is_begun(genesis: GenesisHeld | None) -> bool:
@@ -32,14 +44,14 @@ def roll(desired: Desired, observed: Observed) -> Iterator[Step]:
     """The next step of a rolling restart, if there is one."""
     if not desired.revision:
         return
-    members = tuple(observed.member(name) for name in desired.members)
+    members = observed.own(desired.members)
     outdated = tuple(m for m in members if _is_outdated(desired, m))
     if not is_begun(observed.genesis):
         # No member votes yet, so restart all outdated ones at once.
         yield from (RollMember(m.name) for m in outdated)
         return
     reports = verified_reports(observed)
-    agreed = agreement(reports, len(members))
+    agreed = agreement(reports, len(desired.members))
     others = tuple(m for m in members if m not in outdated)
     busy = tuple(m for m in others if _is_returning(m, agreed))
     # A member that votes is late too, if a failing sidecar keeps clients away from its Pod.
@@ -51,16 +63,17 @@ def roll(desired: Desired, observed: Observed) -> Iterator[Step]:
         yield WaitFor(WaitReason.ROLLED, tuple(m.name for m in busy))
     elif outdated:
         good = good_members(desired.members, reports, agreed)
-        yield _next(desired, outdated, agreed, good, _recently_ready(desired, others))
-    elif desired.hand_over == f"{agreed.epoch}/{agreed.view}" and len(members) > 1:
+        yield _next(desired, observed, outdated, agreed, good, _recently_ready(desired, others))
+    elif desired.hand_over == f"{agreed.epoch}/{agreed.view}" and len(desired.members) > 1:
         good = good_members(desired.members, reports, agreed)
         if leader := tuple(m for m in members if m.name == agreed.primary and m.name in good):
             rest = tuple(m for m in members if m.name in good and m not in leader)
-            yield _next(desired, leader, agreed, good, _recently_ready(desired, rest))
+            yield _next(desired, observed, leader, agreed, good, _recently_ready(desired, rest))
 
 
 def _next(
     desired: Desired,
+    observed: Observed,
     outdated: tuple[MemberObserved, ...],
     agreed: Agreement,
     good: set[str],
@@ -70,6 +83,8 @@ def _next(
     names = tuple(m.name for m in outdated)
     # Both signals must agree: a member that we cannot reach may still be voting.
     idle = [m.name for m in outdated if not m.serving and m.name not in good]
+    if desired.has_policy:  # another site's restart can make ours look idle for a moment
+        idle = [name for name in idle if _is_stuck(observed.member(name))]
     if idle:
         return RollMember(idle[0])
     if recently_ready:
@@ -80,8 +95,26 @@ def _next(
     # Non-voters come first and the primary last. If the first may not stop, none may.
     first = min(outdated, key=lambda m: (m.name in good, m.serving, m.name == agreed.primary)).name
     if len(good - {first}) >= quorum(len(desired.members)):
-        return RollMember(first)
+        has_turn = _has_turn(desired, observed, good - {first})
+        return RollMember(first) if has_turn else WaitFor(WaitReason.TURN, names)
     return WaitFor(WaitReason.QUORUM, names)
+
+
+def _has_turn(desired: Desired, observed: Observed, staying: set[str]) -> bool:
+    """Sites take turns by the cluster's clock. A hostile site could keep a lock forever."""
+    if desired.site is None or desired.site.turn is None:
+        return True
+    reports, n = verified_reports(observed), len(desired.members)
+    clock_ms, (position, sites) = cluster_clock_ms(reports, n), desired.site.turn
+    # An older report may be of a member that its site has stopped in the turn before.
+    fresh = [name for name in staying if reports[name].age_ms <= REPORT_AGE_MS_MAX]
+    if clock_ms is None or len(fresh) < quorum(n):
+        return False
+    return (clock_ms - position * TURN_MS) % (sites * TURN_MS) < OPEN_MS
+
+
+def _is_stuck(member: MemberObserved) -> bool:
+    return member.report is None or member.report.mute is not None
 
 
 def _recently_ready(desired: Desired, members: tuple[MemberObserved, ...]) -> tuple[str, ...]:

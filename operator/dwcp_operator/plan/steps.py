@@ -24,6 +24,8 @@ class WaitReason(StrEnum):
     SETTLED = "WaitingForSettledEpoch"
     SETTINGS = "ChangingSettings"
     GATEWAYS = "WaitingForGateways"
+    SITES = "WaitingForSites"
+    TURN = "WaitingForTurn"
 
 
 class Step:
@@ -208,3 +210,5 @@ ABOUT_GENESIS = (CreateGenesis, AdoptGenesis, DeliverGenesis, CompleteGenesis)
 """Steps towards a genesis that all members have signed, and that clients can read."""
 ABOUT_MEMBERS = (InviteMember, AnnounceMembers, OrderMembers, RemoveMember)
 """Steps that change the members."""
+ORDERS = (AnnounceMembers, OrderMembers)
+"""Steps that name the next members."""

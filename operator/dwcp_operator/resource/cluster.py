@@ -17,9 +17,13 @@ from pydantic import (
     ValidationInfo,
     model_validator,
 )
+from pydantic.json_schema import SkipJsonSchema
 
+from dwcp.wire.members.volume import MIB, VOLUME_PER_QUOTA
+from dwcp.wire.sites import PREFIXES_MAX
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.access import (
+    NO_ADMIN,
     AccessStatus,
     CertificateStatus,
     ClientAccess,
@@ -52,6 +56,14 @@ from dwcp_operator.resource.pods import (
     Resources,
     Tracing,
     Upgrade,
+)
+from dwcp_operator.resource.sites import (
+    SLOTS,
+    OwnSite,
+    PolicyStatus,
+    SharedPolicy,
+    SiteStatus,
+    is_founding,
 )
 from dwcp_operator.resource.store import (
     Compaction,
@@ -93,9 +105,24 @@ ConditionType = Literal[
     "NodesSpread",
     "StoreFull",
     "Encrypted",
+    "SitesIndependent",
     "Ready",
     "Stalled",
 ]
+
+
+_SHARED: Final = (
+    "replicas",
+    "mode",
+    "modes",
+    "quota",
+    "compaction",
+    "requestTimeout",
+    "checkpointInterval",
+    "documents",
+)
+"""The fields that affect all members, so that no site can set them alone."""
+_SITE_NAMES_LENGTH_MAX: Final = 56
 
 
 def _replicas(value: int, info: ValidationInfo) -> int:
@@ -249,6 +276,10 @@ class ClusterSpec(Model):
     bootstrap: Bootstrap | None = None
     """Where the data of a new cluster comes from. Absent: the cluster starts empty, unless an
     earlier one with the same name has left volumes."""
+    site: SkipJsonSchema[OwnSite | None] = None
+    """This site, in a cluster of several. Not on Kubernetes."""
+    policy: SkipJsonSchema[SharedPolicy | None] = None
+    """What the sites agree on."""
 
     @property
     def request_timeout_ms(self) -> int:
@@ -278,8 +309,31 @@ class ClusterSpec(Model):
     @model_validator(mode="after")
     def _has_valid_access(self) -> Self:
         problem = access_problem(self.clients, self.access)
-        refuse(None if problem is None else f".access {problem}")
+        if problem is not None and not (problem == NO_ADMIN and self.policy):
+            refuse(f".access {problem}")
         refuse(gateway_problem(self.clients, self.access, self.gateway))
+        return self
+
+    @model_validator(mode="after")
+    def _fits_the_sites(self) -> Self:
+        if self.site is None:
+            refuse(".policy needs spec.site: add its name and address" if self.policy else None)
+            return self
+        if self.trust != "Byzantine" or self.replicas >= SLOTS:
+            refuse(".site needs spec.trust Byzantine, and at most 7 replicas")
+        if any(max(len(e.read), len(e.write)) > PREFIXES_MAX for e in self.access or ()):
+            refuse(f".access has too many prefixes for a site: use at most {PREFIXES_MAX}")
+        if self.policy is None:
+            return self
+        given, defaults = self.manifest(), ClusterSpec().manifest()
+        for field in _SHARED:
+            if given.get(field) != defaults.get(field):
+                refuse(f".{field} cannot be set by one site: remove it, and see spec.policy")
+        if any(entry.admin for entry in self.access or ()):
+            refuse(".access has an administrator, and a cluster of sites has none: remove admin")
+        if (needed_bytes := self.policy.encoded().quota_bytes) > self.quota_bytes:
+            size = f"{VOLUME_PER_QUOTA * -(-needed_bytes // MIB)}Mi"
+            refuse(f".storage.size is too small for the policy: use {size}, plus spec.logRetention")
         return self
 
     @property
@@ -465,6 +519,12 @@ class ClusterStatus(Model):
     """The cluster's random id: 32 hex digits."""
     genesis_hash: str | None = None
     """Hash of the genesis record, on which every client's trust is based: 64 hex digits."""
+    cluster_version: int | None = None
+    """The cluster version. The members raise it once all of them support a higher one."""
+    policy: SkipJsonSchema[PolicyStatus | None] = None
+    """The policy of a cluster of sites."""
+    sites: SkipJsonSchema[Annotated[tuple[SiteStatus, ...], Field(strict=False)] | None] = None
+    """The sites of the agreed policy, and those that this site wants to add."""
     storage_size: Annotated[str, Field(max_length=32)] | None = None
     """The size that was last requested for the volumes, such as 2Gi. spec.storage.size cannot be
     smaller."""
@@ -512,10 +572,22 @@ class DWCPCluster(Model):
     spec: ClusterSpec
     status: ClusterStatus | None = None
 
+    @model_validator(mode="after")
+    def _leaves_room_for_names(self) -> Self:
+        site, most = self.spec.site, _SITE_NAMES_LENGTH_MAX
+        if site is not None and len(self.metadata.name + site.name) > most:
+            refuse(f"metadata.name and spec.site.name are too long: use {most} characters for both")
+        return self
+
     @property
     def member_names(self) -> tuple[str, ...]:
-        """The names of the initial members."""
-        return tuple(f"{self.metadata.name}-{number}" for number in range(self.spec.replicas))
+        """The names of the initial members. A site has some only if it founds the cluster."""
+        name, site, count = self.metadata.name, self.spec.site, self.spec.replicas
+        if site is not None:
+            policy = self.spec.policy.encoded() if self.spec.policy else None
+            line = policy.site(site.name) if policy and is_founding(policy) else None
+            name, count = f"{name}-{site.name}", line.members if line else 0
+        return tuple(f"{name}-{number}" for number in range(count))
 
     @property
     def paused(self) -> bool:

@@ -145,7 +145,7 @@ def _member(seen: Situation, number: int, member: MemberObserved) -> MemberStatu
         return MemberStatus(
             name=member.name,
             id=number,
-            role="waiting" if member.running else "stopped",
+            role="stopped" if not member.running else "unknown" if member.is_remote else "waiting",
             endpoint=member.endpoint,
             ready=False,
             suspicion=seen.agreed.suspected.get(member.name),

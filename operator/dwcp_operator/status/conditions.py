@@ -89,6 +89,12 @@ class Reason(StrEnum):
     DISK_LOW = "DiskLow"
     ALL_USE_TLS = "AllMembersUseTls"
     PLAIN_TEXT = "PlainText"
+    INDEPENDENT = "NoSiteHoldsTooMany"
+    DOMINANT_SITE = "SiteHoldsTooMany"
+    VACANT_PLACES = "VacantPlaces"
+    NO_POLICY = "NoPolicy"
+    SITE_EVICTED = "SiteEvicted"
+    POLICY_DIFFERS = "PolicyDiffers"
 
 
 _STARTING: Final = (Reason.BOOTSTRAPPING, Reason.HIBERNATED, Reason.STARTING_MEMBERS)
@@ -146,6 +152,8 @@ def with_planned(seen: Situation, previous: tuple[Condition, ...]) -> Situation:
     missing = [m for m in members if not m.ready]
     rolling = seen.desired.rolling
     is_late = any(max(m.unready_for_ms, m.steady_for_ms) >= rolling.deadline_ms for m in missing)
+    if missing and all(m.is_remote for m in missing):
+        return seen  # nothing is known about the plans of other sites
     restarts = any(isinstance(step, steps.RollMember) for step in seen.steps)
     if not seen.begun or seen.desired.paused or is_late:
         return seen
@@ -457,7 +465,7 @@ def _byzantine_fault(seen: Situation) -> Verdict:
     if seen.agreed.claimed:
         claims = "; ".join(seen.agreed.claimed)
         return "Unknown", Reason.CLAIM, f"too few members confirm it: {claims}"
-    if seen.n in CRASH_TRUST_SIZES:
+    if seen.n in CRASH_TRUST_SIZES and seen.desired.site is None:
         return (
             "False",
             Reason.NO_LIES_TOLERATED,

@@ -41,6 +41,8 @@ _WAITS: Final[dict[WaitReason, str]] = {
     WaitReason.LEARNERS: "{0} to copy the state",
     WaitReason.SETTLED: "the new epoch to be settled",
     WaitReason.GATEWAYS: "the gateways to be ready",
+    WaitReason.SITES: "other sites: {0}",
+    WaitReason.TURN: "this site's turn to restart {0}",
     WaitReason.SETTINGS: "the members to agree on: {0}",
 }
 

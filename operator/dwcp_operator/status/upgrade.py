@@ -11,9 +11,9 @@ from dwcp_operator.status.conditions import Situation
 def upgrade_status(cluster: DWCPCluster, target: Rollout, seen: Situation) -> UpgradeStatus:
     """The revisions to record in the status."""
     revision = target.template.revision
-    members = [seen.observed.member(name) for name in seen.desired.members]
+    members = seen.observed.own(seen.desired.members)
     updated = [m for m in members if m.running and m.revision == revision]
-    all_run = len(updated) == len(members) == len(seen.good)
+    all_run = len(updated) == len(members) and all(m.name in seen.good for m in members)
     stable = target.template if all_run else target.stable
     gave_up = any(isinstance(step, ReportRollFailed) for step in seen.steps)
     can_go_back = cluster.spec.upgrade.rollback and target.failed is None and not target.settled

@@ -8,6 +8,7 @@ from typing import Final
 
 from aiohttp import web
 
+from dwcp.wire.members.notices import NOTICE_PATH
 from dwcp_replica.api.backup import BackupHandler
 from dwcp_replica.api.bootstrap import BootstrapHandler
 from dwcp_replica.api.connect import ConnectHandler, OnTrace
@@ -16,6 +17,7 @@ from dwcp_replica.api.envelopes import EnvelopeHandler
 from dwcp_replica.api.epochs import EpochsHandler
 from dwcp_replica.api.host import Host
 from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.api.notices import NoticeHandler
 from dwcp_replica.api.observe import ObserveHandler
 from dwcp_replica.api.problems import Problems
 from dwcp_runtime.http_server import HttpServer, runner_of
@@ -27,7 +29,11 @@ class ApiServer:
     """The HTTP server of the client port."""
 
     def __init__(
-        self, host: Host, metrics: ReplicaMetrics, on_trace: OnTrace | None = None
+        self,
+        host: Host,
+        metrics: ReplicaMetrics,
+        on_trace: OnTrace | None = None,
+        site_key: bytes | None = None,
     ) -> None:
         problems = Problems(metrics)
         self._connect = ConnectHandler(host, problems, metrics, on_trace)
@@ -45,6 +51,10 @@ class ApiServer:
         app.router.add_get("/dwcp/v1/genesis", bootstrap.get)
         app.router.add_put("/dwcp/v1/genesis", bootstrap.put)
         app.router.add_put("/dwcp/v1/join", bootstrap.join)
+        if site_key is not None:
+            notices = NoticeHandler(site_key, problems)
+            app.router.add_get(NOTICE_PATH, notices.get)
+            app.router.add_put(NOTICE_PATH, notices.put)
         epochs = EpochsHandler(host, problems)
         app.router.add_get("/dwcp/v1/epochs", epochs.get)
         app.router.add_post("/dwcp/v1/orders", epochs.post)

@@ -70,6 +70,7 @@ class NodeConfig:
     - `client_tls_files`: another certificate for the client port
     - `restore`: the path or https URL of the backup to restore
     - `restore_tls`: the directory with the TLS files for that URL
+    - `site_key`: the public key of this member's site, if it belongs to one
     """
 
     data: Path
@@ -88,4 +89,5 @@ class NodeConfig:
     client_tls_files: TlsFiles | None = None
     restore: str | None = None
     restore_tls: Path | None = None
+    site_key: bytes | None = None
     features: frozenset[Feature] = DEFAULT_FEATURES

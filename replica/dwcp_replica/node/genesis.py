@@ -104,7 +104,7 @@ class MemberGenesis:
             raise GenesisRefusedError(409, "genesis-conflict", "this replica has another genesis")
         if (fault := self._invitation_fault(invitation)) is not None:
             raise GenesisRefusedError(409, "invitation", fault)
-        if invitation.anchor is None:
+        if invitation.anchor is None and self._config.site_key is None:
             _log.warning("invitation-without-anchor")
         self._directory.store_invitation(encoded)
         self._store(invitation.genesis)
@@ -115,7 +115,7 @@ class MemberGenesis:
             return "the genesis lacks members' signatures"
         if (fault := check_genesis(invitation.genesis, self._verifier)) is not None:
             return fault
-        if (record.cluster, record.namespace) != (self._config.cluster, self._config.namespace):
+        if not self._is_our_cluster(record):
             return f"the invitation is to {record.namespace}/{record.cluster}"
         chain = RecordChain(record, self._verifier)
         if fault := chain.extend(invitation.records) or version_problem(chain.current.version):
@@ -184,10 +184,15 @@ class MemberGenesis:
                 403, "token-mac", "the token MAC does not match this member's token"
             )
 
+    def _is_our_cluster(self, record: EpochRecord) -> bool:
+        """Each site chooses its own namespace."""
+        fits = self._config.site_key is not None or record.namespace == self._config.namespace
+        return fits and record.cluster == self._config.cluster
+
     def _foreign_reason(self, record: EpochRecord) -> str | None:
         """Why a valid record is not this member's, or None."""
         config, directory = self._config, self._directory
-        if (record.cluster, record.namespace) != (config.cluster, config.namespace):
+        if not self._is_our_cluster(record):
             return (
                 f"this member belongs to {config.namespace}/{config.cluster}, the genesis is of "
                 f"{record.namespace}/{record.cluster}"

@@ -84,7 +84,8 @@ class ReplicaProcess:
             from dwcp_replica.node.member_spans import MemberSpans
 
             self._spans = MemberSpans(config.name)
-        self._api = ApiServer(self, self.metrics, self._spans.announced if self._spans else None)
+        on_trace = self._spans.announced if self._spans else None
+        self._api = ApiServer(self, self.metrics, on_trace, config.site_key)
         self._stop = asyncio.Event()
         self._fault: LocalFault | None = None
         self._why_not_started: str | None = None
@@ -193,6 +194,10 @@ class ReplicaProcess:
     async def _wait_for_genesis(self, tasks: asyncio.TaskGroup) -> bool:
         """Wait for a complete genesis. Returns False if the process is asked to stop first."""
         assert self._genesis is not None, "opened"
+        peer, port = self.config.peer_listen, None
+        if self.config.site_key is not None and self.record is None:
+            # Other sites check that they reach this port before they agree to a genesis.
+            port = await asyncio.start_server(lambda _, one: one.close(), peer.host, peer.port)
         stop = tasks.create_task(self._stop.wait())
         complete = tasks.create_task(self._genesis.complete.wait())
         supervisor = TaskSupervisor(self.metrics.background_failures)
@@ -200,6 +205,8 @@ class ReplicaProcess:
         await asyncio.wait((stop, complete), return_when=asyncio.FIRST_COMPLETED)
         for task in (stop, complete, asking):
             task.cancel()
+        if port is not None:
+            port.close()
         return not self._stop.is_set()
 
     async def _restore(self) -> bool:

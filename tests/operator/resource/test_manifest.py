@@ -78,7 +78,7 @@ SPEC_PROBLEMS = {
     "jobPodTemplate, service, upgrade, monitoring, tracing, "
     "replaceAfter, hibernate, "
     "checkpointInterval, requestTimeout, fastReads, clients, documents, access, tls, gateway, "
-    "logRetention, bootstrap",
+    "logRetention, bootstrap, site, policy",
     "access: [{client: nobody}]": f"spec.access {access.NO_CLIENT}",
     "access: [{client: default, read: [a]}]": f"spec.access {access.NO_ADMIN}",
     "access: [{client: default}, {client: default}]": f"spec.access {access.DUPLICATE_CLIENT}",

@@ -80,8 +80,8 @@ def observed(*reports: Report | None, begun: bool = True) -> Observed:
 
 def verdicts(seen: Observed, *steps: Step) -> dict[str, tuple[str, str]]:
     computed = conditions(situation(DESIRED, seen, steps), 3, (), NOW)
-    assert tuple(c.type for c in computed) == get_args(ConditionType)[:-2], (
-        "all but Ready and Stalled"
+    assert tuple(c.type for c in computed) == get_args(ConditionType)[:-3], (
+        "all but SitesIndependent, Ready and Stalled"
     )
     return {c.type: (c.status, c.reason) for c in computed}
 

@@ -1,0 +1,139 @@
+"""Reads the notices of other sites, checks their ports, and fetches the cluster to join."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+import aiohttp
+import msgspec
+
+from dwcp._net.ask import as_answered
+from dwcp.identity import Ed25519Verifier
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.members.notices import read_notice
+from dwcp.wire.members.site_rules import names_problem
+from dwcp.wire.records import Member, SignedGenesis, is_complete
+from dwcp.wire.sites import Site, SiteList
+from dwcp_operator.cluster.polls import Polls
+from dwcp_operator.cluster.probe import REMOTE_S_MAX, Probe, ProbeError, remote_probe
+from dwcp_operator.plan.notices import Heard
+from dwcp_operator.plan.site import Standing
+from dwcp_operator.resource.sites import slot_urls
+from dwcp_runtime.addresses import split_address
+
+ASK_EVERY_S: Final = 0.4
+FETCH_S_MAX: Final = 60.0
+
+
+class OtherSites:
+    """The other sites of one cluster. Call `close` at the end."""
+
+    def __init__(self, http: aiohttp.ClientSession) -> None:
+        self._http = http
+        self._polls: Polls[tuple[Site, bool], Heard] = Polls(ASK_EVERY_S)
+        self._heard: dict[bytes, Heard] = {}
+
+    async def close(self) -> None:
+        """Stop asking."""
+        await self._polls.close()
+
+    async def hear(self, standing: Standing) -> dict[bytes, Heard]:
+        """What is known of each other site, by its key."""
+        others = (site for site in standing.everybody if site.key != standing.key)
+        signers = standing.signers
+        answers = await self._polls.ask(
+            {(site, site in signers): partial(self._ask, standing, site) for site in others}
+        )
+        self._heard = {site.key: heard for (site, _), (heard, _) in answers.items()}
+        return self._heard
+
+    def _probe(self, url: str) -> Probe:
+        """No record pins this replica's certificate, so only signed answers count."""
+        return Probe(self._http, url, url, timeout_s=REMOTE_S_MAX)
+
+    async def _ask(self, standing: Standing, site: Site) -> Heard:
+        last, is_signer = self._heard.get(site.key, Heard()), site in standing.signers
+        if not is_signer and standing.sites and (listed := standing.sites.list_of(site.name)):
+            known = [remote_probe(self._http, one.member) for one in listed.members]
+        else:
+            known = [self._probe(last.url)] if last.url else []
+        heard = await _first_notice(site, known)
+        if heard.notice is None:
+            heard = await _first_notice(site, map(self._probe, slot_urls(site.address)))
+        offered = heard.notice and heard.notice.listed
+        if not (is_signer and offered) or names_problem(standing.cluster, offered):
+            return heard
+        checked = last.notice.listed if last.notice and not last.problem else None
+        if checked and checked.members == offered.members:
+            return heard
+        return replace(heard, problem=await self._ports_problem(offered))
+
+    async def _ports_problem(self, listed: SiteList) -> str | None:
+        async def check(member: Member) -> str | None:
+            what = f"client port at {member.client}"
+            try:
+                await remote_probe(self._http, member).notice()
+                what = f"peer port at {member.peer}"
+                async with asyncio.timeout(REMOTE_S_MAX):
+                    _, writer = await asyncio.open_connection(*split_address(member.peer))
+                writer.close()
+            except (ProbeError, OSError):
+                return f"cannot be reached on its {what}: open it in the firewall"
+            return None
+
+        problems = await asyncio.gather(*(check(one.member) for one in listed.members))
+        return next(filter(None, problems), None)
+
+    async def fetch(
+        self, genesis: bytes, configuration: bytes, urls: Iterable[str]
+    ) -> tuple[SignedGenesis, RecordChain]:
+        """The genesis with this hash, and records up to this configuration. Raises ProbeError."""
+
+        async def ask(probe: Probe) -> tuple[SignedGenesis, RecordChain]:
+            signed = await probe.genesis()
+            if signed is None or signed.record.hash() != genesis or not is_complete(signed):
+                raise ProbeError("another genesis")
+            chain = RecordChain(signed.record, Ed25519Verifier())
+            # Former members can certify another history. It would lack this configuration.
+            while all(record.configuration != configuration for record in chain.records):
+                epoch = chain.current.epoch
+                if chain.extend(await probe.records(epoch)) or chain.current.epoch == epoch:
+                    raise ProbeError("other records")
+            return signed, chain
+
+        with suppress(TimeoutError):
+            calls = (ask(self._probe(url)) for url in urls)
+            async with asyncio.timeout(FETCH_S_MAX), as_answered(calls) as answers:
+                for answer in answers:
+                    with suppress(ProbeError):
+                        return await answer
+        raise ProbeError("no member has sent the records that the other sites have named")
+
+
+async def _first_notice(site: Site, probes: Iterable[Probe]) -> Heard:
+    async def ask(probe: Probe) -> Heard:
+        try:
+            if not (signed := await probe.notice()):
+                return Heard(problem="has a member, but its `dwcp up` does not run")
+            notice = read_notice(signed, site.key, Ed25519Verifier())
+        except ProbeError:
+            return Heard()
+        except msgspec.DecodeError:
+            return Heard(problem="has left a notice that this version of DWCP cannot read")
+        if notice is None:
+            return Heard(problem="has another key than in the policy: ask for its line again")
+        return Heard(notice, probe.url)
+
+    problems = []
+    async with as_answered(map(ask, probes)) as answers:
+        for answer in answers:
+            if (heard := await answer).notice is not None:
+                return heard
+            problems.append(heard.problem)
+    silent = f"does not answer at {site.address}"
+    return Heard(problem=max(filter(None, problems), default=silent))

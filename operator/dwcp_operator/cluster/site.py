@@ -1,0 +1,301 @@
+"""One site's part in founding and changing a cluster of several sites (docs/design/sites.md).
+
+`observe` reads the other sites' notices, and signs what this site wants. Nothing leaves the process
+before `act`. Both start from the manifest and the newest record, so they can be interrupted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import aiohttp
+import msgspec
+from msgspec.structs import replace
+
+from dwcp.identity import Ed25519Verifier
+from dwcp.wire.members.notices import Notice, sign_notice
+from dwcp.wire.members.site_rules import approvals_missing, order_problem
+from dwcp.wire.records import NO_ADMIN, AdminChange, SignedGenesis, check_genesis
+from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH
+from dwcp.wire.sites import (
+    VALID_MS,
+    Approval,
+    Policy,
+    SiteClient,
+    SiteList,
+    SiteMember,
+    SitesOrder,
+    client_claim,
+    sites_of,
+)
+from dwcp_operator.cluster.clients import is_revoked
+from dwcp_operator.cluster.genesis import Genesis, member_of
+from dwcp_operator.cluster.observer import Observer
+from dwcp_operator.cluster.other_sites import OtherSites
+from dwcp_operator.cluster.polls import Polls
+from dwcp_operator.cluster.probe import Probe, ProbeError
+from dwcp_operator.errors import StoreError
+from dwcp_operator.plan.agreement import cluster_clock_ms, verified_reports
+from dwcp_operator.plan.change import next_own_members
+from dwcp_operator.plan.notices import Heard, Notices
+from dwcp_operator.plan.observation import Desired, Observed
+from dwcp_operator.plan.site import Standing
+from dwcp_operator.plan.steps import WaitFor, WaitReason
+from dwcp_operator.platform import Platform
+from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.grouping import plain
+from dwcp_operator.status.sites import pending_text
+
+RENEW_MS: Final = 5000
+"""How often a notice is renewed if nothing has changed."""
+SEND_EVERY_S: Final = 0.5
+_UNSIGNED: Final = bytes(SIGNATURE_BYTES)
+
+
+class SiteAgent:
+    """Does nothing for a cluster without spec.site. Call `close` at the end."""
+
+    def __init__(
+        self, platform: Platform, genesis: Genesis, observer: Observer, http: aiohttp.ClientSession
+    ) -> None:
+        self._platform = platform
+        self._genesis = genesis
+        self._observer = observer
+        self._others = OtherSites(http)
+        self._sending: Polls[str, None] = Polls(SEND_EVERY_S, 0)
+        self._orders: list[SitesOrder] = []
+        self.notices: Notices | None = None
+        """The result of the last `observe`, with this site's own notice."""
+
+    async def close(self) -> None:
+        """Cancel the background work."""
+        await self._others.close()
+        await self._sending.close()
+
+    @property
+    def was_listed(self) -> bool:
+        """True if any record has named this site."""
+        standing, chain = self._genesis.standing, self._genesis.chain
+        past = (sites_of(record) for record in reversed(chain.records if chain else ()))
+        return standing is not None and any(one and standing.line_in(one.policy) for one in past)
+
+    # --- deciding --------------------------------------------------------------------------------
+
+    async def observe(self, desired: Desired, observed: Observed) -> tuple[WaitFor, ...]:
+        """Prepare this site's notice and orders. Returns what it waits for. Raises StoreError."""
+        self._orders, standing = [], self._genesis.standing
+        if standing is None:
+            return ()
+        heard = await self._others.hear(standing)
+        clock_ms = cluster_clock_ms(verified_reports(observed), len(observed.members))
+        notices = Notices(standing, heard, time.time_ns() // 10**6, clock_ms, Ed25519Verifier())
+        names, is_learning = next_own_members(desired, observed)
+        members = await self._members(standing, names)
+        notice = self._notice(notices)
+        if standing.must_sign and standing.pending and members:
+            listed = self._list(notices, standing.pending, members, is_learning=is_learning)
+            notice = replace(notice, listed=listed)
+        notice = self._with_consent(_with_own(notices, notice), notice, observed)
+        self.notices = notices = _with_own(notices, notice)
+        waits: list[WaitFor] = []
+        if standing.listed and standing.is_founded:
+            if standing.must_sign or not members:  # its clients can change meanwhile
+                members, is_learning = standing.listed.members, False
+            waits += self._change_list(notices, members, is_learning=is_learning)
+        return (*waits, *self._change_policy(notices, notice))
+
+    def _notice(self, notices: Notices) -> Notice:
+        standing, signed = notices.standing, self._genesis.signed
+        record = standing.record if standing.is_founded else None
+        is_early = standing.is_admin and standing.pending is None
+        return Notice(
+            cluster=standing.cluster,
+            wall_ms=notices.wall_ms // RENEW_MS * RENEW_MS,
+            policy=standing.pending or standing.wanted,
+            genesis=standing.genesis,
+            signatures=signed.member_sigs if signed and signed.record.extension else (),
+            configuration=None if record is None or is_early else record.configuration,
+        )
+
+    def _with_consent(self, notices: Notices, notice: Notice, observed: Observed) -> Notice:
+        """Add the genesis or the approval. Others can use them, so all checks come first."""
+        standing, policy = notices.standing, notices.standing.pending
+        if policy is None or notices.lists() is None:
+            return replace(notice, obstacle=plain("; ".join(notices.obstacles())))
+        if standing.genesis is None:
+            proposal = notices.proposal()
+            return replace(notice, genesis=proposal.hash() if proposal else None)
+        if not standing.is_founded or not (standing.listed or standing.is_admin):
+            return notice
+        ready = {member.name for member in observed.members if member.ready}
+        if notices.clock_ms is None or not notices.keeps_quorum(ready):
+            return replace(notice, obstacle="too few members would vote: bring the others back")
+        try:
+            key = self._genesis.admin_key() if standing.is_admin else self._platform.site_key()
+        except StoreError as error:
+            return replace(notice, obstacle=plain(str(error)))
+        approval = Approval(
+            site=standing.name,
+            policy=policy.hash(),
+            current=standing.agreed.hash() if standing.agreed else ZERO_HASH,
+            expires_ms=notices.clock_ms + VALID_MS,
+        )
+        return replace(notice, approval=approval.signed(standing.genesis, key))
+
+    async def _members(self, standing: Standing, names: tuple[str, ...]) -> tuple[SiteMember, ...]:
+        """These replicas with their proofs. Empty unless all are known."""
+        known = {one.member.name: one for one in standing.listed.members} if standing.listed else {}
+        if standing.is_admin and standing.pending and standing.record:
+            for member in standing.record.members:  # a record without sites has no proofs
+                if member.name in names and (probe := self._observer.probe(member.name)):
+                    with suppress(ProbeError):
+                        shown = await probe.identity(None, member.identity)
+                        known[member.name] = SiteMember(member, shown.proof)
+        for name, shown in self._observer.identities.items():
+            if name in names and name not in known and self._platform.contact(name).peer_address:
+                known[name] = SiteMember(member_of(shown, self._platform), shown.proof)
+        return tuple(known[name] for name in names) if known.keys() >= {*names} else ()
+
+    def _clients(self, standing: Standing) -> Iterator[SiteClient]:
+        spec, chain = self._platform.state.cluster.spec, self._genesis.chain
+        known = {one.name: one for one in standing.listed.clients} if standing.listed else {}
+        for name, key in self._platform.client_keys().items():  # a lost key stays in force
+            if chain is None or not is_revoked(chain, key.signer.public_key):
+                proof = key.signer.sign(client_claim(standing.name, name))
+                known[name] = SiteClient(name, key.signer.public_key, proof)
+        rights = {entry.client: (entry.read, entry.write) for entry in spec.access or ()}
+        for name in filter(known.__contains__, spec.clients):
+            yield SiteClient(name, known[name].key, known[name].proof, *rights.get(name, ()))
+
+    def _list(
+        self,
+        notices: Notices,
+        policy: Policy,
+        members: tuple[SiteMember, ...],
+        *,
+        is_learning: bool,
+    ) -> SiteList | None:
+        standing, expires_ms = notices.standing, 0
+        if standing.record is not None:
+            if not standing.is_founded:
+                return standing.listed  # the stored genesis contains it, so it must not change
+            if notices.clock_ms is None:
+                return None
+            last_ms = standing.listed.expires_ms if standing.listed else 0
+            expires_ms = max(notices.clock_ms + VALID_MS, last_ms + 1)
+        return SiteList(
+            site=standing.name,
+            policy=policy.hash(),
+            expires_ms=expires_ms,
+            members=members,
+            clients=tuple(self._clients(standing)),
+            is_learning=is_learning,
+        ).signed(standing.genesis or ZERO_HASH, self._platform.site_key())
+
+    def _change_list(
+        self, notices: Notices, members: tuple[SiteMember, ...], *, is_learning: bool
+    ) -> Iterator[WaitFor]:
+        policy, before = notices.standing.agreed, notices.standing.listed
+        assert policy is not None, "the site is listed"
+        assert before is not None, "the site is listed"
+        if tuple(self._clients(notices.standing)) != before.clients:
+            what = "the clients of this site"
+            if is_learning:  # a revocation must not wait for a learner
+                members, is_learning = before.members, False
+        elif members != before.members:
+            what = "the members of this site"
+        else:
+            return
+        listed = self._list(notices, policy, members, is_learning=is_learning)
+        problem = listed and self._prepare(notices, SitesOrder(policy, (), (listed,)))
+        yield WaitFor(WaitReason.SETTINGS, (f"{what} ({problem})" if problem else what,))
+
+    def _change_policy(self, notices: Notices, own: Notice) -> Iterator[WaitFor]:
+        standing, lists, problem = notices.standing, notices.lists(), None
+        if (policy := standing.pending) is None:
+            if standing.record is None:
+                yield WaitFor(WaitReason.SITES, ("add their lines and ours to spec.policy",))
+            return
+        if lists is not None and standing.agreed is not None:
+            approvals = notices.approvals(policy)
+            if not approvals_missing(standing.agreed, [one.site for one in approvals]):
+                problem = self._prepare(notices, SitesOrder(policy, approvals, lists))
+        elif lists is not None and own.approval and standing.record and standing.genesis:
+            change = AdminChange(standing.record.epoch + 1, NO_ADMIN, _UNSIGNED, _UNSIGNED)
+            sig = self._genesis.admin_key().sign(change.signing_bytes(standing.genesis))
+            order = SitesOrder(policy, (own.approval,), lists, replace(change, sig=sig))
+            problem = self._prepare(notices, order)
+        text = "; ".join(filter(None, (pending_text(notices), problem)))
+        yield WaitFor(WaitReason.SITES if notices.needs_people() else WaitReason.SETTINGS, (text,))
+
+    def _prepare(self, notices: Notices, order: SitesOrder) -> str | None:
+        """Keep an order for `act`, or return why the members would refuse it."""
+        genesis, record = notices.standing.genesis, notices.standing.record
+        if genesis is None or record is None or notices.clock_ms is None:
+            return None
+        problem = order_problem(genesis, record, order, notices.clock_ms, notices.verifier)
+        if problem is None:
+            self._orders.append(order)
+        return problem
+
+    # --- acting ----------------------------------------------------------------------------------
+
+    async def act(self) -> None:
+        """Publish what `observe` has prepared. Raises ActionError."""
+        if (notices := self.notices) is None:
+            return
+        standing, key = notices.standing, self._platform.site_key()
+        notice = notices.heard[standing.key].notice
+        assert notice is not None, "our own"
+        signed = sign_notice(notice, key)
+
+        async def leave(name: str) -> None:
+            with suppress(ProbeError):  # the status shows a replica that does not answer
+                if probe := self._observer.probe(name):
+                    await probe.leave_notice(signed, key)
+
+        await asyncio.gather(*(leave(m.name) for m in self._observer.replicas() if m.running))
+        probes = self._observer.probes() if self._orders else {}
+        await self._sending.ask(
+            {n: partial(_send, p, self._orders) for n, p in probes.items() if p}
+        )
+        if standing.record is None:
+            await self._begin(notices)
+        elif not standing.is_founded and (stored := self._genesis.signed) is not None:
+            for other in filter(None, map(notices.of, standing.everybody)):
+                shown = replace(stored, member_sigs=other.signatures)
+                if check_genesis(shown, notices.verifier) is None:
+                    self._genesis.collect(shown)
+
+    async def _begin(self, notices: Notices) -> None:
+        """Join the cluster that enough sites vouch for, or found the one that all are ready for."""
+        if (anchor := notices.anchor()) is not None:
+            await self._genesis.share(*await self._others.fetch(*anchor))
+            note = f"the other sites vouch for the genesis {anchor[0].hex()}"
+            await self._platform.report(EventReason.GENESIS_ADOPTED, note)
+            return
+        # A member signs only one genesis. Until all sites name the same, a list may still change.
+        record, all_notices = notices.proposal(), map(notices.of, notices.standing.everybody)
+        if record is None or not all(one and one.genesis == record.hash() for one in all_notices):
+            return
+        unsigned = (b"",) * len(record.members)
+        await self._genesis.share(SignedGenesis(record, _UNSIGNED, unsigned, self._genesis.origin))
+        note = f"all sites agree on the genesis {record.hash().hex()}"
+        await self._platform.report(EventReason.GENESIS_CREATED, note)
+
+
+def _with_own(notices: Notices, own: Notice) -> Notices:
+    return dataclasses.replace(notices, heard={**notices.heard, notices.standing.key: Heard(own)})
+
+
+async def _send(probe: Probe, orders: list[SitesOrder]) -> None:
+    """Orders are repeated until a record shows their effect, so the answers do not matter."""
+    with suppress(ProbeError):
+        for order in orders:
+            await probe.post("POST", "/dwcp/v1/orders", msgspec.msgpack.encode(order))

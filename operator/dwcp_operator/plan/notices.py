@@ -1,0 +1,167 @@
+"""What follows from the sites' notices: a genesis, a cluster to join, or a change of the policy.
+
+A notice is signed by its site, and that is all that is known about it. A site that is not needed
+for a step cannot hold it up, whatever its notice contains.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from dwcp.wire.members import site_rules
+from dwcp.wire.members.notices import Notice
+from dwcp.wire.quorum import faults, quorum
+from dwcp.wire.records import EpochRecord
+from dwcp.wire.signing import ZERO_HASH, Verifier
+from dwcp.wire.sites import VALID_MS, Approval, Policy, Site, SiteList, Sites, founding_record
+from dwcp_operator.plan.site import Standing, differences
+from dwcp_operator.resource.sites import is_founding
+
+SKEW_MS_MAX: Final = 60_000
+"""This includes the age of a notice."""
+
+
+@dataclass(frozen=True, slots=True)
+class Heard:
+    """A site's notice and where it was found. `problem` continues "SITE ..."."""
+
+    notice: Notice | None = None
+    url: str = ""
+    problem: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Notices:
+    """The notices by site key. `clock_ms` is the cluster's clock, if a quorum has told it."""
+
+    standing: Standing
+    heard: Mapping[bytes, Heard]
+    wall_ms: int
+    clock_ms: int | None
+    verifier: Verifier
+
+    def of(self, site: Site) -> Notice | None:
+        """The site's notice."""
+        return self.heard.get(site.key, Heard()).notice
+
+    def problem(self, site: Site) -> str | None:
+        """Why a site cannot take part in what this one wants. The text continues "SITE ..."."""
+        standing, heard = self.standing, self.heard.get(site.key, Heard())
+        notice, policy = heard.notice, standing.pending or standing.agreed
+        if heard.problem or notice is None or policy is None:
+            return heard.problem
+        if notice.cluster != standing.cluster:
+            return f"calls the cluster {notice.cluster[:63]}: use the same metadata.name"
+        if notice.policy is None:
+            return "has applied no policy"
+        if notice.policy != policy:
+            what = [f"version {notice.policy.version}", *differences(policy, notice.policy)]
+            return f"has another policy ({'; '.join(what)})"
+        if abs(skew_ms := notice.wall_ms - self.wall_ms) > SKEW_MS_MAX:
+            way = "ahead of" if skew_ms > 0 else "behind"
+            return f"has a clock that is {round(abs(skew_ms) / 60_000)} min {way} ours: set both"
+        if standing.genesis and notice.genesis not in (None, standing.genesis):
+            return "has another genesis: see docs/how-to/sites.md#start-again"
+        if site in standing.signers and notice.listed and (fault := self._list_fault(site)):
+            return f"has signed an invalid list: {fault}"
+        return None
+
+    def _list_fault(self, site: Site) -> str | None:
+        standing, notice = self.standing, self.of(site)
+        listed, policy = notice and notice.listed, standing.pending
+        if not listed or policy is None or listed.site != site.name:
+            return "it is not its own"
+        if standing.genesis is None and not is_founding(policy):
+            return None  # a site that joins can check it only later, and does not use it before
+        if not standing.is_founded and (listed.is_learning or listed.expires_ms):
+            return "it is for a running cluster"
+        genesis = standing.genesis if standing.is_founded and standing.genesis else ZERO_HASH
+        return site_rules.list_problem(genesis, standing.cluster, policy, listed, self.verifier)
+
+    def obstacles(self) -> Iterator[str]:
+        """The problems of the sites that the pending policy cannot do without."""
+        for site in self.standing.signers:
+            if problem := self.problem(site):
+                yield f"{site.name} {problem}"
+
+    def lists(self) -> tuple[SiteList, ...] | None:
+        """The valid lists that the pending policy needs. None until all are there."""
+        notices = [self.of(site) for site in self.standing.signers]
+        lists = tuple(one.listed for one in notices if one and one.listed)
+        return lists if len(lists) == len(notices) and not any(self.obstacles()) else None
+
+    def proposal(self) -> EpochRecord | None:
+        """The genesis that follows from the lists of all sites."""
+        policy, lists = self.standing.pending, self.lists()
+        if policy is None or lists is None or not is_founding(policy):
+            return None
+        if site_rules.keys_problem(Sites(policy, lists)):
+            return None
+        return founding_record(self.standing.cluster, policy, lists)
+
+    def anchor(self) -> tuple[bytes, bytes, list[str]] | None:
+        """The genesis hash and a configuration of the cluster to join, and who has its records."""
+        if (policy := self.standing.pending) is None:
+            return None
+        groups: defaultdict[tuple[bytes, bytes], list[Site]] = defaultdict(list)
+        for site in policy.sites:
+            notice = self.of(site)
+            if notice and notice.genesis and notice.configuration and not self.problem(site):
+                groups[notice.genesis, notice.configuration].append(site)
+        for (genesis, configuration), sites in groups.items():
+            # The founder's word counts only while the cluster is its own anyway.
+            has_founder = policy.version == 1 and any(s.name == policy.founder for s in sites)
+            if has_founder or sum(site.members for site in sites) > faults(policy.places):
+                return genesis, configuration, [self.heard[site.key].url for site in sites]
+        return None
+
+    def keeps_quorum(self, ready: Collection[str]) -> bool:
+        """True if a quorum of the members under the pending policy would work."""
+        sites, policy, signers = self.standing.sites, self.standing.pending, self.standing.signers
+        if sites is None or policy is None:
+            return True
+        lists = (sites.list_of(site.name) for site in policy.sites if site not in signers)
+        staying = sum(m.member.name in ready for one in lists if one for m in one.members)
+        return staying + sum(site.members for site in signers) >= quorum(policy.places)
+
+    def supporters(self, policy: Policy) -> list[Site]:
+        """The sites of the agreed policy that have applied this one."""
+        sites = self.standing.agreed.sites if self.standing.agreed else ()
+        return [site for site in sites if (notice := self.of(site)) and notice.policy == policy]
+
+    def approvals(self, policy: Policy) -> tuple[Approval, ...]:
+        """The valid approvals of a policy. A single bad one would spoil the order."""
+        agreed, genesis = self.standing.agreed, self.standing.genesis
+        if agreed is None or genesis is None or self.clock_ms is None:
+            return ()
+        return tuple(
+            one
+            for site in self.supporters(policy)
+            if (notice := self.of(site)) and (one := notice.approval)
+            if (one.site, one.current, one.policy) == (site.name, agreed.hash(), policy.hash())
+            and one.expires_ms > self.clock_ms + VALID_MS // 2
+            and one.is_signed(genesis, site.key, self.verifier)
+        )
+
+    def next_policy(self) -> Policy | None:
+        """The pending policy, or else the one that most other sites have applied."""
+        agreed = self.standing.agreed
+        if self.standing.pending is not None or agreed is None:
+            return self.standing.pending
+        applied = (one.policy for one in map(self.of, agreed.sites) if one and one.policy)
+        newer = (policy for policy in applied if policy.version > agreed.version)
+        return max(newer, key=lambda policy: len(self.supporters(policy)), default=None)
+
+    def needs_people(self) -> bool:
+        """True if the pending policy waits until somebody acts at another site."""
+        standing = self.standing
+        if standing.record is None and self.anchor() is not None:
+            return False
+        if standing.is_founded and standing.agreed and standing.pending:
+            names = [site.name for site in self.supporters(standing.pending)]
+            if site_rules.approvals_missing(standing.agreed, names):
+                return True
+        return any(self.obstacles())

@@ -1,0 +1,141 @@
+"""Where one site stands in its cluster: which members it manages, and which policy it asks for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+from dwcp.wire.members.site_rules import lists_needed
+from dwcp.wire.records import EpochRecord
+from dwcp.wire.sites import Policy, Site, SiteList, Sites, sites_of
+from dwcp_operator.plan.observation import Desired, SiteRule
+from dwcp_operator.resource.sites import slot_urls
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standing:
+    """A site's manifest and key, and the newest record that it has verified.
+
+    `is_founded`: all members have signed the genesis. `is_creator`: this site's operator has
+    created the cluster alone.
+    """
+
+    cluster: str
+    name: str
+    address: str
+    key: bytes
+    wanted: Policy | None
+    genesis: bytes | None = None
+    record: EpochRecord | None = None
+    is_founded: bool = False
+    is_creator: bool = False
+
+    @property
+    def sites(self) -> Sites | None:
+        """The agreed policy and the lists."""
+        return None if self.record is None else sites_of(self.record)
+
+    @property
+    def agreed(self) -> Policy | None:
+        """The agreed policy."""
+        return None if self.sites is None else self.sites.policy
+
+    @property
+    def is_admin(self) -> bool:
+        """True while this site still manages the whole cluster with the admin key."""
+        return self.is_creator and self.sites is None
+
+    def line_in(self, policy: Policy | None) -> Site | None:
+        """This site in a policy. With another key, it is another site."""
+        site = None if policy is None else policy.site(self.name)
+        return site if site is not None and site.key == self.key else None
+
+    @property
+    def listed(self) -> SiteList | None:
+        """This site's list in the record. None before it joins, and after its eviction."""
+        return self.sites.list_of(self.name) if self.sites and self.line_in(self.agreed) else None
+
+    def _has_named(self, member: str) -> bool:
+        return member.rpartition("-")[0] == f"{self.cluster}-{self.name}"
+
+    def owns(self, member: str) -> bool:
+        """True if this site runs the member."""
+        if self.record is None or self.is_admin:
+            return True
+        return self.listed is not None and self._has_named(member)
+
+    @property
+    def pending(self) -> Policy | None:
+        """The policy that this site works towards. None if it follows the agreed one."""
+        wanted, agreed = self.wanted, self.agreed
+        if agreed is not None and not self.is_founded:
+            return agreed
+        if self.is_admin and self.record is not None:
+            # The others cannot reach the members from before `site` was added.
+            is_reachable = all(self._has_named(member.name) for member in self.record.members)
+            return wanted if is_reachable and wanted and wanted.founder == self.name else None
+        return wanted if wanted and wanted.version > (agreed.version if agreed else 0) else None
+
+    @property
+    def signers(self) -> list[Site]:
+        """The sites that must sign a list for the pending policy."""
+        if (pending := self.pending) is None:
+            return []
+        names = lists_needed(self.sites if self.is_founded else None, pending)
+        return [site for site in pending.sites if site.name in names]
+
+    @property
+    def must_sign(self) -> bool:
+        """True if this site is one of the signers."""
+        return self.line_in(self.pending) in self.signers
+
+    @property
+    def everybody(self) -> list[Site]:
+        """The sites of the agreed and of the pending policy, once for each key."""
+        policies = filter(None, (self.agreed, self.pending))
+        return list({site.key: site for policy in policies for site in policy.sites}.values())
+
+    def desired(self, asked: Desired) -> Desired:
+        """What the planner should do at this site."""
+        line = self.line_in(self.pending) or self.line_in(self.agreed)
+        has_policy = not self.is_admin or self.pending is not None
+        names = [site.name for site in self.agreed.sites] if self.agreed and self.listed else []
+        turn = (names.index(self.name), len(names)) if names else None
+        rule = SiteRule(self.name, slot_urls(self.address), has_policy, turn)
+        if has_policy:
+            return replace(asked, site=rule, count=line.members if line else 0)
+        return replace(asked, site=rule, count=len(asked.members) if self.wanted else asked.count)
+
+
+def differences(old: Policy, new: Policy) -> Iterator[str]:
+    """What `new` has instead of `old`, one phrase each."""
+    for site in new.sites:
+        if (before := old.site(site.name)) is None:
+            yield f"with {site.name}"
+            continue
+        if site.key != before.key:
+            yield f"key of {site.name} {site.key.hex()}"
+        if site.address != before.address:
+            yield f"{site.name} at {site.address}"
+        if site.members != before.members:
+            yield f"{site.members} members at {site.name}"
+    yield from (f"without {site.name}" for site in old.sites if new.site(site.name) is None)
+    for one in new.prefixes:
+        if one not in old.prefixes:
+            writers = ", ".join(one.write) or "nobody"
+            yield f"prefix {one.prefix!r} with {one.quota_bytes / 1024**2:g} MiB for {writers}"
+    kept = {one.prefix for one in new.prefixes}
+    yield from (f"without prefix {one.prefix!r}" for one in old.prefixes if one.prefix not in kept)
+    yield from (phrase for phrase in _settings(new) if phrase not in _settings(old))
+
+
+def _settings(policy: Policy) -> tuple[str, ...]:
+    return (
+        f"vacant {policy.vacant}",
+        f"allowDominantSite {str(policy.allow_dominant_site).lower()}",
+        f"mode {policy.mode or 'Auto'}",
+        f"requestTimeout {policy.request_timeout_ms}ms",
+        f"keepHistory {policy.keep_ms // 1000}s",
+        f"founder {policy.founder or 'absent'}",
+        f"origin {policy.origin.hex() if policy.origin else 'absent'}",
+    )

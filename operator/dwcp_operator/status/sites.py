@@ -1,0 +1,125 @@
+"""The status of the sites and their policy. Other sites choose parts of these texts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dwcp.wire.members.site_rules import approvals_missing, dominance
+from dwcp.wire.quorum import faults
+from dwcp.wire.sites import Policy, Site
+from dwcp_operator.plan.notices import Notices
+from dwcp_operator.plan.site import Standing, differences
+from dwcp_operator.resource.cluster import ClusterStatus
+from dwcp_operator.resource.sites import HOW_TO, OwnSite, PolicyStatus, SiteStatus, policy_line
+from dwcp_operator.status.concerns import Concern
+from dwcp_operator.status.conditions import Reason, Situation, Verdict, condition
+from dwcp_operator.status.grouping import listed, plain
+
+
+def with_sites(
+    status: ClusterStatus, before: ClusterStatus | None, seen: Situation, notices: Notices, now: str
+) -> ClusterStatus:
+    """The status with the sites and the policy. SitesIndependent replaces zones and nodes."""
+    standing, following = notices.standing, notices.next_policy()
+    agreed = standing.agreed if standing.is_founded else None
+    policy = PolicyStatus(
+        site=standing.name,
+        line=policy_line(OwnSite(name=standing.name, address=standing.address), standing.key),
+        version=agreed.version if agreed else None,
+        vacant=agreed.vacant if agreed else 0,
+        pending=pending_text(notices),
+        changes=tuple(map(plain, differences(agreed, following))) if agreed and following else (),
+    )
+    old = {c.type: c for c in (before.conditions if before else ())}.get("SitesIndependent")
+    new = condition("SitesIndependent", independence(agreed), status.observed_generation, old, now)
+    kept = (c for c in status.conditions if c.type not in ("ZonesSpread", "NodesSpread"))
+    sites = tuple(_site(site, seen, notices) for site in standing.everybody)
+    return status.model_copy(update={"policy": policy, "sites": sites, "conditions": (*kept, new)})
+
+
+def independence(policy: Policy | None) -> Verdict:
+    """Whether the cluster survives any one hostile site."""
+    if policy is None:
+        return "False", Reason.NO_POLICY, "the sites have not agreed on a policy yet"
+    if problem := dominance(policy):
+        return "False", Reason.DOMINANT_SITE, problem
+    n, f = policy.places, faults(policy.places)
+    if needed := [site.name for site in policy.sites if site.members + policy.vacant > f]:
+        risk = f"each of {listed(needed)} can stop the cluster, but not forge answers: add a site"
+        return "False", Reason.VACANT_PLACES, f"with {policy.vacant} of {n} places vacant, {risk}"
+    return "True", Reason.INDEPENDENT, f"no site has more than {f} of {n} members"
+
+
+def _site(site: Site, seen: Situation, notices: Notices) -> SiteStatus:
+    sites, notice = notices.standing.sites, notices.of(site)
+    homes = {m.member.name: one.site for one in (sites.lists if sites else ()) for m in one.members}
+    joined = sites is not None and any(one.key == site.key for one in sites.policy.sites)
+    names = tuple(name for name, home in homes.items() if joined and home == site.name)
+    reports = [report for name in names if (report := seen.observed.member(name).report)]
+    trips_us: dict[str, int] = {}
+    for peer, trip_us in (pair for report in reports for pair in report.round_trips_us.items()):
+        if (home := homes.get(peer, site.name)) != site.name:
+            trips_us[home] = min(trip_us, trips_us.get(home, trip_us))
+    problem = notices.problem(site)
+    if any(name in seen.agreed.faulty for name in names):
+        problem = "has a member that is proven to lie: consider evicting the site"
+    return SiteStatus(
+        name=site.name,
+        address=site.address,
+        joined=joined,
+        members=names,
+        ready=sum(name in seen.good for name in names),
+        versions=tuple(sorted({report.version for report in reports})),
+        policy_version=notice.policy.version if notice and notice.policy else None,
+        round_trips_us=trips_us,
+        problem=problem and plain(f"{site.name} {problem}"),
+    )
+
+
+def pending_text(notices: Notices) -> str | None:
+    """How far the next policy has come, or None if there is none."""
+    standing, policy = notices.standing, notices.next_policy()
+    if policy is None:
+        return None
+    parts = []
+    if standing.is_founded and standing.agreed is not None:
+        names = [one.site for one in notices.approvals(policy)]
+        missing = approvals_missing(standing.agreed, names)
+        more = f", {'one' if missing == 1 else missing} more needed" if missing else ""
+        parts.append(f"approved by {listed(names) or 'no site'}{more}")
+    parts += [*notices.obstacles()] or _delays(notices, policy)
+    return f"version {policy.version}: {'; '.join(map(plain, parts)) or 'applied by all sites'}"
+
+
+def _delays(notices: Notices, policy: Policy) -> Iterator[str]:
+    for site in notices.standing.everybody:
+        notice = notices.of(site)
+        if notice and notice.policy == policy and notice.obstacle:
+            yield f"{site.name} reports: {notice.obstacle}"
+        elif site in notices.standing.signers and not (notice and notice.listed):
+            yield f"{site.name} has not listed its members yet"
+        elif notice and notice.listed and notice.listed.is_learning:
+            yield f"{site.name} has yet to copy the data"
+
+
+def site_concerns(standing: Standing, *, was_listed: bool) -> Iterator[Concern]:
+    """Where this site's manifest and the agreed policy disagree."""
+    agreed, wanted = standing.agreed, standing.wanted
+    if agreed is None or standing.pending is not None:
+        return
+    if standing.listed is None:
+        what = "was evicted" if was_listed else "is not part of the cluster"
+        yield Concern(
+            Reason.SITE_EVICTED,
+            "Evicted" if was_listed else "Not joined",
+            f"{standing.name} {what}: version {agreed.version} of the policy does not have its "
+            f"key. To join, see {HOW_TO}#add-a-site",
+        )
+    elif wanted != agreed:
+        what = "; ".join(differences(wanted, agreed)) if wanted else "the manifest has none"
+        yield Concern(
+            Reason.POLICY_DIFFERS,
+            "Policy differs",
+            f"this site follows the agreed policy, version {agreed.version}, which differs from "
+            f"spec.policy ({what or 'only the version'}): apply it, or propose a higher version",
+        )

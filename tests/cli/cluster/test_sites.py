@@ -1,0 +1,201 @@
+"""A cluster of several sites, each with its own `dwcp up` (docs/how-to/sites.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import urllib.request
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import psutil
+import pytest
+import yaml
+
+from dwcp.client import Client
+from support.cli.local import Local
+from support.cli.sites import NAMES, Site, Sites, agree, free_address, local_sites, policy_of
+from support.cli.steady import REST_S, Steady
+from support.replica.ports import free_port
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+
+
+@pytest.fixture
+def sites(tmp_path: Path) -> Iterator[Sites]:
+    with local_sites(tmp_path) as created:
+        yield created
+
+
+async def under_load(site: Site, change: Callable[[], object]) -> str:
+    async with Client.from_directory(site.root, documents=False) as client:
+        steady = Steady(client, 2, site.name, REST_S)
+        steady.begin()
+        try:
+            await asyncio.to_thread(change)
+        finally:
+            await steady.end()
+        assert await steady.lost_and_repeated() == (0, 0)
+        assert not steady.errors
+    pause_s = steady.pause_s(steady.answers[0], steady.answers[-1])
+    return f"{steady.operations} writes, longest pause {pause_s:.2f} s"
+
+
+def test_mistakes_are_refused_before_anything_starts(sites: Sites) -> None:
+    paris, *others = four = [sites.add(name) for name in NAMES]
+    policy, lines = policy_of(four), [site.line for site in others]
+    for fields, words in (
+        ({"sites": [paris.line | {"key": "ab" * 32}, *lines]}, "another key for paris"),
+        ({"sites": [paris.line | {"address": "a:1"}, *lines]}, "another address for paris"),
+        ({"founder": "paris"}, "has no cluster"),
+    ):
+        assert words in paris.refused("up", "-f", paris.manifest(policy=policy | fields))
+    for spec, words in (
+        ({"policy": policy | {"sites": [paris.line | {"members": 4}, *lines]}}, "paris has 4 of 7"),
+        ({"policy": policy_of(four[:3])}, "has 3 places"),
+        ({"policy": policy | {"vacent": 1}}, "did you mean vacant"),
+        ({"policy": policy, "mode": "Internet"}, "spec.mode cannot be set by one site"),
+        ({"policy": policy, "storage": {"size": "256Mi"}}, "use 448Mi"),
+    ):
+        assert words in paris.refused("up", "-f", paris.manifest(**spec), code=2)
+    assert "belongs to the site paris" in paris.refused("up", "-f", others[0].manifest())
+    assert paris.line["key"] in paris.status()["policy"]["line"]
+    assert not (paris.root / "members").exists()
+
+
+def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites) -> None:
+    paris, ohio, tokyo, perth = sites.found()
+    paris.here("put", "shared/a", "hello")
+    assert "hello" in perth.here("get", "shared/a")
+    assert paris.condition("SitesIndependent")["status"] == "True"
+    member = psutil.Process(perth.pids()["ledger-perth-0"])
+    member.suspend()
+    try:
+        policy = policy_of([paris, ohio, tokyo], 2, vacant=1)
+        for site in (paris, ohio):
+            site.apply(policy=policy)
+        words = "version 2: approved by ohio and paris, one more needed"
+        tokyo.wait(words, lambda: tokyo.status()["policy"].get("pending") == words)
+        assert "without perth" in tokyo.status()["policy"]["changes"]
+        agree([tokyo], policy)
+    finally:
+        member.resume()
+    assert tokyo.condition("SitesIndependent")["reason"] == "VacantPlaces"
+    perth.wait("it knows", lambda: perth.status()["summary"] == "Evicted")
+    tokyo.here("put", "shared/a", "again")
+
+
+@pytest.mark.e2e
+def test_the_founding_waits_until_mistakes_are_corrected(sites: Sites) -> None:
+    paris, ohio, _ = three = [sites.add(name) for name in NAMES[:3]]
+    policy = policy_of(three, vacant=1)
+    assert "ohio does not answer at" in paris.apply(policy=policy)
+    ohio.apply(policy=policy | {"sites": [paris.line | {"key": "ab" * 32}, *policy["sites"][1:]]})
+    ohio.wait("the key", lambda: "has another key" in ohio.problem_of("paris"))
+    paris.wait("the difference", lambda: "key of paris abab" in paris.problem_of("ohio"))
+    paris.spec["site"]["address"] = paris.line["address"] = free_address()
+    agree(three, policy_of(three, vacant=1))
+
+
+@pytest.mark.slow
+def test_a_site_manages_its_own_members_and_clients(sites: Sites, tmp_path: Path) -> None:
+    paris, ohio, *_ = sites.found()
+    paris.here("admin client add", "web", "--read", "shared/")
+    paris.here("admin client export", "web", str(tmp_path / "web"))
+    paris.here("admin client export", "default", str(tmp_path / "default"))
+    Local(tmp_path / "web").here("get", "shared/", "--prefix")
+    assert "web.paris" in paris.here("admin client list")
+    paris.here("admin client rotate-key", "web")
+    assert "web" not in paris.here("admin client revoke", "web")
+    assert "ledger-paris-1" in paris.here("admin rotate-key", "ledger-paris-0")
+    assert "its own site" in paris.refused("admin replace", "ledger-ohio-0")
+    for command in (
+        "admin refresh",
+        "admin anchor",
+        "admin rotate-admin-key",
+        "scale --replicas 7",
+    ):
+        assert "spec.policy" in paris.refused(command)
+    psutil.Process(ohio.pids()["ledger-ohio-0"]).kill()
+    shutil.move(ohio.root / "members" / "ledger-ohio-0", tmp_path / "lost")
+    paris.wait("it is replaced", lambda: "ledger-ohio-1" in paris.names(), 90)
+    paris.settle()
+    backup = json.loads(paris.here("backup create", "--to", str(tmp_path), "-o", "json"))
+    paris.here("backup verify", backup["file"])
+    assert "TO OHIO" in paris.here("status")
+    assert "ledger-ohio-1" in paris.here("links")
+    assert "ledger-ohio-1" in Local(tmp_path / "default").names()
+
+
+@pytest.mark.e2e
+def test_sites_join_grow_and_get_new_keys(sites: Sites) -> None:
+    paris, ohio, tokyo, perth = sites.found()
+    paris.here("put", "shared/a", "hello")
+    perth.here("down")
+    perth = sites.add("perth", perth.line["address"])
+    perth.gateway = str(free_port())
+    four = [paris, ohio, tokyo, perth]
+    for site in (perth, paris, ohio):
+        site.apply(policy=policy_of(four, 2))
+    agree(four, policy_of(four, 2))
+    assert "hello" in perth.here("get", "shared/a")
+    perth.here("up", "--gateway", perth.gateway)
+    for path in ("health", "console/"):
+        urllib.request.urlopen(f"http://127.0.0.1:{perth.gateway}/{path}", timeout=30).close()
+    lima = sites.add("lima")
+    lima.line["members"] = paris.line["members"] = 2
+    agree([paris, ohio, perth, lima], policy_of([*four, lima], 3))
+    tokyo.wait("outvoted", lambda: "with lima" in tokyo.condition("Degraded")["message"])
+    assert len(tokyo.names()) == 7
+    paris.line["members"] = 1
+    agree(four, policy_of(four, 4))
+    lima.wait("it knows", lambda: lima.status()["summary"] == "Evicted")
+
+
+@pytest.mark.e2e
+async def test_all_sites_restart_at_once(sites: Sites, tell: Callable[[str], None]) -> None:
+    four = await asyncio.to_thread(sites.found)
+
+    def restart() -> None:
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(lambda site: site.ok("restart"), four))
+
+    tell(f"four sites restart: {await under_load(four[0], restart)}")
+    assert [site.log().count(" is restarted: ") for site in four] == [1] * 4
+
+
+@pytest.mark.slow
+async def test_a_cluster_grows_to_four_sites(sites: Sites, tell: Callable[[str], None]) -> None:
+    paris = sites.new("paris")
+    paris.ok("up", "-f", paris.manifest(site=None), "--detach")
+    paris.ok("put", "shared/a", "hello")
+
+    def grow() -> None:
+        paris.create_key()
+        four = [paris, *map(sites.add, NAMES[1:])]
+        agree(four, policy_of(four, founder="paris"))
+        assert "hello" in four[1].here("get", "shared/a")
+        assert sorted(name.split("-")[1] for name in paris.names()) == sorted(NAMES)
+        assert "no admin key" in paris.refused("admin refresh")
+
+    tell(f"a cluster grows to four sites: {await under_load(paris, grow)}")
+
+
+@pytest.mark.e2e
+def test_sites_recover_from_a_lost_quorum(sites: Sites, tmp_path: Path) -> None:
+    old = sites.found()
+    old[0].here("put", "shared/a", "hello")
+    for site in reversed(old):
+        site.here("down")
+    options = ("--volumes", str(old[0].root / "members"), "--to", str(tmp_path), "-o", "json")
+    backup = json.loads(old[0].here("backup create", *options))
+    source = {"backup": {"file": backup["file"], "genesisHash": backup["genesis"]}}
+    new = [sites.add(name, bootstrap=source) for name in ("paris", "ohio", "lima", "oslo")]
+    origin = yaml.safe_load(new[0].create_key()["origin"])["origin"]
+    wrong = new[1].manifest(policy=policy_of(new, origin=origin | {"hash": "ab" * 32}))
+    assert "does not match this backup" in new[1].refused("up", "-f", wrong)
+    agree(new, policy_of(new, origin=origin))
+    assert "hello" in new[2].here("get", "shared/a")
+    new[3].here("put", "oslo/a", "b")

@@ -1,0 +1,77 @@
+"""Notices on a real member that waits for its genesis, and what another site makes of them."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import psutil
+import pytest
+from msgspec.structs import replace
+
+from dwcp._net.http import open_session
+from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.members import notices
+from dwcp_operator.cluster.other_sites import OtherSites
+from dwcp_operator.cluster.polls import Polls
+from dwcp_operator.cluster.probe import Probe, ProbeError
+from dwcp_operator.local.layout import Layout, read_supervisor
+from dwcp_operator.plan.site import Standing
+from support.cli.sites import NAMES, free_address, local_sites, policy_of
+
+
+@pytest.mark.processes
+async def test_notices_cannot_be_replayed_and_closed_ports_are_named(tmp_path: Path) -> None:
+    with local_sites(tmp_path) as sites:
+        paris, *_ = four = [sites.add(name) for name in NAMES]
+        paris.apply(policy=policy_of(four))
+        psutil.Process(read_supervisor(Layout(paris.root)).pid).kill()
+        key, url = Ed25519Signer.load(paris.root / "site.key"), f"https://{paris.line['address']}"
+        async with open_session() as http:
+            probe = Probe(http, "paris", url, timeout_s=30)
+            signed = await probe.notice()
+            await probe.leave_notice(b"forged", Ed25519Signer.generate())
+            assert await probe.notice() != b"forged"
+            async with http.get(url + notices.NOTICE_PATH, ssl=False) as answer:
+                nonce = answer.headers[notices.NONCE_HEADER]
+            put = key.sign(notices.put_signing_bytes(nonce, signed)) + signed
+            assert await probe.post("PUT", notices.NOTICE_PATH, put) is None
+            assert await probe.post("PUT", notices.NOTICE_PATH, put) is not None
+
+            notice = notices.read_notice(signed, key.public_key, Ed25519Verifier())
+            ohio = Standing(
+                cluster="ledger", name="ohio", address="", key=b"", wanted=notice.policy
+            )
+            (one,) = notice.listed.members
+            for fields, words in (
+                ({}, "fine"),
+                ({"peer": free_address()}, "its peer port"),
+                ({"client": f"https://{free_address()}"}, "its client port"),
+                ({"certificate": bytes(32)}, "its client port"),
+            ):
+                members = (replace(one, member=replace(one.member, **fields)),)
+                shown = replace(notice, listed=replace(notice.listed, members=members))
+                await probe.leave_notice(notices.sign_notice(shown, key), key)
+                others = OtherSites(http)
+                heard = None
+                while heard is None:
+                    await asyncio.sleep(0)
+                    heard = (await others.hear(ohio)).get(key.public_key)
+                await others.close()
+                assert words in (heard.problem or "fine")
+            with pytest.raises(ProbeError, match="no member has sent"):
+                await others.fetch(bytes(32), bytes(32), [url])
+
+
+async def test_a_question_that_hangs_is_asked_once_and_delays_no_other() -> None:
+    asked = []
+
+    async def hang() -> None:
+        asked.append(True)
+        await asyncio.Event().wait()
+
+    polls: Polls[str, None] = Polls(0, 0.01)
+    for _ in range(3):
+        answers = await polls.ask({"perth": hang, "ohio": lambda: asyncio.sleep(0)})
+    await polls.close()
+    assert (list(answers), asked) == (["ohio"], [True])

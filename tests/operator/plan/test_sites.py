@@ -1,0 +1,136 @@
+"""What a site concludes from the notices and reports of others, of which one may be hostile."""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from dwcp.wire.members.notices import Notice
+from dwcp.wire.sites import Policy, SitesOrder
+from dwcp_operator.plan.notices import Heard, Notices
+from dwcp_operator.plan.observation import (
+    Desired,
+    GenesisHeld,
+    MemberObserved,
+    Observed,
+    SiteRule,
+    Volume,
+)
+from dwcp_operator.plan.planner import plan
+from dwcp_operator.plan.site import Standing
+from dwcp_operator.plan.steps import RollMember
+from dwcp_operator.status.sites import pending_text
+from support.consensus.sites import HONEST, SITES, SitesConversation
+from support.kube.reports import healthy_report
+
+
+@pytest.fixture(scope="module")
+def talk() -> SitesConversation:
+    return SitesConversation().grow()
+
+
+def seen_by(
+    talk: SitesConversation, name: str, policy: Policy, shown: dict[str, dict[str, Any]]
+) -> Notices:
+    """`shown` has the fields of each site's notice. A site outside SITES has no genesis yet."""
+    key = talk.key(name).public_key
+    standing = Standing(cluster="talk", name=name, address="a:1", key=key, wanted=policy)
+    if name in SITES:
+        standing = dataclasses.replace(
+            standing, genesis=talk.genesis.hash(), record=talk.record, is_founded=True
+        )
+    notice = Notice(cluster="talk", wall_ms=0, policy=policy)
+    heard = {talk.key(s).public_key: Heard(replace(notice, **f), s) for s, f in shown.items()}
+    return Notices(standing, heard, 0, talk.replicas[0].clock_ms, talk.verifier)
+
+
+@pytest.mark.parametrize("lie", [{"expires_ms": 1}, {"by": "lima"}, {"current": bytes(32)}])
+def test_a_bad_approval_does_not_spoil_an_eviction(
+    talk: SitesConversation, lie: dict[str, Any]
+) -> None:
+    policy = talk.policy(2, HONEST, vacant=1)
+    signed = (
+        *talk.approved(policy).approvals,
+        *talk.approved(policy, sites=["perth"], **lie).approvals,
+    )
+    shown: dict[str, dict[str, Any]] = {one.site: {"approval": one} for one in signed}
+    shown["perth"] |= {"obstacle": "\x1b[2J\n" * 5000, "wall_ms": 2**62}
+    notices = seen_by(talk, "paris", policy, shown)
+    assert notices.lists() == ()
+    assert not talk.problem(SitesOrder(policy, notices.approvals(policy), ()))
+    text = pending_text(notices) or ""
+    assert text.isprintable()
+    assert len(text) < 400
+
+
+@pytest.mark.parametrize(("version", "is_enough"), [(1, True), (2, False)])
+def test_a_new_site_needs_more_than_f_sites_or_the_founder(
+    talk: SitesConversation, version: int, is_enough: bool
+) -> None:
+    policy = talk.policy(version, (*HONEST, "lima"), founder="paris")
+    true, forked = ({"genesis": b"g" * 32, "configuration": c * 32} for c in (b"t", b"f"))
+    assert seen_by(talk, "lima", policy, {"ohio": true, "tokyo": forked}).anchor() is None
+    assert seen_by(talk, "lima", policy, {"ohio": true, "tokyo": true}).anchor() is not None
+    listing = true | {"listed": talk.listed(policy, "paris", 0)}
+    assert bool(seen_by(talk, "lima", policy, {"paris": listing}).anchor()) == is_enough
+
+
+def test_a_new_site_with_a_mistake_is_not_approved(talk: SitesConversation) -> None:
+    policy = talk.policy(2, (*HONEST, "lima"))
+    good = {"listed": talk.listed(policy, "lima", 3)}
+    assert seen_by(talk, "paris", policy, {"lima": good}).lists()
+    for fields, words in (
+        ({"wall_ms": 300_000}, "lima has a clock that is 5 min ahead"),
+        ({"policy": replace(policy, keep_ms=1000)}, "keepHistory 1s"),
+        ({"cluster": "other"}, "metadata.name"),
+        ({"listed": talk.listed(policy, "lima", 3, by="perth")}, "not signed with its key"),
+    ):
+        notices = seen_by(talk, "paris", policy, {"lima": good | fields})
+        assert notices.lists() is None
+        assert words in (pending_text(notices) or "")
+
+
+def test_a_place_is_not_left_vacant_while_another_member_is_down(talk: SitesConversation) -> None:
+    notices = seen_by(talk, "paris", talk.policy(2, HONEST, vacant=1), {})
+    names = [member.name for member in talk.record.members]
+    assert notices.keeps_quorum(names[:3])
+    assert not notices.keeps_quorum(names[1:])
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_four_planners_restart_one_member_at_a_time(seed: int) -> None:
+    """Reports are up to 5 s old, a stop takes up to 1 s, and one member lies about the clock."""
+    draw, names = random.Random(seed), tuple(f"demo-{site}-0" for site in SITES)
+    genesis = GenesisHeld(b"g", dict.fromkeys(names, b"k"), frozenset(names), published=True)
+    outages: dict[str, range] = {}
+
+    def member(name: str, own: str, now_ms: int) -> MemberObserved:
+        age_ms = 0 if name == own else draw.randrange(draw.choice((500, 5000)))
+        clock_ms = draw.randrange(2 * now_ms) if name == names[0] else now_ms - age_ms
+        report = healthy_report(primary=names[0], clock_ms=clock_ms, age_ms=age_ms)
+        return MemberObserved(
+            name=name,
+            is_remote=name != own,
+            volume=Volume.PRESENT if name == own else Volume.ABSENT,
+            running=True,
+            serving=True,
+            revision="old",
+            report=None if now_ms - age_ms in outages.get(name, ()) else report,
+        )
+
+    now_ms = draw.randrange(10_000, 100_000)
+    while len(outages) < len(names):
+        now_ms += draw.randrange(400)
+        assert now_ms < 600_000, "every site gets its turn"
+        own = draw.choice([name for name in names if name not in outages])
+        rule = SiteRule(own.split("-")[1], (), turn=(names.index(own), len(names)))
+        observed = Observed(genesis=genesis, members=tuple(member(n, own, now_ms) for n in names))
+        if RollMember(own) in plan(Desired("demo", names, revision="new", site=rule), observed):
+            assert all(outage.stop <= now_ms for outage in outages.values())
+            outages[own] = range(
+                now_ms + draw.randrange(1000), now_ms + draw.randrange(1000, 15_000)
+            )

@@ -1,0 +1,126 @@
+"""Several sites on the loopback, each with its own directory and its own `dwcp up`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from dwcp_operator.local.control import down
+from dwcp_operator.local.layout import Layout
+from dwcp_operator.resource.sites import SLOTS
+from support.cli.local import Local
+from support.replica.ports import free_port
+
+NAMES = ("paris", "ohio", "tokyo", "perth")
+Tree = dict[str, Any]
+
+
+def free_address() -> str:
+    while True:
+        ports = [free_port() for _ in range(2 * SLOTS)]
+        if ports[-1] - ports[0] == len(ports) - 1:
+            return f"127.0.0.1:{ports[0]}"
+
+
+class Site(Local):
+    """One site. `spec` is that of its manifest, and `line` its line in a policy."""
+
+    def __init__(self, root: Path, name: str, address: str) -> None:
+        super().__init__(root)
+        self.name = name
+        self.spec: Tree = {"site": {"name": name, "address": address}}
+        self.line: Tree = {}
+        self.gateway = "off"
+
+    def manifest(self, **fields: Any) -> str:
+        """Write the manifest with these other fields, and return its path."""
+        head = {"apiVersion": "dwcp.dev/v1alpha1", "kind": "DWCPCluster"}
+        tree = head | {"metadata": {"name": "ledger"}, "spec": self.spec | fields}
+        file = self.root.with_suffix(".yaml")
+        file.write_text(json.dumps(tree))
+        return str(file)
+
+    def create_key(self) -> Tree:
+        """The first step: apply the manifest without a policy."""
+        printed: Tree = json.loads(self.here("up", "-f", self.manifest(), "-o", "json"))
+        (self.line,) = yaml.safe_load(printed["line"])
+        return printed
+
+    def apply(self, **fields: Any) -> str:
+        """Change the spec. Returns once that is done, or waits for other sites."""
+        self.spec |= fields
+        return self.ok("up", "-f", self.manifest(), "--detach", "--gateway", self.gateway)
+
+    def wait_for_policy(self, version: int) -> None:
+        def is_done() -> bool:
+            status = self.status()
+            shown = {one["type"]: one["status"] for one in status["conditions"]}
+            is_idle = (shown["Available"], shown["Progressing"]) == ("True", "False")
+            return is_idle and status["policy"].get("version") == version
+
+        self.wait(f"{self.name} has policy {version}", is_done, 90)
+
+    def problem_of(self, name: str) -> str:
+        return " ".join(s.get("problem", "") for s in self.status()["sites"] if s["name"] == name)
+
+
+def policy_of(sites: Iterable[Site], version: int = 1, **fields: Any) -> Tree:
+    """All sites may write shared/ and steady/, and each the prefix with its name."""
+    lines = [site.line for site in sites]
+    names = [line["name"] for line in lines]
+    writers = {"shared": names, "steady": names} | {name: [name] for name in names}
+    prefixes = [{"prefix": f"{p}/", "quota": "8Mi", "write": who} for p, who in writers.items()]
+    return {"version": version, "sites": lines, "prefixes": prefixes, **fields}
+
+
+def agree(sites: Iterable[Site], policy: Tree) -> None:
+    """Apply a policy at these sites at once, and wait until it counts."""
+    with ThreadPoolExecutor() as pool:
+        applied = list(pool.map(lambda site: (site, site.apply(policy=policy)), sites))
+    for site, _ in applied:
+        site.wait_for_policy(policy["version"])
+
+
+class Sites:
+    """Creates sites below one directory."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self.all: list[Site] = []
+
+    def new(self, name: str, address: str = "") -> Site:
+        """A site that has not run any command yet."""
+        site = Site(self._root / f"{name}-{len(self.all)}", name, address or free_address())
+        self.all.append(site)
+        return site
+
+    def add(self, name: str, address: str = "", **spec: Any) -> Site:
+        """A site that has its key."""
+        site = self.new(name, address)
+        site.spec |= spec
+        site.create_key()
+        return site
+
+    def found(self, **fields: Any) -> list[Site]:
+        """Found a cluster of the four NAMES. `fields` are those of the policy."""
+        sites = [self.add(name) for name in NAMES]
+        agree(sites, policy_of(sites, **fields))
+        return sites
+
+
+@contextmanager
+def local_sites(root: Path) -> Iterator[Sites]:
+    """All sites are stopped after the block."""
+    sites = Sites(root)
+    try:
+        yield sites
+    finally:
+        layouts = (Layout(site.root) for site in sites.all)
+        with ThreadPoolExecutor(8) as pool:
+            list(pool.map(down, (one for one in layouts if one.cluster_file.exists())))
