@@ -140,8 +140,9 @@ class DwcpCopy:
 class PycrdtCopy:
     """One author's copy in pycrdt, which counts positions in bytes of UTF-8."""
 
-    def __init__(self, _author: int = 0) -> None:
-        self.document: Any = pycrdt.Doc()
+    def __init__(self, author: int = 0) -> None:
+        # Ids decide the order of concurrent inserts. These are as long as pycrdt's random ones.
+        self.document: Any = pycrdt.Doc(client_id=2**52 + author)
         self.document["text"] = self._text = pycrdt.Text()
         self._update, self._is_ascii = b"", True
         self.document.observe(lambda event: setattr(self, "_update", event.update))
@@ -182,7 +183,7 @@ def pycrdt_state(session: Session) -> bytes:
 
 
 def pycrdt_load_s(state: bytes) -> float:
-    began_s, copy = time.perf_counter(), PycrdtCopy()
+    began_s, copy = time.perf_counter(), PycrdtCopy(-1)
     copy.receive(state)
     copy.text()
     return time.perf_counter() - began_s
