@@ -65,6 +65,11 @@ class OtherSites:
         heard = await _first_notice(site, known)
         if heard.notice is None:
             heard = await _first_notice(site, map(self._probe, slot_urls(site.address)))
+        # All members that we know may have been replaced while this site was down.
+        record, notice = standing.record, heard.notice
+        if record and notice and notice.configuration not in (None, record.configuration):
+            with suppress(ProbeError):
+                heard = replace(heard, records=await self._probe(heard.url).records(record.epoch))
         offered = heard.notice and heard.notice.listed
         if not (is_signer and offered) or names_problem(standing.cluster, offered):
             return heard

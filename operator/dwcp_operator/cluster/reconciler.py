@@ -260,6 +260,7 @@ class Reconciler:
         wanted, standing = self._wanted(target), self._genesis.standing
         watched_s = time.monotonic() - (self._quorum_since or time.monotonic())
         observed = await self._observer.observe()
+        self._site.follow()
         # A new record can change what a site may do, even if the members stay.
         if self._genesis.standing != standing and await self._read():
             return await self._observe_and_plan(

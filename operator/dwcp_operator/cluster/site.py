@@ -85,6 +85,12 @@ class SiteAgent:
         past = (sites_of(record) for record in reversed(chain.records if chain else ()))
         return standing is not None and any(one and standing.line_in(one.policy) for one in past)
 
+    def follow(self) -> None:
+        """Verify and add the records that came with the last notices."""
+        if self.notices is not None and self._genesis.chain is not None:
+            for heard in self.notices.heard.values():
+                self._genesis.chain.extend(heard.records)
+
     # --- deciding --------------------------------------------------------------------------------
 
     async def observe(self, desired: Desired, observed: Observed) -> tuple[WaitFor, ...]:

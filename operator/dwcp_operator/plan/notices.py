@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.members import site_rules
 from dwcp.wire.members.notices import Notice
 from dwcp.wire.quorum import faults, quorum
@@ -26,11 +27,15 @@ SKEW_MS_MAX: Final = 60_000
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """A site's notice and where it was found. `problem` continues "SITE ..."."""
+    """A site's notice and where it was found. `problem` continues "SITE ...".
+
+    `records` are unverified, and follow our newest one.
+    """
 
     notice: Notice | None = None
     url: str = ""
     problem: str | None = None
+    records: tuple[CertifiedRecord, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -155,6 +155,17 @@ def test_sites_join_grow_and_get_new_keys(sites: Sites) -> None:
 
 
 @pytest.mark.e2e
+def test_a_site_returns_after_all_other_members_were_replaced(sites: Sites) -> None:
+    *others, perth = sites.found()
+    perth.here("down")
+    for site in others:
+        site.wait_for_policy(1)
+        site.here("admin replace", f"ledger-{site.name}-0")
+    perth.apply(replaceAfter="30s")
+    perth.wait("all vote", lambda: perth.status()["ready"] == "4/4", 120)
+
+
+@pytest.mark.e2e
 async def test_all_sites_restart_at_once(sites: Sites, tell: Callable[[str], None]) -> None:
     four = await asyncio.to_thread(sites.found)
 
