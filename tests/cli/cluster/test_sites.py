@@ -57,7 +57,7 @@ def test_mistakes_are_refused_before_anything_starts(sites: Sites) -> None:
         ({"policy": policy_of(four[:3])}, "has 3 places"),
         ({"policy": policy | {"vacent": 1}}, "did you mean vacant"),
         ({"policy": policy, "mode": "Internet"}, "spec.mode cannot be set by one site"),
-        ({"policy": policy, "storage": {"size": "256Mi"}}, "use 448Mi"),
+        ({"policy": policy, "storage": {"size": "256Mi"}}, "use 640Mi"),
     ):
         assert words in paris.refused("up", "-f", paris.manifest(**spec), code=2)
     assert "belongs to the site paris" in paris.refused("up", "-f", others[0].manifest())
