@@ -192,6 +192,8 @@ class KubeCluster:
         local_address = self.local_address
 
         class Loop(asyncio.SelectorEventLoop):
+            resolves_names = True  # see dwcp._net.resolve
+
             async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
                 if isinstance(host, str) and (local := local_address(host, port))[0] != host:
                     # Without flags: AI_ADDRCONFIG can hide the loopback address.

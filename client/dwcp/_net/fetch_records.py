@@ -11,7 +11,7 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from dwcp._net.http import open_session
+from dwcp._net.http import Resolver, open_session
 from dwcp._net.http_body import read_body
 from dwcp._session.epoch_follower import ASK_S_MAX
 from dwcp.wire.decoders import decoder_of
@@ -32,7 +32,7 @@ async def http_session() -> AsyncIterator[aiohttp.ClientSession]:
     Connections and addresses aren't reused: a replaced Pod has a new address under the same name.
     """
     # With `force_close`, a connection would wait for the end of TLS after the session has closed.
-    connector = aiohttp.TCPConnector(keepalive_timeout=0, use_dns_cache=False)
+    connector = aiohttp.TCPConnector(keepalive_timeout=0, use_dns_cache=False, resolver=Resolver())
     try:
         async with open_session(connector=connector) as http:
             yield http

@@ -22,6 +22,8 @@ from websockets.frames import Frame, Opcode
 from websockets.protocol import State
 from websockets.uri import parse_uri
 
+from dwcp._net.resolve import resolve
+
 CONNECT_S_MAX: Final = 10.0
 CLOSE_S_MAX: Final = 1.0
 HEARTBEAT_S: Final = 10.0
@@ -92,9 +94,19 @@ class WebSocket(asyncio.Protocol):
         return socket
 
     async def _open_transport(self, tls: ssl.SSLContext | None) -> None:
-        loop = asyncio.get_running_loop()
+        *others, last = await resolve(self.uri.host, self.uri.port)
+        for address in others:
+            try:
+                return await self._open_at(address, tls)
+            except OSError as error:
+                if isinstance(error, ssl.SSLError) or self._lost.is_set():
+                    raise
+        return await self._open_at(last, tls)
+
+    async def _open_at(self, address: tuple[str, int], tls: ssl.SSLContext | None) -> None:
+        loop, name = asyncio.get_running_loop(), self.uri.host if tls else None
         try:
-            await loop.create_connection(lambda: self, self.uri.host, self.uri.port, ssl=tls)
+            await loop.create_connection(lambda: self, *address, ssl=tls, server_hostname=name)
         except BaseException:
             self._transport = None  # uvloop has closed it, and won't call `connection_lost`
             raise
