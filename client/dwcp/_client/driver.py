@@ -137,8 +137,9 @@ class Driver:
 
     def _connect(self) -> None:
         """Connect to exactly the members of the newest record."""
-        current = self._core.checker.current
-        for number in current:
+        current = self._core.checker.members
+        for number in sorted(current):
+            self._connections[number].url = self._core.checker.peers[number].client
             if number not in self._connection_tasks:
                 task = self._start(self._connections[number].run(), f"dwcp-member-{number}")
                 self._connection_tasks[number] = task
@@ -373,7 +374,7 @@ class Driver:
     def connected(self) -> Mapping[str, bool]:
         """Which members this client is connected to, by name."""
         names = self._core.checker.peers
-        numbers = self._core.checker.current
+        numbers = (n for n in self._core.checker.current if not names[n].is_vacant)
         return MappingProxyType({names[n].name: self._connections[n].up for n in numbers})
 
     @property

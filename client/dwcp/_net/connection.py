@@ -81,7 +81,9 @@ class Connection(Generic[MessageT]):
         self.problem = "not tried yet"
         self.faults: Counter[str] = Counter()
         self._identity = identity
-        self._url = f"{url.rstrip('/')}{path}"
+        self.url = url
+        """The member's base URL. A new one is used for the next attempt."""
+        self._path = path
         self._certificate, self._authority = certificate, authority
         self._answer = answer
         self._on_change = on_change
@@ -132,8 +134,9 @@ class Connection(Generic[MessageT]):
             self._set_state(up=False)
 
     async def _run_once(self) -> None:
+        url = f"{self.url.rstrip('/')}{self._path}"
         socket = await WebSocket.connect(
-            self._url, MAX_FRAME_BYTES, certificate=self._certificate, authority=self._authority
+            url, MAX_FRAME_BYTES, certificate=self._certificate, authority=self._authority
         )
         try:
             async with asyncio.timeout(GREETING_MS_MAX / 1000):

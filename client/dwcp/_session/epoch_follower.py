@@ -48,7 +48,8 @@ class RecordRequests:
 
     def pick(self, *, only_claimants: bool = False) -> set[int]:
         """The members to ask now, by number."""
-        members = set(range(self._checker.n)) - self._asked
+        peers = enumerate(self._checker.peers)
+        members = {number for number, peer in peers if not peer.is_vacant} - self._asked
         if only_claimants:
             members &= self._checker.members & self._checker.claimants
         self._asked |= members

@@ -166,7 +166,8 @@ class ReplyChecker:
             next(i for i, p in enumerate(self.peers) if p.identity == member.identity)
             for member in record.members
         )
-        self.members = frozenset(self._current)
+        # A vacant place has answered nothing, so no read has to wait for it.
+        self.members = frozenset(n for n in self._current if not self.peers[n].is_vacant)
 
     @property
     def n(self) -> int:

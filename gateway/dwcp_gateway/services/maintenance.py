@@ -144,7 +144,7 @@ async def move_leader(backend: Backend, m: pb.MoveLeaderRequest) -> pb.MoveLeade
     known = {member_id_of(member.identity): member for member in backend.client.record.members}
     if (target := known.get(m.targetID)) is None:
         raise errors.Refused(Code.FAILED_PRECONDITION, BAD_TARGET)
-    if not backend.driver.connected[target.name]:
+    if not backend.driver.connected.get(target.name):
         raise errors.Refused(Code.FAILED_PRECONDITION, f"{BAD_TARGET}: {target.name} is down")
     await backend.ask(HandOverRequest(target.identity), HandOverResponse)
     try:

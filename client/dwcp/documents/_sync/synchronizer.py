@@ -151,7 +151,9 @@ class Documents:
         for member in checker.current:
             peer = checker.peers[member]
             chosen = self._via is None or peer.name in self._via
-            if chosen and member not in self._connections:
+            if member in self._connections:
+                self._connections[member].url = peer.client
+            elif chosen and not peer.is_vacant:
                 self._connections[member] = self._connection(member, peer)
 
     async def conflict_report(self, name: str) -> dict[str, Any]:
