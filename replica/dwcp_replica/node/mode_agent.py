@@ -165,7 +165,7 @@ class ModeAgent:
         if me is None or not may or Feature.PLACE not in self._features:
             return
         rows_us = self.links.rows_us([member.identity for member in record.members])
-        better = better_leader(record.protocol, rows_us, me, record.trust)
+        better = better_leader(record.protocol, rows_us, me, record.trust, record.barred)
         if better is not None:
             self._turns.gave(_now_ms())
             self._metrics.placements.inc()

@@ -50,14 +50,15 @@ class BetterLeader:
 
 
 def better_leader(
-    protocol: Protocol, rows_us: Rows, me: int, trust: str = "Byzantine"
+    protocol: Protocol, rows_us: Rows, me: int, trust: str = "Byzantine", barred: Sequence[int] = ()
 ) -> BetterLeader | None:
     """The member under which operations are fastest, if it would save enough time, or None."""
     if protocol == "pbft" and trust != "Byzantine":
         return None  # after a failure, PBFT runs only for a short time
     predictions = ranking(protocol, believed_ms(rows_us, me), trust=trust)
     here_ms = next(one.commit_ms for one in predictions if one.leader == me)
-    best = predictions[0]
+    # The lead would never reach a member that must not lead, and so go round again and again.
+    best = next(one for one in predictions if one.leader == me or one.leader not in barred)
     # A member that has not measured a quorum knows too little to give the lead away. And a small
     # gain is not worth the interruption: noise alone would move the lead back and forth.
     if here_ms >= FAR_US / 2000 or here_ms - best.commit_ms <= max(LEAST_MS, SHARE * here_ms):

@@ -52,6 +52,12 @@ def test_a_member_without_reports_counts_as_far_away() -> None:
     assert candidate.leader == 2
 
 
+def test_the_lead_is_not_passed_to_a_member_that_must_not_lead() -> None:
+    candidate = better_leader("pbft", apart(4, far=0), 0, barred=(1,))
+    assert candidate is not None
+    assert candidate.leader == 2
+
+
 def test_without_measurements_the_leader_stays() -> None:
     assert better_leader("pbft", [[None] * 4] * 4, 0) is None
 
