@@ -19,6 +19,7 @@ from __future__ import annotations
 import zlib
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
+from itertools import accumulate
 from operator import attrgetter
 from typing import Any, Final
 
@@ -36,6 +37,7 @@ RECENT_MAX: Final = 64
 PLAIN_BYTES_MAX: Final = 64 * 1024
 FILE_BYTES_MAX: Final = 256 * 1024 * 1024
 """A larger file of records is compressed, and may expand to this size."""
+PAGE_EXTENSION_BYTES: Final = 256 * 1024
 STOLEN_KEYS = (
     "verified from genesis alone: stolen keys of former members could have forged this "
     "chain. To rule that out, pass an anchor that is signed with the admin key"
@@ -99,6 +101,12 @@ def read_records(file: bytes) -> tuple[CertifiedRecord, ...]:
     except zlib.error as error:
         raise msgspec.DecodeError(str(error)) from None
     return _decode_file(plain).records
+
+
+def first_page(certified: Sequence[CertifiedRecord]) -> tuple[CertifiedRecord, ...]:
+    """As many of these records as fit into one answer. The lists of sites can make them large."""
+    sizes = list(accumulate(len(one.record.extension) for one in certified))
+    return tuple(certified[: max(1, bisect_right(sizes, PAGE_EXTENSION_BYTES))])
 
 
 def _configuration(record: EpochRecord) -> tuple[object, ...]:

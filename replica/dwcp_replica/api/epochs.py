@@ -17,6 +17,7 @@ import msgspec
 from aiohttp import web
 
 from dwcp.wire.decoders import decoder_of
+from dwcp.wire.epoch_chain import first_page
 from dwcp.wire.epochs import Records
 from dwcp.wire.members.rekey import KeyRequest, NextKey
 from dwcp.wire.members.switch import AdminSwitch, ClientsOrder, SettingsOrder
@@ -51,7 +52,7 @@ class EpochsHandler:
         if records is None:
             return self._problems.json(503, "not-running", "this replica is not running")
         first = bisect_right(records, int(text), key=lambda one: one.record.epoch)
-        body = msgspec.msgpack.encode(Records(records[first : first + RECORDS_MAX]))
+        body = msgspec.msgpack.encode(Records(first_page(records[first : first + RECORDS_MAX])))
         return web.Response(body=body, content_type=MESSAGE_PACK)
 
     async def post(self, request: web.Request) -> web.Response:

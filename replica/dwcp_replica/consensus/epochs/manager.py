@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from dwcp.wire.envelope import batch_digest, decode_batch
+from dwcp.wire.epoch_chain import first_page
 from dwcp.wire.epochs import (
     CertifiedRecord,
     EpochBound,
@@ -61,6 +62,10 @@ Otherwise, two members that are both ready would answer each other forever.
 """
 RECORD_BYTES: Final = 4096
 """An estimate of the size of a record with its certificate, for the peer's allowance."""
+
+
+def _size_bytes(records: tuple[CertifiedRecord, ...]) -> int:
+    return sum(RECORD_BYTES + len(one.record.extension) for one in records)
 
 
 class EpochManager:
@@ -146,10 +151,10 @@ class EpochManager:
 
     def send_records(self, core: Core, sender: int, epoch: int) -> None:
         """Send a replica the records after `epoch`."""
-        following = self.past.chain.after(epoch, RECORDS_MAX)
+        following = first_page(self.past.chain.after(epoch, RECORDS_MAX))
         # A short message causes a long answer. The allowance keeps a liar from using up the
         # bandwidth.
-        if following and core.afford(sender, RECORD_BYTES * len(following)):
+        if following and core.afford(sender, _size_bytes(following)):
             core.out.send(sender, Records(following))
 
     def fill_gap(self, core: Core, certified: CertifiedRecord) -> bool:
@@ -423,13 +428,13 @@ class EpochManager:
 
     def on_fetch_epoch(self, core: Core, sender: int, message: FetchEpoch) -> None:
         """Tell a mute replica which epochs exist, and prove it."""
-        following = self.past.chain.after(message.epoch, RECORDS_MAX)
+        following = first_page(self.past.chain.after(message.epoch, RECORDS_MAX))
         # The record alone is too low a bound. If the slot has prepared a value, the next epoch may
         # have begun elsewhere, and the mute replica may have voted in it (epochs.md, Damaged tail).
         prepared = core.ending.slot.prepared
         bound = EpochBound(message.nonce, following, core.record.epoch, prepared)
         # A member that is mute itself may have forgotten an epoch, so its answer could be too low.
-        if core.mute is None and core.afford(sender, RECORD_BYTES * (1 + len(following))):
+        if core.mute is None and core.afford(sender, RECORD_BYTES + _size_bytes(following)):
             core.out.send(sender, bound)
 
     def ask_bound(self, core: Core) -> None:
