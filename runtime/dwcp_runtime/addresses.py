@@ -41,3 +41,8 @@ def source_of(peer: str, own: Callable[[], str]) -> str:
     if not is_global or bits >> 80 == int(IPv6Address(own())) >> 80:
         return peer
     return f"{IPv6Address(bits >> 64 << 64)}/64"
+
+
+def is_same_host(peer: str | None, own: str) -> bool:
+    """True if a caller's IP address shows that it runs here. `own` is the one that it called."""
+    return peer in (own, "127.0.0.1", "::1")

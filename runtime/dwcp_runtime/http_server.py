@@ -75,8 +75,17 @@ class HttpServer:
 
 def trust(request: web.BaseRequest) -> None:
     """The caller has shown credentials, or needs none: see `Accepted.trust`."""
-    if isinstance(connection := request.transport, Accepted):
+    if isinstance(connection := request.transport, Accepted) and not connection.is_doubted:
         connection.trust()
+
+
+def doubt(request: web.BaseRequest, *, is_doubted: bool) -> None:
+    """Say whether an attacker may have valid credentials for this request.
+
+    Then `trust` does nothing, and a handshake counts as a stranger's even after `exempt`.
+    """
+    if isinstance(connection := request.transport, Accepted):
+        connection.is_doubted = is_doubted
 
 
 def exempt(request: web.BaseRequest) -> None:

@@ -262,6 +262,8 @@ class Accepted(_Usage, asyncio.Protocol, asyncio.Transport):
         self.host = source_of(host, lambda: accepted.getsockname()[0])
         self.held_bytes = 0
         self.is_trusted = False
+        self.is_doubted = False
+        """Even a caller with a key may be hostile: see `http_server.doubt`."""
         self._pool: Pool | None = listener.strangers
         self.address = self._pool.add(self)
         self._pool.queue(self)
@@ -272,7 +274,7 @@ class Accepted(_Usage, asyncio.Protocol, asyncio.Transport):
         """Move to the pool of trusted connections. The strangers are refunded its cost."""
         if self.is_trusted or self._pool is None:
             return
-        self._pool.spend(-self._cost_s)
+        self._pool.spend(0.0 if self.is_doubted else -self._cost_s)
         if (tls := self._tls) is not None:
             self._tls = None
             tls.remove()

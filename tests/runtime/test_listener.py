@@ -21,7 +21,7 @@ from aiohttp import web
 from dwcp_replica.net.tls import client_context
 from dwcp_runtime import listener
 from dwcp_runtime.event_loop import EventLoop
-from dwcp_runtime.http_server import HttpServer, runner_of
+from dwcp_runtime.http_server import HttpServer, doubt, runner_of, trust
 from dwcp_runtime.listener import Accepted, Listener
 from support.replica.authority import Authority
 from support.replica.wait import until
@@ -281,3 +281,22 @@ def test_a_connection_may_end_together_with_its_first_data(run: Run) -> None:
         assert not isinstance(result, AssertionError)
 
     run(hang_up())
+
+
+@pytest.mark.parametrize("is_doubted", [False, True])
+async def test_credentials_do_not_lift_the_limits_of_a_doubted_caller(is_doubted: bool) -> None:
+    async def handle(request: web.Request) -> web.Response:
+        doubt(request, is_doubted=is_doubted)
+        trust(request)
+        assert isinstance(request.transport, Accepted)
+        return web.json_response(request.transport.is_trusted)
+
+    app = web.Application()
+    app.router.add_get("/", handle)
+    server = HttpServer(runner_of(app, 0.1))
+    port = await server.start(OTHER, 0)
+    try:
+        async with aiohttp.ClientSession() as http, http.get(f"http://{OTHER}:{port}/") as answer:
+            assert await answer.json() is not is_doubted
+    finally:
+        await server.close()

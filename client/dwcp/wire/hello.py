@@ -47,10 +47,11 @@ class ClientHello(Struct, frozen=True):
     sig: Signature
 
 
-class Challenge(Struct, frozen=True):
-    """A replica's first frame to another member: a random nonce."""
+class Challenge(Struct, frozen=True, omit_defaults=True):
+    """A replica's first frame to another member: a random nonce, and its key if there are sites."""
 
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
+    identity: PublicKey | None = None
 
 
 class Hello(Struct, frozen=True):

@@ -14,13 +14,13 @@ import aiohttp
 import msgspec
 from aiohttp import ClientWebSocketResponse, WSMsgType
 
-from dwcp._net.http import open_session
+from dwcp._net.http import Resolver, open_session
 from dwcp.wire.members.peer import MAX_FRAME_BYTES, PeerMessage, encode_message
 from dwcp.wire.records import Member
 from dwcp_replica.consensus.modes.meter import TcpSample
 from dwcp_replica.frames import HELLO_BYTES_MAX, encode_frames
 from dwcp_replica.net.counters import PeerCounters
-from dwcp_replica.net.hello import HELLO_TIMEOUT_S, PEER_PATH, answer
+from dwcp_replica.net.hello import HELLO_TIMEOUT_S, PEER_PATH, answer, is_from
 from dwcp_replica.net.queue import FrameQueue
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.tcp_info import HasOptions, sample
@@ -194,7 +194,7 @@ class PeerLink:
         # The certificate from the epoch record is the only proof that we reach this member, and not
         # someone who has taken its address.
         connector = aiohttp.TCPConnector(
-            ssl=aiohttp.Fingerprint(self._peer.certificate), force_close=True
+            ssl=aiohttp.Fingerprint(self._peer.certificate), force_close=True, resolver=Resolver()
         )
         try:
             async with open_session(connector=connector, ws_response_class=_PeerSocket) as session:
@@ -222,6 +222,10 @@ class PeerLink:
         if challenge.type is not WSMsgType.BINARY:
             return "hello-missing"
         try:
+            # A site can list the address and certificate of another site's member. A second hello
+            # there would replace our real connection.
+            if not is_from(self._roster.members[self._number].identity, challenge.data):
+                return "another-member"
             hello = answer(self._roster.local, self._peer.certificate, challenge.data)
             await ws.send_bytes(hello)
         except (msgspec.DecodeError, RecursionError):
@@ -266,8 +270,8 @@ class PeerLink:
 class PeerDialer:
     """The outgoing links to the peers in the roster.
 
-    A link is identified by address and certificate. A peer that rotates its key keeps both, so its
-    link has two numbers for a while.
+    A link is identified by name, address and certificate. A peer that rotates its key keeps them,
+    so its link has two numbers for a while.
     """
 
     def __init__(
@@ -276,9 +280,9 @@ class PeerDialer:
         self._roster = roster
         self._counters = counters
         self._low_priority = low_priority or _NoFrames()
-        self._links: dict[tuple[str, bytes], PeerLink] = {}
+        self._links: dict[tuple[str, str, bytes], PeerLink] = {}
         self._numbers: dict[int, PeerLink] = {}
-        self._tasks: dict[tuple[str, bytes], asyncio.Task[None]] = {}
+        self._tasks: dict[tuple[str, str, bytes], asyncio.Task[None]] = {}
         self._group: asyncio.TaskGroup | None = None
         self.follow(())
 
@@ -287,7 +291,9 @@ class PeerDialer:
         members = self._roster.members
         own = self._roster.local.certificate
         dialed = {n: members[n] for n in self._roster.dialed(frozenset(inbound))}
-        endpoints = {n: (m.peer, m.certificate) for n, m in dialed.items() if m.certificate != own}
+        endpoints = {
+            n: (m.name, m.peer, m.certificate) for n, m in dialed.items() if m.certificate != own
+        }
         for number, endpoint in endpoints.items():
             if endpoint not in self._links:
                 self._links[endpoint] = PeerLink(

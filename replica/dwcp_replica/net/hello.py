@@ -33,10 +33,12 @@ class LocalMember:
     epoch: int
     signer: Signer
     certificate: bytes
+    has_sites: bool = False
 
     def challenge(self, nonce: bytes) -> bytes:
         """The first frame that this replica sends to a dialer."""
-        return msgspec.msgpack.encode(Challenge(nonce))
+        identity = self.signer.public_key if self.has_sites else None
+        return msgspec.msgpack.encode(Challenge(nonce, identity))
 
 
 _decode_challenge: Callable[[bytes], Challenge] = decoder_of(Challenge)
@@ -51,6 +53,11 @@ def _signing_bytes(
     # otherwise pass on another member's challenge, and connect there in the dialer's name.
     payload = nonce + certificate + identity + epoch.to_bytes(8, "big")
     return Scope(cluster, cluster).signing_bytes("peer-hello", payload)
+
+
+def is_from(identity: bytes, challenge: bytes) -> bool:
+    """False if a challenge names another key. Raises msgspec.DecodeError."""
+    return _decode_challenge(challenge).identity in (None, identity)
 
 
 def answer(local: LocalMember, certificate: bytes, challenge: bytes) -> bytes:

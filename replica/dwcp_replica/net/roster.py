@@ -14,6 +14,10 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
 
+from dwcp.wire.documents.gossip import GossipMessage, PeerFrame
+from dwcp.wire.epochs import History, Records
+from dwcp.wire.members.peer import Status
+from dwcp.wire.members.state import StableCheckpoint, StateChunk
 from dwcp.wire.records import EpochRecord, Member
 from dwcp_replica.net.hello import LocalMember
 
@@ -29,6 +33,7 @@ class Roster:
         self._former: frozenset[int] = frozenset()
         self._retired: frozenset[int] = frozenset()
         self._aliases: frozenset[int] = frozenset()
+        self._accounts: dict[int, int] = {}
         self.set_peers(record.members)
         self.enter(local, record)
 
@@ -37,6 +42,7 @@ class Roster:
         self.members = tuple(members)
         self._numbers = {member.identity: n for n, member in enumerate(members)}
         self._find_aliases()
+        self._find_accounts()
 
     def enter(self, local: LocalMember, record: EpochRecord) -> None:
         """Switch to a new record. Peers that it does not list become former members."""
@@ -46,6 +52,7 @@ class Roster:
         self._former = frozenset(self._numbers.values()) - self._current
         self._retired -= self._current
         self._find_aliases()
+        self._find_accounts()
 
     def readmit(self, members: Iterable[Member]) -> frozenset[int]:
         """Make former peers learners again, because an order names them. Returns their numbers."""
@@ -62,6 +69,26 @@ class Roster:
             for n, member in enumerate(self.members)
             if n not in self._current and (member.name, member.certificate) in current
         )
+
+    def _find_accounts(self) -> None:
+        """A name is that of the site, followed by a number (`site_rules.names_problem`)."""
+        first: dict[str, int] = {}
+        self._accounts = {
+            n: first.setdefault(member.name.rpartition("-")[0], n)
+            for n, member in enumerate(self.members)
+            if self.local.has_sites and n not in self._current
+        }
+
+    def account(self, number: int) -> int:
+        """The peer whose limits this one uses. A site's learners and former members share one."""
+        return self._accounts.get(number, number)
+
+    def displaces(self, new: int, old: int) -> bool:
+        """True if a connection of the peer `new` ends that of `old`.
+
+        A site can collect any number of former keys, so only one that is retired stays connected.
+        """
+        return new == old or (self.is_retired(old) and self.account(new) == self.account(old))
 
     def settle(self) -> None:
         """A quorum has the start of the epoch, so former members are no longer needed."""
@@ -92,13 +119,25 @@ class Roster:
         """True for a former member that is no longer needed. It may only learn of its removal."""
         return number in self._retired
 
+    def is_denied(self, number: int, message: PeerFrame) -> bool:
+        """True if this peer was removed, and may no longer send this."""
+        # Old members serve the new ones until a quorum is ready (epochs.md, Changing members).
+        # After that, a removed member's key must get no data. Its Status still passes, because the
+        # answer tells it that it was removed.
+        if number not in self._former or isinstance(message, Status):
+            return False
+        if number in self._retired or isinstance(message, GossipMessage):
+            return True
+        # An evicted site must not fetch until then either, nor each time that this member restarts.
+        is_answer = isinstance(message, Records | History | StableCheckpoint | StateChunk)
+        return self.local.has_sites and not is_answer
+
     def others(self) -> Iterable[int]:
-        """All numbers but our own."""
+        """All numbers but our own, and those of vacant places."""
         mine = self.local.signer.public_key
-        return (n for n, member in enumerate(self.members) if member.identity != mine)
+        return (n for n, m in enumerate(self.members) if m.identity != mine and not m.is_vacant)
 
     def dialed(self, inbound: Container[int]) -> list[int]:
         """The peers to dial. `inbound` are those that are connected to us."""
         candidates = (n for n in self.others() if n not in self._aliases)
-        filled = (n for n in candidates if not self.members[n].is_vacant)
-        return [n for n in filled if n in inbound or not self.is_retired(n)]
+        return [n for n in candidates if n in inbound or not self.is_retired(n)]

@@ -25,7 +25,7 @@ from dwcp_replica.net.counters import PeerCounters
 from dwcp_replica.net.hello import HELLO_TIMEOUT_S, PEER_PATH, check
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.throttle import Throttle
-from dwcp_runtime.http_server import HttpServer, exempt, runner_of
+from dwcp_runtime.http_server import HttpServer, doubt, exempt, runner_of
 
 HEARTBEAT_S: Final = 5.0
 REPORT_EVERY_S: Final = 60.0
@@ -117,6 +117,7 @@ class PeerServer:
         try:
             member = await self._authenticate(socket)
             # Only now: until the key is proved, the port's limits for strangers apply.
+            doubt(request, is_doubted=self._roster.local.has_sites)
             exempt(request)
             await self._serve(member, socket)
         except FrameError as error:
@@ -145,14 +146,14 @@ class PeerServer:
         return check(roster.local, roster.number_of, self._verifier, nonce, hello)
 
     async def _serve(self, member: int, socket: FrameSocket) -> None:
-        older = self._sockets.get(member)
+        older = [one for n, one in self._sockets.items() if self._roster.displaces(member, n)]
         self._sockets[member] = socket
         name = self._roster.name(member)
         _log.info("peer-accepted", extra={"peer": name})
         self._on_connect(member)
         # One connection for each member, so that a liar cannot multiply its buffers.
-        if older is not None:
-            await older.close(WSCloseCode.GOING_AWAY, b"replaced")
+        for one in older:
+            await one.close(WSCloseCode.GOING_AWAY, b"replaced")
         try:
             await socket.serve(partial(self._take, member))
         finally:
@@ -170,7 +171,9 @@ class PeerServer:
             return self._pause(member, len(frame))
         waiting = self._deliver(member, message, len(frame))
         if waiting is None and (
-            type(message) in _NOT_FOR_THE_ENGINE or self._roster.is_retired(member)
+            type(message) in _NOT_FOR_THE_ENGINE
+            or self._roster.is_retired(member)
+            or self._roster.is_denied(member, message)
         ):
             return self._pause(member, len(frame), is_sync=isinstance(message, SyncMessage))
         return waiting
@@ -179,7 +182,8 @@ class PeerServer:
         self, member: int, size_bytes: int, *, is_sync: bool = False
     ) -> Awaitable[None] | None:
         """Limit the frames that never reach the engine. Its intake limits the others."""
-        pause_s = self._throttle.pause_s(member, size_bytes, time.monotonic(), is_sync=is_sync)
+        account = self._roster.account(member)
+        pause_s = self._throttle.pause_s(account, size_bytes, time.monotonic(), is_sync=is_sync)
         if not pause_s:
             return None
         self._counters.read_paused()

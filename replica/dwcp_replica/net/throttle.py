@@ -16,6 +16,7 @@ from typing import Final
 
 from dwcp.wire.epochs import FetchValue
 from dwcp.wire.members.peer import Forward, PeerMessage
+from dwcp.wire.sites import SitesOrder
 
 FORGERY_REASONS: Final = frozenset({"signature", "header-signature", "client-signature"})
 """Reasons for a refusal (consensus.effects.MessageRefused) that no honest member gives."""
@@ -37,6 +38,8 @@ FORWARDED_BYTE_S: Final = 5e-8
 """About what it takes to decode a forwarded request and look it up, besides its signature."""
 DECODED_BYTES_MAX: Final = 64 * 1024
 """This many bytes hold the most operations that a request may have. More cost little to decode."""
+ORDER_CHECKS_MAX: Final = 32
+"""A site alone can make up fewer valid signatures for one order. The others' are cached."""
 FETCH_VALUE_EVERY_S: Final = 0.1
 """The answer contains a quorum of SEALs. An honest member asks again with each heartbeat."""
 PAUSE_S_MAX: Final = 1.0
@@ -88,6 +91,10 @@ class Throttle:
             size_bytes = sum([min(len(one.body), DECODED_BYTES_MAX) for one in message.envelopes])
             more = max(0, len(message.envelopes) - 1)
             self.charge(member, more * FORWARDED_S + size_bytes * FORWARDED_BYTE_S, now_s)
+        elif type(message) is SitesOrder:
+            listed = sum(1 + len(one.members) + len(one.clients) for one in message.lists)
+            checks = min(ORDER_CHECKS_MAX, len(message.approvals) + listed)
+            self.charge(member, checks * CHECK_S, now_s)
         elif type(message) is FetchValue:
             # A tiny request gets a large answer, so a liar could make us send without end.
             if now_s < self._fetch_value_s.get(member, now_s):

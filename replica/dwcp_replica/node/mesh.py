@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 from dwcp.wire.documents.gossip import GossipMessage, PeerFrame
 from dwcp.wire.members.links import LinkMessage, Ping, Pong
-from dwcp.wire.members.peer import PeerMessage, Status
+from dwcp.wire.members.peer import PeerMessage
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.signing import Signer, Verifier
 from dwcp_replica.net.counters import PeerCounters
@@ -86,7 +86,9 @@ class Mesh:
         )
 
     def _local(self, signer: Signer, record: EpochRecord) -> LocalMember:
-        return LocalMember(self._genesis, record.epoch, signer, self._certificate)
+        return LocalMember(
+            self._genesis, record.epoch, signer, self._certificate, bool(record.extension)
+        )
 
     async def start(self, listen: Address, context: ssl.SSLContext) -> None:
         """Listen for peers. Raises OSError when the address cannot be bound."""
@@ -161,14 +163,7 @@ class Mesh:
 
     def _received(self, sender: int, message: PeerFrame, size_bytes: int) -> Awaitable[None] | None:
         """Deliver a message, unless its sender was removed and may only learn of that."""
-        # Old members serve the new ones until a quorum is ready (epochs.md, Changing members).
-        # After that, a removed member's key must get no data. Its Status still passes, because the
-        # answer tells it that it was removed.
-        if (
-            self.roster.is_former(sender)
-            and (isinstance(message, GossipMessage) or self.roster.is_retired(sender))
-            and not isinstance(message, Status)
-        ):
+        if self.roster.is_denied(sender, message):
             self._counters.frame_refused("former-member")
             return None
         if not isinstance(message, _LINK_MESSAGES):

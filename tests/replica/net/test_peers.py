@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import ssl
 from pathlib import Path
 
@@ -98,6 +99,22 @@ async def test_another_certificate_is_refused_by_the_dialer(pair: Pair, tmp_path
         await until(lambda: dialer.seen.failed["fingerprint"] >= 2, what="refused twice")
         assert not listener.received
         assert not dialer.dialer.connected(0)
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+async def test_a_member_that_lists_the_address_of_another_does_not_disturb_it(
+    pair: Pair, host: str
+) -> None:
+    pair.server.local = dataclasses.replace(pair.server.local, has_sites=True)
+    *honest, liar = pair.record.members
+    stolen = {"peer": f"{host}:{pair.port}", "certificate": honest[0].certificate}
+    pair.client.set_peers([*honest, msgspec.structs.replace(liar, **stolen)])
+    async with pair.listener() as listener, Dialing(pair.client) as dialer:
+        await until(
+            lambda: dialer.seen.failed["another-member"] >= 2 and listener.met, what="dials"
+        )
+        assert listener.met == [1]
+        assert dialer.dialer.outbound == {0}
 
 
 async def test_another_key_is_refused_by_the_server(pair: Pair) -> None:

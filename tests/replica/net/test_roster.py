@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import msgspec
 
+from dwcp.wire.epochs import FetchHistory, Records
 from dwcp_replica.net.hello import LocalMember
 from dwcp_replica.net.roster import Roster
 from support.client.members import Members, signer
@@ -50,3 +53,27 @@ def test_a_peer_with_a_members_name_but_another_certificate_is_not_its_alias() -
     roster.set_peers([*GENESIS.members, replace(REKEYED, certificate=bytes(32))])
     assert not roster.is_alias(4)
     assert roster.dialed(()) == [1, 2, 3, 4]
+
+
+def _with_outsiders(*names: str) -> Roster:
+    roster = Roster(dataclasses.replace(LOCAL, has_sites=True), GENESIS)
+    outsiders = [replace(REKEYED, name=name, identity=signer(name).public_key) for name in names]
+    roster.set_peers([*GENESIS.members, *outsiders])
+    return roster
+
+
+def test_the_learners_and_former_members_of_a_site_share_their_limits() -> None:
+    roster = _with_outsiders("c-perth-1", "c-perth-1-1", "c-perth-2")
+    assert [roster.account(n) for n in range(7)] == [0, 1, 2, 3, 4, 5, 4]
+    assert not roster.displaces(6, 4)
+    roster.enter(roster.local, GENESIS)
+    roster.settle()
+    assert [n for n in range(7) if roster.displaces(6, n)] == [4, 6]
+
+
+def test_a_former_member_of_a_site_fetches_nothing_even_before_the_epoch_is_ready() -> None:
+    roster = _with_outsiders("c-perth-1")
+    assert not roster.is_denied(4, FetchHistory(1))
+    roster.enter(roster.local, GENESIS)
+    assert roster.is_denied(4, FetchHistory(1))
+    assert not roster.is_denied(4, Records(()))

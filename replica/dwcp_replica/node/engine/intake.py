@@ -21,7 +21,7 @@ class Intake:
     """Brings messages to the engine's inbox, in order for each sender.
 
     While a message has to wait, its sender's connection isn't read. `leads` says whether a sender
-    is the current leader.
+    is the current leader, and `account` whose limits it uses.
     """
 
     def __init__(
@@ -33,7 +33,9 @@ class Intake:
         store: Store,
         metrics: ReplicaMetrics,
         leads: Callable[[int], bool],
+        account: Callable[[int], int] = lambda sender: sender,
     ) -> None:
+        self._account = account
         self._genesis = genesis
         self._gate = gate
         self._inbox = inbox
@@ -49,17 +51,18 @@ class Intake:
 
     def refused(self, sender: int | None, reason: str) -> None:
         """The engine refused a message of this sender."""
-        self._throttle.refused(sender, reason, time.monotonic())
+        if sender is not None:
+            self._throttle.refused(self._account(sender), reason, time.monotonic())
 
     def receive(self, sender: int, message: PeerMessage, size_bytes: int) -> Awaitable[None] | None:
         """Accept a message. If this returns an awaitable, pause the sender's connection for it."""
-        now_s = time.monotonic()
+        now_s, account = time.monotonic(), self._account(sender)
         is_fetching = self._store.target is not None
-        pause_s = self._throttle.pause_s(sender, size_bytes, now_s, is_fetching=is_fetching)
+        pause_s = self._throttle.pause_s(account, size_bytes, now_s, is_fetching=is_fetching)
         # After a forgery, one message at a time: otherwise a forger could fill the queue before the
         # first refusal slows it down.
-        held_max = 1 if self._throttle.is_forger(sender, now_s) else HELD_MAX
-        if pause_s or not self._inbox.admits(sender, held_max):
+        held_max = 1 if self._throttle.is_forger(account, now_s) else HELD_MAX
+        if pause_s or not self._inbox.admits(account, held_max):
             return self._receive_later(pause_s, sender, message, size_bytes)
         self._take(sender, message, size_bytes)
         return None
@@ -70,15 +73,17 @@ class Intake:
         if pause_s:
             self._metrics.read_paused()
             await asyncio.sleep(pause_s)
-        forges = self._throttle.is_forger(sender, time.monotonic())
-        while not self._inbox.admits(sender, 1 if forges else HELD_MAX):
+        account = self._account(sender)
+        forges = self._throttle.is_forger(account, time.monotonic())
+        while not self._inbox.admits(account, 1 if forges else HELD_MAX):
             await self._inbox.taken()
         self._take(sender, message, size_bytes)
 
     def _take(self, sender: int, message: PeerMessage, size_bytes: int) -> None:
-        if not self._throttle.admits(sender, message, time.monotonic()):
+        account = self._account(sender)
+        if not self._throttle.admits(account, message, time.monotonic()):
             return
-        held = (sender, size_bytes)
+        held = (account, size_bytes)
         self._inbox.hold(*held)
         if is_quick(message, size_bytes) and not self._gate.waiting(sender):
             self._pass_on(sender, message, held)
@@ -88,7 +93,7 @@ class Intake:
         count = self._gate.push_message(checks, pass_on, sender)
         # the leader's entries carry the signatures of all clients, which may exceed any share
         if not (isinstance(message, PrePrepare | Append) and self._leads(sender)):
-            self._throttle.charge(sender, count * CHECK_S, time.monotonic())
+            self._throttle.charge(account, count * CHECK_S, time.monotonic())
 
     def _pass_on(self, sender: int, message: PeerMessage, held: tuple[int, int]) -> None:
         self._inbox.put(Received(sender, message), held)
