@@ -159,6 +159,11 @@ class FrameSocket(asyncio.Protocol):
         self._transport.write(encode_frames(frames, masked=False))
         return self._transport.get_write_buffer_size()
 
+    @property
+    def unsent_bytes(self) -> int:
+        """The number of bytes that the other side has not taken yet."""
+        return 0 if self._transport.is_closing() else self._transport.get_write_buffer_size()
+
     async def receive_hello(self, timeout_s: float) -> bytes:
         """Wait for the first frame. Raises HelloError."""
         first: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -233,6 +238,8 @@ class FrameSocket(asyncio.Protocol):
         elif kind == WSMsgType.PING:
             self._write(WSMsgType.PONG, payload)
         elif kind == WSMsgType.CLOSE:
+            if self.unsent_bytes:  # closing would keep them for a caller that does not read
+                self._transport.abort()
             self._send_close(payload[:2])
             self.abort()
         elif kind != WSMsgType.PONG:

@@ -43,6 +43,7 @@ from dwcp_runtime.http_server import exempt
 HELLO_TIMEOUT_S: Final = 5.0
 HEARTBEAT_S: Final = 20.0
 CONNECTIONS_MAX: Final = 4096
+SITE_UNSENT_BYTES_MAX: Final = 64 * 1024 * 1024
 TOO_MANY: Final = "too-many-connections"
 
 OnTrace = Callable[[bytes, TraceNote], None]
@@ -98,8 +99,8 @@ async def serve_client(
     """Authenticate the client, call `serve` with its key, and close the socket."""
     try:
         client = await _authenticate(service, socket, traces=traces)
-        if limit.has_room(client):
-            with limit.holding(client):
+        if limit.has_room(client, service.shares):
+            with limit.holding(client, service.shares):
                 await serve(client)
         else:
             metrics.rejected.labels(TOO_MANY).inc()
@@ -115,14 +116,33 @@ async def serve_client(
         socket.abort()
 
 
+async def serve_frames(
+    service: ClientService, socket: FrameSocket, client: bytes, take: Callable[[bytes], None]
+) -> None:
+    """Pass on a client's frames, within the time of its site. Raises FrameError."""
+
+    def on_frame(frame: bytes) -> Awaitable[None] | None:
+        if not service.shares.sites:
+            take(frame)
+            return None
+        if not service.is_client(client):  # no site would pay for it
+            raise FrameError(WSCloseCode.POLICY_VIOLATION, REVOKED)
+        return service.in_turn(client, take, frame)
+
+    await socket.serve(on_frame)
+
+
 class _AnswerWriter:
     """Sends answers to a client, with one write per iteration of the event loop.
 
     A slow client must not delay others. If too much is queued, this drops further frames and calls
-    `on_overflow` once.
+    `on_overflow` once. `backlog` has the sockets of its site that may have unsent data.
     """
 
-    def __init__(self, socket: FrameSocket, on_overflow: Callable[[], None]) -> None:
+    def __init__(
+        self, socket: FrameSocket, on_overflow: Callable[[], None], backlog: set[FrameSocket]
+    ) -> None:
+        self._backlog = backlog
         self._socket = socket
         self._on_overflow = on_overflow
         self._overflowed = False
@@ -149,7 +169,12 @@ class _AnswerWriter:
         frames, self._frames = self._frames, []
         if not frames or self._overflowed:
             return
-        if self._socket.send(*frames) > reply_routes.OUTLET_BYTES_MAX:
+        if not (unsent_bytes := self._socket.send(*frames)):
+            return
+        self._backlog -= {one for one in self._backlog if not one.unsent_bytes}
+        self._backlog.add(self._socket)
+        site_bytes = sum(one.unsent_bytes for one in self._backlog)
+        if unsent_bytes > reply_routes.OUTLET_BYTES_MAX or site_bytes > SITE_UNSENT_BYTES_MAX:
             self._overflowed = True
             self._on_overflow()
 
@@ -169,6 +194,7 @@ class ConnectHandler:
         self._problems = problems
         self._metrics = metrics
         self._sockets: set[FrameSocket] = set()
+        self._backlogs: dict[bytes, set[FrameSocket]] = {}
         self._limit = ConnectionLimit(CONNECTIONS_MAX)
 
     async def close(self) -> None:
@@ -207,14 +233,21 @@ class ConnectHandler:
         client: bytes,
     ) -> None:
         exempt(request)
-        answers = _AnswerWriter(socket, partial(self._drop, request))
+        site = service.shares.owners.get(client)
+        backlog = set() if site is None else self._backlogs.setdefault(site, set())
+        answers = _AnswerWriter(socket, partial(self._drop, request), backlog)
         if (notice := _notice(service)) != greeted:  # it was announced during the handshake
             answers.put(encode_answer(notice))
         with service.replies.connected(client, answers):
             try:
-                await socket.serve(partial(self._take, service, client, answers))
+                await serve_frames(
+                    service, socket, client, partial(self._take, service, client, answers)
+                )
             finally:
                 service.unwatch(answers.answer)
+                if site is not None and socket.unsent_bytes:  # or it would stay, uncounted
+                    self._drop(request)
+                backlog.discard(socket)
 
     def _drop(self, request: web.Request) -> None:
         """Abort a connection whose client does not read. A close frame would not reach it."""
@@ -232,7 +265,7 @@ class ConnectHandler:
             case ClaimSession(session, shared):
                 service.replies.claim(client, session, answers, shared=shared)
             case Query() as query:
-                service.ask(query, answers.answer)
+                service.ask(query, answers.answer, client)
             case Pull() as pull:
                 service.watch(client, pull, answers.answer)
             case TraceNote() as note if self._on_trace is not None:

@@ -41,10 +41,16 @@ from dwcp.wire.documents.gossip import (
 )
 from dwcp.wire.documents.listing import ListQuery
 from dwcp.wire.documents.operations import MAX_OPERATION_BYTES, SyncMessage
-from dwcp_replica.api.connect import HEARTBEAT_S, serve_client
+from dwcp_replica.api.connect import HEARTBEAT_S, serve_client, serve_frames
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.api.envelopes import MESSAGE_PACK
-from dwcp_replica.api.host import DocumentsBusyError, DocumentService, DocumentsFullError, Host
+from dwcp_replica.api.host import (
+    ClientService,
+    DocumentsBusyError,
+    DocumentService,
+    DocumentsFullError,
+    Host,
+)
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
 from dwcp_replica.api.reply_routes import REVOKED, Outlet
@@ -137,7 +143,7 @@ class DocumentsHandler:
             return response
         socket = FrameSocket(request.transport, FRAME_BYTES_MAX, HEARTBEAT_S)
         self._sockets.add(socket)
-        serve = partial(self._serve, documents, request, socket)
+        serve = partial(self._serve, service, documents, request, socket)
         try:
             await serve_client(service, socket, self._metrics, self._clients, serve)
         finally:
@@ -145,7 +151,12 @@ class DocumentsHandler:
         return response
 
     async def _serve(
-        self, documents: DocumentService, request: web.Request, socket: FrameSocket, client: bytes
+        self,
+        service: ClientService,
+        documents: DocumentService,
+        request: web.Request,
+        socket: FrameSocket,
+        client: bytes,
     ) -> None:
         exempt(request)
         outlet = Outlet(partial(self._drop, request, "slow-reader"))
@@ -168,7 +179,7 @@ class DocumentsHandler:
         frames = _FrameSource(documents, client, link)
         writer = asyncio.create_task(_write(request, socket, outlet, frames))
         try:
-            await socket.serve(take)
+            await serve_frames(service, socket, client, take)
         finally:
             documents.leave(link)
             writer.cancel()
@@ -299,11 +310,16 @@ class DocumentsHandler:
         if isinstance(reader, web.Response):
             return reader
         documents, client = reader
-        if not self._streams.has_room(client):
+        if (service := self._host.service()) is None:
+            return self._not_running()
+        if not self._streams.has_room(client, service.shares):
             return self._problems.json(503, "too-many-connections", "too many streams: try another")
         stream = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         # after an error, the client has gone or will connect again
-        with self._streams.holding(client), suppress(ConnectionError, DocumentsBusyError):
+        with (
+            self._streams.holding(client, service.shares),
+            suppress(ConnectionError, DocumentsBusyError),
+        ):
             await stream.prepare(request)
             await _stream_versions(documents, client, name, stream)
         return stream

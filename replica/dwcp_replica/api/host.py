@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Protocol
 
 from dwcp.crdt import Operation
@@ -22,6 +22,7 @@ from dwcp.wire.sites import SitesOrder
 from dwcp.wire.status import EvidenceView, StatusView
 from dwcp.wire.watch import Pull
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
+from dwcp_replica.consensus.log.shares import Shares
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import Holding
 from dwcp_replica.store.records import View
@@ -66,6 +67,17 @@ class ClientService(Protocol):
         """Delivers replies to the clients that wait for them."""
         ...
 
+    @property
+    def shares(self) -> Shares:
+        """Which site each client belongs to."""
+        ...
+
+    def in_turn(
+        self, client: bytes, take: Callable[[bytes], None], frame: bytes
+    ) -> Awaitable[None] | None:
+        """Call `take` with a frame when the client's site has time left; see frames.OnFrame."""
+        ...
+
     def admit(
         self, envelope: Envelope, answer: Callable[[Answer], None], sender: bytes | None = None
     ) -> None:
@@ -77,7 +89,9 @@ class ClientService(Protocol):
         """
         ...
 
-    def ask(self, query: Query, answer: Callable[[Answer], None]) -> None:
+    def ask(
+        self, query: Query, answer: Callable[[Answer], None], sender: bytes | None = None
+    ) -> None:
         """Accept a decoded query. Never waits; `answer` is called at most once, now or later."""
         ...
 

@@ -20,7 +20,8 @@ from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.notices import NoticeHandler
 from dwcp_replica.api.observe import ObserveHandler
 from dwcp_replica.api.problems import Problems
-from dwcp_runtime.http_server import HttpServer, runner_of
+from dwcp_runtime.addresses import is_same_host
+from dwcp_runtime.http_server import Handler, HttpServer, doubt, runner_of
 
 _SHUTDOWN_TIMEOUT_S: Final = 0.5
 
@@ -35,13 +36,14 @@ class ApiServer:
         on_trace: OnTrace | None = None,
         site_key: bytes | None = None,
     ) -> None:
-        problems = Problems(metrics)
+        self._host = host
+        problems = self._problems = Problems(metrics)
         self._connect = ConnectHandler(host, problems, metrics, on_trace)
         envelopes = EnvelopeHandler(host, problems)
         bootstrap = BootstrapHandler(host, problems)
         observe = ObserveHandler(host, problems, metrics)
         self.kubelet = observe.kubelet
-        app = web.Application(middlewares=[problems.middleware])
+        app = web.Application(middlewares=[problems.middleware, self._guard])
         app.router.add_get("/healthz", observe.healthz)
         app.router.add_get("/readyz", observe.readyz)
         app.router.add_get("/metrics", observe.metrics)
@@ -70,6 +72,22 @@ class ApiServer:
         app.router.add_route("*", "/v3/{path:.*}", problems.etcd_path)
         runner = runner_of(app, _SHUTDOWN_TIMEOUT_S)
         self._port = HttpServer(runner, lambda reason: metrics.rejected.labels(reason).inc())
+
+    @web.middleware
+    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Other sites reach this port, and have valid client keys."""
+        records = self._host.certified()
+        newest = records[-1] if records else self._host.genesis()
+        if newest is not None and newest.record.extension:
+            # Only this member's own site can permit a backup.
+            doubt(request, is_doubted=not request.path.startswith("/dwcp/v1/backup"))
+            own = request.get_extra_info("sockname") or ("",)
+            if request.path == "/metrics" and not is_same_host(request.remote, own[0]):
+                message = (
+                    "a site's member shows its metrics only on its own host: scrape them there"
+                )
+                return self._problems.json(403, "permission", message)
+        return await handler(request)
 
     async def start(self, host: str, port: int, context: ssl.SSLContext | None) -> None:
         """Listen, with TLS when a context is given. Raises OSError when the address is taken."""

@@ -15,7 +15,7 @@ import msgspec
 from dwcp.wire.documents.gossip import GossipMessage
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.epochs import CertifiedRecord, Records
-from dwcp.wire.members.peer import PeerMessage
+from dwcp.wire.members.peer import Forward, PeerMessage
 from dwcp.wire.members.rekey import KeyRequest, NextKey, sign_next_key
 from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.query import Read, may_be_old
@@ -143,9 +143,6 @@ class RunningReplica:
         self.engine = Engine(
             recovered.core, store, self._checkpoints, self._journal, self.compactor, self, metrics
         )
-        self._intake = Intake(
-            genesis, self.record, self._gate, self.engine.inbox, store, metrics, self._leads
-        )
         self.engine.serve(self.record)
         self.health = HealthMonitor(self.engine)
         self.replay_upto = self.engine.status.final
@@ -231,6 +228,8 @@ class RunningReplica:
         )
         self.mesh.set_peers(recovered.core.peers)
         self.mesh.enter(signer, self.record)  # marks which known peers are current members
+        parts = (self._gate, self.engine.inbox, self.store, metrics)
+        self._intake = Intake(genesis, self.record, *parts, self._leads, self.mesh.roster.account)
         self.documents.set_waker(self.mesh.dialer)
         self.modes = ModeAgent(
             genesis,
@@ -466,6 +465,9 @@ class RunningReplica:
         if isinstance(message, GossipMessage):
             self.supervisor.guard("documents", self.documents.receive)(sender, message, size_bytes)
             return None
+        if type(message) is Forward:
+            member = self.mesh.roster.members[sender]
+            message = self.engine.site_time.filtered(member.identity, message)
         return self._intake.receive(sender, message, size_bytes)
 
     def _leads(self, sender: int) -> bool:

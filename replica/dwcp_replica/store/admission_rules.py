@@ -1,7 +1,7 @@
 """Decides which envelopes from clients reach the engine: valid and new ones, within fair limits.
 
 The replica process and the simulator both use these rules. The caller checks the signature between
-`check` and `take`, and passes a monotonic time in seconds.
+`check` and `take`, and passes a monotonic time in seconds. All clients of a site count as one.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body
 from dwcp.wire.operations import Failure
 from dwcp_replica.consensus.log.request_pool import PENDING_MAX, PENDING_PER_CLIENT_MAX
+from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.sessions import RefusalReason
 from dwcp_replica.store.store import Outcome, Store
@@ -101,8 +102,8 @@ class AdmissionRules:
             return known
         request = envelope.digest()
         if request not in self._in_flight:
-            self._in_flight[request] = (envelope.client, now_s)
-            self._per_client[envelope.client] += 1
+            self._in_flight[request] = (self._owner(envelope), now_s)
+            self._per_client[self._owner(envelope)] += 1
         elif now_s - self._submitted_s.get(request, -inf) < SUBMIT_AGAIN_S:
             return Verdict.SUBMITTED
         # Otherwise one client could make the leader throttle this member, and delay its votes.
@@ -121,10 +122,13 @@ class AdmissionRules:
                 del self._per_client[client]
         return since_s
 
+    def _owner(self, envelope: Envelope) -> bytes:
+        return shares_of(self._store.record).owner(envelope.client)
+
     def _may_forward(self, envelope: Envelope, now_s: float) -> bool:
         """True if the client has not used its equal part of FORWARD_SHARE. It is then charged."""
         clients, size = self._forwarded_s, len(envelope.body)
-        used_s, then_s = clients.pop(envelope.client, (0.0, now_s))
+        used_s, then_s = clients.pop(self._owner(envelope), (0.0, now_s))
         while clients and next(iter(clients.values()))[1] < now_s - FORWARD_BURST_S / FORWARD_SHARE:
             clients.popitem(last=False)
         part = 1 / (len(clients) + 1)
@@ -132,7 +136,7 @@ class AdmissionRules:
         has_room = used_s < part * FORWARD_BURST_S
         if has_room:
             used_s += _FORWARD_S + size * _FORWARD_BYTE_S + min(size, _FIRST_BYTES) * _FIRST_BYTE_S
-        clients[envelope.client] = used_s, now_s
+        clients[self._owner(envelope)] = used_s, now_s
         return has_room
 
     def _is_busy(self, envelope: Envelope, pending: int, now_s: float) -> bool:
@@ -147,4 +151,4 @@ class AdmissionRules:
         if pending >= PENDING_BUSY:
             # Room for one more client stays free, so that the others cannot lock it out.
             share = min(share, max(1, PENDING_BUSY // (len(self._per_client) + 1)))
-        return self._store.target is not None or self._per_client[envelope.client] >= share
+        return self._store.target is not None or self._per_client[self._owner(envelope)] >= share

@@ -16,6 +16,9 @@ the leader (consensus/rules/suspicion.py). If it has suspected more than f leade
 honest, so the estimate is too low. It then allows several times as much, and slowly returns to the
 estimate.
 
+All clients of a site count as one, because they share one turn. A site could otherwise delay one of
+its clients with the requests of another, and get an honest leader blamed.
+
 This module reads no clock. Times are milliseconds of the caller's monotonic clock.
 """
 
@@ -36,6 +39,7 @@ from dwcp.wire.quorum import liars
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.effects import Suspect
 from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX
+from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.store.store import Outcome
 
 FACTOR: Final = 2
@@ -100,12 +104,13 @@ class LeaderJudge:
         Forwarded requests must not count: a leader could pass them on just before it orders them.
         `leader` is the member that this one follows, if any.
         """
-        if leader is None or envelope.client in self._timed:
+        client = shares_of(record).owner(envelope.client)
+        if leader is None or client in self._timed:
             return
         if liars(len(record.members), record.trust):
             sending_ms = len(envelope.body) * len(record.members) / BYTES_PER_MS
             timed = _Timed(envelope.digest(), leader, now_ms, self._own_ms(), sending_ms)
-            self._timed[envelope.client] = timed
+            self._timed[client] = timed
 
     def executed(
         self, outcomes: Sequence[Outcome], record: EpochRecord, leader: int | None, now_ms: float
@@ -124,20 +129,22 @@ class LeaderJudge:
             self._timed.clear()
             return None
         self._earn(outcomes, record, ROUND_TRIPS[record.protocol] * rtt_ms)
-        is_slow = False
+        is_slow, owner = False, shares_of(record).owner
         for outcome in outcomes:
-            timed = self._timed.get(outcome.client)
+            client = owner(outcome.client)
+            timed = self._timed.get(client)
             if timed is not None and timed.request == outcome.request:
-                del self._timed[outcome.client]
+                del self._timed[client]
                 if _is_useful(outcome):
-                    is_slow |= self._judge(outcome.client, timed, record, now_ms)
+                    is_slow |= self._judge(client, timed, record, now_ms)
         return Suspect(leader) if is_slow else None
 
     def _earn(self, outcomes: Sequence[Outcome], record: EpochRecord, network_ms: float) -> None:
         """Add an entry's time to the estimates, in proportion to its useful client requests."""
         clients = {client.key for client in record.clients}
         of_clients = [outcome for outcome in outcomes if outcome.client in clients]
-        useful = [outcome.client for outcome in of_clients if _is_useful(outcome)]
+        owner = shares_of(record).owner
+        useful = [owner(outcome.client) for outcome in of_clients if _is_useful(outcome)]
         # Members' requests are few, unless the leader makes them up. They get no margin.
         share = len(useful) / len(of_clients) if of_clients else 1 / FACTOR
         # A Raft leader does the work of all its followers' messages.

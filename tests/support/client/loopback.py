@@ -25,6 +25,7 @@ from dwcp_replica.api.connect import ConnectHandler
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import Problems
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
+from dwcp_replica.consensus.log.shares import Shares, shares_of
 from dwcp_replica.node.clients.pending_pulls import PendingPulls
 from dwcp_replica.store import Outcome, Refusal, Store
 from dwcp_replica.store.kv.watch_events import PulledEvents
@@ -65,6 +66,10 @@ class LoopbackMember:
     @property
     def identity(self) -> bytes:
         return self.genesis.members[self.me].identity
+
+    @property
+    def shares(self) -> Shares:
+        return shares_of(self.genesis)
 
     def is_client(self, key: bytes) -> bool:
         return self.genesis.has_client(key)
@@ -119,7 +124,9 @@ class LoopbackMember:
             case _:
                 self.cluster.order(envelope)
 
-    def ask(self, query: Query, answer: Callable[[Answer], None]) -> None:
+    def ask(
+        self, query: Query, answer: Callable[[Answer], None], _sender: bytes | None = None
+    ) -> None:
         if self.deaf:
             return
         revision, content = self.store.read(query.client, decode_query_body(query.body).operations)

@@ -4,6 +4,8 @@ Each signer has a share of the pool, a turn in every batch, and a timer of its o
 sends too many requests neither fills the memory nor blocks the others, and a leader cannot hide one
 client's request behind those of another. Members send requests too, such as network reports. Their
 shares are small.
+
+All clients of a site count as one signer here (shares.py).
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from typing import Final
 
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.records import EpochRecord
+from dwcp_replica.consensus.log.shares import shares_of
 
 PENDING_MAX: Final = 4096
 PENDING_PER_CLIENT_MAX: Final = 1024
@@ -35,11 +38,12 @@ def _never(_envelope: Envelope) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class PendingRequest:
-    """A request, and the bytes that it counts for."""
+    """A request, and the bytes that it counts for in the share of `signer`."""
 
     envelope: Envelope
     digest: bytes
     size: int
+    signer: bytes
 
 
 @dataclass(slots=True)
@@ -89,6 +93,7 @@ class RequestPool:
         """The keys of members, present and former."""
         self.is_settled = is_settled or _never
         self.bytes = 0
+        self._owners: dict[bytes, bytes] = {}
         self._waiting: dict[bytes, PendingRequest] = {}
         self._shares: OrderedDict[bytes, _Share] = OrderedDict()
         """By signer. The share whose timer has run longest comes first."""
@@ -107,6 +112,12 @@ class RequestPool:
         members = {member.identity for member in record.members}
         self.signers |= clients | members
         self.members = (self.members | members) - clients
+        self._owners |= shares_of(record).owners
+        # A former client that is now a member must get only one turn in each batch.
+        for key in self.members & self._owners.keys():
+            del self._owners[key]
+            for request in [r for r in self._waiting.values() if r.envelope.client == key]:
+                self._remove(request, self._shares[request.signer].since_ms)
 
     def knows(self, digest: bytes) -> bool:
         """True if this request waits, is in the log, or was executed recently."""
@@ -118,14 +129,14 @@ class RequestPool:
         If the pool is full, the signer with the largest share loses its newest request. An overdue
         request can also take the place of its own signer's newest one.
         """
-        digest, signer = envelope.digest(), envelope.client
+        digest, signer = envelope.digest(), self._owners.get(envelope.client, envelope.client)
         if self.knows(digest):
             return False
         # Backups refuse an entry with a larger request of a member. A liar could otherwise make an
         # honest leader propose one, and get it replaced.
         if signer in self.members and len(envelope.body) > MEMBER_REQUEST_BYTES_MAX:
             return False
-        request = PendingRequest(envelope, digest, len(envelope.body) + 128)
+        request = PendingRequest(envelope, digest, len(envelope.body) + 128, signer)
         # If a full pool simply refused new requests, one client could lock out all others. And a
         # backup that times a request must be able to get it in, or it would blame an honest leader
         # (engine.md, Useless leaders and lying backups).
@@ -145,7 +156,7 @@ class RequestPool:
 
     def hurry(self, envelope: Envelope) -> None:
         """Make a waiting request the next one of its signer, because a backup is timing it."""
-        queue = self._queues.get(envelope.client)
+        queue = self._queues.get(self._owners.get(envelope.client, envelope.client))
         if queue is not None and envelope.digest() in queue:
             queue.move_to_end(envelope.digest(), last=False)
 
@@ -301,19 +312,19 @@ class RequestPool:
         return None
 
     def _enqueue(self, request: PendingRequest) -> None:
-        queue = self._queues.setdefault(request.envelope.client, OrderedDict())
+        queue = self._queues.setdefault(request.signer, OrderedDict())
         queue[request.digest] = request
 
     def _unqueue(self, request: PendingRequest) -> None:
-        queue = self._queues.get(request.envelope.client)
+        queue = self._queues.get(request.signer)
         if queue is None:
             return
         queue.pop(request.digest, None)
         if not queue:
-            del self._queues[request.envelope.client]
+            del self._queues[request.signer]
 
     def _remove(self, request: PendingRequest, now_ms: int) -> None:
-        signer = request.envelope.client
+        signer = request.signer
         share = self._shares[signer]
         was_timed = share.remove(request, now_ms)
         self._unqueue(request)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -45,6 +45,7 @@ from dwcp_replica.api.envelopes import SIGNATURE
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.consensus.effects import Submit
+from dwcp_replica.consensus.log.shares import Shares, shares_of
 from dwcp_replica.node.clients.pending_pulls import PendingPulls
 from dwcp_replica.node.clients.read_queue import ReadQueue, read_query
 from dwcp_replica.node.clients.thread_time import thread_ms
@@ -94,8 +95,8 @@ class Admission:
         self._reply_hook = reply_hook
         self._may_read = may_read
         self._supervisor = supervisor
-        self.reads = ReadQueue(store)
-        self.pulls = PendingPulls(store, self._page, self._denied)
+        self.reads = ReadQueue(store, engine.site_time.charge)
+        self.pulls = PendingPulls(store, self._page, self._denied, engine.site_time.charge)
         self._rules = AdmissionRules(store)
         self._judge = LeaderJudge(lambda: thread_ms() + engine.disk_ms, rtt_ms)
 
@@ -104,6 +105,7 @@ class Admission:
         self.me = me
         self._signer = signer
         self._epoch = record.epoch
+        self.shares: Shares = shares_of(record)
         self._scope = scope_of(self.genesis, record)
         self._clients = frozenset(client.key for client in record.clients)
         # A key is checked when it connects, so a revoked client would keep its connections.
@@ -118,6 +120,12 @@ class Admission:
         """This replica's public key."""
         return self._signer.public_key
 
+    def in_turn(
+        self, client: bytes, take: Callable[[bytes], None], frame: bytes
+    ) -> Awaitable[None] | None:
+        """See ClientService."""
+        return self._engine.site_time.in_turn(client, take, frame)
+
     def admit(
         self, envelope: Envelope, answer: Callable[[Answer], None], sender: bytes | None = None
     ) -> None:
@@ -128,7 +136,9 @@ class Admission:
         )
         if isinstance(verdict, Refusal):
             return self._refuse(envelope, verdict, answer)
-        if isinstance(verdict, Verdict) or self._engine.disk_full:
+        # Only a client's own connection waits for its site's turn.
+        is_early = sender != envelope.client and self._engine.site_time.pause_s(envelope.client)
+        if isinstance(verdict, Verdict) or self._engine.disk_full or is_early:
             self._metrics.busy.inc()
             return answer(self._busy(envelope.digest(), envelope.sig))
         body = verdict
@@ -145,12 +155,18 @@ class Admission:
 
         return self._gate.push_envelope(check, self._supervisor.guard("answers", on_verified))
 
-    def ask(self, query: Query, answer: Callable[[Answer], None]) -> None:
+    def ask(
+        self, query: Query, answer: Callable[[Answer], None], sender: bytes | None = None
+    ) -> None:
         """Accept a query, or answer it at once; see ClientService."""
         request = query.digest()
         parsed = read_query(query)
         if query.client not in self._clients:
             parsed = (RefusalReason.UNKNOWN_CLIENT, "this key is not one of the cluster's clients")
+        elif self.shares.sites and sender != query.client:
+            # Every site sees the queries of the others, and they never expire. It could replay them
+            # to use up their shares, and to go on reading after its eviction.
+            parsed = (RefusalReason.UNKNOWN_CLIENT, "send a query over its client's own WebSocket")
         if not isinstance(parsed, QueryBody):
             return self._reject(query, *parsed, answer)
         if not self._may_read(parsed.operations) or not self.reads.admits(query):

@@ -22,6 +22,7 @@ from dwcp.wire.envelope import Busy, Rejected
 from dwcp.wire.operations import Failure
 from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events
 from dwcp_replica.api.reply_routes import Answer
+from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.store import Store, failures
 from dwcp_replica.store.kv.watch_events import (
     PulledEvents,
@@ -44,7 +45,7 @@ PAGE_EVENTS_MAX: Final = 10_000
 PAGE_BUDGET: Final = 20_000
 """The work for one page (store/meter.py). It ends the scan earlier if the events are large."""
 TURN_BUDGET: Final = 20_000
-"""After this much work for one client, the pulls of the others go first."""
+"""After this much work for one client or site, the pulls of the others go first."""
 PULL_UNITS: Final = 40
 """The cost of answering a pull, which is mostly its signature."""
 
@@ -68,14 +69,19 @@ def _weight(pull: Pull) -> int:
 
 
 class PendingPulls:
-    """The waiting pulls. `sign` creates a signed page of events, and `deny` a refusal."""
+    """The waiting pulls. `sign` creates a signed page of events, and `deny` a refusal.
+
+    `charge` gets the time that each answer took.
+    """
 
     def __init__(
         self,
         store: Store,
         sign: Callable[[bytes, PulledEvents, bytes], Page | Busy],
         deny: Callable[[bytes, Failure], Rejected],
+        charge: Callable[[bytes, float], None] = lambda _client, _cost_s: None,
     ) -> None:
+        self._charge = charge
         self._store = store
         self._sign = sign
         self._deny = deny
@@ -96,7 +102,9 @@ class PendingPulls:
         slot = (answer, pull.watch)
         pull, old = trimmed(pull), self._waiting.get(slot)
         added = _weight(pull) - (0 if old is None else _weight(old.pull))
-        if self._total + added > PULLS_MAX or self._held[client] + added > PULLS_PER_CLIENT_MAX:
+        shares = shares_of(self._store.record)
+        room = shares.room(self._held, client, PULLS_PER_CLIENT_MAX, PULLS_MAX)
+        if self._total + added > PULLS_MAX or added > max(0, room):
             return False
         waiting = _Waiting(client, pull, request, answer, time.monotonic(), pull.after)
         if old and replace(old.pull, prompt_at=pull.prompt_at, resumes=pull.resumes) == pull:
@@ -153,19 +161,21 @@ class PendingPulls:
         due = self._due()
         spent: Counter[bytes] = Counter()
         for waiting in due:
-            if spent[waiting.client] > TURN_BUDGET:
+            owner = shares_of(self._store.record).owner(waiting.client)
+            if spent[owner] > TURN_BUDGET:
                 self._arrived.append(waiting)
                 self._filled.set()
                 continue
             meter = self._store.key_store.meter
-            before = meter.used
+            before, before_s = meter.used, time.monotonic()
             try:
                 self._answer(waiting)
             except Exception:
                 self._drop((waiting.answer, waiting.pull.watch))
                 self._arrived += due  # or their events would count as already examined
                 raise
-            spent[waiting.client] += PULL_UNITS + meter.used - before
+            self._charge(waiting.client, time.monotonic() - before_s)
+            spent[owner] += PULL_UNITS + meter.used - before
             if time.monotonic() - began_s > SLICE_S_MAX:
                 await asyncio.sleep(0)
                 if self._store.target is not None:

@@ -24,6 +24,7 @@ from dwcp.wire.query import (
     QueryBody,
     decode_query_body,
 )
+from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.store import RefusalReason, Store
 
 QUERIES_MAX: Final = 512
@@ -44,9 +45,12 @@ class _Waiting:
 
 
 class ReadQueue:
-    """The queries that wait for their turn at the store."""
+    """The queries that wait for their turn at the store. `charge` gets the time of each."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(
+        self, store: Store, charge: Callable[[bytes, float], None] = lambda _client, _cost_s: None
+    ) -> None:
+        self._charge = charge
         self._store = store
         self._queues: OrderedDict[bytes, deque[_Waiting]] = OrderedDict()
         self._held: Counter[bytes] = Counter()
@@ -55,10 +59,11 @@ class ReadQueue:
 
     def admits(self, query: Query) -> bool:
         """True if this client may queue another query."""
+        client, room = query.client, shares_of(self._store.record).room
         return (
-            self._held[query.client] < QUERIES_PER_CLIENT_MAX
+            room(self._held, client, QUERIES_PER_CLIENT_MAX, QUERIES_MAX) > 0
             and self._held.total() < QUERIES_MAX
-            and self._held_bytes[query.client] + len(query.body) <= BYTES_PER_CLIENT_MAX
+            and room(self._held_bytes, client, BYTES_PER_CLIENT_MAX, BYTES_MAX) >= len(query.body)
             and self._held_bytes.total() + len(query.body) <= BYTES_MAX
         )
 
@@ -76,7 +81,8 @@ class ReadQueue:
 
     def enter(self, query: Query, body: QueryBody, then: Callable[[int, int, bytes], None]) -> None:
         """Queue a counted query. `then` gets the index, the revision and the encoded results."""
-        self._queues.setdefault(query.client, deque()).append(_Waiting(query, body, then))
+        owner = shares_of(self._store.record).owner(query.client)
+        self._queues.setdefault(owner, deque()).append(_Waiting(query, body, then))
         self._filled.set()
 
     async def run(self) -> None:
@@ -107,7 +113,7 @@ class ReadQueue:
         return False
 
     def _next(self) -> _Waiting:
-        """Serve one query of each client in turn."""
+        """Serve one query of each client or site in turn."""
         client, queue = self._queues.popitem(last=False)
         waiting = queue.popleft()
         if queue:
@@ -118,8 +124,10 @@ class ReadQueue:
         self.leave(waiting.query)
         if self._store.target is not None or self._store.failed.state.pending:
             return  # this has changed since the query was admitted: the client asks elsewhere
+        began_s = time.monotonic()
         revision, results = self._store.read(waiting.query.client, waiting.body.operations)
         waiting.then(self._store.applied_index, revision, results)
+        self._charge(waiting.query.client, time.monotonic() - began_s)
 
 
 def read_query(query: Query) -> QueryBody | tuple[RefusalReason, str]:

@@ -50,6 +50,7 @@ from dwcp_replica.node.engine.inbox import Inbox
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.engine.pace import DiskPace
 from dwcp_replica.node.engine.phase_timer import PhaseTimer
+from dwcp_replica.node.engine.site_time import SiteTime
 from dwcp_replica.store import Outcome, Store
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.records import View
@@ -163,6 +164,7 @@ class Engine:
         metrics: ReplicaMetrics,
     ) -> None:
         self.inbox = Inbox()
+        self.site_time = SiteTime(lambda: core.record)
         self.disk_full = False
         self.on_disk_full: Callable[[], None] = lambda: None
         self.disk_ms = 0.0
@@ -598,12 +600,16 @@ class Engine:
             index = entry.header.index
             self._enter(entry.header.epoch)
             outcomes: list[Outcome] = []
+            began_s = time.monotonic()
             for outcome in self._store.steps(index, decode_batch(entry.body)):
                 outcomes.append(outcome)
+                if not outcome.duplicate:  # a leader can repeat the requests of other sites
+                    self.site_time.charge(outcome.client, time.monotonic() - began_s)
                 if time.monotonic() - since_s > EXECUTE_S_MAX:
                     self._flush_outcomes(outcomes)
                     await asyncio.sleep(0)
                     since_s = time.monotonic()
+                began_s = time.monotonic()
             self._flush_outcomes(outcomes)
             # First, or the next epoch's quota would decide this on the members that know it.
             state = self._checkpoints.executed(len(entry.body))

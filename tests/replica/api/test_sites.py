@@ -1,0 +1,104 @@
+"""The client port of real members, after a policy with three sites and a vacant place."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import aiohttp
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from dwcp import Client
+from dwcp._client.calls import driver_of
+from dwcp.wire.envelope import Rejected
+from dwcp.wire.hello import ServerHello, client_hello
+from dwcp.wire.operations import RangeRequest
+from dwcp.wire.records import NO_ADMIN, AdminChange
+from dwcp.wire.signing import ZERO_HASH
+from dwcp.wire.sites import SITES_VERSION, VALID_MS, Approval, SiteMember, SitesOrder
+from dwcp_replica.api import connect, reply_routes
+from support.client.members import signer
+from support.replica.harness import RawClient, Tasks
+from support.replica.site_keys import NAMES, clients_of, list_of, policy_of
+
+
+def named(cluster: Tasks) -> Tasks:
+    for place, site in zip(cluster.places, NAMES, strict=True):
+        place.name, place.client_tls = f"test-{site}-0", True
+    return cluster
+
+
+async def grow(cluster: Tasks) -> RawClient:
+    operator, places, http = cluster.operator, cluster.places, cluster.http
+    await http.all_up(places)
+    record = replace((await operator.make_genesis(places)).record, version=SITES_VERSION)
+    signed = await operator.collect(places, operator.sign(record))
+    for place in places:
+        await operator.offer(place, signed)
+    await http.all_ready(places)
+    policy, genesis, lists = policy_of(NAMES[:3]), record.hash(), []
+    for site, place, member in zip(NAMES[:3], places, record.members, strict=False):
+        listed = SiteMember(member, (await operator.identity(place)).proof)
+        lists.append(list_of(policy, site, listed).signed(genesis, signer(site)))
+    change = AdminChange(1, NO_ADMIN, bytes(64), bytes(64))
+    change = replace(change, sig=operator.admin.sign(change.signing_bytes(genesis)))
+    approval = Approval(site="paris", policy=policy.hash(), current=ZERO_HASH, expires_ms=VALID_MS)
+    order = SitesOrder(policy, (approval.signed(genesis, operator.admin),), tuple(lists), change)
+    await operator.post(places[:1], "orders", msgspec.msgpack.encode(order))
+    raw = RawClient(record, clients_of("paris")[0])
+
+    async def has_sites() -> bool:
+        return all(["vacant-0" in (await http.status(place))["members"] for place in places[:3]])
+
+    await http.eventually(has_sites, what="the policy")
+    await raw.follow(http, places[0])
+    return raw
+
+
+async def test_reads_need_no_vacant_place_and_other_sites_get_no_replays_or_metrics(
+    tmp_path: Path,
+) -> None:
+    async with named(Tasks(tmp_path)) as cluster:
+        raw, http, place = await grow(cluster), cluster.http, cluster.places[0]
+        records = tuple(raw.records.certified)
+        async with Client.connect(raw.records.genesis, raw.signer, records=records) as client:
+            await client.put("k", "v")
+
+            async def reads_fast() -> bool:
+                return await client.get("k") is not None and "fast" in driver_of(client).reads
+
+            await http.eventually(reads_fast, what="a read beside the log")
+            assert list(client.connected.values()) == [True] * 3
+        assert "vacant-0" not in [peer["name"] for peer in (await http.status(place))["peers"]]
+        assert isinstance(await http.post(place, raw.query(RangeRequest(b"k"))), Rejected)
+        assert (await http.call("GET", f"{place.url}/metrics"))[0] == 200
+        elsewhere = aiohttp.TCPConnector(local_addr=("127.0.0.2", 0), ssl=False)
+        async with (
+            aiohttp.ClientSession(connector=elsewhere) as other,
+            other.get(f"{place.url}/metrics") as response,
+        ):
+            assert response.status == 403
+
+
+@pytest.mark.slow
+async def test_connections_of_a_site_that_do_not_read_share_one_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connect, "SITE_UNSENT_BYTES_MAX", 2**20)
+    monkeypatch.setattr(reply_routes, "OUTLET_BYTES_MAX", 2**30)
+    async with named(Tasks(tmp_path)) as cluster:
+        raw, http, place = await grow(cluster), cluster.http, cluster.places[0]
+        genesis, records = raw.records.genesis, tuple(raw.records.certified)
+        async with Client.connect(genesis, raw.signer, records=records) as client:
+            await client.put("k", bytes(500_000))
+        async with http.session.ws_connect(f"{place.url}/dwcp/v1/connect", ssl=False) as ws:
+            hello = msgspec.msgpack.decode(await ws.receive_bytes(), type=ServerHello)
+            queries = [raw.query(RangeRequest(b"k")) for _ in range(60)]
+            await ws.send_bytes(
+                msgspec.msgpack.encode(client_hello(genesis.hash(), raw.signer, hello))
+            )
+            for query in queries:
+                await ws.send_bytes(msgspec.msgpack.encode(query))
+            dropped = 'dwcp_rejected_total{reason="slow-reader"}'
+            await http.eventually(lambda: http.metric(place, dropped), what="the drop")
