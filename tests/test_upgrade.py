@@ -18,14 +18,16 @@ from typing import Any
 import psutil
 import pytest
 
+from dwcp.wire.records import CLUSTER_VERSION
 from support.cli.local import QUICKSTART, Local, local_cluster
 from support.replica.ports import free_port
 from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
 
-PREVIOUS = "46d767a6f157168488229d0d00bd9a4a88bad001"
-OLDER_FORMAT = "a1e498d5f45b1064f35fdc091e7e2e1c206ab50d"
+PREVIOUS = "affb33679cd1623eb450982b53b3978758e02bdc"
+"""The first commit with a cluster version."""
+OLDER_FORMAT = "46d767a6f157168488229d0d00bd9a4a88bad001"
 FOLDERS = ("cli", "client", "console", "gateway", "operator", "replica", "runtime", "torture")
 WRITER = """
 import asyncio, json, sys, time
@@ -90,6 +92,12 @@ def runs_previous(local: Local, previous: str) -> list[bool]:
     return [psutil.Process(pid).environ().get("PYTHONPATH") == previous for pid in pids]
 
 
+def cluster_versions(local: Local) -> set[int]:
+    """The cluster versions that the members have noted on their volumes."""
+    markers = (local.root.glob(f"*/{name}/cluster-version-*[0-9]") for name in local.pids())
+    return {max(int(path.name.rpartition("-")[2]) for path in paths) for paths in markers}
+
+
 def test_a_cluster_with_an_older_format_is_refused_and_left_as_it_is(
     cluster: Local,
     tmp_path_factory: pytest.TempPathFactory,
@@ -139,6 +147,15 @@ def test_a_rolling_upgrade_loses_nothing(
     assert "dwcp restart" in cluster.dwcp("up", "-f", str(manifest)).stderr
     with writing(old.root, "old", previous) as before, writing(old.root, "new", "") as after:
         cluster.ok("restart")
+        old.ok("restart")
+        assert runs_previous(cluster, previous) == [True] * 6, "the update can be rolled back"
+        assert cluster_versions(cluster) == {1}
+        cluster.ok("restart")
+        cluster.wait(
+            "the version rises", lambda: cluster_versions(cluster) == {CLUSTER_VERSION}, 180
+        )
+        old.ok("put", "older-client", "works")
+    assert f"the cluster version is {CLUSTER_VERSION}" in old.dwcp("restart").stderr
     assert runs_previous(cluster, previous) == [False] * 6
 
     assert cluster.pids().keys() == members, "no member was replaced"
