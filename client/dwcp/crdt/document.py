@@ -260,8 +260,9 @@ class Document:
         return Received("applied", (name, *self._release(name)))
 
     def epoch_known(self, epoch: int) -> tuple[bytes, ...]:
-        """Retry the operations that waited for this epoch's record. Returns the applied hashes."""
-        return self._retry(self.held.release(epoch))
+        """Retry the operations that waited for epochs up to this. Returns the applied hashes."""
+        known = [one for one in self.held.epochs() if one <= epoch]  # a chain may skip epochs
+        return self._retry([item for one in known for item in self.held.release(one)])
 
     def _read(self, operation: Operation) -> OperationBody:
         """Decode the body and check everything that doesn't depend on other operations."""
@@ -483,7 +484,8 @@ class Document:
         assert not self._editing, "finish the transaction first"
         allowed = self._rules.authors.may_write(self.name, signer.public_key, epoch)
         if not allowed or signer.public_key in self._evicted:
-            raise Refused("author", f"this key may not write in epoch {epoch}: use a client's key")
+            advice = f"use a client's key that may write documents/{self.name}"
+            raise Refused("author", f"this key may not write in epoch {epoch}: {advice}")
         newest = max((self.graph.links(number).epoch for number in self.graph.heads), default=0)
         if epoch < newest:
             raise Refused("links", f"epoch {epoch} has ended: use {newest} or later")

@@ -13,7 +13,8 @@ other hashes, and all signatures.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections import Counter as Tally
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -21,7 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dwcp.crdt.columns import Column
-from dwcp.crdt.coverage import Coverage
+from dwcp.crdt.coverage import Coverage, author_of
 from dwcp.crdt.document_state import DocumentState
 from dwcp.crdt.graph import Graph, Table
 from dwcp.crdt.objects import (
@@ -48,6 +49,7 @@ _ELEMENT_BYTES: Final = 12
 _NUMBER_BYTES: Final = 8
 """About what these take in memory: a row of the table, its hash or a member of a set, an object, an
 element of a sequence, and a number in a column."""
+_SESSION_BYTES: Final = 64
 MEMORY_BYTES_MAX: Final = 2**30
 """An image that would take more is not decoded. That is four times the share of all documents."""
 
@@ -127,6 +129,53 @@ def content_bytes(edits: Iterable[Edit]) -> int:
         elif isinstance(edit, Add | Discard):
             size_bytes += _ENTRY_BYTES
     return size_bytes + _OBJECT_BYTES * max(0, len(objects) - 1)
+
+
+def bytes_by_payer(data: bytes, payer_of: Callable[[bytes], str]) -> Tally[str]:
+    """About how much of an agreed image's memory each group of authors has caused.
+
+    Each pays in full for what several have touched, so none can add to the sum of another.
+    """
+    image = _decode(decompress_image(data))
+    table, sums = image.table, Tally[str]()
+    payers = [payer_of(author) for author in table.authors]
+    rows = [payers[author] for author in table.author.numbers()]
+    for payer in rows:
+        sums[payer] += _ROW_BYTES
+    for row in table.hashed.numbers():
+        sums[rows[row]] += _ENTRY_BYTES
+    by_dot = dict(zip(map(author_of, table.authors), payers, strict=True))
+    for session in table.coverage.sessions:
+        sums[by_dot[author_of(session)]] += _SESSION_BYTES
+    _charge_content(image.root, rows, sums)
+    return sums
+
+
+def _charge_content(image: ObjectImage, rows: Sequence[str], sums: Tally[str]) -> set[str]:
+    """Add what an object contains to `sums`, by the payers of `rows`. Returns who has paid."""
+    own = Tally[str]()
+    for row in (*image.touched.numbers(), *(row for row, _ in image.amounts)):
+        own[rows[row]] += _NUMBER_BYTES
+    for row, value, over, _ in image.writes:
+        own[rows[row]] += _value_bytes(value) + 2 * len(over)
+    for value, added, removed in image.members:
+        for payer, count in Tally(rows[row] for row in (*added, *removed)).items():
+            own[payer] += _ENTRY_BYTES + _value_bytes(value) + _NUMBER_BYTES * count
+    for row, count, content in image.sequence.pieces() if image.sequence else ():
+        # Nothing for the piece itself: other authors decide into how many an insertion is cut.
+        is_text = isinstance(content, str)
+        size_bytes = 2 * len(str(content).encode()) if is_text else sum(map(_value_bytes, content))
+        own[rows[row]] += _ELEMENT_BYTES * count + size_bytes
+    for key, kinds in image.children:
+        for child in kinds:
+            for payer in _charge_content(child, rows, sums):
+                own[payer] += _OBJECT_BYTES + _value_bytes(key)
+    sums.update(own)
+    return set(own)
+
+
+def _value_bytes(value: object) -> int:
+    return 2 * len(msgspec.msgpack.encode(value))
 
 
 class _Pruner:

@@ -10,7 +10,7 @@ dropped, and synchronization brings them again later.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterator, KeysView
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Final
@@ -49,6 +49,13 @@ class PendingOperations:
 
     def __iter__(self) -> Iterator[Operation]:
         return (operation for operation, _ in self._operations.values())
+
+    def __getitem__(self, name: bytes) -> Operation:
+        return self._operations[name][0]
+
+    def names(self) -> KeysView[bytes]:
+        """The hashes of the waiting operations."""
+        return self._operations.keys()
 
     def missing(self) -> list[bytes]:
         """The hashes of missing predecessors that do not wait here themselves.

@@ -72,6 +72,19 @@ class SequenceImage(Struct, frozen=True, array_like=True):
         ):
             raise ValueError("the columns of a sequence differ in length")
 
+    def pieces(self) -> Iterator[tuple[int, int, str | tuple[Any, ...]]]:
+        """The spans, cut between insertions: (operation, number of elements, visible content)."""
+        firsts, owners, at = self.first.numbers(), self.owner.numbers(), 0
+        for start, length, flags in zip(
+            self.starts.numbers(), self.lengths, self.flags, strict=True
+        ):
+            low, high = bisect_right(firsts, start), bisect_left(firsts, start + length)
+            cuts = pairwise((start, *firsts[low:high], start + length))
+            for index, (first, end) in enumerate(cuts, low - 1):
+                visible = end - first if flags & _VISIBLE else 0
+                yield owners[index], end - first, self.content[at : at + visible]
+                at += visible
+
 
 @contextmanager
 def _without_collector() -> Iterator[None]:

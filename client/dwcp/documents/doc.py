@@ -157,7 +157,7 @@ class Doc:
         Raises:
             BadEdit: If the edit is invalid or too large.
             OutboxFull: If 10,000 edits of this document are not safe yet.
-            dwcp.crdt.Refused: If this client's key was revoked.
+            dwcp.crdt.Refused: If this client's key was revoked, or a policy forbids the edit.
             DocumentFileError: If the edit cannot be saved.
 
         Example:

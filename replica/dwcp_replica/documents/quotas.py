@@ -19,7 +19,7 @@ import msgspec
 from dwcp.crdt import BadValue, Document, Operation, Store, document_of
 from dwcp.crdt.document import OPERATION_BYTES
 from dwcp.crdt.meter import OverBudget, decode_metered
-from dwcp.wire.documents.operations import Add, Delete, Discard, Remove
+from dwcp.wire.documents.operations import Add, Delete, Discard, Edit, Remove
 from dwcp.wire.members.volume import MIB, documents_file_bytes
 from dwcp_replica.store import KeyStore
 
@@ -43,8 +43,11 @@ def share_bytes(quota_bytes: int) -> int:
 class Quotas:
     """The size of all documents, and the bytes of each author's operations that were not deleted.
 
-    The documents' thread counts them. Any thread may call `within`.
+    The documents' thread counts them. Any thread may call `within` and `usage`.
     """
+
+    refusal = FULL
+    """Why `fitting` leaves an operation out."""
 
     def __init__(self, store: Store) -> None:
         self._documents: dict[str, Counter[bytes]] = {}
@@ -79,14 +82,41 @@ class Quotas:
         """The size of an author's stored edits, in bytes."""
         return self._authors[author]
 
+    def usage(self, member: bytes) -> tuple[int, int]:  # noqa: ARG002
+        """The used and the allowed bytes of the share that concerns this member's operator."""
+        return self.used_bytes, self.share_bytes
+
+    def fullness(self, document: str) -> float:  # noqa: ARG002
+        """The used part of the share towards which a document counts."""
+        return self.used_bytes / self.share_bytes
+
+    def by_urgency(self, documents: Sequence[Document]) -> list[Document]:
+        """The order in which to compact. Sizes are rounded, so that members choose alike."""
+        return sorted(documents, key=lambda one: -one.operations_bytes.bit_length())
+
     def fitting(
-        self, operations: Sequence[Operation], *, from_member: bool
+        self,
+        operations: Sequence[Operation],
+        *,
+        from_member: bool,
+        sender: bytes = b"",  # noqa: ARG002
     ) -> tuple[Operation, ...]:
-        """The operations for which the documents' share has room."""
+        """The operations for which there is room. `sender` is the sending member's key."""
         limit = FROM_MEMBERS if from_member else 1.0
         sizes = [OPERATION_BYTES + len(operation.body) for operation in operations]
         if self.used_bytes + sum(sizes) <= limit * self.share_bytes:
             return tuple(operations)
+        limits = self._limits(operations, from_member=from_member)
+        kept, used_bytes = [], self.used_bytes
+        for operation, size, limit in zip(operations, sizes, limits, strict=True):
+            if used_bytes + size <= limit * self.share_bytes:
+                used_bytes += size
+                kept.append(operation)
+        return tuple(kept)
+
+    def _limits(self, operations: Sequence[Operation], *, from_member: bool) -> list[float]:
+        """The part of a share that each operation may fill."""
+        limit = FROM_MEMBERS if from_member else 1.0
         limits = []
         for operation in reversed(operations):
             kinds = _kinds_of_edits(operation)
@@ -95,12 +125,7 @@ class Quotas:
             limits.append(REMOVALS if frees and document_of(operation) in self._sizes else limit)
             if kinds == {Remove}:
                 limit = max(limit, BEFORE_REMOVAL)
-        kept, used_bytes = [], self.used_bytes
-        for operation, size, limit in zip(operations, sizes, reversed(limits), strict=True):
-            if used_bytes + size <= limit * self.share_bytes:
-                used_bytes += size
-                kept.append(operation)
-        return tuple(kept)
+        return limits[::-1]
 
     def within(self, operations: Sequence[Operation]) -> tuple[Operation, ...]:
         """The operations that fit their authors' quotas."""
@@ -123,10 +148,15 @@ class Quotas:
             self.bytes_max = keys.strategies.settings.author_bytes
 
 
-def _kinds_of_edits(operation: Operation) -> set[type]:
+def edits_of(operation: Operation) -> Sequence[Edit]:
+    """The edits of an operation that was not validated. A malformed one has none."""
     try:
-        edits = decode_metered(operation.body).edits
+        return decode_metered(operation.body).edits
     except (msgspec.DecodeError, BadValue, OverBudget, RecursionError):
-        return set()
+        return ()
+
+
+def _kinds_of_edits(operation: Operation) -> set[type]:
+    edits = edits_of(operation)
     # A 2P-set keeps each value that is discarded, even one that it never had.
     return {Add if getattr(edit, "kind", "") == "2p-set" else type(edit) for edit in edits}

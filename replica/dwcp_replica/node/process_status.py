@@ -144,8 +144,9 @@ def refresh(
         metrics.sync_mode.labels(mode.value).set(running.modes.mode is mode)
     documents = running.documents.member
     metrics.documents.set(len(documents.store))
-    metrics.documents_size_bytes.set(documents.quotas.used_bytes)
-    metrics.documents_share_bytes.set(documents.quotas.share_bytes)
+    used_bytes, share_bytes = documents.quotas.usage(documents.signer.public_key)
+    metrics.documents_size_bytes.set(used_bytes)
+    metrics.documents_share_bytes.set(share_bytes)
     roster = running.mesh.roster
     others = list(filter(roster.is_member, roster.others()))
     metrics.peers_connected.set(sum(map(running.mesh.connected, others)))

@@ -206,6 +206,7 @@ class RunningReplica:
             me=self.me,
             signer=signer,
             metrics=self._metrics,
+            key_of=lambda peer: self.mesh.roster.members[peer].identity,
         )
         self.documents = DocumentThread(
             member, self._key_store, self._submit, self.supervisor, self._metrics

@@ -71,8 +71,9 @@ def test_a_periodic_round_recovers_a_lost_operation() -> None:
     assert took <= 2 * ROUND_MS, took
 
 
-def test_both_sides_of_a_partition_write_and_become_equal_again() -> None:
-    world = World(4, seed=5, one_way_ms=50, loss=0.01)
+@pytest.mark.parametrize("one_way_ms", [50, 150])
+def test_both_sides_of_a_partition_write_and_become_equal_again(one_way_ms: int) -> None:
+    world = World(4, seed=5, one_way_ms=one_way_ms, loss=0.01)
     left, right = document(), document()
     world.join_all([[0, 1], [2, 3]])
     for number in range(40):

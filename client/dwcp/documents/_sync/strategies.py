@@ -28,6 +28,7 @@ from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents.resolvers import ResolverError, cel_resolver, load_resolvers
 from dwcp.wire.documents.strategies import StrategiesGetRequest, StrategiesResponse, StrategyRule
 from dwcp.wire.records import ClientIdentity, EpochRecord
+from dwcp.wire.sites import sites_of
 
 _log = logging.getLogger("dwcp")
 
@@ -51,6 +52,9 @@ def choose(rules: Iterable[StrategyRule], record: EpochRecord) -> ChosenStrategi
     """Build the strategies for these rules. Priority looks up its authors in the record."""
     chosen = ChosenStrategies(Strategies())
     authors = {client.name: client.key for client in record.clients}
+    # Rules are from before the first policy, when the founder's clients had no site in their names.
+    if (sites := sites_of(record)) and (founder := sites.list_of(sites.policy.founder or "")):
+        authors |= {client.name: client.key for client in founder.clients}
     for rule in rules:
         strategy = _strategy(rule, authors, chosen.problems)
         if rule.match == "Prefix":

@@ -18,6 +18,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
+
 from dwcp import errors
 from dwcp._net.connection import Connection
 from dwcp.crdt import Operation, Outbox, Resolutions, Rules, Store, Voters
@@ -44,7 +46,13 @@ from dwcp.wire.documents.gossip import (
     decode_replica_gossip,
     encode_gossip,
 )
-from dwcp.wire.documents.operations import STAMP_MAX, Receipt, SyncMessage, encode_document
+from dwcp.wire.documents.operations import (
+    STAMP_MAX,
+    Receipt,
+    SyncMessage,
+    decode_operation_header,
+    encode_document,
+)
 from dwcp.wire.operations import DocumentRequest, DocumentResponse
 from dwcp.wire.records import Member, scope_of
 
@@ -449,6 +457,8 @@ class Documents:
             self.denied["unasked"] += 1
             return
         size_bytes = sum(len(o.body) for o in message.operations)
+        if self._authors.policy is not None:
+            message = msgspec.structs.replace(message, operations=self._vouched(member, message))
         heard = self.exchanges.receive(member, message, size_bytes, self.now_ms())
         self._store_received(name, heard.applied)
         self._changed(name)
@@ -457,6 +467,23 @@ class Documents:
             self._behind.add(name)  # only a hint: the log says which image is agreed
         for epoch in document.held.epochs():
             self._hooks.heard_of(epoch)
+
+    def _vouched(self, member: int, message: SyncMessage) -> tuple[Operation, ...]:
+        """The operations that are safe to build on, in a cluster of sites.
+
+        A hostile site could show us edits of its own that all honest members refuse. Our next edits
+        would follow them, and never be confirmed. So we wait until another site sends them.
+        """
+        authors, sender = self._authors, self._hooks.checker.peers[member].identity
+        ours, kept = authors.site_of(self.signer.public_key), []
+        for operation in message.operations:
+            site = authors.site_of(operation.author)
+            if site is None:  # it comes again when we know its author's record
+                with suppress(msgspec.DecodeError, RecursionError):
+                    self._hooks.heard_of(decode_operation_header(operation.body).epoch)
+            elif site == ours or authors.vouches(sender, operation.author):
+                kept.append(operation)
+        return tuple(kept)
 
     def _store_received(self, name: str, applied: Sequence[bytes]) -> None:
         """Queue received operations for the file, and notify the document's listeners."""

@@ -50,7 +50,10 @@ from dwcp_replica.store.kv.access import DOCUMENT_PREFIX
 from dwcp_replica.store.layout import encode
 
 SHARE_BYTES: Final = 4 * WINDOW_BYTES
-"""The queue limit of one member, one client, or the log. An honest sender stays in its window."""
+"""The queue limit of one member, one client, or the log. An honest sender stays in its window.
+
+All clients of a site count as one.
+"""
 REQUEST_BYTES: Final = 8192
 """What an HTTP request counts in addition to its body."""
 READY_BYTES: Final = 65_536
@@ -151,7 +154,7 @@ class DocumentThread:
         self._ended: Future[None] = Future()
         self._waker: Waker | None = None
         self._lanes: dict[Link, _Lane] = {}
-        self._clients: dict[Link, bytes] = {}
+        self._clients: dict[Link, Hashable] = {}
         self._next_link = CLIENTS
         self._dropped_bytes: Counter[Link] = Counter()
         self.frontier_voter = FrontierVoter(
@@ -226,12 +229,18 @@ class DocumentThread:
 
     def join(self, client: bytes, wake: Callable[[], None]) -> Link | None:
         """See DocumentService."""
-        if not self.queue.fits(client, 0):
+        owner = self._owner(client)
+        if not self.queue.fits(owner, 0):
             return None
         self._next_link += 1
-        self._clients[self._next_link] = client
-        self._put(client, self._open_lane(self._next_link, wake))
+        self._clients[self._next_link] = owner
+        self._put(owner, self._open_lane(self._next_link, wake))
         return self._next_link
+
+    def _owner(self, client: bytes) -> Hashable:
+        """Whose turn a client uses. A site must not get more turns by creating clients."""
+        site = self.member.authors.site_of(client)
+        return client if site is None else ("site", site)
 
     def leave(self, link: Link) -> None:
         """See DocumentService."""
@@ -282,7 +291,9 @@ class DocumentThread:
 
     async def view(self, client: bytes, document: str) -> bytes | None:
         """See DocumentService."""
-        return await self._run_in_turn(client, partial(self.member.view, document, self._rules()))
+        return await self._run_in_turn(
+            self._owner(client), partial(self.member.view, document, self._rules())
+        )
 
     async def conflicts(self, client: bytes, document: str | None) -> bytes:
         """See DocumentService."""
@@ -294,7 +305,7 @@ class DocumentThread:
             return is_asked and may_read is not None and may_read(DOCUMENT_PREFIX + name.encode())
 
         return await self._run_in_turn(
-            client, partial(self.member.conflicts, readable, self._rules())
+            self._owner(client), partial(self.member.conflicts, readable, self._rules())
         )
 
     async def names(self, client: bytes, query: ListQuery) -> bytes | None:
@@ -306,11 +317,15 @@ class DocumentThread:
         def readable(name: str) -> bool:
             return may_read(DOCUMENT_PREFIX + name.encode())
 
-        return await self._run_in_turn(client, partial(self.member.names, client, query, readable))
+        return await self._run_in_turn(
+            self._owner(client), partial(self.member.names, client, query, readable)
+        )
 
     async def changed(self, client: bytes, document: str, version: bytes | None) -> bytes | None:
         """See DocumentService."""
-        return await self._run_in_turn(client, partial(self.member.changed, document, version))
+        return await self._run_in_turn(
+            self._owner(client), partial(self.member.changed, document, version)
+        )
 
     def _rules(self) -> tuple[StrategyRule, ...] | None:
         keys = self._keys()

@@ -160,25 +160,24 @@ class FrontierVoter:
         documents, retention_s = self._documents, agreed.retention_s
         behind = {name for name, one in agreed.frontiers if not await self._follow(name, one)}
         documents.make_room()
-        used = documents.quotas.used_bytes / documents.quotas.share_bytes
-        work: list[tuple[Document, compaction.Due]] = []
+        dues: dict[Document, compaction.Due] = {}
         for document in documents.store:
             old = self._ages.count_old(document, now_s, retention_s)
             durable = documents.count_durable(document)
             rounds = self._attempts.get(document.name, _Attempt()).rounds
             idle_s = self._ages.idle_s(document, now_s)
+            used = documents.quotas.fullness(document.name)
             due = compaction.due(document, old, durable, used, rounds, idle_s)
             if due is not None and document.name not in behind:
-                work.append((document, due))
+                dues[document] = due
             if (marks := self._ages.mark(document, now_s, retention_s)) is not None:
                 await documents.keep_ages(document.name, marks)
             await asyncio.sleep(0)
-        work.sort(key=lambda item: -item[0].operations_bytes.bit_length())
-        del work[DOCUMENTS_AT_ONCE:]
-        self._attempts = {one.name: self._attempts.get(one.name, _Attempt()) for one, _ in work}
-        for document, due in work:
+        work = documents.quotas.by_urgency(list(dues))[:DOCUMENTS_AT_ONCE]
+        self._attempts = {one.name: self._attempts.get(one.name, _Attempt()) for one in work}
+        for document in work:
             try:
-                await self._vote(agreed.votes, document, due)
+                await self._vote(agreed.votes, document, dues[document])
             except Refused as error:
                 _log.error(
                     "frontier-refused", extra={"document": document.name, "detail": str(error)}

@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from random import SystemRandom
 from typing import Any, Final, Protocol
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -62,8 +63,9 @@ from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import Gossip
 from dwcp_replica.documents.catch_up import CatchUp
 from dwcp_replica.documents.gossip import CLIENTS
-from dwcp_replica.documents.quotas import FULL, Quotas, share_bytes
+from dwcp_replica.documents.quotas import Quotas, share_bytes
 from dwcp_replica.documents.receipt_waiters import ReceiptWaiters
+from dwcp_replica.documents.site_quotas import SiteQuotas
 from dwcp_replica.durable import DiskFailure, ForeignDirectory
 from dwcp_replica.net.throttle import BYTE_S, CHECK_S, Throttle
 
@@ -90,7 +92,7 @@ class Sink(Protocol):
 class MemberDocuments:
     """The documents of one running replica. They are empty until `load` returns.
 
-    Raises ForeignDirectory if the file cannot be opened.
+    `key_of` returns a peer's public key. Raises ForeignDirectory if the file cannot be opened.
     """
 
     def __init__(
@@ -101,13 +103,15 @@ class MemberDocuments:
         me: int | None,
         signer: Signer,
         metrics: ReplicaMetrics,
+        key_of: Callable[[int], bytes] = lambda _peer: b"",
     ) -> None:
         self.genesis = records[0]
-        self._authors = EpochAuthors(records)
+        self._key_of = key_of
+        self.authors = EpochAuthors(records)
         self._metrics = metrics
         # A verifier's cache belongs to one thread. An operation is checked only once anyway.
         verifier = Ed25519Verifier(remembered_max=0)
-        self._rules = Rules(self.genesis.hash(), verifier, self._authors, self._failed)
+        self._rules = Rules(self.genesis.hash(), verifier, self.authors, self._failed)
         try:
             self._file = DocumentFile(path)
         except DocumentFileError as error:
@@ -128,7 +132,8 @@ class MemberDocuments:
         self.quotas = Quotas(self.store)
         self._receipt_waiters = ReceiptWaiters(self.gossip, self._receipt, self._send_receipt)
         self._waiting: dict[bytes, list[Callable[[], None]]] = {}
-        self._changes: dict[str, asyncio.Event] = {}
+        # Weak, because a reader may wait for any number of names that nobody ever writes.
+        self._changes: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
         self.resolutions = Resolutions()
         self._disk = ThreadPoolExecutor(1, "dwcp-documents-disk")
         self.enter(records[-1], me, signer)
@@ -157,8 +162,10 @@ class MemberDocuments:
 
     def enter(self, record: EpochRecord, me: int | None, signer: Signer) -> None:
         """Add an epoch record, for signing receipts and checking authors."""
-        self._authors.add(record)
+        self.authors.add(record)
         self._record = record
+        if self.authors.policy is not None and not isinstance(self.quotas, SiteQuotas):
+            self.quotas = SiteQuotas(self.store, self._rules, self.authors)
         self.quotas.share_bytes = max(1, share_bytes(record.parameters.quota_bytes))
         self._chosen: Sequence[StrategyRule] | None = None  # Priority names clients
         keys = [member.identity for member in record.members]
@@ -249,7 +256,7 @@ class MemberDocuments:
         Raises DocumentsFullError, without any change.
         """
         if len(self._fitting(document, operations)) < len(operations):
-            raise DocumentsFullError(FULL)
+            raise DocumentsFullError(self.quotas.refusal)
         for operation in operations:
             self._merge(document, partial(self.gossip.deliver, operation))
         names = [operation.hash() for operation in operations]
@@ -362,11 +369,13 @@ class MemberDocuments:
             self._metrics.gossip_dropped.inc()
             self.dropped(link, size_bytes)
             return
-        fitting = self._fitting(message.document, message.operations, from_member=link < CLIENTS)
+        fitting = self._fitting(message.document, message.operations, link)
         if len(fitting) < len(message.operations):
             message = msgspec.structs.replace(message, operations=fitting)
             if link >= CLIENTS:
-                self.gossip.send_control(link, Denied(message.document, "full", FULL))
+                self.gossip.send_control(
+                    link, Denied(message.document, "full", self.quotas.refusal)
+                )
         receive = partial(self.gossip.receive, link, message, size_bytes, _now_ms())
         update = self._merge(message.document, receive)
         if link < CLIENTS and len(update.applied) < len(message.operations):
@@ -375,22 +384,23 @@ class MemberDocuments:
             self._wasted.charge(link, count * CHECK_S, time.monotonic())
 
     def _fitting(
-        self, document: str, operations: Sequence[Operation], *, from_member: bool = False
+        self, document: str, operations: Sequence[Operation], link: Link = CLIENTS
     ) -> tuple[Operation, ...]:
         """The operations that are here already, or fit the documents' share. Counts the others."""
         stored = self.store.find(document)
         new = [operation for operation in operations if not stored.has(operation)]
-        refused = set(new).difference(self.quotas.fitting(new, from_member=from_member))
+        sender = self._key_of(link) if link < CLIENTS else b""
+        fitting = self.quotas.fitting(new, from_member=link < CLIENTS, sender=sender)
+        refused = set(new).difference(fitting)
         if refused:
             self._metrics.document_refused.labels("full").inc(len(refused))
         return tuple(operation for operation in operations if operation not in refused)
 
     def make_room(self) -> None:
         """If the share is nearly full, drop waiting operations, which may wait forever."""
-        if self.quotas.used_bytes >= self.quotas.share_bytes * 7 // 8:
-            for document in self.store:
-                document.drop_held()
-                self.quotas.measure(document)
+        for document in [one for one in self.store if self.quotas.fullness(one.name) >= 7 / 8]:
+            document.drop_held()
+            self.quotas.measure(document)
 
     def _merge(self, document: str, work: Callable[[], DocumentUpdate]) -> DocumentUpdate:
         """Do work that may apply operations to a document, and schedule these for saving."""

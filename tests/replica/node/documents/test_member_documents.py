@@ -253,3 +253,12 @@ async def test_operations_are_saved_though_the_rest_of_their_message_fails(
         assert len(await member.submit("notes", OPERATIONS)) == len(OPERATIONS)
     async with member_at(tmp_path) as member:
         assert member.store.find("notes").view() == NOTES.view()
+
+
+async def test_a_reader_that_gives_up_on_a_name_leaves_nothing_behind(tmp_path: Path) -> None:
+    async with member_at(tmp_path) as member:
+        waiting = member.changed("never written", None)
+        waiting.send(None)
+        assert member._changes
+        waiting.close()
+        assert not member._changes

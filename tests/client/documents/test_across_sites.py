@@ -1,0 +1,98 @@
+"""Clients of several sites share documents. The site perth is hostile."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from dwcp.client import Client
+from dwcp.crdt import Operation, Refused
+from dwcp.documents._sync.strategies import choose
+from dwcp.documents._sync.synchronizer import Documents
+from dwcp.wire.documents.operations import SyncMessage
+from dwcp.wire.documents.strategies import Ranked, StrategyRule
+from dwcp.wire.records import EpochRecord
+from dwcp_replica.node.documents import frontier_voter
+from support.client.documents import Cluster, shows, typed
+from support.client.members import Members
+from support.crdt.sites import SITES, edits, key, unchecked, with_sites
+from support.replica.harness import Tasks
+from support.replica.wait import until
+
+GENESIS = with_sites(Members().genesis)
+PARIS, OHIO, PERTH = 0, 1, 3
+
+
+async def test_a_client_builds_only_on_edits_that_all_honest_members_will_accept() -> None:
+    hooks = Client.connect(GENESIS, key("paris"))._driver._hooks()
+    documents = Documents(hooks, None, None)
+    documents._open.add("all/notes")
+
+    def takes(member: int, operations: tuple[Operation, ...]) -> bool:
+        documents.exchanges.add(member)
+        documents._on_message(member, SyncMessage("all/notes", None, operations))
+        return documents.store.find("all/notes").has(operations[0])
+
+    theirs = edits(unchecked(GENESIS), key("perth"))
+    assert not takes(PERTH, theirs)
+    assert takes(OHIO, theirs)
+    assert takes(PARIS, edits(unchecked(GENESIS), key("paris")))
+    assert not takes(PERTH, edits(unchecked(GENESIS), key("perth", "next"), epoch=1))
+    assert not documents.store.find("all/notes").held
+    assert hooks.checker.wants_records
+
+
+def test_priorities_still_name_the_founders_clients() -> None:
+    rule = StrategyRule("motto", "Name", (), "Priority", priorities=(Ranked("app", 1),))
+    assert not choose([rule], GENESIS).problems
+
+
+async def found(tasks: Tasks) -> EpochRecord:
+    operator, places = tasks.operator, tasks.places
+    await tasks.http.all_up(places)
+    record = with_sites((await operator.make_genesis(places)).record)
+    genesis = await operator.collect(places, operator.sign(record))
+    for place in places:
+        await operator.offer(place, genesis)
+    await tasks.http.all_ready(places)
+    return record
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.timeout(90)
+async def test_edits_receipts_and_compaction_go_on_after_a_flood(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(frontier_voter, "CHECK_EVERY_S", 0.2)
+    async with Tasks(tmp_path) as tasks:
+        here = Cluster(tasks, await found(tasks), [key(site) for site in SITES])
+        await until(tasks._is_meshed, what="all connections")
+        threads = [here.documents()[number] for number in range(3)]
+        here.cut({0, PERTH}, {1, PERTH}, {2, PERTH})
+        for other in range(3):
+            here.documents()[PERTH].lost(other)
+        for thread in threads:
+            flood = edits(unchecked(here.genesis), key("perth"), 100)
+            thread.receive(PERTH, SyncMessage("all/notes", None, flood), 0)
+        stores = [thread.member.store for thread in threads]
+        await until(lambda: all("all/notes" in store for store in stores), what="the floods")
+        async with here.client(PARIS) as ann, here.client(OHIO, None, OHIO) as ben:
+            mine = ann.doc("all/notes")
+            await shows(mine, "x" * 3 * 16 * 2000, 30)
+            typed(mine, "hello")
+            here.join()
+            await tasks.stop(tasks.places[PERTH])
+            await mine.safe()
+            await until(
+                lambda: all(store.find("all/notes").compactions for store in stores),
+                what="a compaction",
+                seconds=30,
+            )
+            await shows(ben.doc("all/notes"), "hello", 30)
+            assert ben.doc("all/notes").view() == {"body": "x" * 3 * 16 * 2000 + "hello"}
+            with pytest.raises(Refused, match="documents/paris/plan"):
+                typed(ben.doc("paris/plan"), "not mine")
+        app, guest = (key("perth", name).public_key for name in ("app", "guest"))
+        assert threads[0]._owner(app) == threads[0]._owner(guest)

@@ -1,0 +1,238 @@
+"""Three honest members, and the hostile site perth with its member and its clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import permutations
+from pathlib import Path
+
+import pytest
+
+from dwcp.crdt import Operation, Store, document_of
+from dwcp.crdt.image import bytes_by_payer
+from dwcp.wire.documents.gossip import decode_frame
+from dwcp.wire.documents.operations import SyncMessage
+from dwcp.wire.records import EpochRecord
+from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.documents.gossip import CLIENTS
+from dwcp_replica.documents.site_quotas import SiteQuotas
+from dwcp_replica.node.documents.member_documents import MemberDocuments
+from support.client.members import Members
+from support.crdt.histories import history, merged
+from support.crdt.sites import SITES, edits, key, unchecked, with_sites
+
+KEYS = Members()
+GENESIS = KEYS.genesis
+"""It has one operator, which becomes perth in epoch 1."""
+OHIO, PERTH = 1, 3
+
+
+@pytest.fixture
+def members(tmp_path: Path) -> Iterator[list[MemberDocuments]]:
+    honest = [
+        MemberDocuments(
+            path=tmp_path / f"{me}.db",
+            records=[GENESIS],
+            me=me,
+            signer=KEYS.signers[me],
+            metrics=ReplicaMetrics(),
+            key_of=lambda peer: KEYS.signers[peer].public_key,
+        )
+        for me in range(3)
+    ]
+    for me, member in enumerate(honest):
+        member.enter(with_sites(GENESIS, 1), me, member.signer)
+        for link in {0, 1, 2, PERTH, CLIENTS} - {me}:
+            member.gossip.connect(link)
+    yield honest
+    for member in honest:
+        member.close()
+
+
+@pytest.fixture
+def member(members: list[MemberDocuments]) -> MemberDocuments:
+    return members[0]
+
+
+def send(member: MemberDocuments, link: int, operations: Sequence[Operation]) -> int:
+    """Returns how many of the operations the member has afterwards."""
+    name = document_of(operations[0]) or ""
+    member.take(link, SyncMessage(name, None, tuple(operations)), 0)
+    return sum(map(member.store.find(name).has, operations))
+
+
+def fresh(site: str, number: int = 1, name: str = "all/notes") -> tuple[Operation, ...]:
+    return edits(unchecked(GENESIS, name), key(site), number, epoch=1)
+
+
+def gossip(members: list[MemberDocuments]) -> None:
+    for _ in range(10):
+        for source, target in permutations(range(3), 2):
+            while frame := members[source].gossip.next_frame(target, 0):
+                members[target].take(source, decode_frame(frame), len(frame))
+
+
+def shares(member: MemberDocuments, site: str) -> float:
+    assert isinstance(member.quotas, SiteQuotas)
+    return member.quotas.by_site[site] / member.quotas.site_bytes
+
+
+def test_filling_each_member_differently_blocks_no_edit_that_builds_on_it(
+    members: list[MemberDocuments],
+) -> None:
+    honest: list[Operation] = []
+    for site, member in zip(SITES, members, strict=False):
+        send(member, PERTH, fresh("perth", 100))
+        assert 1 < shares(member, "perth") <= 1.25
+        seen = unchecked(GENESIS)
+        for operation in member.store.find("all/notes").operations():
+            seen.receive(operation)
+        honest += edits(seen, key(site), epoch=1)
+        assert send(member, CLIENTS, honest[-1:])
+    gossip(members)
+    assert len({member.gossip.parts.digests() for member in members}) == 1
+    for member in members:
+        assert all(map(member.store.find("all/notes").has, honest))
+        assert 3 < shares(member, "perth") <= 3.75
+        assert not send(member, PERTH, fresh("perth"))
+        assert send(member, CLIENTS, fresh("ohio", 12)) == 12
+
+
+def test_two_sites_together_cannot_store_without_limit(member: MemberDocuments) -> None:
+    send(member, OHIO, fresh("perth", 100))
+    assert 5 < shares(member, "perth") <= 6
+
+
+async def test_neither_new_keys_nor_compaction_nor_a_restart_free_a_share(
+    member: MemberDocuments,
+) -> None:
+    send(member, CLIENTS, fresh("ohio"))
+    for epoch in range(2, 6):
+        member.enter(with_sites(GENESIS, epoch, client=f"c{epoch}"), 0, member.signer)
+        send(member, PERTH, edits(unchecked(GENESIS), key("perth", f"c{epoch}"), 20, epoch))
+        notes = member.store.find("all/notes")
+        await member.adopt(notes.name, notes.image_input(notes.heads).image())
+    assert isinstance(member.quotas, SiteQuotas)
+    assert 1 < notes.size_bytes / member.quotas.site_bytes < 1.4
+    assert shares(member, "ohio") < 0.1
+    used = member.quotas.by_site
+    member.quotas = SiteQuotas(Store(member._rules), member._rules, member.authors)
+    await member.load()
+    assert member.quotas.by_site == used
+
+
+async def test_a_full_site_frees_its_share_by_removing_content(member: MemberDocuments) -> None:
+    mine = unchecked(GENESIS)
+    assert send(member, CLIENTS, edits(mine, key("ohio"), 14, epoch=1)) == 13
+    with mine.edit(key("ohio"), 1) as edit:
+        edit.remove("body")
+    assert send(member, CLIENTS, tuple(mine.operations())) == 15
+    notes = member.store.find("all/notes")
+    for _ in range(2):
+        await member.adopt(notes.name, notes.image_input(notes.heads).image())
+    assert shares(member, "ohio") < 0.02
+
+
+def test_waiting_operations_pay_for_what_they_will_take(member: MemberDocuments) -> None:
+    mine = unchecked(GENESIS)
+    first = edits(mine, key("perth"), epoch=1, size=1)
+    for operation in edits(mine, key("perth"), 40, epoch=1):
+        send(member, PERTH, [operation])
+    assert send(member, PERTH, first)
+    assert 1 < shares(member, "perth") <= 1.25
+
+
+def test_names_count_even_if_their_waiting_operations_are_dropped(member: MemberDocuments) -> None:
+    for number in range(150):
+        orphan = edits(unchecked(GENESIS, f"all/{number}"), key("perth"), 2, 1, size=1)[1:]
+        send(member, PERTH, orphan)
+        member.make_room()
+    assert 100 < len(member.store) < 125
+
+
+def test_an_unknown_key_cannot_wait_for_its_epoch(member: MemberDocuments) -> None:
+    send(member, CLIENTS, fresh("ohio"))
+    send(member, PERTH, edits(unchecked(GENESIS), key("perth", "next"), epoch=2))
+    assert not member.store.find("all/notes").held
+
+
+@pytest.mark.parametrize("link", [PERTH, OHIO, CLIENTS])
+def test_an_edit_without_the_right_is_invalid_whoever_sends_it(
+    member: MemberDocuments, link: int
+) -> None:
+    assert not send(member, link, fresh("perth", name="paris/plan"))
+    assert not send(member, link, edits(unchecked(GENESIS), key("perth", "guest"), epoch=1))
+    assert not len(member.store)
+    assert send(member, link, fresh("paris", name="paris/plan"))
+
+
+@pytest.mark.parametrize(
+    "record",
+    [with_sites(GENESIS, 2, writers=SITES[:3]), with_sites(GENESIS, 2, SITES[:3])],
+    ids=["without the prefix", "evicted"],
+)
+def test_backdated_edits_stay_out_while_earlier_ones_spread(
+    members: list[MemberDocuments], record: EpochRecord
+) -> None:
+    (earlier,) = fresh("perth")
+    send(members[0], PERTH, [earlier])
+    for me, member in enumerate(members):
+        member.enter(record, me, member.signer)
+        assert not send(member, PERTH, fresh("perth"))
+        assert not send(member, CLIENTS, fresh("perth"))
+    gossip(members)
+    assert all(member.store.find("all/notes").has(earlier) for member in members)
+
+
+def test_keys_from_before_the_first_policy_are_the_founders(member: MemberDocuments) -> None:
+    old = edits(unchecked(GENESIS, "paris/plan"), KEYS.client, epoch=0)
+    assert not send(member, PERTH, old)
+    assert send(member, OHIO, old)
+    assert shares(member, "perth")
+
+
+def test_an_operation_does_not_wait_for_an_epoch_that_was_skipped(member: MemberDocuments) -> None:
+    send(member, CLIENTS, fresh("ohio"))
+    (early,) = edits(unchecked(GENESIS), key("perth"), epoch=2)
+    assert not send(member, PERTH, [early])
+    member.enter(with_sites(GENESIS, 3), 0, member.signer)
+    assert member.store.find("all/notes").has(early)
+
+
+def test_sites_take_turns_in_compaction(member: MemberDocuments) -> None:
+    for number in range(6):
+        send(member, PERTH, fresh("perth", 2, f"all/{number}"))
+    send(member, CLIENTS, fresh("tokyo", 1, "all/small"))
+    assert member.quotas.by_urgency(list(member.store))[1].name == "all/small"
+    assert member.quotas.fullness("all/small") < 0.1 < 0.9 < member.quotas.fullness("all/0")
+
+
+@pytest.mark.parametrize("kind", ["text", "list", "set", "value", "keys"])
+def test_an_image_is_charged_to_the_author_of_its_content(kind: str) -> None:
+    notes, sites = unchecked(GENESIS), {key(site).public_key: site for site in SITES}
+    for site, value in (("ohio", "a"), ("perth", "x" * 100_000), ("ohio", "b")):
+        with notes.edit(key(site), 1) as edit:
+            if kind in ("text", "list"):
+                edit.insert("it", edit.length("it", kind), value if kind == "text" else [value])
+            elif kind == "set":
+                edit.add("it", value)
+            elif kind == "value":
+                edit.set(("it", site), value)
+            else:
+                for number in range(min(len(value), 300)):
+                    edit.increment(("it", str(number)))
+    cost_bytes = notes.operations_bytes
+    for _ in range(2):
+        notes.collect(notes.heads)
+        sums = bytes_by_payer(notes.image or b"", sites.__getitem__)
+        assert sums["ohio"] < 4000
+        assert 0.9 * notes.image_bytes < sums["perth"] <= cost_bytes
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_charges_for_an_image_add_up_to_about_its_size(seed: int) -> None:
+    notes = merged(history(seed))
+    for _ in range(2):
+        notes.collect(notes.heads)
+        total_bytes = bytes_by_payer(notes.image or b"", lambda _: "all").total()
+        assert 0.7 * notes.image_bytes < total_bytes <= notes.image_bytes

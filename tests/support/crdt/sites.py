@@ -1,0 +1,86 @@
+"""Records in which sites share documents, and edits of their clients."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import count
+
+from msgspec.structs import replace
+
+from dwcp.crdt import Document, Operation, Rules
+from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.records import EpochRecord
+from dwcp.wire.signing import ZERO_HASH
+from dwcp.wire.sites import (
+    SITES_VERSION,
+    Approval,
+    Policy,
+    Prefix,
+    Site,
+    SiteClient,
+    SiteList,
+    SiteMember,
+    Sites,
+)
+from support.client.members import signer
+
+SITES = ("paris", "ohio", "tokyo", "perth")
+_SESSIONS = count(1)
+
+
+def key(site: str, client: str = "app") -> Ed25519Signer:
+    return signer(f"{client}.{site}")
+
+
+def with_sites(
+    record: EpochRecord,
+    epoch: int = 0,
+    names: Sequence[str] = SITES,
+    writers: Sequence[str] = SITES,
+    client: str = "app",
+) -> EpochRecord:
+    """`writers` may edit all/*, and only paris may edit paris/*. Each "guest" may edit nothing."""
+    prefixes = (
+        Prefix("documents/all/", 1024, tuple(name for name in names if name in writers)),
+        Prefix("documents/paris/", 1024, ("paris",)),
+    )
+    sites = tuple(Site(name, signer(name).public_key, f"{name}:1") for name in names)
+    policy = Policy(epoch + 1, sites, prefixes, 4 - len(names), mode="Internet", founder="perth")
+    lists = tuple(
+        SiteList(
+            site=name,
+            policy=policy.hash(),
+            expires_ms=0,
+            members=(SiteMember(member, bytes(64)),),
+            clients=(
+                SiteClient(client, key(name, client).public_key, bytes(64)),
+                SiteClient("guest", key(name, "guest").public_key, bytes(64), write=()),
+            ),
+        )
+        for name, member in zip(names, record.members, strict=False)
+    )
+    approval = Approval(site="perth", policy=policy.hash(), expires_ms=0, current=ZERO_HASH)
+    fields = Sites(policy, lists, (approval,) if epoch else ()).record_fields(record.parameters)
+    fields["parameters"] = replace(fields["parameters"], quota_bytes=16 * 1024**2)  # quick to fill
+    return replace(record, epoch=epoch, version=SITES_VERSION, **fields)
+
+
+class _Anybody:
+    def may_write(self, _document: str, _author: bytes, _epoch: int) -> bool:
+        return True
+
+
+def unchecked(genesis: EpochRecord, name: str = "all/notes") -> Document:
+    """An empty replica that lets any key edit."""
+    rules = Rules(genesis.hash(), Ed25519Verifier(), _Anybody(), session=next(_SESSIONS))
+    return Document(name, rules)
+
+
+def edits(
+    document: Document, author: Ed25519Signer, number: int = 1, epoch: int = 0, size: int = 2000
+) -> tuple[Operation, ...]:
+    """Insert text. Fourteen edits of the default size fill a site's share."""
+    for _ in range(number):
+        with document.edit(author, epoch) as edit:
+            edit.insert("body", 0, "x" * size)
+    return tuple(document.operations())[-number:]
