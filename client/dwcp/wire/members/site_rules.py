@@ -277,23 +277,25 @@ def own_change_problem(sites: Sites, order: SitesOrder) -> str | None:
     before = sites.list_of(order.lists[0].site) if len(order.lists) == 1 else None
     if before is None or order.policy != sites.policy:
         return "without approvals, a site can change only its own list, under the current policy"
-    return replay_problem(before, order.lists[0])
+    return repeat_problem(before, order.lists[0])
 
 
-def replay_problem(before: SiteList, listed: SiteList) -> str | None:
-    """A replayed list must neither bring back a revoked key, nor use up the site's changes."""
-    is_same = (listed.members, listed.clients) == (before.members, before.clients)
-    if is_same or listed.expires_ms <= before.expires_ms:
-        return f"{listed.site} has this list already, or a newer one"
+def repeat_problem(before: SiteList, listed: SiteList) -> str | None:
+    """A replay of a renewed list must not use up the site's changes."""
+    if (listed.members, listed.clients) == (before.members, before.clients):
+        return f"{listed.site} has this list already"
     return None
 
 
 def succession_problem(sites: Sites | None, policy: Policy, listed: SiteList) -> str | None:
-    """A member keeps its keys, and a new one gets a higher number. So names identify members."""
+    """A list is newer than the last. A member keeps its keys, and a new one has a higher number."""
     before, site = sites and sites.list_of(listed.site), policy.site(listed.site)
     # A new site key is exempt. The thief of the old one could otherwise take each name first.
     if not (sites and before and site and any(s.key == site.key for s in sites.policy.sites)):
         return None
+    # An older list could bring back a revoked key, also as part of a change of the policy.
+    if listed.expires_ms <= before.expires_ms:
+        return f"{listed.site} has this list already, or a newer one"
     kept = {one.claim() for one in before.members}
     highest = max(member_number(one.member.name) for one in before.members)
     for one in listed.members:

@@ -106,6 +106,17 @@ def test_a_thief_cannot_block_the_replacement_of_a_site_key(talk: SitesConversat
     assert "not signed" in talk.problem(talk.own("perth", talk.join()))
 
 
+def test_a_new_policy_does_not_bring_back_a_revoked_client(talk: SitesConversation) -> None:
+    paris, ohio, tokyo, _ = talk.current.sites
+    sites = (paris, replace(ohio, members=2), tokyo)
+    policy = talk.policy(2, sites=sites, allow_dominant_site=True)
+    members = (talk.site_member("ohio", 1), talk.site_member("ohio", talk.join()))
+    order = talk.approved(policy, talk.listed(policy, "ohio", 1, members=members))
+    assert not talk.problem(order)
+    talk.send(talk.own("ohio", 1, clients=(), expires_ms=talk.expires_ms + 1))
+    assert "newer one" in talk.problem(order)
+
+
 def with_member(talk: SitesConversation, site: str = "perth", **fields: object) -> SitesOrder:
     return talk.own("perth", 3, members=(talk.site_member(site, talk.join(), **fields),))
 
