@@ -365,7 +365,8 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
     message = genesis_signing_bytes(record)
     if record.epoch != 0 or record.start_index != 0 or record.start_term != 0:
         return "a genesis record must have epoch 0 and start at index 0"
-    if record.seals != ZERO_HASH or record.barred or record.admin_change is not None:
+    vacant = tuple(number for number, member in enumerate(record.members) if member.is_vacant)
+    if record.seals != ZERO_HASH or record.barred != vacant or record.admin_change is not None:
         return "a genesis record must not refer to SEALs, bar members or change the admin key"
     # The origin is not signed by itself. Only this hash keeps it from being replaced.
     if record.previous != (ZERO_HASH if signed.origin is None else signed.origin.hash()):

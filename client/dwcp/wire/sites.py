@@ -287,6 +287,7 @@ def founding_record(cluster: str, policy: Policy, lists: Sequence[SiteList]) -> 
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,
+        barred=tuple(range(policy.places - policy.vacant, policy.places)),
         previous=policy.origin or ZERO_HASH,
         version=SITES_VERSION,
         **fields,

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.members.site_rules import CHANGE_EVERY_MS, is_address, order_problem, policy_problem
 from dwcp.wire.members.switch import SitesSwitch
-from dwcp.wire.records import Protocol
-from dwcp.wire.sites import Prefix, SitesOrder
+from dwcp.wire.records import Protocol, SignedGenesis, check_genesis
+from dwcp.wire.sites import Prefix, SitesOrder, founding_record
 from dwcp_replica.consensus.epochs.records import barred_in, changed_by
 from dwcp_replica.consensus.rules.triggers import switch_fault
 from support.consensus.sites import HONEST, SITES, SitesConversation
@@ -115,6 +115,14 @@ def test_a_new_policy_does_not_bring_back_a_revoked_client(talk: SitesConversati
     assert not talk.problem(order)
     talk.send(talk.own("ohio", 1, clients=(), expires_ms=talk.expires_ms + 1))
     assert "newer one" in talk.problem(order)
+
+
+def test_a_vacant_place_does_not_lead_in_the_first_epoch(talk: SitesConversation) -> None:
+    policy = talk.policy(1, HONEST, vacant=1)
+    lists = [talk.listed(policy, site, number) for number, site in enumerate(HONEST)]
+    genesis = founding_record("talk", policy, lists)
+    assert {genesis.primary(view) for view in range(1, 9)} == {0, 1, 2}
+    assert check_genesis(SignedGenesis(genesis, bytes(64), (b"",) * 4), talk.verifier) is None
 
 
 def with_member(talk: SitesConversation, site: str = "perth", **fields: object) -> SitesOrder:
