@@ -110,6 +110,11 @@ class RequestPool:
         """Accept requests of an epoch's clients, and of its members, which send network reports."""
         clients = {client.key for client in record.clients}
         members = {member.identity for member in record.members}
+        # A site can turn a client's key into a member's. Backups would refuse its large requests,
+        # and replace the honest leader that proposes one.
+        for signer in sorted(self._shares.keys() & members - self.members):
+            for request in list(self._shares[signer].waiting.values()):
+                self._remove(request, 0)
         self.signers |= clients | members
         self.members = (self.members | members) - clients
         self._owners |= shares_of(record).owners

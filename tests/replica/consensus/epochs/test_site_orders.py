@@ -12,6 +12,7 @@ from dwcp.wire.members.site_rules import CHANGE_EVERY_MS, is_address, order_prob
 from dwcp.wire.members.switch import SitesSwitch
 from dwcp.wire.records import Protocol, SignedGenesis, check_genesis
 from dwcp.wire.sites import Prefix, SitesOrder, founding_record
+from dwcp_replica.consensus.effects import Order, Submit
 from dwcp_replica.consensus.epochs.records import barred_in, changed_by
 from dwcp_replica.consensus.rules.triggers import switch_fault
 from support.consensus.sites import HONEST, SITES, SitesConversation
@@ -123,6 +124,21 @@ def test_a_vacant_place_does_not_lead_in_the_first_epoch(talk: SitesConversation
     genesis = founding_record("talk", policy, lists)
     assert {genesis.primary(view) for view in range(1, 9)} == {0, 1, 2}
     assert check_genesis(SignedGenesis(genesis, bytes(64), (b"",) * 4), talk.verifier) is None
+
+
+def test_a_client_that_becomes_a_member_gets_no_leader_replaced(talk: SitesConversation) -> None:
+    talk.alarm(0)
+    talk.alarm(1)
+    talk.wait(600)
+    signer = talk.signers[number := talk.join()]
+    talk.send(talk.own("perth", 3, clients=(talk.site_client("perth", "c", signer),)))
+    talk._act(talk.record.leader, Order(talk.own("perth", number)))
+    talk._act(0, Submit(talk.envelope("k", "v" * 70_000, signer)))
+    talk.wait(200)
+    talk.submit(1, "k", "v")
+    talk.submit(2, "k", "w")
+    talk.wait(2000)
+    assert (talk.record.epoch, talk.record.leader, talk.replicas[0].view) == (4, 0, 1)
 
 
 def with_member(talk: SitesConversation, site: str = "perth", **fields: object) -> SitesOrder:
