@@ -487,7 +487,8 @@ class EpochManager:
         if self.site_orders.orders and not core.log.switches:
             possible = self.site_orders.possible(core)
             if orders := [order for order, members in possible if self._caught_up(core, members)]:
-                switch = SitesSwitch(core.record.protocol, core.stamp_ms, orders[0])
+                if not self.site_orders.gives_way(core, orders[0]):
+                    switch = SitesSwitch(core.record.protocol, core.stamp_ms, orders[0])
                 is_due = is_due or any(site_orders.is_valid_for_all(core, one) for one in orders)
         # A leader is not blamed for the version: a liar could hide its offer from the leader alone.
         if switch is None and core.ending.offers and not core.log.switches:

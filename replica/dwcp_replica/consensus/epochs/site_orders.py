@@ -82,6 +82,15 @@ class SiteOrders:
             if site_rules.time_problem(sites_of(core.record), order, core.stamp_ms) is None:
                 yield order, members
 
+    def gives_way(self, core: Core, order: SitesOrder) -> bool:
+        """True if a site's own change should wait a moment for a change of the policy.
+
+        A new leader must first hear that the members have caught up. An eviction needs all others
+        for that, so the hostile site's own change would nearly always be ready sooner.
+        """
+        is_early = core.now_ms - core.timers.view_since_ms < 2 * core.timers.heartbeat_every_ms
+        return is_early and not order.approvals and _POLICY in self.orders
+
     def on_tick(self, core: Core) -> None:
         """Repeat the orders, so that the leader gets them."""
         for order, _ in self.possible(core):
