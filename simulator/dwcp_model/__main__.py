@@ -13,6 +13,7 @@ from dwcp_model.handover import HandOver
 from dwcp_model.record import Record
 from dwcp_model.removed_rules import REMOVED, without
 from dwcp_model.search import STATES_MAX, Model, search
+from dwcp_model.sites import Approvals, Eviction, Lists
 from dwcp_model.slot import Slot
 
 CHECKS: tuple[Model[Any], ...] = (
@@ -25,6 +26,9 @@ CHECKS: tuple[Model[Any], ...] = (
     Record(),
     HandOver("ABCD", "BCDE", "CDEF"),
     HandOver("ABCD", "ABCDEFG", "DEFG"),
+    Approvals(),
+    Lists(),
+    Eviction(),
 )
 
 

@@ -15,6 +15,7 @@ from dwcp_model.handover import HandOver
 from dwcp_model.record import Record
 from dwcp_model.rules import Off
 from dwcp_model.search import Model
+from dwcp_model.sites import Approvals, Eviction, Lists
 from dwcp_model.slot import Slot
 
 
@@ -44,6 +45,11 @@ def record(off: Off) -> Model[Any]:
 def hand_over(off: Off) -> Model[Any]:
     """A model of two changes of members."""
     return HandOver("ABCD", "BCDE", "CDEF", off)
+
+
+def approvals(off: Off) -> Model[Any]:
+    """A model of changes of the policy."""
+    return Approvals(4, off)
 
 
 REMOVED = {
@@ -105,6 +111,20 @@ REMOVED = {
     "ready-with-state": Removed("old members leave before the new ones hold the state", hand_over),
     "old-members-wait": Removed("old members leave at once: the state is lost", hand_over),
     "any-later-epoch-is-enough": Removed("an old member waits forever", hand_over),
+    # sites
+    "quorum-of-sites": Removed("two sites change the policy", approvals),
+    "site-counts-once": Removed("one site changes the policy", approvals),
+    "approval-names-new-policy": Removed("a site uses approvals for another policy", approvals),
+    "approval-names-old-policy": Removed("old approvals undo a later policy", approvals),
+    "policy-versions-rise": Removed("approvals count a second time", approvals),
+    "approvals-expire": Removed("a withdrawn approval counts", approvals),
+    "list-expires-later": Removed("a revoked client comes back", Lists),
+    "list-differs": Removed("a replay uses up another site's changes", Lists),
+    "orders-outlive-epochs": Removed("a new epoch cancels an eviction", Eviction),
+    "one-order-for-each-site": Removed("a site pushes its eviction out", Eviction),
+    "policy-goes-first": Removed("honest leaders put off an eviction", Eviction),
+    "changes-are-limited": Removed("a site ends epoch after epoch", Eviction),
+    "ban-stays-with-site": Removed("a liar leads again with a new member", Eviction),
 }
 
 

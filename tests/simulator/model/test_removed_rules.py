@@ -15,6 +15,7 @@ from dwcp_model.handover import HandOver
 from dwcp_model.record import Record
 from dwcp_model.removed_rules import REMOVED, without
 from dwcp_model.search import Model, search
+from dwcp_model.sites import Approvals, Eviction, Lists
 from dwcp_model.slot import Slot
 
 SOURCES = Path(dwcp_model.__file__).parent
@@ -26,6 +27,9 @@ SMALL: list[Model[Any]] = [
     Slot(views=2),
     Record(entries=1),
     HandOver("ABCD", "EFGH", "ABCD"),
+    Approvals(4),
+    Lists(),
+    Eviction(),
 ]
 LONG = {
     "prepared-in-current-term",
