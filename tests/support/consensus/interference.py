@@ -42,18 +42,21 @@ from dwcp.wire.members.peer import (
     vote_signing_bytes,
 )
 from dwcp.wire.members.state import FetchCheckpoint, StableCheckpoint, StateChunk
-from dwcp.wire.records import Protocol, scope_of
+from dwcp.wire.records import CLUSTER_VERSION, Protocol, scope_of
+from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.effects import Alarm, MessageRefused, Order, Ready, Received
 from dwcp_replica.consensus.replica import EngineStatus, Replica
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.liars.mutation import mutated as field_mutated
 from dwcp_sim.run import Simulation
 from dwcp_sim.scenario import Cut
+from dwcp_sim.world import limits
 from dwcp_sim.world.host import Host
 from dwcp_sim.world.network import Link
 from support.consensus.conversation import Conversation
 from support.consensus.messages import equivocation, signed_again
 from support.consensus.partly_valid import check_partly_valid, is_partly_valid
+from support.consensus.sites import HONEST, SitesConversation
 from support.replica.mutations import Tally, mutated
 
 KINDS = {kind.__name__ for kind in get_args(PeerMessage)}
@@ -172,6 +175,9 @@ def meaning(message: PeerMessage) -> PeerMessage:
             )
         case Panics(panics):
             return Panics(tuple(sorted(panics, key=lambda panic: panic.member)))
+        case SitesOrder():  # neither the order of approvals nor a repeated one matters
+            approvals = sorted(set(message.approvals), key=repr)
+            return msgspec.structs.replace(message, approvals=tuple(approvals))
         case SwitchProof():
             return msgspec.structs.replace(message, certificate=in_order(message.certificate))
         case History() if message.certificate is not None:
@@ -214,6 +220,12 @@ def answers_only(ready: Ready) -> bool:
 def cluster(hear: Hear, interval: int, protocol: Protocol = "pbft") -> Conversation:
     """Four engines whose messages go to `hear`, with a checkpoint every `interval` entries."""
     talk = Conversation(interval=interval, timeout_ms=400, protocol=protocol)
+    tap(talk, hear)
+    return talk
+
+
+def tap(talk: Conversation, hear: Hear) -> None:
+    """Pass every message between the engines to `hear`."""
     receive = talk.receive
 
     def tapped(member: int, sender: int, message: PeerMessage) -> None:
@@ -223,7 +235,6 @@ def cluster(hear: Hear, interval: int, protocol: Protocol = "pbft") -> Conversat
         receive(member, sender, message)
 
     talk.receive = tapped  # type: ignore[method-assign]
-    return talk
 
 
 def silence_and_catch_up(hear: Hear) -> None:
@@ -478,6 +489,26 @@ def a_view_starts_twice(hear: Hear) -> None:
     assert {r.status().record.barred for r in talk.replicas} == {(0,)}
 
 
+def a_site_is_evicted(hear: Hear) -> None:
+    """Backups pass on a site's own change, and then a new policy."""
+    talk = SitesConversation().grow()
+    tap(talk, hear)
+    talk.send(talk.own("ohio", 1, clients=()))
+    talk.send(talk.approved(talk.policy(2, HONEST, vacant=1)))
+    assert (talk.record.epoch, talk.current.version) == (3, 2)
+
+
+def the_version_rises(hear: Hear) -> None:
+    """All members restart with newer code."""
+    with limits.scaled():
+        talk = cluster(hear, 2)
+        for member in range(talk.n):
+            talk.supported[member] = CLUSTER_VERSION + 1
+            talk.restart(member)
+        talk.wait(2000)
+    assert {r.record.version for r in talk.replicas} == {CLUSTER_VERSION + 1}
+
+
 SCRIPTS = (
     raft_changes_leaders,
     epochs_follow_each_other,
@@ -492,6 +523,8 @@ SCRIPTS = (
     a_primary_equivocates,
     a_backup_votes_twice,
     a_state_is_fetched,
+    a_site_is_evicted,
+    the_version_rises,
 )
 
 
