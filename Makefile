@@ -93,6 +93,7 @@ long: lint ## larger counts: mutated frames, document histories, the fuzzer, sim
 	@DWCP_CRDT_EXAMPLES=10000 $(BIN)/pytest -q --timeout 36000 tests/client/crdt
 	@$(MAKE) --no-print-directory fuzz
 	@$(BIN)/dwcp sim campaign --seconds 1500
+	@$(BIN)/dwcp sim campaign --sites --seconds 600
 	@$(BIN)/dwcp sim explore --long
 	@DWCP_SIM_DIRECTED=100 $(BIN)/pytest -q --timeout 36000 tests/simulator/test_directed_scenarios.py
 	@DWCP_SEQUENCES=2000 $(BIN)/pytest -q --timeout 36000 tests/simulator/liars/test_sequences.py

@@ -13,6 +13,8 @@ from dwcp_sim.checks.checker import Violation
 from dwcp_sim.page import rewritten
 from dwcp_sim.run import Report, Simulation
 from dwcp_sim.scenario import Scenario, derive, short
+from dwcp_sim.sites.run import SitesSimulation
+from dwcp_sim.sites.scenarios import derive_sites
 from dwcp_sim.world.host import BROKEN
 
 FAILURES: Final = (Violation, *BROKEN)
@@ -65,7 +67,7 @@ class Summary:
         _count(self.by_protocol, [f"{scenario.protocol} {scenario.trust}"])
         _count(self.by_replicas, [str(scenario.n)])
         _count(self.by_liar, scenario.liars.values())
-        _count(self.by_fault, [type(fault).__name__ for fault in scenario.faults])
+        _count(self.by_fault, [getattr(f, "action", type(f).__name__) for f in scenario.faults])
 
     def add(self, scenario: Scenario, report: Report) -> None:
         """Count a successful run."""
@@ -95,7 +97,7 @@ def attempt(scenario: Scenario) -> Report | str:
     """Simulate a run. Returns its report, or a description of the failure."""
     REACHED.clear()
     try:
-        return Simulation(scenario).run()
+        return (SitesSimulation if scenario.sites else Simulation)(scenario).run()
     except FAILURES as broken:
         return f"{type(broken).__name__}: {broken}"
 
@@ -109,17 +111,19 @@ def campaign(
     protocol: Protocol | None = None,
     *,
     brief: bool = False,
+    sites: bool = False,
 ) -> Summary:
     """Simulate runs from `first_seed` on until `enough(number of runs)` returns True.
 
     With `brief`, all runs are those of `scenario.short`, and the other arguments are ignored.
+    With `sites`, all runs have sites.
     """
     if brief:
         n, operations, protocol = 4, 20, "pbft"
-    summary = Summary(first_seed)
+    summary, scenario_of = Summary(first_seed), derive_sites if sites else derive
     while not enough(summary.runs):
         seed = first_seed + summary.runs
-        scenario = short(seed) if brief else derive(seed, n, operations, protocol)
+        scenario = short(seed) if brief else scenario_of(seed, n, operations, protocol)
         summary.begin(scenario)
         result = attempt(scenario)
         events.count(summary.by_event)
@@ -135,8 +139,11 @@ def campaign(
 
 def replay(scenario: Scenario, n: int | None = None, protocol: Protocol | None = None) -> str:
     """The command that repeats this run, with all differences from the seed's own scenario."""
-    own = derive(scenario.seed, n, scenario.operations, protocol)
+    scenario_of = derive_sites if scenario.sites else derive
+    own = scenario_of(scenario.seed, n, scenario.operations, protocol)
     words = [f"dwcp sim --seed {scenario.seed} --operations {scenario.operations}"]
+    if scenario.sites:
+        words.append("--sites")
     if n is not None:
         words.append(f"--replicas {n}")
     if protocol is not None:
@@ -152,9 +159,12 @@ def replay(scenario: Scenario, n: int | None = None, protocol: Protocol | None =
     return " ".join(words)
 
 
-def write_summary(page: str, summary: Summary, seconds: float, commit: str) -> str:
+def write_summary(
+    page: str, summary: Summary, seconds: float, commit: str, *, sites: bool = False
+) -> str:
     """Return the page with this campaign's summary. `commit` is the tested version."""
-    words = f"dwcp sim campaign --seconds {seconds:.0f} --write docs/design/assurance.md"
+    command = "dwcp sim campaign --sites" if sites else "dwcp sim campaign"
+    words = f"{command} --seconds {seconds:.0f} --write docs/design/assurance.md"
     a_minute = 60 * summary.runs / seconds
     head = (
         f"{summary.runs:,} runs in {seconds:,.0f} s ({a_minute:,.0f} a minute), "
@@ -176,6 +186,8 @@ def write_summary(page: str, summary: Summary, seconds: float, commit: str) -> s
     lines = [f"| {name} | {value:,} |" for name, value in rows.items()]
     lines += [f"| by {name} | {_counted(counts)} |" for name, counts in summary.groups().items()]
     lines += [f"| **violation** | `{failure.replay}` |" for failure in summary.failures]
+    if sites:
+        return rewritten(page, "sites", "\n".join([head, "", "| | |", "|---|---|", *lines]))
     lines += ["", "| rare event | runs in which it happened |", "|---|---|"]
     lines += [f"| {name} | {runs:,} |" for name, runs in sorted(summary.by_event.items())]
     return rewritten(page, "campaign", "\n".join([head, "", "| | |", "|---|---|", *lines]))

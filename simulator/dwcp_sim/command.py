@@ -29,9 +29,10 @@ if TYPE_CHECKING:
 
 REPLICAS = click.Choice(["1", "3", "4", "5", "7", "10", "13"])
 PROTOCOL = click.Choice(["pbft", "raft"])
+SITES = click.option("--sites", is_flag=True, help="Simulate sites, of which one may be hostile.")
 EXAMPLES = {
     "sim": ["--seed 7", "--seed 7 --shrink"],
-    "sim campaign": ["--seconds 60"],
+    "sim campaign": ["--seconds 60", "--sites"],
     "sim explore": ["--long"],
     "sim latency": [""],
     "sim planted": [""],
@@ -66,6 +67,7 @@ def commit() -> str:
 @click.option("--liars", help="Use only these liars, such as 0:silent,3:twins, or none.")
 @click.option("--calm", is_flag=True, help="Use good network links from the start.")
 @click.option("--shrink", is_flag=True, help="Find the smallest run that fails in the same way.")
+@SITES
 @OUTPUT
 @click.pass_context
 def sim(
@@ -79,6 +81,7 @@ def sim(
     liars: str | None,
     calm: bool,
     shrink: bool,
+    sites: bool,
     output: str,
 ) -> None:
     """Simulate a cluster with faults and liars, and check every step of the real engine.
@@ -90,13 +93,14 @@ def sim(
     from dwcp_sim.campaign import attempt, replay
     from dwcp_sim.scenario import derive
     from dwcp_sim.shrink import calm as calmed
+    from dwcp_sim.sites.scenarios import derive_sites
 
     began_s = time.monotonic()
     first = secrets.randbits(32) if seed is None else seed
-    n = int(replicas) if replicas else None
+    n, scenario_of = _size(replicas, sites=sites), derive_sites if sites else derive
     runs: list[Report] = []
     for run_seed in range(first, first + count):
-        scenario = _restricted(derive(run_seed, n, operations, protocol), faults, liars)
+        scenario = _restricted(scenario_of(run_seed, n, operations, protocol), faults, liars)
         scenario = calmed(scenario) if calm else scenario
         click.echo(f"replay: {replay(scenario, n, protocol)}  # at {commit()}", err=True)
         result = attempt(scenario)
@@ -110,9 +114,16 @@ def sim(
         click.echo(serialize(summary, output) if output != "table" else _sentence(summary))
 
 
+def _size(replicas: str | None, *, sites: bool) -> int | None:
+    if sites and replicas not in (None, "4", "7"):
+        raise click.UsageError("with --sites, --replicas must be 4 or 7")
+    return int(replicas) if replicas else None
+
+
 def _restricted(scenario: Scenario, faults: str | None, liars: str | None) -> Scenario:
     from dwcp_sim.liars.registry import LIARS
 
+    known = {*LIARS, *scenario.liars.values()}
     try:
         if faults is not None:
             kept = [] if faults == "none" else [int(at) for at in faults.split(",")]
@@ -125,12 +136,15 @@ def _restricted(scenario: Scenario, faults: str | None, liars: str | None) -> Sc
             "--faults takes numbers below the seed's count of faults, like 0,2; --liars takes "
             "pairs like 0:silent,3:twins; both take none"
         ) from None
-    unknown = sorted(set(scenario.liars.values()) - set(LIARS))
+    unknown = sorted(set(scenario.liars.values()) - known)
     strangers = [m for m in scenario.liars if not 0 <= m < scenario.n]
     if unknown or strangers:
         raise click.UsageError(
             f"--liars: members are 0 to {scenario.n - 1}, lies are {', '.join(sorted(LIARS))}"
         )
+    if (sites := scenario.sites) and any(sites.owners[m] != sites.suspect for m in scenario.liars):
+        members = [m for m, site in enumerate(sites.owners) if site == sites.suspect]
+        raise click.UsageError(f"--liars: the members of this seed's hostile site are {members}")
     if not scenario.is_tolerated:
         trusting = "" if scenario.trust == "Byzantine" else " and no liar"
         raise click.UsageError(
@@ -188,6 +202,7 @@ def _sentence(summary: dict[str, object]) -> str:
 @click.option("--write", type=click.Path(path_type=Path), help="Write the summary to this page.")
 @click.option("--protocol", type=PROTOCOL, help="The first protocol (default: chosen by the seed).")
 @click.option("--short", is_flag=True, help="4 members, one crash or silent leader, no liars.")
+@SITES
 @OUTPUT
 def campaign(
     seconds: float,
@@ -197,6 +212,7 @@ def campaign(
     write: Path | None,
     protocol: Protocol | None,
     short: bool,
+    sites: bool,
     output: str,
 ) -> None:
     """Simulate one run after another until the time limit.
@@ -204,14 +220,14 @@ def campaign(
     Also counts the rare events that the source code names. A campaign of at least 5,000 runs fails
     if one of them never happened.
     """
-    if short and (write or replicas or protocol or operations != 20):
+    if short and (sites or write or replicas or protocol or operations != 20):
         raise click.UsageError("--short can only be combined with --seconds and --seed")
     from dwcp_sim.campaign import campaign as run
     from dwcp_sim.campaign import write_summary
     from dwcp_sim.events import RUNS_MIN
 
     first = secrets.randbits(32) if seed is None else seed
-    n = int(replicas) if replicas else None
+    n = _size(replicas, sites=sites)
     began_s, begun_at = time.monotonic(), commit()
 
     def failed(failure: FailedRun) -> None:
@@ -222,7 +238,7 @@ def campaign(
         return runs > 0 and time.monotonic() - began_s >= seconds
 
     with progress("simulating", seconds):
-        summary = run(first, enough, failed, n, operations, protocol, brief=short)
+        summary = run(first, enough, failed, n, operations, protocol, brief=short, sites=sites)
     spent_s = time.monotonic() - began_s
     shown = asdict(summary) | {
         "seconds": round(spent_s, 1),
@@ -238,8 +254,8 @@ def campaign(
         rows = [(name, f"{runs:,}") for name, runs in rarest_first]
         click.echo(table(("event", "runs"), rows, right_from=1))
     if write is not None:
-        write.write_text(write_summary(write.read_text(), summary, spent_s, begun_at))
-    is_complete = not (short or n or protocol) and summary.runs >= RUNS_MIN
+        write.write_text(write_summary(write.read_text(), summary, spent_s, begun_at, sites=sites))
+    is_complete = not (short or sites or n or protocol) and summary.runs >= RUNS_MIN
     if is_complete and summary.never:
         click.echo(f"never happened in {summary.runs} runs: {'; '.join(summary.never)}", err=True)
     sys.exit(1 if summary.violations or (is_complete and summary.never) else 0)

@@ -81,13 +81,13 @@ def simulate(seed: int, n: int | None = None, operations: int = 20) -> Report:
 class Simulation:
     """The simulated network, members, clients and faults of a scenario."""
 
-    def __init__(self, scenario: Scenario) -> None:
+    def __init__(self, scenario: Scenario, checker: Checker | None = None) -> None:
         self.scenario = scenario
         self.n = scenario.n
         self.world = World(self._rng("network"), steps_max=STEPS_MAX + 2500 * self.n**2)
         self.world.connected = scenario.connected
         self.crashes = 0
-        self.checker = Checker(scenario)
+        self.checker = checker or Checker(scenario)
         self._keys = KeyRing(real=scenario.real)
         self._faults_over = False
         self._last_fault_ms = 0

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from random import Random
-from typing import Final
+from typing import Final, Literal
 
 from dwcp.wire.quorum import liars as liars_of
 from dwcp.wire.records import ModePolicy, Protocol, Trust
@@ -206,6 +206,41 @@ class SendPanics(_Timed):
     at_ms: int
 
 
+SiteAction = Literal[
+    "replace-client",
+    "replace-member",
+    "replace-key",
+    "change-mode",
+    "evict",
+    "add-site",
+    "withdraw",
+    "approve-by-some",
+    "approve-by-one",
+    "approve-elsewhere",
+    "approve-old-version",
+    "approve-mistyped-key",
+    "approve-too-few-members",
+]
+
+
+@dataclass(frozen=True, slots=True)
+class SiteChange(_Timed):
+    """People edit the manifests of honest sites (sites/operators.py)."""
+
+    action: SiteAction
+    at_ms: int
+    site: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Install(_Timed):
+    """In a run with sites, a member restarts with code that supports this cluster version."""
+
+    member: int
+    at_ms: int
+    version: int
+
+
 Fault = (
     Crash
     | Stop
@@ -224,6 +259,8 @@ Fault = (
     | Resize
     | Switch
     | SendPanics
+    | SiteChange
+    | Install
 )
 EPOCHS_SHARE: Final = 0.4
 """The share of runs in which epochs are ended on purpose."""
@@ -261,6 +298,23 @@ class SmallStore:
     quota_percent: int
     keep_ms: int = 0
     keep_revisions: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class SitePlan:
+    """The site of each member. `suspect` has all faulty members, and attacks if they lie."""
+
+    owners: tuple[int, ...]
+    suspect: int
+    attacks: tuple[str, ...]
+    is_grown: bool = False
+    """The cluster starts with an admin key."""
+    is_old: bool = False
+    """It also starts with cluster version 1."""
+    is_calm: bool = False
+    """No fault excuses a slow change."""
+    sends_once: bool = False
+    """Operators send only their first orders, and only to one member."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -309,6 +363,7 @@ class Scenario:
     """Members see that a silent member's connection is open, and wait longer for it."""
     bulk: bool = False
     """Clients also read pages at fixed revisions, and delete all keys at once."""
+    sites: SitePlan | None = None
 
     @property
     def faulty(self) -> frozenset[int]:

@@ -17,8 +17,8 @@ from dwcp_sim.campaign import attempt
 from dwcp_sim.explore.scenes import ALL, explore
 from dwcp_sim.explore.search import Bound
 from dwcp_sim.page import between, rewritten
-from dwcp_sim.scenario import Fault, Scenario, SmallStore, derive
-from dwcp_sim.world.network import Link
+from dwcp_sim.scenario import Fault, Scenario, SitePlan, SmallStore, derive
+from dwcp_sim.world.network import Link, Machine
 
 
 class Patches:
@@ -75,6 +75,7 @@ class Setting:
     store: SmallStore | None = None
     connected: bool = False
     bulk: bool = False
+    sites: SitePlan | None = None
 
     def scenario(self, seed: int) -> Scenario:
         """Return the scenario of a seed with this setting."""
@@ -97,6 +98,8 @@ class Setting:
             scenario = replace(scenario, think_ms=self.think_ms)
         if self.watching is not None:
             scenario = replace(scenario, watching=self.watching)
+        if self.sites is not None:
+            scenario = replace(scenario, sites=self.sites, machines=(Machine(),) * scenario.n)
         scenario = replace(
             scenario,
             reads_ask_all=self.reads_ask_all,

@@ -24,6 +24,7 @@ from dwcp_sim.bugs import (
     quota_bugs,
     raft_bugs,
     restart_bugs,
+    site_bugs,
     state_bugs,
     switch_bugs,
 )
@@ -378,6 +379,7 @@ PLANTED: Final = {
         *switch_bugs.BUGS,
         *leader_change_bugs.BUGS,
         *goal_bugs.BUGS,
+        *site_bugs.BUGS,
     )
 }
 """All planted bugs by name."""

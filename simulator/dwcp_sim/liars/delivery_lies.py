@@ -24,6 +24,7 @@ from dwcp.wire.members.peer import (
     Vote,
 )
 from dwcp.wire.members.switch import AdminSwitch, SwitchRequest
+from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
 from dwcp_sim.liars.mutation import mutated
 from dwcp_sim.world.liar import Context, Liar
@@ -258,7 +259,7 @@ class Censor(Liar):
     def accepts_message(self, _sender: int, message: PeerMessage) -> bool:
         """Ignore forwarded requests of this client, or orders and requests for a switch."""
         if self._ignores_switches:
-            return not isinstance(message, AdminSwitch | SwitchRequest)
+            return not isinstance(message, AdminSwitch | SitesOrder | SwitchRequest)
         if not isinstance(message, Forward):
             return True
         return all(self.accepts_request(envelope) for envelope in message.envelopes)

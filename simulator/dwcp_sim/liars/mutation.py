@@ -78,6 +78,9 @@ def _type_of(shape: Any) -> msgspec.inspect.Type:
 def _drawn(info: Any, random: Random, known: Sequence[bytes], depth: int) -> object:
     """Create the value as plain lists and numbers, for `msgspec.convert`."""
     match info:
+        case msgspec.inspect.StructType(array_like=False):
+            named = {f.encode_name: _drawn(f.type, random, known, depth + 1) for f in info.fields}
+            return named if info.tag is None else {str(info.tag_field): info.tag, **named}
         case msgspec.inspect.StructType():
             tag = [] if info.tag is None else [info.tag]
             return [*tag, *(_drawn(field.type, random, known, depth + 1) for field in info.fields)]

@@ -32,8 +32,9 @@ from dwcp.wire.query import (
     decode_query_body,
     may_be_old,
 )
-from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.wire.records import CLUSTER_VERSION, EpochRecord, scope_of
 from dwcp.wire.signing import Signer, Verifier
+from dwcp.wire.sites import SitesOrder
 from dwcp.wire.watch import Page, Pull
 from dwcp_replica.consensus.effects import (
     EVERYONE,
@@ -142,6 +143,7 @@ class Host:
         self.reply_to: dict[bytes, Callable[[bytes, ReplicaMessage], None]] = {}
         self._proving: dict[bytes, Query] = {}
         self.frames = False
+        self.supported = CLUSTER_VERSION
         self.up = False
         self.gone = False
         self.was_member = self.retired = False
@@ -197,6 +199,7 @@ class Host:
             own=OwnState(applied, self.records.digest()),
             draw=self._draw,
             is_settled=self.store.is_settled,
+            supported=self.supported,
         )
         self.store.enter(self.core.status().record)
         self.checkpoints.stable(self.core.stable_index)
@@ -348,8 +351,8 @@ class Host:
         if self.liar is not None:
             self.liar.enter(self.record)
 
-    def order(self, switch: AdminSwitch) -> None:
-        """An order of the admin arrives."""
+    def order(self, switch: AdminSwitch | SitesOrder) -> None:
+        """An order of the admin or of sites arrives."""
         if self.liar is None or self.liar.accepts_message(self.me, switch):
             self.feed(Order(switch))
         self._learn_peers()

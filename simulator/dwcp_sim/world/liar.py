@@ -38,7 +38,7 @@ from dwcp.wire.members.peer import (
     VoteKind,
     vote_signing_bytes,
 )
-from dwcp.wire.members.switch import SwitchRequest
+from dwcp.wire.members.switch import SwitchRequest, VersionOffer
 from dwcp.wire.query import QueryReply
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
@@ -205,6 +205,7 @@ class Liar:
                 | Panic()
                 | EpochReady()
                 | SwitchRequest()
+                | VersionOffer()
             ):
                 signed = message.signing_bytes(self.scope)
             case _:

@@ -35,6 +35,7 @@ SCALED: Final = {
     "KEPT_BYTES_MAX": 64 * 1024,
     "MAX_ENVELOPE_BYTES": REQUEST_BYTES_MAX,
     "NEW_VIEW_COST_BYTES": 1024,
+    "OFFER_MS": 600,
     "PAGE_RANGES": 4,
     "PARTS_AT_ONCE": 16,
     "PENDING_KEYS_MAX": 4,
@@ -46,6 +47,7 @@ SCALED: Final = {
     "SLICE_KEYS_MAX": 4,
     "SMALL_BYTES": 2048,
     "STAGED_BYTES_MAX": 128 * 1024,
+    "TRIAL_MS": 200,
 }
 """The reduced constants. They can be in any module of the engine, or in those that delete keys."""
 LONG_TAILS: Final = {"UNCERTIFIED_MAX": 4}

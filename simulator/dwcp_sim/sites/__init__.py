@@ -1,0 +1,1 @@
+"""Runs with several sites, of which one may be hostile (docs/design/sites.md)."""

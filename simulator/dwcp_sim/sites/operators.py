@@ -1,0 +1,234 @@
+"""The operators of the honest sites. They sign what their manifests ask for until it is so."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from dwcp.wire.quorum import quorum
+from dwcp.wire.records import NO_ADMIN, AdminChange, EpochRecord, Member
+from dwcp.wire.signing import ZERO_HASH, Signer
+from dwcp.wire.sites import (
+    VALID_MS,
+    Approval,
+    Policy,
+    Prefix,
+    Site,
+    SiteClient,
+    SiteList,
+    SiteMember,
+    SitesOrder,
+    client_claim,
+    founding_record,
+    sites_of,
+)
+from dwcp_sim.scenario import Scenario, SiteAction
+from dwcp_sim.sites.wishes import Wishes
+
+VERSION_STEP: Final = 10
+"""Leaves room for the versions of policies that only some sites want."""
+LAST_MS: Final = 200
+"""What is left of a withdrawn approval. A run is too short for all of its ten minutes."""
+
+
+def site_member(site: str, number: int, signer: Signer, **fields: Any) -> SiteMember:
+    """A member that has signed its name."""
+    key = signer.public_key
+    member = Member(f"sim-{site}-{number}", key, key, f"{site}:1", f"https://{site}:2")
+    member = replace(member, **fields)
+    return SiteMember(member, signer.sign(SiteMember(member, b"").claim()))
+
+
+def site_client(site: str, signer: Signer) -> SiteClient:
+    """A client that has signed its name."""
+    name = signer.public_key.hex()[:8]
+    return SiteClient(name, signer.public_key, signer.sign(client_claim(site, name)))
+
+
+@dataclass(slots=True)
+class Manifest:
+    """The list that a site wants."""
+
+    members: list[SiteMember] = field(default_factory=list)
+    clients: list[SiteClient] = field(default_factory=list)
+    is_learning: bool = False
+
+
+class Operators:
+    """All honest operators. They apply the same policy, `wanted`, at the same time.
+
+    The simulated clients belong to the site `home`. It keeps its members, so that an idle client
+    always knows an honest one. The site `suspect` signs its first list, and then helps nobody.
+    """
+
+    def __init__(
+        self,
+        scenario: Scenario,
+        wishes: Wishes,
+        new_key: Callable[[], Signer],
+        new_member: Callable[[str], SiteMember],
+        members: Sequence[Signer],
+        clients: Sequence[Signer],
+    ) -> None:
+        assert scenario.sites is not None, "only runs with sites have operators"
+        self._wishes, self._new_key, self._new_member = wishes, new_key, new_member
+        self.genesis = ZERO_HASH
+        self.admin = clients[0]
+        self.signers = {self.admin.public_key: self.admin}
+        self._expires_ms = 0
+        self._manifests: dict[str, Manifest] = {}
+        for number, owner in enumerate(scenario.sites.owners):
+            manifest = self._manifests.setdefault(f"s{owner}", Manifest())
+            manifest.members.append(site_member(f"s{owner}", number, members[number]))
+        sites = tuple(map(self._line, self._manifests))
+        self.suspect = sites[scenario.sites.suspect]
+        self.home = next(site.name for site in reversed(sites) if site != self.suspect)
+        self._manifests[self.home].clients += [site_client(self.home, one) for one in clients]
+        self.wanted = Policy(
+            VERSION_STEP,
+            sites,
+            (Prefix("k", 2**30, (self.home,)),),
+            mode="Internet" if scenario.protocol == "pbft" else "Datacenter",
+            request_timeout_ms=scenario.timeout_ms,
+        )
+
+    def found(self) -> EpochRecord:
+        """The genesis of a cluster that the sites found together."""
+        lists = [self._list(site, self.wanted) for site in self.wanted.sites]
+        return founding_record("sim", self.wanted, lists)
+
+    # --- what people do --------------------------------------------------------------------------
+
+    def edit(self, action: SiteAction, name: str) -> None:
+        """Change the manifest of the site with this name, or the policy at all sites."""
+        manifest, policy, site = self._manifests[name], self.wanted, self.wanted.site(name)
+        match action:
+            case "replace-client" if name != self.home:
+                manifest.clients = [site_client(name, self._new_key())]
+            case "replace-member" if name != self.home and site not in (None, self.suspect):
+                manifest.members = [*manifest.members[1:], self._new_member(name)]
+                manifest.is_learning = True
+            case "replace-key" if site is not None:
+                if site == self.suspect:  # its owner takes it back, with new machines
+                    manifest.members = [self._new_member(name) for _ in manifest.members]
+                line = self._line(name)
+                self._want(sites=tuple(line if one == site else one for one in policy.sites))
+            case "change-mode":
+                self._want(mode="Internet" if policy.mode == "Datacenter" else "Datacenter")
+            case "evict" if self.suspect in policy.sites:
+                others = tuple(one for one in policy.sites if one != self.suspect)
+                self._want(sites=others, vacant=policy.vacant + self.suspect.members)
+            case "add-site" if policy.vacant or policy.places == 4:
+                # It fills the vacant places, or two of three new ones.
+                name = f"s{len(self._manifests)}"
+                members = [self._new_member(name) for _ in range(policy.vacant or 2)]
+                self._manifests[name] = Manifest(members, is_learning=True)
+                self._want(sites=(*policy.sites, self._line(name)), vacant=int(not policy.vacant))
+
+    def approve_once(self, action: SiteAction, current: Policy, clock_ms: int) -> list[SitesOrder]:
+        """Approve a policy that is withdrawn at once, that too few sites want, or that is wrong."""
+        approving, genesis = self._honest(current), self.genesis
+        version, expires_ms = current.version + VERSION_STEP + 1, clock_ms + VALID_MS
+        policy = replace(current, version=version, keep_ms=current.keep_ms + 1 + clock_ms)
+        match action:
+            case "withdraw" | "approve-by-some":
+                while sum(site.members for site in approving) >= quorum(current.places):
+                    approving.pop()
+                expires_ms = clock_ms + LAST_MS if action == "withdraw" else expires_ms
+            case "approve-by-one":
+                approving = approving[:1]
+            case "approve-elsewhere":
+                genesis = ZERO_HASH
+            case "approve-old-version":
+                policy = replace(policy, version=1)
+            case "approve-mistyped-key":
+                typo = replace(policy.sites[0], key=bytes(range(32)))
+                policy = replace(policy, sites=(typo, *policy.sites[1:]))
+            case "approve-too-few-members":
+                policy = replace(policy, vacant=policy.vacant + 6)
+            case _:
+                return []
+        approvals = (self._approval(s, current, policy, expires_ms, genesis) for s in approving)
+        return [SitesOrder(policy, tuple(approvals), ())]
+
+    def _line(self, name: str) -> Site:
+        signer = self._new_key()
+        self.signers[signer.public_key] = signer
+        return Site(name, signer.public_key, f"{name}:7000", len(self._manifests[name].members))
+
+    def _want(self, **fields: Any) -> None:
+        self.wanted = replace(self.wanted, version=self.wanted.version + VERSION_STEP, **fields)
+
+    # --- what operators do -----------------------------------------------------------------------
+
+    def missing(self, record: EpochRecord) -> list[str]:
+        """What the honest sites still wait for."""
+        sites = sites_of(record)
+        if sites is None or sites.policy != self.wanted:
+            return [f"policy {self.wanted.version} is not in force"]
+        return [f"the list of {site.name} is not in force" for site in self._outdated(record)]
+
+    def orders(self, record: EpochRecord, clock_ms: int) -> list[SitesOrder]:
+        """Sign everything that differs from this record."""
+        self._expires_ms = max(self._expires_ms + 1, clock_ms + VALID_MS)
+        if (sites := sites_of(record)) is None:
+            return [self._handover(record)]
+        current = sites.policy
+        orders = [
+            SitesOrder(current, (), (self._list(s, current),)) for s in self._outdated(record)
+        ]
+        if current != self.wanted:
+            while self.wanted.version <= current.version:
+                self._want()
+            step = (current, self.wanted, self._expires_ms, self.genesis)
+            approvals = tuple(self._approval(site, *step) for site in self._honest(current))
+            new = (site for site in self.wanted.sites if site not in current.sites)
+            lists = tuple(self._list(site, self.wanted) for site in new)
+            orders.append(SitesOrder(self.wanted, approvals, lists))
+        return orders
+
+    def _honest(self, policy: Policy) -> list[Site]:
+        return [site for site in policy.sites if site != self.suspect and site.key in self.signers]
+
+    def _outdated(self, record: EpochRecord) -> list[Site]:
+        sites = sites_of(record)
+        assert sites is not None, "the first policy is in force"
+        lists = {one.site: Manifest(list(one.members), list(one.clients)) for one in sites.lists}
+        staying = (site for site in self._honest(sites.policy) if site in self.wanted.sites)
+        return [site for site in staying if lists[site.name] != self._manifests[site.name]]
+
+    def _handover(self, record: EpochRecord) -> SitesOrder:
+        founder = Site(self.home, self.admin.public_key, "")
+        approval = self._approval(founder, None, self.wanted, self._expires_ms, self.genesis)
+        lists = tuple(self._list(site, self.wanted) for site in self.wanted.sites)
+        change = AdminChange(record.epoch + 1, NO_ADMIN, bytes(64), bytes(64))
+        change = replace(change, sig=self.admin.sign(change.signing_bytes(self.genesis)))
+        return SitesOrder(self.wanted, (approval,), lists, change)
+
+    def _approval(
+        self, site: Site, current: Policy | None, policy: Policy, expires_ms: int, genesis: bytes
+    ) -> Approval:
+        old, new = ZERO_HASH if current is None else current.hash(), policy.hash()
+        if genesis == self.genesis:
+            wish, wishes = (site.key, old, new), self._wishes.approvals
+            wishes[wish] = max(wishes.get(wish, 0), expires_ms)
+        unsigned = Approval(site=site.name, current=old, policy=new, expires_ms=expires_ms)
+        return unsigned.signed(genesis, self.signers[site.key])
+
+    def _list(self, site: Site, policy: Policy) -> SiteList:
+        manifest = self._manifests[site.name]
+        listed = SiteList(
+            site=site.name,
+            policy=policy.hash(),
+            expires_ms=self._expires_ms,
+            members=tuple(manifest.members),
+            clients=tuple(manifest.clients),
+            is_learning=manifest.is_learning,
+        ).signed(self.genesis, self.signers[site.key])
+        if not manifest.is_learning:
+            self._wishes.lists[site.key, listed] = len(self._wishes.lists)
+        manifest.is_learning = False
+        return listed

@@ -1,0 +1,63 @@
+"""Simulated runs with sites. The planted bugs of site_bugs.py test their checks."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from random import Random
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from dwcp.wire.records import Protocol
+from dwcp.wire.sites import SitesOrder
+from dwcp_sim.bugs.bug_hunt import Setting
+from dwcp_sim.campaign import campaign, replay
+from dwcp_sim.command import sim
+from dwcp_sim.liars.mutation import invented
+from dwcp_sim.scenario import SiteChange, SitePlan
+from dwcp_sim.sites.hostile import ATTACKS, ORDERS_ONLY
+from dwcp_sim.sites.run import SitesSimulation
+from dwcp_sim.sites.scenarios import derive_sites
+from dwcp_sim.world.network import Link
+
+
+@pytest.mark.parametrize(("protocol", "is_grown"), [("pbft", False), ("raft", True)])
+def test_a_site_that_tries_everything_is_evicted_and_replaced(
+    protocol: Protocol, is_grown: bool
+) -> None:
+    setting = Setting(
+        n=4,
+        liars={0: ORDERS_ONLY},
+        faults=(SiteChange("evict", 800), SiteChange("add-site", 1600)),
+        network=Link(),
+        protocol=protocol,
+        sites=SitePlan((0, 1, 2, 3), 0, tuple(ATTACKS), is_grown, is_calm=True),
+    )
+    run = SitesSimulation(setting.scenario(1))
+    run.run()
+    names = [member.name for member in run.admin.newest().members]
+    assert names == ["sim-s1-1", "sim-s2-2", "sim-s3-3", "sim-s4-4"]
+    assert run.checker.refused["switch-sites"]
+    assert run.hosts[4].store.revision > 1, "the clients may write"
+
+
+def test_the_printed_command_repeats_a_run() -> None:
+    scenario = derive_sites(2, 4)
+    result = CliRunner().invoke(sim, [*replay(scenario, 4).split()[2:], "-o", "json"])
+    assert msgspec.json.decode(result.stdout)["steps"] == SitesSimulation(scenario).run().steps
+
+
+def test_a_liar_can_invent_an_order_of_sites() -> None:
+    orders = []
+    for seed in range(50):
+        with suppress(msgspec.ValidationError):
+            orders.append(invented(SitesOrder, Random(seed)))
+    assert any(order.lists and order.approvals for order in orders)
+
+
+@pytest.mark.slow
+def test_a_short_campaign_finds_no_violation() -> None:
+    summary = campaign(1, lambda runs: runs == 8, print, sites=True)
+    assert summary.failures == []
+    assert summary.with_liars
