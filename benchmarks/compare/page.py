@@ -178,7 +178,6 @@ def _cpu(runs: Runs) -> Iterator[str]:
     yield from _head("load", "CPU")
     for words, load, clients in (
         ("one client that writes one key after the other", "puts", 1),
-        ("64 separate client processes", "puts of client processes", 64),
         ("256 callers that share one client", "puts", 256),
     ):
         where = {"system": DATACENTER, "load": load, "clients": clients}
