@@ -17,7 +17,7 @@
     19  digest of a document's name  Frontier: up to which its operations are deleted
     1a  member key                   Votes: for frontiers
     1b  revision, place in it        a list of deleted keys, see kv/pending_deletes.py
-    1c  (nothing)                    Usage: only with sites, see kv/prefix_usage.py
+    1c  (nothing)                    Usage: only with sites, see sites/prefix_usage.py
     1d  (nothing)                    Disks: the members' reports, see kv/disks.py
     1f  (nothing), or "d"            the gateways' accounts: their version, and their data
 

@@ -58,9 +58,9 @@ from dwcp.wire.records import ClientIdentity
 from dwcp.wire.sites import Sites
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.leases import Leases
-from dwcp_replica.store.kv.site_rights import MACHINE_KEY, SiteRights
 from dwcp_replica.store.layout import ACCESS, FROM_KEY, after, decoder, encode, record_bytes
 from dwcp_replica.store.meter import Meter
+from dwcp_replica.store.sites.site_rights import MACHINE_KEY, SiteRights
 from dwcp_replica.store.undo import UndoRecords
 
 DOCUMENT_PREFIX = b"documents/"

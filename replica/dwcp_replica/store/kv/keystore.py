@@ -70,13 +70,13 @@ from dwcp_replica.store.kv.frontiers import FrontierTable
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.leases import ID_OVERHEAD_BYTES, Leases
 from dwcp_replica.store.kv.mvcc import Mvcc
-from dwcp_replica.store.kv.prefix_usage import Usage
 from dwcp_replica.store.kv.quota import Quota
 from dwcp_replica.store.kv.strategies import StrategyTable
 from dwcp_replica.store.kv.txn import Transactions, answer_bytes, check
 from dwcp_replica.store.layout import KEY_HEAD, decoder, encode
 from dwcp_replica.store.meter import UNLIMITED, WRITE_UNITS, OverBudgetError
 from dwcp_replica.store.records import Records
+from dwcp_replica.store.sites.prefix_usage import Usage
 from dwcp_replica.store.undo import UndoRecords
 
 _ADDITIONS: Final = (PutRequest, TxnRequest, LeaseGrantRequest)

@@ -33,7 +33,6 @@ from sortedcontainers import SortedDict, SortedList, SortedSet
 
 from dwcp_replica.store.kv.event_log import EventLog, Position
 from dwcp_replica.store.kv.fast_put import jumps
-from dwcp_replica.store.kv.prefix_usage import PrefixUsage
 from dwcp_replica.store.layout import (
     ATTACHED,
     DEAD,
@@ -51,6 +50,7 @@ from dwcp_replica.store.layout import (
     signed,
 )
 from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, UNLIMITED, WRITE_UNITS, Meter
+from dwcp_replica.store.sites.prefix_usage import PrefixUsage
 from dwcp_replica.store.undo import UndoRecords
 
 PENDING_KEYS_MAX: Final = 1_000_000

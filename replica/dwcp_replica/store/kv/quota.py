@@ -29,9 +29,9 @@ from dwcp.wire.status import StoreView
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.mvcc import Mvcc
-from dwcp_replica.store.kv.site_quota import SiteQuota
-from dwcp_replica.store.kv.site_rights import MACHINE_KEY
 from dwcp_replica.store.meter import UNLIMITED
+from dwcp_replica.store.sites.site_quota import SiteQuota
+from dwcp_replica.store.sites.site_rights import MACHINE_KEY
 from dwcp_replica.store.undo import UndoRecords
 
 FULL_SIXTEENTHS: Final = 15

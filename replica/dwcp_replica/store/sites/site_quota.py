@@ -15,8 +15,8 @@ from dwcp.wire.operations import Deferred, Failure
 from dwcp.wire.sites import Sites
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc
-from dwcp_replica.store.kv.prefix_usage import Usage
-from dwcp_replica.store.kv.site_rights import MACHINE_KEY
+from dwcp_replica.store.sites.prefix_usage import Usage
+from dwcp_replica.store.sites.site_rights import MACHINE_KEY
 
 WINDOW_MS: Final = 5000
 

@@ -1,0 +1,1 @@
+"""The rights and quotas of a cluster of sites."""
