@@ -158,7 +158,7 @@ async def move_leader(backend: Backend, m: pb.MoveLeaderRequest) -> pb.MoveLeade
 
 async def refuse_downgrade(_backend: Backend, _m: pb.DowngradeRequest) -> pb.DowngradeResponse:
     """Maintenance.Downgrade."""
-    raise Unsupported("there is only one version of the storage")
+    raise Unsupported("the cluster version never goes down")
 
 
 async def members(backend: Backend, _m: pb.MemberListRequest) -> pb.MemberListResponse:

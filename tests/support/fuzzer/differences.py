@@ -99,7 +99,7 @@ LIMITED: Final = "(?!root)"
 REFUSALS: Final = (
     Refusal("keys have at most 16 KiB", "KV|Lock|Election", "[23] a key has at most 16384 bytes"),
     Refusal("change members in the", "Cluster.Member(Add|Remove|Update|Promote)", "12 members"),
-    Refusal("there is only one version of the storage", "Maintenance.Downgrade", "12 there is"),
+    Refusal("the cluster version never goes down", "Maintenance.Downgrade", "12 the cluster"),
     Refusal("if its answer is larger than 8 MiB", "KV.(Txn|DeleteRange)", "8 the answer is larger"),
     Refusal("if it exceeds the [budget of an operation]", "KV.Txn", "8 .*too many keys"),
     Refusal("passwords that they have hashed themselves", "Auth.User", "12 hashed passwords"),
