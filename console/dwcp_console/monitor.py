@@ -50,10 +50,11 @@ class Epochs(Protocol):
         """Fetch the records up to this epoch soon."""
 
 
-class Update(Struct, frozen=True, rename="camel"):
+class Update(Struct, frozen=True, rename="camel", omit_defaults=True):
     """Everything that the overview, or a member's page, shows.
 
-    `places` has the node and the zone of each member, if Kubernetes tells them.
+    `places` has the node and the zone of each member, if Kubernetes tells them. `sites` and
+    `policy` are those of the status, if the cluster has sites.
     """
 
     at_ms: int
@@ -63,6 +64,8 @@ class Update(Struct, frozen=True, rename="camel"):
     conditions: tuple[dict[str, Any], ...]
     mode_reason: str
     places: dict[str, tuple[str | None, str | None]]
+    sites: list[dict[str, Any]] | None = None
+    policy: dict[str, Any] | None = None
 
 
 class Monitor:
@@ -163,6 +166,8 @@ class Monitor:
             conditions=tuple(status.get("conditions", ())),
             mode_reason=reason if mode == current.agreed.mode else "",
             places={m["name"]: (m.get("node"), m.get("zone")) for m in status.get("members", ())},
+            sites=status.get("sites") or None,
+            policy=status.get("policy"),
         )
 
 

@@ -192,7 +192,7 @@ def _row(member: Member, observed: Observation, agreed: Agreed, suspicion: str |
         name=member.name,
         address=member.client,
         state="unknown" if observed.problem is None else "down",
-        reason=observed.problem,
+        reason="this place is vacant" if member.is_vacant else observed.problem,
         last_contact_ms=observed.age_ms,
     )
     if report is None or observed.problem is not None:

@@ -167,6 +167,21 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     title: "A change is under way",
     next: "Nothing to do. Each step waits until a quorum votes without the member that it restarts.",
   },
+  "SitesIndependent False": {
+    tone: "warn",
+    title: "One site can stop the cluster",
+    next: "To change that, the sites must agree on another policy.",
+  },
+  "Degraded True PolicyDiffers": {
+    tone: "warn",
+    title: "This site’s manifest has another policy",
+    next: "The agreed policy applies here too.",
+  },
+  "Degraded True SiteEvicted": {
+    tone: "bad",
+    title: "This site is not part of the cluster",
+    next: "Its members and clients have no access.",
+  },
   "NodesSpread False": {
     tone: "warn",
     title: "One node holds too many members",
@@ -189,6 +204,7 @@ export function banners(conditions: Condition[], cluster: string | null): Banner
   return conditions
     .filter((one) => one.type !== "Progressing" || !problem || (one.reason !== problem.reason && !one.message.startsWith("waiting")))
     .filter((one) => one.type !== "Available" || one.reason !== "StoreFull") // the condition StoreFull says more
+    .filter((one) => one.reason !== "WaitingForSites") // the panel of the sites says more
     .flatMap((one) => {
       const state = `${one.type} ${one.status}`;
       const advice = ADVICE[`${state} ${one.reason}`] ?? ADVICE[state];

@@ -1,13 +1,20 @@
-// The drawing of members and their links.
+// The drawing of members or sites, and their links.
 
-import type { Link, Member, Overview } from "./types";
+import type { Link, Member } from "./types";
 import { milliseconds } from "./format";
 
 const SIZE = 320;
 const RADIUS = 108;
 
+/** An overview, or the same with sites in the place of members. */
+export interface Graph {
+  members: Pick<Member, "name" | "state">[];
+  links: Link[];
+  agreed: { leader: string | null };
+}
+
 /** Members on a circle, with the round trip on each link. */
-export function Links({ seen }: { seen: Overview }) {
+export function Links({ seen }: { seen: Graph }) {
   const total = seen.members.length;
   const place = (at: number) => {
     const angle = (at / total) * 2 * Math.PI - Math.PI / 2;
@@ -49,7 +56,7 @@ function Line(props: { link: Link; from: Point; to: Point; slowest: number; labe
   );
 }
 
-function Node({ member, at, leads }: { member: Member; at: Point; leads: boolean }) {
+function Node({ member, at, leads }: { member: Graph["members"][number]; at: Point; leads: boolean }) {
   const above = at.y < SIZE / 2 - 10;
   return (
     <g class={`node ${member.state}${leads ? " leads" : ""}`}>
@@ -65,14 +72,17 @@ export function trip(link: Link): string {
   return link.up ? (link.rttUs === null ? "…" : milliseconds(link.rttUs / 1000)) : "down";
 }
 
-function summary(seen: Overview): string {
+function summary(seen: Graph): string {
   const up = seen.links.filter((link) => link.up);
   const slowest = Math.max(...up.map((link) => link.rttUs ?? 0), 0);
   return `${up.length} of ${seen.links.length} links are up${slowest ? `, the slowest takes ${milliseconds(slowest / 1000)}` : ""}`;
 }
 
 /** The same as a table, for those who can't see the drawing, and for many members. */
-export function LinkTable({ seen }: { seen: Overview }) {
+export function LinkTable({ seen, of }: { seen: Graph; of: "members" | "sites" }) {
+  const short = (name: string) => name.slice(name.lastIndexOf("-") + 1);
+  // each site numbers its members from 0
+  const shortens = of === "members" && new Set(seen.members.map((one) => short(one.name))).size === seen.members.length;
   const cell = (a: number, b: number) => {
     const link = seen.links.find((one) => (one.a === a && one.b === b) || (one.a === b && one.b === a));
     if (link === undefined) return "";
@@ -80,13 +90,13 @@ export function LinkTable({ seen }: { seen: Overview }) {
   };
   return (
     <table class="matrix">
-      <caption class="hidden">Round trips between members, in ms</caption>
+      <caption class="hidden">Round trips between {of}, in ms</caption>
       <thead>
         <tr>
           <td>ms</td>
           {seen.members.map((member) => (
             <th key={member.name} scope="col" aria-label={member.name}>
-              {member.name.slice(member.name.lastIndexOf("-") + 1)}
+              {shortens ? short(member.name) : member.name}
             </th>
           ))}
         </tr>

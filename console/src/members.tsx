@@ -8,7 +8,7 @@ import { Notice, Panel, Scroll, Sign, type Tone } from "./parts";
 import { Timeline } from "./timeline";
 import type { Member, Overview, OwnReport, State, Update } from "./types";
 
-const TONES: Record<State, Tone> = { voting: "good", "not-voting": "warn", down: "bad", unknown: "calm" };
+export const TONES: Record<State, Tone> = { voting: "good", "not-voting": "warn", down: "bad", unknown: "calm" };
 const STATES: Record<State, string> = { voting: "Votes", "not-voting": "Doesn’t vote", down: "Down", unknown: "No answer yet" };
 /** As CLOCK_SKEW_S of the members: a delayed message looks like a smaller skew. */
 const CLOCK_SKEW_MS = 5000;

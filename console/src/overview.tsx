@@ -10,6 +10,7 @@ import { Maintenance, useMaintenance } from "./maintenance";
 import { MemberPage, Members } from "./members";
 import { Command, Notice, Panel, Prose, Scroll, Sign } from "./parts";
 import type { Route } from "./route";
+import { Sites } from "./sites";
 import { Timeline } from "./timeline";
 import type { Update, Overview as Seen } from "./types";
 
@@ -40,6 +41,7 @@ export function Overview({ route }: { route: Route }) {
         <>
           <Health update={update} />
           <Banners items={banners(update.conditions, CLUSTER)} />
+          {update.policy && <Sites sites={update.sites ?? []} policy={update.policy} seen={update.overview} />}
           <Maintenance update={update} loaded={maintenance} />
           <History update={update} span={span} />
           <div class="columns">
@@ -134,14 +136,14 @@ function Network({ seen }: { seen: Seen }) {
         <Links seen={seen} />
       ) : (
         <Scroll label="Round trips">
-          <LinkTable seen={seen} />
+          <LinkTable seen={seen} of="members" />
         </Scroll>
       )}
       {seen.members.length <= 5 && (
         <details>
           <summary>Show as a table</summary>
           <Scroll label="Round trips">
-            <LinkTable seen={seen} />
+            <LinkTable seen={seen} of="members" />
           </Scroll>
         </details>
       )}

@@ -88,6 +88,23 @@ export interface Condition {
   message: string;
 }
 
+export interface Site {
+  name: string;
+  address: string;
+  joined: boolean;
+  members: string[];
+  versions: string[];
+  policyVersion?: number;
+  problem?: string;
+}
+
+export interface Policy {
+  site: string;
+  version?: number;
+  pending?: string;
+  changes: string[];
+}
+
 export interface Update {
   atMs: number;
   overview: Overview;
@@ -96,6 +113,8 @@ export interface Update {
   conditions: Condition[];
   modeReason: string;
   places: Record<string, [node: string | null, zone: string | null]>;
+  sites?: Site[];
+  policy?: Policy;
 }
 
 export interface Right {
