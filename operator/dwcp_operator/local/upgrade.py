@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from itertools import pairwise
+from typing import Final
 
 import psutil
 
@@ -23,6 +24,9 @@ from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_replica.durable.datadir import check_version
 from dwcp_replica.durable.faults import ForeignDirectory
 
+SERVICE: Final = "DWCP_SERVICE"
+"""Set to 1 by a service manager that restarts a killed supervisor, and keeps its members."""
+
 
 def restart(layout: Layout, timeout_s: float, emit: control.Emit) -> ClusterStatus:
     """Move all processes of a running cluster to this version. Raises LocalError."""
@@ -32,7 +36,8 @@ def restart(layout: Layout, timeout_s: float, emit: control.Emit) -> ClusterStat
     except ForeignDirectory as error:
         raise RefusedChangeError(str(error)) from None
     supervisor = find_outdated(read_supervisor(layout))
-    if supervisor is not None and SUPERVISOR_MODULE not in supervisor.cmdline():
+    is_foreground = supervisor is not None and SUPERVISOR_MODULE not in supervisor.cmdline()
+    if supervisor is not None and is_foreground and not _is_service(supervisor):
         raise RefusedChangeError(
             "another version of `dwcp up` runs in the foreground: stop it, and start it again"
         )
@@ -40,7 +45,8 @@ def restart(layout: Layout, timeout_s: float, emit: control.Emit) -> ClusterStat
     generation = manifest_edits.edit(layout, manifest_edits.restart)
     if supervisor is not None:
         emit("upgrading the supervisor")
-        _replace_supervisor(layout, supervisor, time.monotonic() + timeout_s)
+        replace = _replace_service if is_foreground else _replace_supervisor
+        replace(layout, supervisor, time.monotonic() + timeout_s)
     status = control.follow(layout, generation, timeout_s, emit)
     # The gateway comes last: a new one may send requests that old members don't know.
     if (gateway := find_outdated(read_process(layout.gateway_file))) is not None:
@@ -51,6 +57,23 @@ def restart(layout: Layout, timeout_s: float, emit: control.Emit) -> ClusterStat
         if not (stopped and control.wait_gateway(layout, port)):
             raise StartFailedError(f"the gateway did not restart: see {layout.supervisor_log}")
     return status
+
+
+def _is_service(supervisor: psutil.Process) -> bool:
+    with suppress(psutil.Error):
+        return bool(supervisor.environ().get(SERVICE) == "1")
+    return False
+
+
+def _replace_service(layout: Layout, old: psutil.Process, deadline: float) -> None:
+    kill(old)  # a supervisor that we started ourselves would run outside the service
+    while find_supervisor(read_supervisor(layout)) in (None, old):
+        if time.monotonic() > deadline:
+            raise StartFailedError(
+                "the service did not start again, and the members keep running: see "
+                "`systemctl status dwcp`"
+            )
+        time.sleep(control.POLL_S)
 
 
 def _take_lock(layout: Layout, deadline: float) -> Lock:

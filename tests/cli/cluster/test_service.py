@@ -1,0 +1,59 @@
+"""The systemd unit, and `dwcp restart` under it."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from configparser import ConfigParser
+from pathlib import Path
+
+import pytest
+
+from support.cli.local import QUICKSTART, Local
+from support.sandbox.host import packages
+
+UNIT = QUICKSTART.with_name("dwcp.service")
+
+
+def unit_in(home: Path) -> str:
+    return UNIT.read_text().replace("/opt/dwcp", sys.prefix).replace("/var/lib/dwcp", str(home))
+
+
+@pytest.mark.e2e
+@pytest.mark.programs
+def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
+    if shutil.which("systemd-analyze") is None:
+        packages.install(["systemd"])
+    (file := tmp_path / UNIT.name).write_text(unit_in(tmp_path))
+    command = ["systemd-analyze", "verify", str(file)]
+    assert UNIT.name not in subprocess.check_output(command, stderr=subprocess.STDOUT, text=True)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.timeout(240)
+def test_an_upgrade_lets_the_service_start_the_new_supervisor(tmp_path: Path) -> None:
+    unit, local = ConfigParser(), Local(tmp_path / ".dwcp")
+    unit.read_string(unit_in(tmp_path))
+    command = ["env", unit["Service"]["Environment"], *unit["Service"]["ExecStart"].split()]
+    started = [subprocess.Popen([*command, "--create"])]
+    try:
+        local.wait("it is founded", (local.root / "genesis.msgpack").exists, 90)
+        local.settle()
+        before, file = local.pids(), local.root / "supervisor.json"
+        file.write_text(json.dumps(json.loads(file.read_text()) | {"version": "0.0.1"}))
+        with ThreadPoolExecutor() as pool:
+            restart = pool.submit(local.ok, "restart")
+            assert started[0].wait(30) == -signal.SIGKILL
+            assert local.pids() == before
+            started.append(subprocess.Popen(command))  # as Restart=on-failure does
+            assert "All 4 members were restarted" in restart.result()
+        assert json.loads(file.read_text())["pid"] == started[1].pid
+    finally:
+        local.dwcp("down")
+        for process in started:
+            process.wait(30)
