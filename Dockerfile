@@ -28,13 +28,16 @@ RUN --mount=type=bind,from=wheels,target=/wheels \
     /build/bin/pip --python /opt/dwcp/bin/python install --quiet --no-compile --no-index --no-deps \
         /dist/*.whl && \
     /opt/dwcp/bin/python -m compileall -q /opt/dwcp/lib/python3*/site-packages/dwcp* && \
-    /opt/dwcp/bin/python -c 'import dwcp_operator.__main__, dwcp_replica.__main__, dwcp.client'
+    /opt/dwcp/bin/python -c 'import dwcp_operator.__main__, dwcp_replica.__main__, dwcp.client' && \
+    mkdir /empty
 
 FROM ${BASE_IMAGE}
 LABEL org.opencontainers.image.title="dwcp" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.description="Replica, operator and command line of DWCP"
 COPY --from=build /opt/dwcp /opt/dwcp
+# The default data directory. It is not a VOLUME, because every Pod would get one too.
+COPY --from=build --chown=65532:65532 /empty /.dwcp
 ENV PATH=/opt/dwcp/bin:$PATH \
     HOME=/ \
     PYTHONDONTWRITEBYTECODE=1 \
@@ -43,4 +46,5 @@ ENV PATH=/opt/dwcp/bin:$PATH \
 USER 65532:65532
 WORKDIR /
 ENTRYPOINT []
-CMD ["dwcp", "--help"]
+# A cluster in one container (docs/how-to/docker.md). Pods have their own commands.
+CMD ["env", "DWCP_GATEWAY_EXPOSE=1", "dwcp", "up"]

@@ -33,6 +33,7 @@ NOT_RUN = {
         "make setup",  # the tests run in the environment that it creates
         "source .venv/bin/activate",
     ],
+    "how-to/docker.md": ["cd examples", *["docker"] * 5],  # test_containers.py uses runc instead
     "how-to/install.md": [
         "docker build",  # needs Docker and a registry; the sandbox builds the same Dockerfile
         "skopeo copy",  # needs a registry
@@ -41,6 +42,7 @@ NOT_RUN = {
     "tutorial/kubernetes.md": ["alias kubectl", "kubectl delete dwcp/"],  # after `make kube-demo`
     "how-to/kubectl-plugin.md": ["pipx install"],  # needs a release
     "how-to/backup.md": ["export AWS_ACCESS", "export AWS_ENDPOINT"],  # the test sets its own
+    "how-to/systemd.md": ["python3 -m venv", "ln", "useradd", "cp"],  # they change the machine
     "how-to/gateway.md": [
         "for file in",  # needs a Secret on Kubernetes, and test_how_to.py runs this page locally
         "etcdctl --endpoints https",  # test_ipv6.py runs it with a node port

@@ -47,6 +47,7 @@ def build_image(wheel: Path, version: str, archive: Path) -> list[tuple[str, str
         for name, machine in MACHINES.items():
             base, build = work / name / "base", work / name / "build"
             _unpack_wheels(machine, wheel, build / "opt/dwcp")
+            (build / "empty").mkdir()
             _compile(work / native / "base", base, f"usr/lib/python{PYTHON}")
             _compile(work / native / "base", build, "opt/dwcp/lib")
             run("chmod", "-R", "a+rX", build, base / "usr", base / "etc")  # for any umask

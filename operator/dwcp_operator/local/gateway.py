@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import sys
 import time
@@ -26,10 +27,12 @@ from dwcp_operator.plan.backoff import restart
 from dwcp_runtime.files import replace_file
 
 NAME: Final = "gateway"
+EXPOSE: Final = "DWCP_GATEWAY_EXPOSE"
+"""With the value 1, the gateway listens on all IPv4 addresses, as a container's port requires."""
 
 
 class LocalGateway:
-    """Keeps a gateway running on a loopback port; None runs none. `emit` gets a line per event."""
+    """Keeps a gateway running on a port; None runs none. `emit` gets a line per event."""
 
     def __init__(self, layout: Layout, port: int | None, emit: Callable[[str], None]) -> None:
         self._layout = layout
@@ -96,9 +99,13 @@ class LocalGateway:
             self._emit(port_in_use(self._layout, port))
             self._port = None
             return
+        host = ports.LOOPBACK
+        if os.environ.get(EXPOSE) == "1":
+            host, options = "0.0.0.0", (*options, "--advertise-dialed")  # noqa: S104
+            self._emit(f"Warning: {EXPOSE} is set: anyone who reaches port {port} can use it")
         command = [
             *(sys.executable, "-P", "-m", "dwcp_operator.local.gateway_process"),
-            *("--data", str(self._layout.root), "--listen", f"{ports.LOOPBACK}:{port}"),
+            *("--data", str(self._layout.root), "--listen", f"{host}:{port}"),
             *options,
         ]
         log = self._layout.log(NAME)

@@ -7,12 +7,15 @@ context, the base image and the given wheels and of nothing else.
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import re
 import shutil
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from support.sandbox import wheels
 from support.sandbox.components import dns, node
@@ -142,6 +145,16 @@ class Images:
             self._bud(tag, dockerfile, context, *options)
             self._archive(tag, archive)
         return archive
+
+    @contextmanager
+    def mounted(self, tag: str) -> Iterator[tuple[Path, dict[str, Any]]]:
+        """A writable copy of a built image's files, and the image's configuration."""
+        name = self._buildah("from", "--pull-never", tag).strip()
+        try:
+            config = json.loads(self._buildah("inspect", name))["OCIv1"]["config"]
+            yield Path(self._buildah("mount", name).strip()), config
+        finally:
+            self._buildah("rm", name)
 
 
 def file_name(tag: str) -> str:
