@@ -17,24 +17,32 @@ from dwcp.wire.operations import (
     PutRequest,
     TxnRequest,
 )
+from dwcp.wire.records import EpochRecord
 
 DENIED: Final = "etcdserver: permission denied"
 RIGHTS_SHOWN_MAX: Final = 5
 KEY_SHOWN_BYTES_MAX: Final = 200
 
 
-def refusal(code: int, message: str, operation: Operation) -> errors.Refused:
+def refusal(
+    code: int, message: str, operation: Operation, record: EpochRecord | None = None
+) -> errors.Refused:
     """The error for a refused operation. If rights are missing, it names those that are needed."""
     if message != DENIED:
         return errors.Refused(code, message)
-    needs = list(dict.fromkeys(_needs(operation))) or ["to administer the cluster (`admin`)"]
+    needs = list(dict.fromkeys(_needs(operation)))
+    if not needs and record and record.extension:
+        return errors.Refused(code, DENIED, "no client may administer a cluster of several sites")
+    needs = needs or ["to administer the cluster (`admin`)"]
     more = ["more"] if len(needs) > RIGHTS_SHOWN_MAX else []
-    return denied(" and ".join(needs[:RIGHTS_SHOWN_MAX] + more))
+    return denied(" and ".join(needs[:RIGHTS_SHOWN_MAX] + more), record)
 
 
-def denied(right: str) -> errors.Refused:
+def denied(right: str, record: EpochRecord | None) -> errors.Refused:
     """The error for a missing right, such as "to read all keys"."""
     advice = "Ask an administrator to change its rights in `spec.access`, or use another client"
+    if record and record.extension:
+        advice = "Both `spec.policy.prefixes` and its site's `spec.access` must allow that"
     return errors.Refused(
         Code.PERMISSION_DENIED, DENIED, f"this client needs the right {right}. {advice}"
     )

@@ -52,6 +52,8 @@ def bench(
         results = measure(benchmark, data_dir, progress, fold=not no_fold)
     except errors.BadCluster as error:
         fail(EXIT_NO_CLUSTER, error)
+    except errors.Refused as error:
+        fail(EXIT_ERRORS, error)
     except errors.DWCPError as error:
         fail(EXIT_NO_ANSWER, f"the cluster did not answer before the load began: {error}")
     show(results, table(None, ((name, _plain(value)) for name, value in results.items())))

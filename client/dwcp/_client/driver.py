@@ -261,7 +261,7 @@ class Driver:
         answered = await self.execute((operation,), timeout_ms)
         (result,) = answered.results
         if isinstance(result, Failure):
-            raise _rights.refusal(result.code, result.message, operation)
+            raise _rights.refusal(result.code, result.message, operation, self.record)
         if not isinstance(result, kind):
             raise errors.BrokenAnswer(f"{operation!r:.100} was answered by {result!r:.100}")
         return self.header_of(answered), result

@@ -107,7 +107,8 @@ class Lock:
                 raise errors.NotAcquired(message) from None
             if isinstance(error, errors.Refused) and error.message == _rights.DENIED:
                 keys = _rights.keys_text(*key_range(None, b"", self._name + b"/"))
-                raise _rights.denied(f"to read and write {keys}") from None
+                record = driver_of(self._calls).record
+                raise _rights.denied(f"to read and write {keys}", record) from None
             raise
         return self
 

@@ -70,6 +70,9 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites) -> No
     paris.here("put", "shared/a", "hello")
     assert "hello" in perth.here("get", "shared/a")
     assert paris.condition("SitesIndependent")["status"] == "True"
+    for command in (("put", "ohio/a", "b"), ("bench write",)):
+        assert "spec.policy.prefixes" in paris.refused(*command)
+    assert "no client may administer" in paris.refused("compact", "1")
     member = psutil.Process(perth.pids()["ledger-perth-0"])
     member.suspend()
     try:
