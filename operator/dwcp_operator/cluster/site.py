@@ -56,6 +56,8 @@ RENEW_MS: Final = 5000
 """How often a notice is renewed if nothing has changed."""
 SEND_EVERY_S: Final = 0.5
 _UNSIGNED: Final = bytes(SIGNATURE_BYTES)
+STALE_REPORT_S: Final = 20.0
+"""For this long, other sites may still report an obstacle that is gone."""
 
 
 class SiteAgent:
@@ -70,6 +72,7 @@ class SiteAgent:
         self._others = OtherSites(http)
         self._sending: Polls[str, None] = Polls(SEND_EVERY_S, 0)
         self._orders: list[SitesOrder] = []
+        self._unreported_s = time.monotonic()
         self.notices: Notices | None = None
         """The result of the last `observe`, with this site's own notice."""
 
@@ -109,6 +112,8 @@ class SiteAgent:
             notice = replace(notice, listed=listed)
         notice = self._with_consent(_with_own(notices, notice), notice, observed)
         self.notices = notices = _with_own(notices, notice)
+        if not (notice.listed and notices.reports()):
+            self._unreported_s = time.monotonic()
         waits: list[WaitFor] = []
         if standing.listed and standing.is_founded:
             if standing.must_sign or not members:  # its clients can change meanwhile
@@ -238,7 +243,9 @@ class SiteAgent:
             order = SitesOrder(policy, (own.approval,), lists, replace(change, sig=sig))
             problem = self._prepare(notices, order)
         text = "; ".join(filter(None, (pending_text(notices), problem)))
-        yield WaitFor(WaitReason.SITES if notices.needs_people() else WaitReason.SETTINGS, (text,))
+        # Only the others can see that this site's own firewall is closed.
+        is_stuck = notices.needs_people() or time.monotonic() - self._unreported_s > STALE_REPORT_S
+        yield WaitFor(WaitReason.SITES if is_stuck else WaitReason.SETTINGS, (text,))
 
     def _prepare(self, notices: Notices, order: SitesOrder) -> str | None:
         """Keep an order for `act`, or return why the members would refuse it."""

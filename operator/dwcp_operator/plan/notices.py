@@ -63,7 +63,9 @@ class Notices:
         if notice.policy is None:
             return "has applied no policy"
         if notice.policy != policy:
-            what = [f"version {notice.policy.version}", *differences(policy, notice.policy)]
+            what = [*differences(policy, notice.policy)]
+            if notice.policy.version != policy.version or not what:
+                what.insert(0, f"version {notice.policy.version}")
             return f"has another policy ({'; '.join(what)})"
         if abs(skew_ms := notice.wall_ms - self.wall_ms) > SKEW_MS_MAX:
             way = "ahead of" if skew_ms > 0 else "behind"
@@ -91,6 +93,14 @@ class Notices:
         for site in self.standing.signers:
             if problem := self.problem(site):
                 yield f"{site.name} {problem}"
+
+    def reports(self) -> dict[str, list[str]]:
+        """The obstacles to the next policy that sites report, each with the names of these."""
+        policy, names = self.next_policy(), defaultdict(list)
+        for site in self.standing.everybody:
+            if (notice := self.of(site)) and notice.policy == policy and notice.obstacle:
+                names[notice.obstacle].append(site.name)
+        return names
 
     def lists(self) -> tuple[SiteList, ...] | None:
         """The valid lists that the pending policy needs. None until all are there."""

@@ -87,16 +87,16 @@ def pending_text(notices: Notices) -> str | None:
         missing = approvals_missing(standing.agreed, names)
         more = f", {'one' if missing == 1 else missing} more needed" if missing else ""
         parts.append(f"approved by {listed(names) or 'no site'}{more}")
-    parts += [*notices.obstacles()] or _delays(notices, policy)
+    parts += [*notices.obstacles()] or _delays(notices)
     return f"version {policy.version}: {'; '.join(map(plain, parts)) or 'applied by all sites'}"
 
 
-def _delays(notices: Notices, policy: Policy) -> Iterator[str]:
+def _delays(notices: Notices) -> Iterator[str]:
+    for obstacle, names in notices.reports().items():
+        yield f"{listed(names)} {'reports' if len(names) == 1 else 'report'}: {obstacle}"
     for site in notices.standing.everybody:
         notice = notices.of(site)
-        if notice and notice.policy == policy and notice.obstacle:
-            yield f"{site.name} reports: {notice.obstacle}"
-        elif site in notices.standing.signers and not (notice and notice.listed):
+        if site in notices.standing.signers and not (notice and notice.listed):
             yield f"{site.name} has not listed its members yet"
         elif notice and notice.listed and notice.listed.is_learning:
             yield f"{site.name} has yet to copy the data"

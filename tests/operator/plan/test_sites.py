@@ -85,7 +85,7 @@ def test_a_new_site_with_a_mistake_is_not_approved(talk: SitesConversation) -> N
     assert seen_by(talk, "paris", policy, {"lima": good}).lists()
     for fields, words in (
         ({"wall_ms": 300_000}, "lima has a clock that is 5 min ahead"),
-        ({"policy": replace(policy, keep_ms=1000)}, "keepHistory 1s"),
+        ({"policy": replace(policy, keep_ms=1000)}, "another policy (keepHistory 1s)"),
         ({"cluster": "other"}, "metadata.name"),
         ({"listed": talk.listed(policy, "lima", 3, by="perth")}, "not signed with its key"),
     ):
