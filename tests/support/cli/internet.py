@@ -1,0 +1,89 @@
+"""Hosts in network namespaces, with delays and firewalls between them. Needs root.
+
+Each host has one TUN device, and a thread carries the IP packets between these. Unlike a proxy,
+this delays handshakes too, and a partition makes TCP back off. The namespaces have no names, so
+they end with their last process.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import heapq
+import os
+import select
+import struct
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+
+from support.sandbox.host.network import CLONE_NEWNET
+from support.sandbox.shell import run
+
+TUNSETIFF, TUN_WITHOUT_HEADER = 0x400454CA, 0x1001  # <linux/if_tun.h>
+IPV4_WITHOUT_OPTIONS = 0x45
+IDLE_S = 0.1
+
+
+class Host:
+    """Moves the calling thread into a new namespace. Put `enter` before a command to run there."""
+
+    def __init__(self, number: int, stack: ExitStack) -> None:
+        if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
+            raise OSError(ctypes.get_errno(), "cannot create a network namespace")
+        namespace = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
+        stack.callback(os.close, namespace)
+        self.enter = ["nsenter", f"--net=/proc/{os.getpid()}/fd/{namespace}", "--"]
+        self.ip = f"192.0.2.{number + 1}"
+        self.blocked_ports: set[int] = set()
+        self.device = os.open("/dev/net/tun", os.O_RDWR)
+        stack.callback(os.close, self.device)
+        fcntl.ioctl(self.device, TUNSETIFF, struct.pack("16sH22x", b"wan", TUN_WITHOUT_HEADER))
+        script = f"link set lo up\naddress add {self.ip}/24 dev wan\nlink set wan up\n"
+        run(["ip", "-batch", "-"], stdin=script)
+
+
+class Internet:
+    """The hosts whose numbers are in `cut_off` reach only each other."""
+
+    def __init__(self, hosts: list[Host], one_way_ms: Sequence[Sequence[float]]) -> None:
+        self.hosts = hosts
+        self.cut_off: set[int] = set()
+        self._one_way_ms = one_way_ms
+
+    def carry(self, stop: threading.Event) -> None:
+        devices = [host.device for host in self.hosts]
+        held: list[tuple[float, int, bytes]] = []
+        while not stop.is_set():
+            while held and held[0][0] <= time.monotonic():
+                os.write(*heapq.heappop(held)[1:])
+            wait_s = max(0, held[0][0] - time.monotonic()) if held else IDLE_S
+            for device in select.select(devices, [], [], wait_s)[0]:
+                source, packet = devices.index(device), os.read(device, 2048)
+                if (target := self._route(source, packet)) is not None:
+                    due_s = time.monotonic() + self._one_way_ms[source][target] / 1000
+                    heapq.heappush(held, (due_s, devices[target], packet))
+
+    def _route(self, source: int, packet: bytes) -> int | None:
+        kind, last_byte, port = struct.unpack_from("!B18xB2xH", packet)
+        target: int = last_byte - 1
+        if kind != IPV4_WITHOUT_OPTIONS or target not in range(len(self.hosts)):
+            return None
+        is_cut = (source in self.cut_off) != (target in self.cut_off)
+        return None if is_cut or port in self.hosts[target].blocked_ports else target
+
+
+@contextmanager
+def internet(one_way_ms: Sequence[Sequence[float]]) -> Iterator[Internet]:
+    """One host for each row of the delays."""
+    with ExitStack() as stack, ThreadPoolExecutor(1) as thread:
+        hosts = [thread.submit(Host, number, stack).result() for number in range(len(one_way_ms))]
+        network, stop = Internet(hosts, one_way_ms), threading.Event()
+        carrying = thread.submit(network.carry, stop)
+        try:
+            yield network
+        finally:
+            stop.set()
+            carrying.result()
