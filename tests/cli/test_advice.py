@@ -68,7 +68,6 @@ NOT_FOLLOWED = {
         "operator/diagnostics/report.py: report",
         "operator/local/restore.py: backup export",
         "operator/resource/reference.py: up",
-        "operator/resource/sites.py: up",
         "replica/api/backup.py: backup",
         "replica/api/problems.py: del",
         "replica/api/problems.py: gateway",

@@ -203,6 +203,7 @@ def _apply(file: Path, data_dir: Path, timeout_s: float) -> None:
     from dwcp_operator.local.control import follow, waits_for_sites
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.layout import Layout, apply
+    from dwcp_operator.status.sites import FOLLOWS_AGREED
 
     layout = Layout(data_dir.absolute())
     with exit_on(EXIT_REFUSED, LocalError):
@@ -213,6 +214,8 @@ def _apply(file: Path, data_dir: Path, timeout_s: float) -> None:
         _print_warnings(status)
     if waiting := waits_for_sites(status):
         show(status.manifest(), f"{file} is saved, and this site is {cell_text(waiting)}")
+    elif any(FOLLOWS_AGREED in condition.message for condition in status.conditions):
+        show(status.manifest(), f"{file} is saved, but its policy has no effect.")
     elif not _print_policy_lines(layout):
         show(status.manifest(), f"{file} is applied. Mode {status.mode_reason}.")
 
@@ -261,7 +264,9 @@ def _await_gateway(layout: Layout, port: int) -> bool:
 
     if wait_gateway(layout, port):
         endpoint = "" if port == 2379 else f" --endpoints 127.0.0.1:{port}"
-        say(f"etcd's clients can use http://127.0.0.1:{port}: etcdctl{endpoint} put a b")
+        # A policy lets a site write only certain keys.
+        example = "member list" if _load_manifest(None, layout.root).spec.policy else "put a b"
+        say(f"etcd's clients can use http://127.0.0.1:{port}: etcdctl{endpoint} {example}")
         say(f"Console: http://127.0.0.1:{port}/console/")
         return True
     silent = f"the gateway does not answer on port {port}: see {layout.supervisor_log}"
@@ -523,7 +528,8 @@ def _print_sites(policy: Mapping[str, Any] | None, sites: Sequence[Mapping[str, 
     lines = [f"this site: {policy['line']}", f"agreed policy: {policy.get('version', 'none')}"]
     lines += [f"pending: {policy['pending']}"] if policy.get("pending") else []
     lines += [f"  {change}" for change in policy["changes"]]
-    lines += [site["problem"] for site in sites if site.get("problem")]
+    problems = (site["problem"] for site in sites if site.get("problem"))
+    lines += [problem for problem in problems if problem not in (policy.get("pending") or "")]
     click.echo("\n".join([table(headings, map(row, sites)), "", *map(cell_text, lines), ""]))
 
 

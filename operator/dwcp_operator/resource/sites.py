@@ -55,7 +55,7 @@ def _address_problem(text: str) -> str | None:
 
 def _hex_problem(text: str) -> str | None:
     is_valid = re.fullmatch("[0-9a-f]{64}", text)
-    return None if is_valid else "is not 64 hex digits: copy the line that `dwcp up` has printed"
+    return None if is_valid else "is not 64 hex digits: copy that site's whole line again"
 
 
 Address = Annotated[str, checked(_address_problem)]

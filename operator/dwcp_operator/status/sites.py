@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from dwcp.wire.members.site_rules import approvals_missing, dominance
 from dwcp.wire.quorum import faults
@@ -14,6 +15,8 @@ from dwcp_operator.resource.sites import HOW_TO, OwnSite, PolicyStatus, SiteStat
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Reason, Situation, Verdict, condition
 from dwcp_operator.status.grouping import listed, plain
+
+FOLLOWS_AGREED: Final = "this site follows the agreed policy"
 
 
 def with_sites(
@@ -120,6 +123,6 @@ def site_concerns(standing: Standing, *, was_listed: bool) -> Iterator[Concern]:
         yield Concern(
             Reason.POLICY_DIFFERS,
             "Policy differs",
-            f"this site follows the agreed policy, version {agreed.version}, which differs from "
+            f"{FOLLOWS_AGREED}, version {agreed.version}, which differs from "
             f"spec.policy ({what or 'only the version'}): apply it, or propose a higher version",
         )

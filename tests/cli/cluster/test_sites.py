@@ -88,6 +88,8 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites) -> No
     assert tokyo.condition("SitesIndependent")["reason"] == "VacantPlaces"
     perth.wait("it knows", lambda: perth.status()["summary"] == "Evicted")
     tokyo.here("put", "shared/a", "again")
+    same_version = tokyo.manifest(policy=policy | {"keepHistory": "2h"})
+    assert "its policy has no effect" in tokyo.here("up", "-f", same_version)
 
 
 @pytest.mark.e2e
