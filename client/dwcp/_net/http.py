@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
 import aiohttp
 from aiohttp.abc import AbstractResolver
+from aiohttp.client_proto import ResponseHandler
 
 from dwcp._net.resolve import resolve
+
+SLICE_BYTES: Final = 8192
+WEBSOCKET_BYTES_MAX: Final = 1024
+"""In a second. Only members open WebSockets here, and receive only a challenge and pings."""
 
 
 class Resolver(AbstractResolver):
@@ -31,6 +38,46 @@ class Resolver(AbstractResolver):
         """There is nothing to close."""
 
 
+class _LimitedHandler(ResponseHandler):
+    """Ends a connection at the second answer to a request, or at a flood on a WebSocket.
+
+    aiohttp would keep any number of answers, and block the loop to answer any number of pings.
+    """
+
+    _is_asked = _is_ended = False
+    _second = _websocket_bytes = 0
+
+    def data_received(self, data: bytes) -> None:
+        # In slices, so that little of a flood is parsed. A call without data resumes the parser.
+        for start in range(0, len(data) or 1, SLICE_BYTES):
+            part = data[start : start + SLICE_BYTES]
+            if self.upgraded:
+                if (second := int(self._loop.time())) != self._second:
+                    self._second, self._websocket_bytes = second, 0
+                self._websocket_bytes += len(part)
+                if self._websocket_bytes > WEBSOCKET_BYTES_MAX:
+                    self._end()
+            if not self._is_ended:
+                super().data_received(part)
+
+    def set_response_params(self, **options: Any) -> None:
+        self._is_asked = True
+        super().set_response_params(**options)
+
+    def feed_data(self, data: Any, size: int = 0) -> None:
+        if self._is_asked:
+            self._is_asked = False
+            super().feed_data(data, size)
+        else:
+            self._end()
+
+    def _end(self) -> None:
+        self._is_ended = True
+        self.force_close()
+        if self.transport is not None:
+            self.transport.abort()
+
+
 def open_session(**options: Any) -> aiohttp.ClientSession:
     """Open an aiohttp session that follows no redirects, also in WebSocket handshakes.
 
@@ -41,7 +88,11 @@ def open_session(**options: Any) -> aiohttp.ClientSession:
     hooks.on_request_redirect.append(_refuse_redirect)
     if "connector" not in options:
         options["connector"] = aiohttp.TCPConnector(resolver=Resolver())
-    return aiohttp.ClientSession(trace_configs=[hooks], **options)
+    # aiohttp has no public way to choose the protocol.
+    options["connector"]._factory = partial(_LimitedHandler, asyncio.get_running_loop())
+    # A member could set cookies for a whole domain, and so change the requests to other members.
+    cookies = aiohttp.DummyCookieJar()
+    return aiohttp.ClientSession(trace_configs=[hooks], cookie_jar=cookies, **options)
 
 
 async def _refuse_redirect(

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import closing, suppress
+
 import aiohttp
 import pytest
 from aiohttp import web
@@ -23,3 +26,54 @@ async def test_a_redirect_is_refused(method: str, status: int) -> None:
         with pytest.raises(aiohttp.ClientError, match=f"redirect with {status}"):
             await getattr(http, method)(server.make_url("/"))
     assert paths == ["/"]
+
+
+@pytest.mark.parametrize("status", [100, 200])
+async def test_a_second_answer_ends_the_connection(status: int) -> None:
+    answer = b"HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n"
+    is_read, is_closed = asyncio.Event(), asyncio.Event()
+
+    async def liar(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(answer % status)
+            if status == 200:
+                await is_read.wait()
+            writer.write(answer % status)
+            await reader.read()
+        is_closed.set()
+
+    server = await asyncio.start_server(liar, "127.0.0.1", 0)
+    async with server, open_session() as http, asyncio.timeout(10):
+        with suppress(aiohttp.ClientError):
+            await http.get(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        is_read.set()
+        await is_closed.wait()
+
+
+async def test_connections_are_kept_but_not_cookies() -> None:
+    seen = set()
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        seen.add((request.transport, request.headers.get("Cookie")))
+        return web.Response(headers={"Set-Cookie": "a=b"})
+
+    async with RawTestServer(answer) as server, open_session() as http:
+        for _ in range(3):
+            await http.get(f"http://localhost:{server.port}")
+    assert [cookie for _, cookie in seen] == [None]
+
+
+async def test_a_flood_of_pings_ends_a_websocket() -> None:
+    async def flood(request: web.BaseRequest) -> web.WebSocketResponse:
+        await (ws := web.WebSocketResponse()).prepare(request)
+        assert request.transport is not None
+        request.transport.write(b"\x89\x00" * 5000)
+        await ws.send_bytes(b"all were answered")
+        await ws.receive()
+        return ws
+
+    async with RawTestServer(flood) as server, open_session() as http:
+        with suppress(aiohttp.ClientError):
+            async with http.ws_connect(server.make_url("/")) as ws:
+                assert (await ws.receive()).type is not aiohttp.WSMsgType.BINARY
