@@ -30,6 +30,11 @@ HEARTBEAT_S: Final = 10.0
 """A replica that is silent for twice this long is disconnected."""
 SEND_BUFFER_BYTES_MAX: Final = 32 * 1024 * 1024
 """The limit for unsent data. Further frames are dropped, and the session resends them."""
+PINGS_MAX: Final = 64
+"""Between two heartbeats. Their answers would fill our memory if a liar does not read them."""
+SLICE_BYTES: Final = 16 * 1024
+FRAMES_PER_TURN: Final = 128
+"""After the slice that reaches this number, other work goes first. A liar can send without end."""
 
 
 class Disconnected(Exception):  # noqa: N818 - an event, not a fault
@@ -66,6 +71,9 @@ class WebSocket(asyncio.Protocol):
         self._ended: Exception | None = None
         self._lost = asyncio.Event()
         self._heard = True
+        self._pings = 0
+        self._unread = b""
+        """Received data that waits for its turn. Reading is paused meanwhile."""
         self._is_flush_scheduled = False
         self._heartbeat: asyncio.TimerHandle | None = None
 
@@ -189,7 +197,7 @@ class WebSocket(asyncio.Protocol):
         if not self._heard:
             self._end(TimeoutError(f"it has been silent for {2 * HEARTBEAT_S:g} s"))
             return
-        self._heard = False
+        self._heard, self._pings = False, 0
         if self._core.state is State.OPEN:
             self._core.send_ping(b"")
             self.flush()
@@ -208,19 +216,44 @@ class WebSocket(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """The replica is gone, or this side has closed."""
         self._transport = None
-        self._end(exc or Disconnected("the member closed the connection"))
         self._lost.set()
+        if self._unread:  # it may contain the reason
+            asyncio.get_running_loop().call_soon(self.connection_lost, exc)
+        else:
+            self._end(exc or Disconnected("the member closed the connection"))
 
     def data_received(self, data: bytes) -> None:
         """Handle received data, and pass frames to the listener."""
-        if self._ended is not None:
+        if self._unread:
+            self._unread += data
             return
+        frames = 0
+        for start in range(0, len(data), SLICE_BYTES):
+            if self._ended is not None:
+                return
+            if frames >= FRAMES_PER_TURN:
+                self._unread = data[start:]
+                if self._transport is not None and not self._transport.is_closing():
+                    self._transport.pause_reading()
+                asyncio.get_running_loop().call_soon(self._read_on)
+                return
+            frames += self._parse(data[start : start + SLICE_BYTES])
+
+    def _read_on(self) -> None:
+        data, self._unread = self._unread, b""
+        self.data_received(data)
+        if not self._unread and self._transport is not None and not self._transport.is_closing():
+            self._transport.resume_reading()
+
+    def _parse(self, data: bytes) -> int:
+        """Returns the number of frames."""
         self._heard = True
         core = self._core
         was_open = core.state is State.OPEN
         core.receive_data(data)
+        events = core.events_received()
         try:
-            for event in core.events_received():
+            for event in events:
                 if isinstance(event, Frame):
                     self._take(event)
         except Exception as error:  # noqa: BLE001 - passed on to the listener
@@ -233,6 +266,7 @@ class WebSocket(asyncio.Protocol):
             self._changed.set()
         if core.writes:
             self.flush()
+        return len(events)
 
     def _take(self, frame: Frame) -> None:
         if frame.opcode is Opcode.BINARY and frame.fin:
@@ -244,7 +278,11 @@ class WebSocket(asyncio.Protocol):
             raise Disconnected(message, closed.reason)
         elif frame.opcode is Opcode.TEXT:
             raise ProtocolFault("text-frame")
-        elif frame.opcode not in {Opcode.PING, Opcode.PONG}:
+        elif frame.opcode in {Opcode.PING, Opcode.PONG}:
+            self._pings += 1
+            if self._pings > PINGS_MAX:
+                raise ProtocolFault("ping-flood")
+        else:
             raise ProtocolFault("bad-frame")
 
 

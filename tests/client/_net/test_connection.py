@@ -285,3 +285,33 @@ def test_a_connection_is_closed_even_if_its_closing_is_cancelled() -> None:
         assert socket._lost.is_set()
 
     converse(script, check)
+
+
+def test_a_flood_of_pings_is_a_fault() -> None:
+    async def script(socket: web.WebSocketResponse) -> None:
+        await greet(socket)
+        for _ in range(1000):
+            await socket.ping()
+        await socket.receive()
+
+    async def check(seen: Seen) -> None:
+        await until(lambda: seen.connection.faults["ping-flood"], what="the fault is counted")
+
+    converse(script, check)
+
+
+def test_a_flood_of_messages_lets_other_work_run_and_loses_none() -> None:
+    async def script(socket: web.WebSocketResponse) -> None:
+        await greet(socket)
+        for _ in range(5000):
+            await socket.send_bytes(msgspec.msgpack.encode(BUSY))
+
+    async def check(seen: Seen) -> None:
+        async with asyncio.timeout(30):
+            while False not in seen.changes:
+                before = len(seen.messages)
+                await asyncio.sleep(0)
+                assert len(seen.messages) - before < 1000
+        assert len(seen.messages) == 5000
+
+    converse(script, check)
