@@ -22,6 +22,8 @@ from dwcp.wire.status import NetworkView, PeerView, StatusView
 from dwcp_replica.consensus.modes.predict import Costs, fitted_costs, ranking, work_per_round
 
 ASK_S_MAX: Final = 5.0
+MEASURED_MS_MAX: Final = 3_600_000
+"""Predictions ignore longer times, and negative ones. A liar can report any number."""
 
 
 async def fetch_reports(chain: RecordChain) -> dict[str, StatusView]:
@@ -57,7 +59,7 @@ def delays_ms(record: EpochRecord, reports: dict[str, StatusView]) -> list[list[
         (name, peer.name): peer.rtt_us
         for name, status in reports.items()
         for peer in status.peers
-        if peer.rtt_us is not None
+        if peer.rtt_us is not None and 0 <= peer.rtt_us <= MEASURED_MS_MAX * 1000
     }
     matrix = []
     for one in names:
@@ -86,8 +88,9 @@ def predictions(record: EpochRecord, reports: dict[str, StatusView]) -> list[dic
         # Any member can call itself the leader.
         followers = sum(other.primary == status.name for other in reports.values())
         leads = status.name == status.primary and followers > faults(len(names))
-        if leads and status.modes and status.modes.commit_ms is not None:
-            current, measured_ms = (status.protocol, status.name), status.modes.commit_ms
+        commit_ms = status.modes.commit_ms if status.modes else None
+        if leads and commit_ms is not None and 0 <= commit_ms <= MEASURED_MS_MAX:
+            current, measured_ms = (status.protocol, status.name), commit_ms
             leader = names.index(status.name)
             costs = fitted_costs(status.protocol, leader, matrix, record.trust, measured_ms)
             unit_ms = costs.handle_ms / work_per_round(status.protocol, len(names))

@@ -59,3 +59,11 @@ def test_a_silent_members_links_are_known_from_their_other_end(number: int) -> N
 
 def test_unmeasured_links_give_no_prediction() -> None:
     assert links_tree(GENESIS, reports_of(GENESIS, None))["predictions"] == []
+
+
+@pytest.mark.parametrize("rtt_us", [-1, 2**63])
+@pytest.mark.parametrize("commit_ms", [-1.7e308, 1.7e308])
+def test_a_leader_with_absurd_figures_breaks_no_prediction(rtt_us: int, commit_ms: float) -> None:
+    liar = replace(reports_of(GENESIS, rtt_us)["demo-0"], modes=ModesView(commit_ms=commit_ms))
+    rows = links_tree(GENESIS, reports_of(GENESIS, 2000) | {"demo-0": liar})["predictions"]
+    assert {row["predicted_ms"] for row in rows} == {3.0, 4.0}
