@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -82,8 +83,8 @@ def serialize(data: object, output: str, *, indent: int | None = None) -> str:
     Each YAML document starts with `---`, so that a command can print a stream of them.
     """
     text = json.dumps(data, indent=indent, ensure_ascii=False)
-    if output == "json":
-        return text
+    if output == "json":  # JSON escapes only the first range of control characters
+        return re.sub("[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", text)
     import yaml
 
     document = yaml.safe_dump(json.loads(text), sort_keys=False, explicit_start=True)
