@@ -146,7 +146,8 @@ def _state_mismatches(reports: Mapping[str, Report], enough: int) -> dict[str, s
 
 def has_settled(known: Membership, reports: Mapping[str, Report]) -> bool:
     """Whether a quorum of the members has the start of their epoch."""
-    settled = [name for name in known.members if name in reports and reports[name].settled]
+    shown = (reports[name] for name in known.members if name in reports)
+    settled = [report for report in shown if report.settled and report.epoch >= known.epoch]
     return known.epoch == 0 or len(settled) >= quorum(len(known.members))
 
 

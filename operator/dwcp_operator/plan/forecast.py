@@ -128,8 +128,11 @@ class _Model:
         self._report(settled=False)
 
     def _report(self, *, settled: bool) -> None:
+        known = self.observed.membership
+        assert known is not None, "an epoch has begun"
+        self.healthy = replace(self.healthy, epoch=known.epoch)
         for name, report in verified_reports(self.observed).items():
-            self._set({name}, report=replace(report, settled=settled))
+            self._set({name}, report=replace(report, epoch=known.epoch, settled=settled))
 
     def _set(self, names: Collection[str], **changes: Any) -> None:
         members, joining = (

@@ -11,11 +11,13 @@ from msgspec.structs import replace
 
 from dwcp.wire.members.notices import Notice
 from dwcp.wire.sites import Policy, SitesOrder
+from dwcp_operator.plan.agreement import has_settled
 from dwcp_operator.plan.notices import Heard, Notices
 from dwcp_operator.plan.observation import (
     Desired,
     GenesisHeld,
     MemberObserved,
+    Membership,
     Observed,
     SiteRule,
     Volume,
@@ -99,6 +101,14 @@ def test_a_place_is_not_left_vacant_while_another_member_is_down(talk: SitesConv
     names = [member.name for member in talk.record.members]
     assert notices.keeps_quorum(names[:3])
     assert not notices.keeps_quorum(names[1:])
+
+
+def test_reports_of_the_epoch_before_do_not_stop_a_former_member() -> None:
+    """A liar can show the new record while the other sites' reports are seconds old."""
+    known = Membership(5, SITES, frozenset(SITES))
+    old, new = (healthy_report(epoch=epoch, primary="ohio", settled=True) for epoch in (4, 5))
+    assert not has_settled(known, {"ohio": old, "tokyo": old, "perth": new})
+    assert has_settled(known, {"ohio": new, "tokyo": new, "perth": new})
 
 
 @pytest.mark.parametrize("seed", range(20))
