@@ -215,12 +215,14 @@ class Sites(Struct, frozen=True, omit_defaults=True):
     """The extension of an epoch record: the policy, who approved it, and each site's list.
 
     `rested_ms` is the agreed time at which a site may make its full number of changes again.
+    `changes` counts those that it has made under this policy.
     """
 
     policy: Policy
     lists: tuple[SiteList, ...]
     approvals: tuple[Approval, ...] = ()
     rested_ms: dict[str, int] = {}
+    changes: dict[str, int] = {}
 
     def list_of(self, site: str) -> SiteList | None:
         """The list of the site with this name, or None."""

@@ -32,6 +32,8 @@ from dwcp.wire.sites import (
 CHANGES_AT_ONCE: Final = 10
 CHANGE_EVERY_MS: Final = 3_600_000
 """Each change pauses the cluster and leaves a record, so a site's own changes are limited."""
+CHANGES_PER_POLICY: Final = 100
+"""Invitations and backups contain all these records, and must not outgrow their limits."""
 LIST_BYTES_MAX: Final = 4096
 POLICY_BYTES_MAX: Final = 8192
 QUOTA_BYTES_MAX: Final = 8 * 1024**3
@@ -208,6 +210,8 @@ def time_problem(sites: Sites | None, order: SitesOrder, stamp_ms: int) -> str |
     if sites is None or order.approvals:
         return None
     site = order.lists[0].site
+    if sites.changes.get(site, 0) >= CHANGES_PER_POLICY:
+        return f"{site} has made too many changes under this policy: raise its version at all sites"
     wait_ms = sites.rested_ms.get(site, 0) - (CHANGES_AT_ONCE - 1) * CHANGE_EVERY_MS - stamp_ms
     if wait_ms > 0:
         return (
@@ -312,4 +316,5 @@ def after(sites: Sites | None, order: SitesOrder, stamp_ms: int) -> Sites:
         return Sites(order.policy, lists, order.approvals)
     site = order.lists[0].site
     rested_ms = max(sites.rested_ms.get(site, 0), stamp_ms) + CHANGE_EVERY_MS
-    return Sites(order.policy, lists, sites.approvals, {**sites.rested_ms, site: rested_ms})
+    changes = sites.changes | {site: sites.changes.get(site, 0) + 1}
+    return Sites(order.policy, lists, sites.approvals, sites.rested_ms | {site: rested_ms}, changes)

@@ -84,6 +84,26 @@ def test_a_site_makes_ten_changes_and_then_one_an_hour(talk: SitesConversation) 
     assert not talk.problem(talk.own("ohio", 1, clients=()))
 
 
+def test_a_site_cannot_add_records_forever(talk: SitesConversation) -> None:
+    record, genesis, start_ms = talk.record, talk.genesis.hash(), talk.replicas[0].clock_ms
+
+    def change(order: SitesOrder, hours: int) -> str:
+        nonlocal record
+        stamp_ms = start_ms + hours * CHANGE_EVERY_MS
+        if not (problem := order_problem(genesis, record, order, stamp_ms, talk.verifier)):
+            record = changed_by(record, SitesSwitch("pbft", stamp_ms, order))
+        return problem or ""
+
+    *allowed, last = (change(churn(talk, n * CHANGE_EVERY_MS), n) for n in range(1, 102))
+    assert not any(allowed)
+    assert "raise its version" in last
+    assert not change(talk.own("ohio", 1, clients=(), expires_ms=2**40), 102)
+    policy = talk.policy(2)
+    assert not change(talk.approved(policy, expires_ms=2**40), 102)
+    listed = talk.listed(policy, "perth", 3, expires_ms=2**40)
+    assert not change(SitesOrder(policy, (), (listed,)), 102)
+
+
 def test_a_site_that_invents_learners_blocks_only_itself(talk: SitesConversation) -> None:
     for site in ("perth",) * 4 + ("ohio",):
         talk.send(order := talk.own(site, talk.join(), is_learning=True), 100)
