@@ -63,7 +63,11 @@ class SiteOrders:
         """Each site has its own limit, so one that invents learners blocks only itself."""
         for listed in order.lists:
             admitted = self._learners.setdefault((listed.policy, listed.site), {})
-            for member in (one.member for one in listed.members):
+            # The thief of a site's key can copy the proof of the learner that is to replace it, and
+            # list it with a false address.
+            others = (some for some in self._learners.values() if some is not admitted)
+            taken = set() if order.approvals else {key for some in others for key in some}
+            for member in (m.member for m in listed.members if m.member.identity not in taken):
                 has_room = len(admitted) < LEARNERS_PER_MEMBER * len(listed.members)
                 # A member's address changes only with the record.
                 if has_room and core.record.member_with(member.identity) is None:

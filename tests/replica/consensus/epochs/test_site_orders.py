@@ -127,6 +127,18 @@ def test_a_thief_cannot_block_the_replacement_of_a_site_key(talk: SitesConversat
     assert "not signed" in talk.problem(talk.own("perth", talk.join()))
 
 
+def test_a_thief_cannot_move_the_learner_of_the_new_site_key(talk: SitesConversation) -> None:
+    *others, perth = talk.current.sites
+    policy = talk.policy(2, sites=(*others, replace(perth, key=talk.key("new").public_key)))
+    listed = talk.listed(policy, "perth", talk.join(), by="new", is_learning=True)
+    (learner,) = listed.members
+    moved = replace(learner, member=replace(learner.member, peer="nowhere:1"))
+    theft = talk.own("perth", 3, members=(moved,), is_learning=True)
+    for order in (theft, talk.approved(policy, listed), theft):
+        talk.send(order, 100)
+    assert talk.replicas[0].peers[4] == learner.member
+
+
 def test_a_new_policy_does_not_bring_back_a_revoked_client(talk: SitesConversation) -> None:
     paris, ohio, tokyo, _ = talk.current.sites
     sites = (paris, replace(ohio, members=2), tokyo)
