@@ -134,7 +134,7 @@ def _state_mismatches(reports: Mapping[str, Report], enough: int) -> dict[str, s
     states = {
         name: (r.stable_checkpoint, r.stable_state)
         for name, r in reports.items()
-        if r.stable_checkpoint > 0
+        if r.stable_checkpoint > 0 and r.stable_state  # a new epoch has no digest at first
     }
     agreed = dict(_agreed_by(states.values(), enough))
     return {

@@ -252,6 +252,12 @@ def test_a_signed_state_unlike_the_others_is_a_fault() -> None:
     assert fault.message.startswith("demo-2: state-mismatch (checkpoint 100)")
 
 
+def test_a_member_without_a_digest_does_not_mismatch() -> None:
+    """A new epoch has no digest at first. It can start at the last checkpoint of the old one."""
+    seen = observed(report(), report(), report(stable_state=""), report())
+    assert verdicts(seen)["ByzantineFault"] == ("False", "NoEvidence")
+
+
 def test_members_at_different_checkpoints_do_not_mismatch() -> None:
     seen = observed(report(), report(), report(stable_checkpoint=0, stable_state=""), report())
     assert verdicts(seen)["ByzantineFault"] == ("False", "NoEvidence")
