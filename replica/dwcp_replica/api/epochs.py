@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable
+from time import thread_time
 from typing import Final
 
 import msgspec
@@ -25,10 +26,13 @@ from dwcp.wire.sites import SitesOrder
 from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import Host
 from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
+from dwcp_runtime.http_server import take_turn
 
 ORDER_BYTES_MAX: Final = 262_144
 REQUEST_BYTES_MAX: Final = 4096
 RECORDS_MAX: Final = 64
+REFUSAL_FACTOR: Final = 10
+"""A refused order of sites costs its sender this multiple of the time that its check took."""
 
 _decode_request: Callable[[bytes], KeyRequest] = decoder_of(KeyRequest)
 _decode_order: Callable[[bytes], AdminSwitch | SitesOrder] = decoder_of(
@@ -87,6 +91,9 @@ class EpochsHandler:
             return self._problems.json(
                 400, "malformed", f"not valid MessagePack for an order: {error}"
             )
+        began_s = thread_time()
         if (problem := self._host.order(order, learn=learn)) is not None:
+            if isinstance(order, SitesOrder):
+                await take_turn(request, 0, REFUSAL_FACTOR * (thread_time() - began_s))
             return self._problems.json(409, problem[0], problem[1])
         return web.json_response({"status": "taken"}, status=202)
