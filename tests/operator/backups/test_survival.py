@@ -57,6 +57,7 @@ KINDS = {
     0x19: (CHANGED, "frontiers of documents"),
     0x1A: (DROPPED, "votes for frontiers"),
     0x1B: (CHANGED, "the lists of a large delete, which the new cluster completes"),
+    0x1C: (CHANGED, "the sizes of the sites' prefixes, which follow the new policy, if any"),
     0x1D: (DROPPED, "the members' reports of their disks"),
     0x1F: (KEPT, "users and roles"),
 }
