@@ -18,6 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dwcp.wire import operations as wire
+from dwcp.wire import sites
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import (
     MAX_ENVELOPE_BYTES,
@@ -29,10 +30,18 @@ from dwcp.wire.envelope import (
     decode_results,
 )
 from dwcp.wire.members.failed_steps import FailureReport
-from dwcp.wire.members.switch import AdminSwitch, Switch, SwitchRequest
+from dwcp.wire.members.switch import (
+    AdminSwitch,
+    RequestedSwitch,
+    SitesSwitch,
+    Switch,
+    SwitchRequest,
+    VersionOffer,
+    VersionSwitch,
+)
 from dwcp.wire.members.volume import DiskReport
 from dwcp.wire.query import Query, QueryBody
-from dwcp.wire.records import scope_of
+from dwcp.wire.records import NO_ADMIN, AdminChange, scope_of
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.consensus.epochs.records import next_record
 from dwcp_replica.consensus.log.certificates import Membership
@@ -44,7 +53,7 @@ from dwcp_replica.node.clients.read_queue import read_query
 from dwcp_replica.node.orders import order_fault
 from dwcp_replica.store import Store
 from dwcp_replica.store.kv.watch_events import read_page, trimmed
-from support.client.members import Members
+from support.client.members import Members, signer
 from support.fuzzer.report import Report, always, brief
 from support.fuzzer.values import WIDTHS, Values, dealt
 
@@ -222,17 +231,21 @@ class _Round:
         self.stamp_ms += self.draw.choice((1, 1000, 1000, 2500, 60_000, 3_600_000, 10**10))
 
     def order(self) -> None:
-        """Check an order of the admin. If it is valid, run some requests in the next epoch."""
+        """Check a SWITCH. If it is valid, run some requests in the next epoch."""
         kind, record = next(self.orders), self.store.record
         order = self.values.of(kind, wide=self.draw.random() < 0.1)
         scope = scope_of(self.genesis, record)
         if isinstance(order, AdminSwitch):
             order = replace(order, sig=self.members.admin.sign(order.signing_bytes(scope)))
-        elif self.draw.random() < 0.8:
+        elif isinstance(order, VersionSwitch) and self.draw.random() < 0.8:
+            order = self.version_switch()
+        elif isinstance(order, SitesSwitch) and self.draw.random() < 0.8:
+            order = self.sites_switch()
+        elif isinstance(order, RequestedSwitch) and self.draw.random() < 0.8:
             valid = [SwitchRequest(record.epoch, "pbft", n, bytes(64)) for n in (2, 3)]
             more = order.requests if self.draw.random() < 0.5 else ()  # nearly always invalid
             asked = (replace(one, protocol=order.protocol) for one in (*valid, *more))
-            sign = [signer.sign for signer in self.members.signers]
+            sign = [one.sign for one in self.members.signers]
             signed = (replace(r, sig=sign[r.member % 4](r.signing_bytes(scope))) for r in asked)
             order = replace(order, requests=tuple(signed))
         if (order := _decoded(order, Switch)) is None:
@@ -248,10 +261,47 @@ class _Round:
             assert _decoded(following, type(record)), "every member can read the new record"
             self.store.enter(following)
         self.report.accepted[kind.__name__] += 1
-        for _ in range(5):
+        for _ in range(25 if following.extension else 5):
             self.request()
         usual = {"members": self.genesis.members, "clients": self.genesis.clients}
-        self.store.enter(replace(following, epoch=following.epoch + 1, **usual))
+        kept = record if following.extension else following
+        self.store.enter(replace(kept, epoch=following.epoch + 1, **usual))
+
+    def version_switch(self) -> VersionSwitch:
+        record, offers = self.store.record, []
+        for number, key in enumerate(self.members.signers):
+            offer = VersionOffer(record.epoch, record.version + 1, 0, number, bytes(64))
+            signed = offer.signing_bytes(scope_of(self.genesis, record))
+            offers.append(replace(offer, sig=key.sign(signed)))
+        return VersionSwitch(record.protocol, 0, tuple(offers))
+
+    def sites_switch(self) -> SitesSwitch:
+        """A valid first policy. Each site has one of the members, and one client."""
+        record, genesis, admin = self.store.record, self.genesis.hash(), self.members.admin
+        names, lists = tuple("wxyz"), []
+        lines = tuple(sites.Site(name, signer(name).public_key, "host:1") for name in names)
+        prefix = sites.Prefix(self.draw.choice(("", "", "a")), self.draw.choice((0, 2**30)), names)
+        policy = sites.Policy(1, lines, (prefix,), founder="w")
+        common = {"policy": policy.hash(), "expires_ms": 0}
+        clients = (self.members.client, *map(signer, ("limited", "other", "fourth")))
+        for number, (name, key) in enumerate(zip(names, clients, strict=True)):
+            member = replace(
+                self.genesis.members[number], name=f"test-{name}-0", client="https://host:2"
+            )
+            proof = self.members.signers[number].sign(sites.SiteMember(member, b"").claim())
+            client = sites.SiteClient(
+                "app", key.public_key, key.sign(sites.client_claim(name, "app"))
+            )
+            listed = sites.SiteList(
+                site=name, members=(sites.SiteMember(member, proof),), clients=(client,), **common
+            )
+            lists.append(listed.signed(genesis, signer(name)))
+        approval = sites.Approval(site="w", current=bytes(32), **common).signed(genesis, admin)
+        change = AdminChange(record.epoch + 1, NO_ADMIN, bytes(64), bytes(64))
+        change = replace(change, sig=admin.sign(change.signing_bytes(genesis)))
+        return SitesSwitch(
+            record.protocol, 0, sites.SitesOrder(policy, (approval,), tuple(lists), change)
+        )
 
     def recover(self) -> None:
         """Clear the alarms, because they refuse nearly everything."""
