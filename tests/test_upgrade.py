@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
 
 PREVIOUS = "affb33679cd1623eb450982b53b3978758e02bdc"
 """The first commit with a cluster version."""
-OLDER_FORMAT = "46d767a6f157168488229d0d00bd9a4a88bad001"
+OLDER_FORMAT = "a8bde43f48d2f1bb0b3a1d4ab760a6461d3e5493"
 FOLDERS = ("cli", "client", "console", "gateway", "operator", "replica", "runtime", "torture")
 WRITER = """
 import asyncio, json, sys, time
