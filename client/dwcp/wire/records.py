@@ -323,7 +323,8 @@ def _has_older_format(data: bytes) -> bool:
     return False
 
 
-def _format_problem(genesis: EpochRecord) -> str | None:
+def format_problem(genesis: EpochRecord) -> str | None:
+    """Why this code cannot read the cluster's data or compute its hashes, or None if it can."""
     if genesis.start_hash == start_hash(genesis.cluster_id):
         return None
     newer = (start_hash(genesis.cluster_id, number) for number in range(STATE_FORMAT + 1, 256))
@@ -371,7 +372,7 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
     # The origin is not signed by itself. Only this hash keeps it from being replaced.
     if record.previous != (ZERO_HASH if signed.origin is None else signed.origin.hash()):
         return "a genesis record must not follow another record, except its own origin"
-    if problem := _format_problem(record):
+    if problem := format_problem(record):
         return problem
     # With one key for two members, its holder would have two votes in every quorum.
     if len({m.name for m in record.members}) != n or len({m.identity for m in record.members}) != n:
