@@ -16,6 +16,7 @@ import msgspec
 
 from dwcp.crdt import Document, Resolutions, Rules, show
 from dwcp.crdt.authors import EpochAuthors
+from dwcp.crdt.image import decode_image
 from dwcp.documents._sync.strategies import choose
 from dwcp.documents.resolvers import cel_resolver
 from dwcp.wire.documents.operations import (
@@ -186,9 +187,11 @@ class _Round:
     def collect(self) -> None:
         document = self.document
         with self.report.measure("compacting a document", None, exempt=always):
-            before = document.view()
+            before, waiting = document.view(), len(document.held)
             document.collect(document.heads)
-            assert document.view() == before, "an image keeps the content"
+            assert decode_image(document.image)[1].view() == before, "an image keeps the content"
+            # Waiting operations are applied if the image covers the predecessor that they lack.
+            assert document.view() == before or len(document.held) < waiting
 
     # --- operations -------------------------------------------------------------------------------
 
