@@ -16,7 +16,7 @@ import yaml
 
 from dwcp.client import Client
 from support.cli.local import Local
-from support.cli.sites import NAMES, Site, Sites, agree, free_address, local_sites, policy_of
+from support.cli.sites import NAMES, Site, Sites, Tree, agree, free_address, local_sites, policy_of
 from support.cli.steady import REST_S, Steady
 from support.replica.ports import free_port
 
@@ -65,7 +65,7 @@ def test_mistakes_are_refused_before_anything_starts(sites: Sites) -> None:
     assert not (paris.root / "members").exists()
 
 
-def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites) -> None:
+def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_path: Path) -> None:
     paris, ohio, tokyo, perth = sites.found()
     paris.here("put", "shared/a", "hello")
     assert "hello" in perth.here("get", "shared/a")
@@ -73,6 +73,7 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites) -> No
     for command in (("put", "ohio/a", "b"), ("bench write",)):
         assert "spec.policy.prefixes" in paris.refused(*command)
     assert "no client may administer" in paris.refused("compact", "1")
+    backup = json.loads(perth.here("backup create", "--to", str(tmp_path), "-o", "json"))
     member = psutil.Process(perth.pids()["ledger-perth-0"])
     member.suspend()
     try:
@@ -90,6 +91,17 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites) -> No
     tokyo.here("put", "shared/a", "again")
     same_version = tokyo.manifest(policy=policy | {"keepHistory": "2h"})
     assert "its policy has no effect" in tokyo.here("up", "-f", same_version)
+    check_that_an_old_backup_is_refused(tokyo, backup)
+
+
+def check_that_an_old_backup_is_refused(site: Site, old: Tree) -> None:
+    site.here("down")
+    new = site.root.with_name("new")
+    recover = ("recover", "--backup", old["file"], "--to", str(new))
+    assert f"ends at entry {old['index']}, but this site can prove" in site.refused(*recover)
+    assert not new.exists()
+    site.here(*recover, "--lose-above", str(old["index"]))
+    assert (new / "site.key").exists()
 
 
 @pytest.mark.e2e
@@ -202,13 +214,19 @@ async def test_a_cluster_grows_to_four_sites(sites: Sites, tell: Callable[[str],
 @pytest.mark.e2e
 def test_sites_recover_from_a_lost_quorum(sites: Sites, tmp_path: Path) -> None:
     old = sites.found()
+    old[3].here("down")
     old[0].here("put", "shared/a", "hello")
     for site in reversed(old):
         site.here("down")
     options = ("--volumes", str(old[0].root / "members"), "--to", str(tmp_path), "-o", "json")
     backup = json.loads(old[0].here("backup create", *options))
-    source = {"backup": {"file": backup["file"], "genesisHash": backup["genesis"]}}
-    new = [sites.add(name, bootstrap=source) for name in ("paris", "ohio", "lima", "oslo")]
+    new = [sites.new("paris"), sites.new("perth")]
+    for before, site in zip((old[0], old[3]), new, strict=True):
+        before.here("recover", "--backup", backup["file"], "--to", str(site.root))
+        manifest = site.root.with_suffix(".recovered.yaml")
+        assert before.line["key"] in site.here("up", "-f", str(manifest))
+        site.spec, site.line = yaml.safe_load(manifest.read_text())["spec"], before.line
+    new += [sites.add(name, bootstrap=new[0].spec["bootstrap"]) for name in ("lima", "oslo")]
     origin = yaml.safe_load(new[0].create_key()["origin"])["origin"]
     wrong = new[1].manifest(policy=policy_of(new, origin=origin | {"hash": "ab" * 32}))
     assert "does not match this backup" in new[1].refused("up", "-f", wrong)
