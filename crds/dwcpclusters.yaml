@@ -7005,6 +7005,7 @@ spec:
                       - waiting
                       - stopped
                       - unknown
+                      - vacant
                     mode:
                       description: The mode that the member reports.
                       type: string

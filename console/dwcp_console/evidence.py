@@ -70,7 +70,7 @@ async def proofs(cluster: Epochs) -> list[Proof]:
 async def _ask_quorum(http: aiohttp.ClientSession, record: EpochRecord) -> list[list[_Published]]:
     """The answers of a quorum, and of the members that follow soon. A frozen one is left out."""
     async with asyncio.TaskGroup() as tasks:
-        asked = [tasks.create_task(_ask(http, member)) for member in record.members]
+        asked = [tasks.create_task(_ask(http, member)) for member in record.filled]
         pending = set(asked)
         while len(asked) - len(pending) < quorum(len(asked), record.trust):
             _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)

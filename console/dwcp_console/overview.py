@@ -120,19 +120,19 @@ class Overview(Struct, frozen=True, rename="camel", kw_only=True):
 
 def overview(record: EpochRecord, observations: Mapping[str, Observation]) -> Overview:
     """The cluster as the members of `record` report it."""
-    observed = [observations.get(member.name, Observation()) for member in record.members]
+    observed = [observations.get(member.name, Observation()) for member in record.filled]
     reports = [one.report for one in observed if one.report is not None and one.problem is None]
     agreed, suspected = agree(record, reports), _suspected(record, reports)
     rows = tuple(
         _row(member, one, agreed, suspected.get(member.name))
-        for member, one in zip(record.members, observed, strict=True)
+        for member, one in zip(record.filled, observed, strict=True)
     )
     return Overview(
         cluster=record.cluster,
         namespace=record.namespace,
         trust=record.trust,
         protocol=record.protocol,
-        quorum=quorum(len(rows), record.trust),
+        quorum=quorum(len(record.members), record.trust),
         agreed=agreed,
         members=rows,
         links=tuple(_links(rows, reports)),
@@ -192,7 +192,7 @@ def _row(member: Member, observed: Observation, agreed: Agreed, suspicion: str |
         name=member.name,
         address=member.client,
         state="unknown" if observed.problem is None else "down",
-        reason="this place is vacant" if member.is_vacant else observed.problem,
+        reason=observed.problem,
         last_contact_ms=observed.age_ms,
     )
     if report is None or observed.problem is not None:

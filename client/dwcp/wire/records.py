@@ -209,6 +209,11 @@ class EpochRecord(Struct, frozen=True, array_like=True):
         eligible = [m for k in range(n) if (m := (self.leader + k) % n) not in self.barred]
         return eligible[(view - 1) % len(eligible)]
 
+    @property
+    def filled(self) -> tuple[Member, ...]:
+        """The members without the vacant places."""
+        return tuple(member for member in self.members if not member.is_vacant)
+
     def member_with(self, identity: bytes) -> int | None:
         """The number of the member with this key, or None."""
         return next((i for i, m in enumerate(self.members) if m.identity == identity), None)

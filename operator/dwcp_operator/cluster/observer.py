@@ -169,6 +169,7 @@ class Observer:
             MemberObserved(
                 name=member.name,
                 is_remote=True,
+                is_vacant=member.is_vacant,
                 running=not member.is_vacant,
                 endpoint="" if member.is_vacant else member.client,
                 report=reports.get(member),

@@ -76,8 +76,8 @@ class ClientView:
                     return str(error)[:MESSAGE_CHARS_MAX]
                 return report or f"{member.name} is starting"
 
-            answers = await asyncio.gather(*map(ask, record.members))
-        by_name = {m.name: answer for m, answer in zip(record.members, answers, strict=True)}
+            answers = await asyncio.gather(*map(ask, record.filled))
+        by_name = {m.name: answer for m, answer in zip(record.filled, answers, strict=True)}
         seen = situation_of(self._genesis, record, by_name, None)
         request = await self._check(record) if len(seen.good) >= quorum(seen.n) else None
         return status_of(self._genesis, record, by_name, request)
@@ -95,7 +95,7 @@ class ClientView:
                 return member.name, msgspec.to_builtins(report)
 
             record = await self._newest_record(http)
-            return dict(await asyncio.gather(*map(ask, record.members)))
+            return dict(await asyncio.gather(*map(ask, record.filled)))
 
     def _probe(self, http: aiohttp.ClientSession, member: Member) -> Probe:
         has_sites = bool(self._chain.current.extension)
@@ -135,8 +135,9 @@ def situation_of(
         MemberObserved(
             name=member.name,
             running=True,
+            is_vacant=member.is_vacant,
             endpoint=member.client,
-            report=answer if isinstance(answer := answers[member.name], Report) else None,
+            report=answer if isinstance(answer := answers.get(member.name), Report) else None,
         )
         for member in record.members
     )
@@ -171,7 +172,7 @@ def status_of(
     if "Available" in doubts:
         summary = "Unknown"
     elif silent and summary.endswith(" down"):
-        summary = f"{seen.n - len(silent)} of {seen.n} members answer"
+        summary = f"{len(answers) - len(silent)} of {len(answers)} members answer"
     return {
         "cluster": record.cluster,
         "namespace": record.namespace,
@@ -199,9 +200,9 @@ def _doubts(
     seen: Situation, silent: Mapping[str, str], request: RequestResult | None
 ) -> dict[str, dict[str, str]]:
     """What differs in the conditions that a client cannot decide, by their type."""
-    need, votes = quorum(seen.n), f"{len(seen.good)} of {seen.n} members are seen to vote"
+    need, votes = quorum(seen.n), f"{len(seen.good)} of {len(seen.filled)} members are seen to vote"
     why = {}
-    could_vote = len(seen.good) + len(silent) >= need or seen.n - len(silent) < need
+    could_vote = len(seen.good) + len(silent) >= need or len(seen.filled) - len(silent) < need
     if silent and len(seen.good) <= need and could_vote:
         maybe = f"{', '.join(silent)} may be down, or not reachable from this machine"
         why["QuorumAtRisk"] = f"{votes}, and {need} are needed: {maybe}"

@@ -178,10 +178,7 @@ class _Start:
         now = time.monotonic()
         if self._stragglers_until is None:
             self._stragglers_until = min(now + STRAGGLERS_S, self.deadline - 1.0)
-        vacant = status.policy.vacant if status.policy else 0
-        return (
-            status.ready_replicas + vacant == len(status.members) or now >= self._stragglers_until
-        )
+        return not _not_ready(status) or now >= self._stragglers_until
 
     def progress(self) -> str:
         """Describe which members the start is waiting for, and how much time is left."""
@@ -192,7 +189,7 @@ class _Start:
             return f"{line}: {status.policy.pending}"
         if status is None or not status.members:
             return line
-        missing = [member.name for member in status.members if not member.ready]
+        missing = _not_ready(status)
         line += f": {status.ready_replicas} of {len(status.members)} members are ready"
         return f"{line}; not ready: {', '.join(missing)}" if missing else line
 
@@ -205,6 +202,10 @@ class _Start:
 
 
 _SERVING: Final = (Reason.REQUESTS_SUCCEED, Reason.STORE_FULL)
+
+
+def _not_ready(status: ClusterStatus) -> list[str]:
+    return [one.name for one in status.members if not one.ready and one.role != "vacant"]
 
 
 def _is_new(layout: Layout) -> bool:

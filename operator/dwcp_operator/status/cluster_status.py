@@ -71,7 +71,7 @@ def cluster_status(
         leader=agreed.primary,
         ready=f"{ready}/{seen.n}",
         ready_replicas=ready,
-        replicas=len([m for m in members if m.role != "stopped"]),
+        replicas=len([m for m in members if m.role not in ("stopped", "vacant")]),
         selector=f"{SELECTOR_LABEL}={seen.desired.cluster}",
         cluster_id=cluster_id,
         genesis_hash=genesis.hash.hex() if genesis is not None else None,
@@ -140,6 +140,8 @@ def _skew_s(skew_ms: int | None) -> int | None:
 
 
 def _member(seen: Situation, number: int, member: MemberObserved) -> MemberStatus:
+    if member.is_vacant:
+        return MemberStatus(name=member.name, id=number, role="vacant", endpoint="", ready=False)
     report, revision = member.report, member.revision or None
     if report is None:
         return MemberStatus(

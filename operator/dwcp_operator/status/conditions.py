@@ -123,6 +123,11 @@ class Situation:
         return len(self.desired.members)
 
     @property
+    def filled(self) -> list[str]:
+        """The members' names without the vacant places, which count only for the quorum."""
+        return [name for name in self.desired.members if not self.observed.member(name).is_vacant]
+
+    @property
     def begun(self) -> bool:
         """True once the genesis is published: from then on a missing member is a fault."""
         return self.observed.genesis is not None and self.observed.genesis.published
@@ -148,7 +153,7 @@ def with_planned(seen: Situation, previous: tuple[Condition, ...]) -> Situation:
     takes longer than spec.upgrade.stepDeadline.
     """
     was = next((c.reason for c in previous if (c.type, c.status) == ("Degraded", "False")), None)
-    members = [seen.observed.member(name) for name in seen.desired.members]
+    members = [seen.observed.member(name) for name in seen.filled]
     missing = [m for m in members if not m.ready]
     rolling = seen.desired.rolling
     is_late = any(max(m.unready_for_ms, m.steady_for_ms) >= rolling.deadline_ms for m in missing)
@@ -196,17 +201,17 @@ def condition(
 
 def summary(seen: Situation) -> str:
     """The cluster's health in a few words: the worst thing first."""
-    down = sum(not seen.observed.member(name).ready for name in seen.desired.members)
+    down = sum(not seen.observed.member(name).ready for name in seen.filled)
     if seen.desired.paused:
         return "Paused"
     if not seen.begun:
         return f"Cannot start: {cause[0]}" if (cause := _causes(seen)) else "Starting"
     if seen.hibernates:
-        return "Hibernating" if down < seen.n else "Hibernated"
+        return "Hibernating" if down < len(seen.filled) else "Hibernated"
     if seen.planned is Reason.STARTING_MEMBERS and not _causes(seen):
         return "Starting"
     if len(seen.good) < quorum(seen.n):
-        return f"No quorum: {len(seen.good)} of {seen.n} members vote"
+        return f"No quorum: {_votes(seen)}{_vacancies(seen)}"
     if (request := seen.observed.request) is None or (request.problem and request.was_sent):
         return "Starting" if request is None else "Requests fail"
     if _is_corrupt(seen):
@@ -230,7 +235,17 @@ def _summary_while_available(seen: Situation, down: int) -> str:
     acts = [step for step in seen.steps if not isinstance(step, WaitFor)]
     if acts:
         return "Updating"
-    return "Healthy" if len(seen.good) == seen.n else f"{len(seen.good)} of {seen.n} members vote"
+    is_whole = len(seen.good) == len(seen.filled)
+    return f"Healthy{_vacancies(seen)}" if is_whole else _votes(seen)
+
+
+def _votes(seen: Situation) -> str:
+    return f"{len(seen.good)} of {len(seen.filled)} members vote"
+
+
+def _vacancies(seen: Situation) -> str:
+    count = seen.n - len(seen.filled)
+    return f" ({count} of {seen.n} places vacant)" if count else ""
 
 
 def _members(count: int) -> str:
@@ -254,7 +269,7 @@ def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
 
 
 def _available(seen: Situation) -> Verdict:
-    votes = f"{len(seen.good)} of {seen.n} members vote"
+    votes = _votes(seen)
     need = quorum(seen.n)
     if not seen.begun:
         return "False", Reason.BOOTSTRAPPING, "the members have not yet agreed on the genesis"
@@ -351,7 +366,7 @@ def _degraded(seen: Situation) -> Verdict:
         return _degraded_during_bootstrap(seen)
     if seen.hibernates:
         return "False", Reason.HIBERNATED, _HIBERNATED
-    missing = [name for name in seen.desired.members if not seen.observed.member(name).ready]
+    missing = [name for name in seen.filled if not seen.observed.member(name).ready]
     if seen.planned is Reason.STARTING_MEMBERS:
         return "False", seen.planned, "the members are starting"
     if seen.planned is not None:
@@ -360,12 +375,12 @@ def _degraded(seen: Situation) -> Verdict:
     missing += [m.name for m in seen.observed.joining if _is_silent(seen, m)]
     if missing:
         return "True", Reason.MEMBERS_NOT_READY, f"not ready: {', '.join(missing)}"
-    if absent := [name for name in seen.desired.members if name not in seen.good]:
+    if absent := [name for name in seen.filled if name not in seen.good]:
         message = f"running, but not voting now: {', '.join(absent)}"
         if any(seen.observed.member(name).failing_for_ms >= REJOIN_MS_MAX for name in absent):
             return "True", Reason.MEMBERS_NOT_READY, message
         return "False", Reason.MEMBERS_REJOINING, message
-    return "False", Reason.ALL_READY, f"all {seen.n} members are ready"
+    return "False", Reason.ALL_READY, f"all {len(seen.filled)} members are ready{_vacancies(seen)}"
 
 
 def _is_silent(seen: Situation, joining: MemberObserved) -> bool:
@@ -454,7 +469,7 @@ def _quorum_at_risk(seen: Situation) -> Verdict:
         return (
             "True",
             Reason.NO_SPARE,
-            "losing one more member would stop writes: do not restart any",
+            f"losing one more member would stop writes{_vacancies(seen)}: do not restart any",
         )
     return "False", Reason.SPARE, f"writes continue if up to {spare} of the voting members fail"
 

@@ -6,6 +6,7 @@ only on the median of the reports in the log.
 
 from __future__ import annotations
 
+import math
 from contextlib import suppress
 from typing import Any, Final
 
@@ -30,7 +31,7 @@ async def fetch_reports(chain: RecordChain) -> dict[str, StatusView]:
     """The verified status of each current member that answers, by name."""
     reports: dict[str, StatusView] = {}
     async with open_session(timeout=aiohttp.ClientTimeout(total=ASK_S_MAX)) as http:
-        questions = (ask(http, chain.genesis, member) for member in chain.current.members)
+        questions = (ask(http, chain.genesis, member) for member in chain.current.filled)
         async with as_answered(questions) as answers:
             for answer in answers:
                 with suppress(NoReportError, OverflowError):
@@ -55,12 +56,15 @@ def links_tree(record: EpochRecord, reports: dict[str, StatusView]) -> dict[str,
 def delays_ms(record: EpochRecord, reports: dict[str, StatusView]) -> list[list[float]] | None:
     """Half of each round trip, by member number. None if neither end has measured some link."""
     names = [member.name for member in record.members]
-    rtt_us = {
+    rtt_us: dict[tuple[str, str], float] = {
         (name, peer.name): peer.rtt_us
         for name, status in reports.items()
         for peer in status.peers
         if peer.rtt_us is not None and 0 <= peer.rtt_us <= MEASURED_MS_MAX * 1000
     }
+    for place in (member.name for member in record.members if member.is_vacant):
+        for name in names:  # its votes never arrive
+            rtt_us[place, name] = rtt_us[name, place] = math.inf
     matrix = []
     for one in names:
         row = []
@@ -108,6 +112,7 @@ def predictions(record: EpochRecord, reports: dict[str, StatusView]) -> list[dic
             ranking(protocol, matrix, trust=record.trust, costs=costs_of[protocol]),
             key=lambda one: one.leader_ms,
         )
+        if not record.members[one.leader].is_vacant
     ]
 
 

@@ -89,9 +89,25 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_p
     assert tokyo.condition("SitesIndependent")["reason"] == "VacantPlaces"
     perth.wait("it knows", lambda: perth.status()["summary"] == "Evicted")
     tokyo.here("put", "shared/a", "again")
+    tokyo.here("admin client export", "default", str(tmp_path / "client"))
+    tokyo.wait("it is ready", lambda: tokyo.condition("Ready")["status"] == "True")
+    for view in (tokyo, Local(tmp_path / "client")):
+        check_that_a_place_is_vacant(view)
     same_version = tokyo.manifest(policy=policy | {"keepHistory": "2h"})
     assert "its policy has no effect" in tokyo.here("up", "-f", same_version)
     check_that_an_old_backup_is_refused(tokyo, backup)
+
+
+def check_that_a_place_is_vacant(view: Local) -> None:
+    def is_shown() -> bool:
+        status = view.status()
+        shown = {(one["type"], one["status"]) for one in status["conditions"]}
+        assert status["members"][3]["role"] == "vacant"
+        is_healthy = status["summary"] == "Healthy (1 of 4 places vacant)"
+        return is_healthy and {("Degraded", "False"), ("QuorumAtRisk", "True")} <= shown
+
+    view.wait("no member is missing", is_shown)
+    assert "vacant" not in view.here("links")
 
 
 def check_that_an_old_backup_is_refused(site: Site, old: Tree) -> None:
