@@ -512,9 +512,8 @@ def _print_status(tree: Mapping[str, Any]) -> None:
         click.echo("\nAs seen by a client. It cannot see processes, or changes that are pending.")
 
 
-def _print_sites(policy: Mapping[str, Any] | None, sites: Sequence[Mapping[str, Any]]) -> None:
-    if policy is None:
-        return
+def sites_table(sites: Sequence[Mapping[str, Any]]) -> str:
+    """The sites of a status, with the round trips between them."""
     names = [site["name"] for site in sites if site["joined"]]
 
     def row(site: Mapping[str, Any]) -> list[object]:
@@ -525,12 +524,19 @@ def _print_sites(policy: Mapping[str, Any] | None, sites: Sequence[Mapping[str, 
         return [site["name"], site["address"], ready, versions or None, applied, *trips]
 
     headings = ["SITE", "ADDRESS", "READY", "VERSION", "POLICY", *(f"TO {n}" for n in names)]
-    lines = [f"this site: {policy['line']}", f"agreed policy: {policy.get('version', 'none')}"]
+    return table(headings, map(row, sites))
+
+
+def _print_sites(policy: Mapping[str, Any] | None, sites: Sequence[Mapping[str, Any]]) -> None:
+    if policy is None:
+        return
+    lines = [f"this site: {policy['line']}"] if "line" in policy else []
+    lines += [f"agreed policy: {policy.get('version', 'none')}"]
     lines += [f"pending: {policy['pending']}"] if policy.get("pending") else []
-    lines += [f"  {change}" for change in policy["changes"]]
+    lines += [f"  {change}" for change in policy.get("changes", ())]
     problems = (site["problem"] for site in sites if site.get("problem"))
     lines += [problem for problem in problems if problem not in (policy.get("pending") or "")]
-    click.echo("\n".join([table(headings, map(row, sites)), "", *map(cell_text, lines), ""]))
+    click.echo("\n".join([sites_table(sites), "", *map(cell_text, lines), ""]))
 
 
 def _describe_term_reasons(tree: Mapping[str, Any]) -> str:

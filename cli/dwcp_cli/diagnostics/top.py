@@ -20,6 +20,7 @@ from textual.notifications import SeverityLevel
 from textual.widgets import DataTable, Footer, RichLog, Sparkline, Static
 
 from dwcp_cli import DWCP
+from dwcp_cli.cluster.lifecycle import sites_table
 from dwcp_cli.common.exit_codes import exit_on_admin_errors
 from dwcp_cli.common.options import ANY_DIRECTORY
 from dwcp_cli.common.output import cell_text
@@ -157,6 +158,7 @@ class Top(App[None]):
     CSS = """
     #summary { height: 4; padding: 0 1; }
     #members { height: auto; max-height: 50%; }
+    #sites { height: auto; max-height: 35%; padding: 1 1 0 1; text-wrap: nowrap; }
     #speed { height: 1; padding: 0 1; }
     #rates { height: 3; margin: 0 1; }
     #events { height: 1fr; border-top: solid $primary; }
@@ -176,6 +178,7 @@ class Top(App[None]):
         """The widgets, from top to bottom."""
         yield Static(id="summary")
         yield DataTable[str | Text](id="members", show_cursor=False)
+        yield Static(id="sites")
         yield Static("writes/s: measuring", id="speed")
         yield Sparkline(id="rates")
         yield RichLog(id="events", max_lines=EVENTS_SHOWN, wrap=True)
@@ -215,6 +218,10 @@ class Top(App[None]):
             problem = member.get("illness") or member.get("suspicion") or ""
             cells = (member.get(key) for key in ("role", "ready", "healthy", "lag", "appliedIndex"))
             table.add_row(member["name"], *map(cell_text, cells), Text(cell_text(problem)))
+        sites, widget = status.get("sites") or (), self.query_one("#sites", Static)
+        troubles = (cell_text(site["problem"]) for site in sites if site.get("problem"))
+        widget.update(Text("\n".join([sites_table(sites), *troubles])))
+        widget.display = bool(sites)
 
     def _show_speed(self, speed: Speed | None) -> None:
         if speed is not None and self._last is not None and speed.at_s > self._last.at_s:

@@ -24,6 +24,7 @@ from dwcp.client import client_of
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord, Member
+from dwcp.wire.sites import sites_of
 from dwcp_operator.admin.directory import load_trust
 from dwcp_operator.admin.epochs import MODES, fetch_chain
 from dwcp_operator.admin.errors import NoAnswerError, NoClusterError
@@ -42,6 +43,7 @@ from dwcp_operator.plan.observation import (
 from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.status.cluster_status import cluster_status
 from dwcp_operator.status.conditions import Reason, Situation, situation
+from dwcp_operator.status.sites import site_status
 
 CHECK_EVERY_S: Final = 10.0
 """How long a request that got through counts. Each one opens a session and adds log entries."""
@@ -167,6 +169,13 @@ def status_of(
     silent = {name: answer for name, answer in answers.items() if isinstance(answer, str)}
     doubts = _doubts(seen, silent, request)
     known = {k: v for k, v in status.manifest().items() if k not in _UNKNOWN_FIELDS}
+    if (sites := sites_of(record)) is not None:
+        policy = sites.policy
+        known["policy"] = {"version": policy.version, "vacant": policy.vacant}
+        shown = (site_status(site, sites, seen, None, None) for site in policy.sites)
+        known["sites"] = [
+            s.model_dump(mode="json", by_alias=True, exclude_none=True) for s in shown
+        ]
     unknown = {"role": "unknown", "ready": None}
     summary = status.summary
     if "Available" in doubts:

@@ -7,7 +7,7 @@ from typing import Final
 
 from dwcp.wire.members.site_rules import approvals_missing, dominance
 from dwcp.wire.quorum import faults
-from dwcp.wire.sites import Policy, Site
+from dwcp.wire.sites import Policy, Site, Sites
 from dwcp_operator.plan.notices import Notices
 from dwcp_operator.plan.site import Standing, differences
 from dwcp_operator.resource.cluster import ClusterStatus
@@ -54,7 +54,15 @@ def independence(policy: Policy | None) -> Verdict:
 
 
 def _site(site: Site, seen: Situation, notices: Notices) -> SiteStatus:
-    sites, notice = notices.standing.sites, notices.of(site)
+    notice = notices.of(site)
+    version = notice.policy.version if notice and notice.policy else None
+    return site_status(site, notices.standing.sites, seen, version, notices.problem(site))
+
+
+def site_status(
+    site: Site, sites: Sites | None, seen: Situation, version: int | None, problem: str | None
+) -> SiteStatus:
+    """A site as its members report it. `version` and `problem` follow from its notice."""
     homes = {m.member.name: one.site for one in (sites.lists if sites else ()) for m in one.members}
     joined = sites is not None and any(one.key == site.key for one in sites.policy.sites)
     names = tuple(name for name, home in homes.items() if joined and home == site.name)
@@ -63,7 +71,6 @@ def _site(site: Site, seen: Situation, notices: Notices) -> SiteStatus:
     for peer, trip_us in (pair for report in reports for pair in report.round_trips_us.items()):
         if (home := homes.get(peer, site.name)) != site.name:
             trips_us[home] = min(trip_us, trips_us.get(home, trip_us))
-    problem = notices.problem(site)
     if any(name in seen.agreed.faulty for name in names):
         problem = "has a member that is proven to lie: consider evicting the site"
     return SiteStatus(
@@ -73,7 +80,7 @@ def _site(site: Site, seen: Situation, notices: Notices) -> SiteStatus:
         members=names,
         ready=sum(name in seen.good for name in names),
         versions=tuple(sorted({report.version for report in reports})),
-        policy_version=notice.policy.version if notice and notice.policy else None,
+        policy_version=version,
         round_trips_us=trips_us,
         problem=problem and plain(f"{site.name} {problem}"),
     )

@@ -103,6 +103,7 @@ def check_that_a_place_is_vacant(view: Local) -> None:
         status = view.status()
         shown = {(one["type"], one["status"]) for one in status["conditions"]}
         assert status["members"][3]["role"] == "vacant"
+        assert [site["name"] for site in status["sites"]] == ["ohio", "paris", "tokyo"]
         is_healthy = status["summary"] == "Healthy (1 of 4 places vacant)"
         return is_healthy and {("Degraded", "False"), ("QuorumAtRisk", "True")} <= shown
 
@@ -160,6 +161,7 @@ def test_a_site_manages_its_own_members_and_clients(sites: Sites, tmp_path: Path
     assert "TO OHIO" in paris.here("status")
     assert "ledger-ohio-1" in paris.here("links")
     assert "ledger-ohio-1" in Local(tmp_path / "default").names()
+    assert "TO OHIO" in Local(tmp_path / "default").here("status")
 
 
 @pytest.mark.e2e

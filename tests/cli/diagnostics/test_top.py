@@ -14,6 +14,7 @@ from textual.widgets import DataTable, RichLog, Static
 from dwcp_cli.diagnostics.top import LocalSource, Top, top
 from dwcp_operator.diagnostics.speed import ask_speed
 from dwcp_operator.diagnostics.status import resource_status
+from dwcp_operator.resource.sites import SiteStatus
 
 STATUS = {
     "cluster": "demo",
@@ -52,6 +53,16 @@ async def test_top_shows_members_events_and_problems(tmp_path: Path) -> None:
         await pilot.press("r")
         await pilot.pause()
         assert not app.workers, "a restart begins only when the key is pressed again"
+
+
+async def test_top_shows_the_sites(tmp_path: Path) -> None:
+    site = SiteStatus(name="ohio", address="[::1]:7000", joined=True, problem="ohio says [/x]")
+    (tmp_path / "supervisor.log").touch()
+    app = Top(Showing(tmp_path, STATUS | {"sites": [site.model_dump(by_alias=True)]}))
+    async with app.run_test():
+        shown = str(app.query_one("#sites", Static).render())
+    for words in ("TO OHIO", "[::1]:7000", "ohio says [/x]"):
+        assert words in shown
 
 
 async def test_a_members_text_is_not_read_as_markup(tmp_path: Path) -> None:
