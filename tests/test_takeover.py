@@ -12,11 +12,11 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-import aiohttp
 import pytest
 from msgspec.structs import replace
 
 from dwcp import Client, errors
+from dwcp._net.http import open_session
 from dwcp.wire.operations import Failure, LeaseGrantRequest
 from dwcp.wire.sites import Prefix, SiteMember, SitesOrder
 from support.cli.attacker import HOSTILE, KEYS, Attacker, flooding, lying_member
@@ -117,7 +117,7 @@ async def attack(honest: Sequence[Site], hostile: Site) -> None:
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
         clients = [await enter(Client.from_directory(s.root, deadline_ms=30_000)) for s in honest]
-        paris, attacker = clients[0], Attacker(hostile.root, await enter(aiohttp.ClientSession()))
+        paris, attacker = clients[0], Attacker(hostile.root, await enter(open_session()))
         before = await writes_per_s(clients)
         stack.enter_context(lying_member(hostile))
         await forge_orders(attacker)

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from dwcp import errors
+from dwcp._net.http import Connector
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.health import probes_runner
@@ -69,7 +70,7 @@ async def serving(files: TlsFiles) -> AsyncIterator[Ports]:
         probes = HttpServer(probes_runner(gateway.backend, metrics, KubeletProbes(lambda: False)))
         stack.push_async_callback(probes.close)
         probes_url = f"http://127.0.0.1:{await probes.start('127.0.0.1', 0)}"
-        http = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
+        http = aiohttp.ClientSession(connector=Connector(force_close=True))
         yield Ports(await stack.enter_async_context(http), f"https://127.0.0.1:{port}", probes_url)
 
 

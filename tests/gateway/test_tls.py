@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives import serialization
 from msgspec.structs import replace
 
 from dwcp import errors
+from dwcp._net.http import open_session
 from dwcp.wire.operations import Access, Grant
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer
@@ -91,7 +92,7 @@ async def test_a_renewed_certificate_is_served_without_a_restart(
     authority = Authority(tmp_path)
     files = authority.issue("gateway")
     trust = ssl.create_default_context(cafile=tmp_path / "ca.crt")
-    async with secured(files) as port, aiohttp.ClientSession() as http:
+    async with secured(files) as port, open_session() as http:
         url = f"https://127.0.0.1:{port}/version"
         async with http.get(url, ssl=trust) as response:
             assert response.status == 200
@@ -141,7 +142,7 @@ async def test_only_certificates_of_the_client_authority_are_accepted(tmp_path: 
     stranger = Authority(tmp_path / "other").issue("stranger")
     files = replace(authority.issue("gateway"), authority=tmp_path / "ca.crt")
     user = authority.issue("user")
-    async with secured(files) as port, aiohttp.ClientSession() as http:
+    async with secured(files) as port, open_session() as http:
         url = f"https://127.0.0.1:{port}/version"
         for pair in (None, stranger):
             trust = ssl.create_default_context(cafile=tmp_path / "ca.crt")

@@ -4,40 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from typing import Final
 
 import aiohttp
 import msgspec
 
-from dwcp._net.http import Resolver, open_session
+from dwcp._net.http import Connector, open_session
 from dwcp._net.http_body import read_body
 from dwcp._session.epoch_follower import ASK_S_MAX
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord, Records
 from dwcp.wire.records import Member
 
-TLS_END_S: Final = 0.02
-"""A TLS transport finishes closing in later iterations of the loop, without a notification."""
 RECORDS_BYTES_MAX: Final = 4 * 1024 * 1024
 
 _decode_records: Callable[[bytes], Records] = decoder_of(Records)
 
 
-@asynccontextmanager
-async def http_session() -> AsyncIterator[aiohttp.ClientSession]:
+def http_session() -> aiohttp.ClientSession:
     """An HTTP session for one-off requests.
 
     Connections and addresses aren't reused: a replaced Pod has a new address under the same name.
     """
-    # With `force_close`, a connection would wait for the end of TLS after the session has closed.
-    connector = aiohttp.TCPConnector(keepalive_timeout=0, use_dns_cache=False, resolver=Resolver())
-    try:
-        async with open_session(connector=connector) as http:
-            yield http
-    finally:
-        await asyncio.sleep(TLS_END_S)
+    return open_session(Connector(keepalive_timeout=0, use_dns_cache=False))
 
 
 async def records_of(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
+from weakref import WeakSet
 
 import aiohttp
 from aiohttp.abc import AbstractResolver
@@ -18,7 +18,7 @@ WEBSOCKET_BYTES_MAX: Final = 1024
 """In a second. Only members open WebSockets here, and receive only a challenge and pings."""
 
 
-class Resolver(AbstractResolver):
+class _Resolver(AbstractResolver):
     """Lets aiohttp look up names with `resolve`."""
 
     async def resolve(self, host: str, port: int = 0, family: int = 0) -> list[Any]:  # noqa: ARG002
@@ -38,7 +38,48 @@ class Resolver(AbstractResolver):
         """There is nothing to close."""
 
 
-class _LimitedHandler(ResponseHandler):
+class Connector(aiohttp.TCPConnector):
+    """Leaves no socket open when it closes. `options` are those of `aiohttp.TCPConnector`.
+
+    aiohttp forgets a connection as soon as it starts to close it, as after a timeout. But TLS then
+    waits up to 30 s for the other side, and the socket leaks if the event loop ends first.
+    """
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(resolver=_Resolver(), **options)
+        self.handler = _Handler
+        self.connected: WeakSet[_Handler] = WeakSet()
+        """Weak, because uvloop does not call `connection_lost` if connecting is cancelled."""
+        # aiohttp has no public way to choose the protocol.
+        self._factory = cast("Any", lambda: self.handler(self))
+
+    async def close(self, **options: Any) -> None:
+        """Abort all connections, including those that are closing."""
+        while self.connected:
+            self.connected.pop().abort_transport()
+        await super().close(**options)
+
+
+class _Handler(ResponseHandler):
+    """Stays known to its connector until the socket is closed."""
+
+    def __init__(self, connector: Connector) -> None:
+        super().__init__(asyncio.get_running_loop())
+        self._connector = connector
+
+    def connection_made(self, transport: Any) -> None:
+        super().connection_made(transport)
+        self.abort_transport = transport.abort  # `close` resets `self.transport`
+        self._connector.connected.add(self)
+        if self._connector.closed:
+            transport.abort()
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._connector.connected.discard(self)
+        super().connection_lost(exc)
+
+
+class _LimitedHandler(_Handler):
     """Ends a connection at the second answer to a request, or at a flood on a WebSocket.
 
     aiohttp would keep any number of answers, and block the loop to answer any number of pings.
@@ -78,7 +119,7 @@ class _LimitedHandler(ResponseHandler):
             self.transport.abort()
 
 
-def open_session(**options: Any) -> aiohttp.ClientSession:
+def open_session(connector: Connector | None = None, **options: Any) -> aiohttp.ClientSession:
     """Open an aiohttp session that follows no redirects, also in WebSocket handshakes.
 
     `options` are those of `aiohttp.ClientSession`. A redirect raises `aiohttp.ClientError`.
@@ -86,13 +127,13 @@ def open_session(**options: Any) -> aiohttp.ClientSession:
     # aiohttp has `allow_redirects` only for single requests, and middlewares only since 3.12.
     hooks = aiohttp.TraceConfig()
     hooks.on_request_redirect.append(_refuse_redirect)
-    if "connector" not in options:
-        options["connector"] = aiohttp.TCPConnector(resolver=Resolver())
-    # aiohttp has no public way to choose the protocol.
-    options["connector"]._factory = partial(_LimitedHandler, asyncio.get_running_loop())
+    connector = connector or Connector()
+    connector.handler = _LimitedHandler
     # A member could set cookies for a whole domain, and so change the requests to other members.
     cookies = aiohttp.DummyCookieJar()
-    return aiohttp.ClientSession(trace_configs=[hooks], cookie_jar=cookies, **options)
+    return aiohttp.ClientSession(
+        connector=connector, trace_configs=[hooks], cookie_jar=cookies, **options
+    )
 
 
 async def _refuse_redirect(

@@ -116,7 +116,9 @@ class WebSocket(asyncio.Protocol):
         try:
             await loop.create_connection(lambda: self, *address, ssl=tls, server_hostname=name)
         except BaseException:
-            self._transport = None  # uvloop has closed it, and won't call `connection_lost`
+            if self._transport is not None:
+                self._transport.abort()  # TLS would wait for the replica to close its side
+            self._transport = None  # uvloop won't call `connection_lost`
             raise
 
     def _check_certificate(self, certificate: bytes) -> None:

@@ -98,12 +98,25 @@ class ClientConnection(Connection):
 
     def __init__(self) -> None:
         super().__init__(lambda _stream: None)
+        self._is_connected = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the preface, and our settings after it."""
         super().connection_made(transport)
+        self._is_connected = True
         self.transport.write(http2.PREFACE)
         self._flush()  # if connecting is cancelled now, uvloop closes the transport without notice
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Fail all calls."""
+        self._is_connected = False
+        super().connection_lost(exc)
+
+    def abort(self) -> None:
+        """Close at once. TLS would wait for the server to close its side."""
+        if self._is_connected:
+            self.close()
+            self.transport.abort()
 
     @property
     def usable(self) -> bool:
@@ -177,7 +190,7 @@ class Channel:
     async def close(self) -> None:
         """Close the connection."""
         if self._connection is not None:
-            self._connection.close()
+            self._connection.abort()
 
     async def call(
         self, name: str, request: Message, token: str = "", *, limited: bool = True
@@ -226,14 +239,20 @@ class Channel:
             try:
                 tls = self._tls() if url.scheme == "https" else None
                 async with asyncio.timeout(CONNECT_S):
-                    _, connection = await asyncio.get_running_loop().create_connection(
-                        ClientConnection, url.hostname or "", url.port or 2379, ssl=tls
-                    )
+                    return await _open(url.hostname or "", url.port or 2379, tls)
             except OSError as error:  # includes TimeoutError and ssl.SSLError
                 problems.append(f"{endpoint}: {str(error) or 'no answer'}")
-            else:
-                return connection
         raise errors.NotExecuted(f"can't connect to {'; '.join(problems)}")
+
+
+async def _open(host: str, port: int, tls: ssl.SSLContext | None) -> ClientConnection:
+    connection = ClientConnection()
+    try:
+        await asyncio.get_running_loop().create_connection(lambda: connection, host, port, ssl=tls)
+    except BaseException:
+        connection.abort()
+        raise
+    return connection
 
 
 async def _send_all(

@@ -14,7 +14,7 @@ import aiohttp
 import msgspec
 from aiohttp import ClientWebSocketResponse, WSMsgType
 
-from dwcp._net.http import Resolver, open_session
+from dwcp._net.http import Connector, open_session
 from dwcp.wire.members.peer import MAX_FRAME_BYTES, PeerMessage, encode_message
 from dwcp.wire.records import Member
 from dwcp_replica.consensus.modes.meter import TcpSample
@@ -193,9 +193,7 @@ class PeerLink:
         """Dial and serve one connection; return why it ended, as a reason code."""
         # The certificate from the epoch record is the only proof that we reach this member, and not
         # someone who has taken its address.
-        connector = aiohttp.TCPConnector(
-            ssl=aiohttp.Fingerprint(self._peer.certificate), force_close=True, resolver=Resolver()
-        )
+        connector = Connector(ssl=aiohttp.Fingerprint(self._peer.certificate), force_close=True)
         try:
             async with open_session(connector=connector, ws_response_class=_PeerSocket) as session:
                 async with asyncio.timeout(HELLO_TIMEOUT_S):

@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-import aiohttp
 import pytest
 
 from dwcp import Client
+from dwcp._net.http import open_session
 from dwcp.wire.operations import AlarmRequest
 from dwcp_cli.diagnostics.top import ClientSource
 from dwcp_operator.cluster import observer, request_check
@@ -106,7 +106,7 @@ async def test_an_old_answer_of_a_member_does_not_count(
     genesis = Genesis(platform)
     genesis.refresh()
     name, pid = next(iter(shared.pids().items()))
-    async with aiohttp.ClientSession() as http:
+    async with open_session() as http:
         members = observer.Observer(platform, genesis, http)
         monkeypatch.setattr(observer, "PATIENCE_S", 0.2)
         with frozen(pid):

@@ -12,6 +12,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from dwcp._net.http import open_session
 from dwcp.wire.records import Origin
 from dwcp_operator.backups.server import serve_backup
 from dwcp_operator.kube import restore
@@ -78,7 +79,7 @@ async def test_only_members_download_the_backup_and_only_from_its_server(tmp_pat
         for source, tls in ((url, None), (url.replace("https", "http"), member)):
             with pytest.raises(RestoreError, match="use an https URL"):
                 await download(source, tls)
-        async with aiohttp.ClientSession(raise_for_status=True) as http:
+        async with open_session(raise_for_status=True) as http:
             for scheme in ("http", "https"):
                 for number in (port, origin_port):
                     with pytest.raises(aiohttp.ClientError):
@@ -89,7 +90,7 @@ async def test_the_operator_believes_only_the_real_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     backup = {"claim": "backups", "file": "old.dwcpbackup", "genesisHash": HASH.hex()}
-    async with serving() as (server, api), aiohttp.ClientSession() as http:
+    async with serving() as (server, api), open_session() as http:
         server.put("persistentvolumeclaims", {"metadata": {"name": "backups", "namespace": "shop"}})
         server.put("dwcpclusters", resource(bootstrap={"backup": backup}))
         await rounds(reconciler(api, http), 3)
@@ -109,7 +110,7 @@ async def test_the_operator_believes_only_the_real_server(
 
 async def test_keys_that_members_cannot_mount_are_replaced() -> None:
     backup = {"claim": "backups", "file": "old.dwcpbackup", "genesisHash": HASH.hex()}
-    async with serving() as (server, api), aiohttp.ClientSession() as http:
+    async with serving() as (server, api), open_session() as http:
         server.put("dwcpclusters", resource(bootstrap={"backup": backup}))
         place = ("secrets", "shop", subject().restore_secret)
         await rounds(reconciler(api, http), 1)

@@ -13,6 +13,7 @@ from aiohttp import web
 
 from dwcp import errors
 from dwcp._client.directory import trust_in
+from dwcp._net.http import open_session
 from dwcp._net.tls import pinned
 from dwcp.client import Client
 from dwcp.wire.records import SignedGenesis
@@ -134,7 +135,7 @@ async def answers(cluster: Tasks, trust: ssl.SSLContext | aiohttp.Fingerprint) -
     """Whether the first member's certificate is trusted."""
     try:
         async with (
-            aiohttp.ClientSession() as http,
+            open_session() as http,
             http.get(f"{cluster.places[0].url}/healthz", ssl=trust),
         ):
             return True
@@ -195,9 +196,9 @@ async def test_a_member_without_a_certificate_answers_probes_over_tls() -> None:
     await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=temporary_context("a-0")).start()
     try:
         url = f"https://127.0.0.1:{runner.addresses[0][1]}/healthz"
-        async with aiohttp.ClientSession() as http, http.get(url, ssl=False) as response:
+        async with open_session() as http, http.get(url, ssl=False) as response:
             assert response.status == 200
-        async with aiohttp.ClientSession() as http:
+        async with open_session() as http:
             with pytest.raises(aiohttp.ClientSSLError):
                 await http.get(url)
     finally:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from dwcp import Client
 from dwcp._client.calls import driver_of
+from dwcp._net.http import Connector
 from dwcp.wire.envelope import Rejected
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest
@@ -73,7 +74,7 @@ async def test_reads_need_no_vacant_place_and_other_sites_get_no_replays_or_metr
         assert "vacant-0" not in [peer["name"] for peer in (await http.status(place))["peers"]]
         assert isinstance(await http.post(place, raw.query(RangeRequest(b"k"))), Rejected)
         assert (await http.call("GET", f"{place.url}/metrics"))[0] == 200
-        elsewhere = aiohttp.TCPConnector(local_addr=("127.0.0.2", 0), ssl=False)
+        elsewhere = Connector(local_addr=("127.0.0.2", 0), ssl=False)
         async with (
             aiohttp.ClientSession(connector=elsewhere) as other,
             other.get(f"{place.url}/metrics") as response,

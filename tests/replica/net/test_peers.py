@@ -11,6 +11,7 @@ import aiohttp
 import msgspec
 import pytest
 
+from dwcp._net.http import open_session
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp.wire.hello import Challenge, Hello
@@ -129,7 +130,7 @@ async def test_another_key_is_refused_by_the_server(pair: Pair) -> None:
 async def _hello(pair: Pair, frame: bytes | str | None) -> int | None:
     """Dial manually and send `frame` as the hello. Return the close code."""
     async with (
-        aiohttp.ClientSession() as session,
+        open_session() as session,
         session.ws_connect(f"wss://127.0.0.1:{pair.port}{PEER_PATH}", ssl=client_context()) as ws,
     ):
         challenge = await ws.receive_bytes(timeout=5)
@@ -205,7 +206,7 @@ async def test_malformed_frames_are_dropped_and_oversized_ones_close_the_connect
 ) -> None:
     async with (
         pair.listener() as listener,
-        aiohttp.ClientSession() as session,
+        open_session() as session,
         session.ws_connect(f"wss://127.0.0.1:{pair.port}{PEER_PATH}", ssl=client_context()) as ws,
     ):
         await ws.send_bytes(pair.hello(await ws.receive_bytes(timeout=5)))
@@ -237,7 +238,7 @@ async def test_a_frame_at_the_limit_passes_and_one_above_is_not_sent(pair: Pair)
 async def test_the_newer_connection_of_a_member_replaces_the_older(pair: Pair) -> None:
     async with (
         pair.listener() as listener,
-        aiohttp.ClientSession() as session,
+        open_session() as session,
         session.ws_connect(f"wss://127.0.0.1:{pair.port}{PEER_PATH}", ssl=client_context()) as old,
     ):
         await old.send_bytes(pair.hello(await old.receive_bytes(timeout=5)))
@@ -273,7 +274,7 @@ async def test_the_peer_port_refuses_tls_1_2(pair: Pair) -> None:
     old.check_hostname = False
     old.verify_mode = ssl.CERT_NONE
     old.maximum_version = ssl.TLSVersion.TLSv1_2
-    async with pair.listener(), aiohttp.ClientSession() as session:
+    async with pair.listener(), open_session() as session:
         with pytest.raises(aiohttp.ClientConnectorError):
             await session.ws_connect(f"wss://127.0.0.1:{pair.port}{PEER_PATH}", ssl=old)
 
@@ -284,7 +285,7 @@ async def test_a_hello_made_for_another_member_is_refused(pair: Pair) -> None:
     other = pair.local(2)
     async with (
         Listener(other, pair.keys[2], pair.port) as listener,
-        aiohttp.ClientSession() as session,
+        open_session() as session,
         session.ws_connect(f"wss://127.0.0.1:{pair.port}{PEER_PATH}", ssl=client_context()) as ws,
     ):
         await ws.send_bytes(pair.hello(await ws.receive_bytes(timeout=5)))

@@ -11,6 +11,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from dwcp._net.http import Connector, open_session
 from dwcp_replica.frames import HELLO_BYTES_MAX, FrameSocket, encode_frames
 from dwcp_replica.net.hello import PEER_PATH
 from dwcp_replica.net.tls import client_context
@@ -32,7 +33,7 @@ async def test_strangers_do_not_keep_a_member_out(
 
     url = f"wss://127.0.0.1:{pair.port}{PEER_PATH}"
     async with pair.listener() as listener, AsyncExitStack() as strangers:
-        session = await strangers.enter_async_context(aiohttp.ClientSession())
+        session = await strangers.enter_async_context(open_session())
         for _ in range(32):
             ws = await session.ws_connect(url, ssl=client_context())
             strangers.push_async_callback(ws.close)
@@ -49,10 +50,10 @@ async def test_strangers_do_not_evict_a_members_handshake(
     pair = Pair(tmp_path)
 
     url = f"wss://127.0.0.1:{pair.port}{PEER_PATH}"
-    elsewhere = aiohttp.TCPConnector(local_addr=("127.0.0.2", 0))
+    elsewhere = Connector(local_addr=("127.0.0.2", 0))
     async with (
         pair.listener() as listener,
-        aiohttp.ClientSession() as session,
+        open_session() as session,
         aiohttp.ClientSession(connector=elsewhere) as strangers,
         session.ws_connect(url, ssl=client_context()) as member,
     ):
@@ -72,7 +73,7 @@ async def test_a_large_first_frame_is_refused_by_its_header(
     url = f"wss://127.0.0.1:{pair.port}{PEER_PATH}"
     async with (
         pair.listener() as listener,
-        aiohttp.ClientSession() as session,
+        open_session() as session,
         session.ws_connect(url, ssl=client_context()) as ws,
     ):
         await ws.receive_bytes(timeout=5)

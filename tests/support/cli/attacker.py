@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from dwcp import Client, errors
 from dwcp._client.directory import read_directory
 from dwcp._net.fetch_records import records_of
+from dwcp._net.http import Connector
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.operations import PutRequest
@@ -156,7 +157,7 @@ async def _repeat(call: Callable[[], Awaitable[object]]) -> None:
 async def _flood(root: Path) -> None:
     """Each client sends small, many and large writes and expensive reads, besides bad orders."""
     puts = [PutRequest(b"shared/flood/%d" % number) for number in range(500)]
-    elsewhere = aiohttp.TCPConnector(local_addr=("127.0.0.2", 0))
+    elsewhere = Connector(local_addr=("127.0.0.2", 0))
     async with aiohttp.ClientSession(connector=elsewhere) as http, AsyncExitStack() as stack:
         attacker = Attacker(root, http)
         await attacker.follow()

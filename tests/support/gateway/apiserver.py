@@ -15,6 +15,7 @@ import aiohttp
 from cryptography.hazmat.primitives.asymmetric.rsa import generate_private_key
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
+from dwcp._net.http import Connector
 from support.replica.ports import free_port
 
 OBJECTS: Final = 5000
@@ -136,7 +137,7 @@ async def serving(binary: Path, place: Path, store: str) -> AsyncIterator[Api]:
         program(place / "apiserver.log", *api_server(binary, place, port, store)),
         aiohttp.ClientSession(
             f"https://127.0.0.1:{port}",
-            connector=aiohttp.TCPConnector(ssl=False),
+            connector=Connector(ssl=False),
             headers={"Authorization": f"Bearer {TOKEN}"},
         ) as http,
     ):

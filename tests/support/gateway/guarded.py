@@ -14,6 +14,7 @@ from typing import Any
 import aiohttp
 import msgspec
 
+from dwcp._net.http import Connector
 from dwcp.client import Client
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Access, Grant
@@ -135,7 +136,7 @@ class Cluster:
         runner = JsonServer(backends, GatewayMetrics(), {PREFIX: console}).runner()
         rpc = RpcServer(backends, GatewayMetrics())
         port = await self.stack.enter_async_context(open_port(runner, rpc, "127.0.0.1", 0, tls))
-        session = aiohttp.ClientSession(url_of("127.0.0.1", port, tls))
+        session = aiohttp.ClientSession(url_of("127.0.0.1", port, tls), connector=Connector())
         http = await self.stack.enter_async_context(session)
         return HttpCaller(http, f"127.0.0.1:{port}", backends, users)
 

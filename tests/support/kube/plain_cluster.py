@@ -9,6 +9,7 @@ from pathlib import Path
 
 import aiohttp
 
+from dwcp._net.http import open_session
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.kube.api import KubeApi
@@ -62,7 +63,7 @@ def make_plain(sandbox: Sandbox, make: Make, name: str, **spec: object) -> Clust
 
 
 async def _create(namespace: str, name: str, image: str) -> None:
-    async with await KubeApi.connect() as api, aiohttp.ClientSession() as http:
+    async with await KubeApi.connect() as api, open_session() as http:
         platform = earlier_platform(api, http, namespace, name, image)
         loop = Reconciler(platform, http, OperatorMetrics())
         await loop.round()

@@ -27,6 +27,7 @@ from typing import Any, Self
 import aiohttp
 import msgspec
 
+from dwcp._net.http import Connector
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.committed_reply import Committed
@@ -185,7 +186,9 @@ class Http:
     """A few calls to replicas."""
 
     def __init__(self) -> None:
-        self._session = aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=30))
+        self._session = aiohttp.ClientSession(
+            connector=Connector(), timeout=aiohttp.ClientTimeout(total=30)
+        )
 
     async def __aenter__(self) -> Self:
         return self
