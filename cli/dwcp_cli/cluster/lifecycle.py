@@ -28,6 +28,7 @@ from dwcp_cli.common.options import ANY_DIRECTORY, Duration, data_option
 from dwcp_cli.common.output import OUTPUT, RESULT, cell_text, say, serialize, show, table
 
 if TYPE_CHECKING:
+    from dwcp.wire.sites import Policy
     from dwcp_operator.local.layout import Layout, Lock, Update
     from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 
@@ -313,6 +314,23 @@ def _announce(data_dir: Path, update: Update) -> None:
             f"Warning: {last.store.data_bytes / 1024**2:.1f} MiB of data are too much for a quota "
             f"of {quota_bytes / 1024**2:.0f} MiB. Puts fail until you delete keys or raise it."
         )
+    if update.changes and update.cluster.spec.policy and (data_dir / "admin.key").exists():
+        _warn_of_read_only_data(data_dir, update.cluster.spec.policy.encoded())
+
+
+def _warn_of_read_only_data(data_dir: Path, policy: Policy) -> None:
+    """If this is the first policy of an existing cluster, name the data outside its prefixes."""
+    from dwcp.client import Client
+    from dwcp.errors import BadCluster
+    from dwcp_operator.diagnostics.prefixes import read_only_warning
+
+    async def check() -> str | None:
+        client = Client.from_directory(data_dir, documents=False, short_lived=True)
+        return None if client.record.extension else await read_only_warning(client, policy)
+
+    with suppress(BadCluster):  # it has not begun, or its status reports the missing files
+        if warning := asyncio.run(check()):
+            say(f"Warning: {cell_text(warning)}")
 
 
 def _load_manifest(file: Path | None, data_dir: Path) -> DWCPCluster:

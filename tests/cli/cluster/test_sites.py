@@ -221,6 +221,11 @@ async def test_a_cluster_grows_to_four_sites(sites: Sites, tell: Callable[[str],
     def grow() -> None:
         paris.create_key()
         four = [paris, *map(sites.add, NAMES[1:])]
+        preview = ("up", "--dry-run", "-f", paris.manifest(policy=policy_of(four, founder="paris")))
+        assert "read-only" not in paris.here(*preview)
+        paris.here("put", "stray", "a")
+        paris.here("doc edit", "notes", "--set", "a=1")
+        assert "such as the key 'stray', the document 'notes'." in paris.here(*preview)
         agree(four, policy_of(four, founder="paris"))
         assert "hello" in four[1].here("get", "shared/a")
         assert sorted(name.split("-")[1] for name in paris.names()) == sorted(NAMES)

@@ -1,0 +1,51 @@
+"""Finds the data that a policy would make read-only, because none of its prefixes covers it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from typing import Final
+
+from dwcp import errors
+from dwcp._rights import keys_text
+from dwcp.client import Client
+from dwcp.keys import prefix_end
+from dwcp.wire.sites import Policy
+
+_RULE: Final = "data outside spec.policy.prefixes becomes read-only"
+
+
+async def read_only_warning(client: Client, policy: Policy) -> str | None:
+    """A warning with examples of such data, or None. Starts and closes the client."""
+    prefixes = tuple(one.prefix for one in policy.prefixes)
+    try:
+        async with client:
+            found = [example async for example in _examples(client, prefixes)]
+    except errors.DWCPError as error:
+        return f"{_RULE}, and the search for such data failed: {error}"
+    return f"{_RULE}, such as {', '.join(found)}. Add prefixes for it." if found else None
+
+
+async def _examples(client: Client, prefixes: tuple[str, ...]) -> AsyncIterator[str]:
+    for start, end in gaps(prefixes):
+        for one in (await client.range(start, end, limit=1, keys_only=True)).kvs:
+            yield keys_text(one.key, b"")
+    after, has_more = "", not "documents/".startswith(prefixes)
+    while has_more:
+        page = await client.list_documents(after=after)
+        for name in page.names:
+            if not f"documents/{name}".startswith(prefixes):
+                yield f"the document {name!r}"
+                return
+        after, has_more = page.after, page.more
+
+
+def gaps(prefixes: tuple[str, ...]) -> Iterator[tuple[bytes, bytes]]:
+    """The ranges of keys before, between and after prefixes that do not overlap."""
+    if "" in prefixes:
+        return
+    start = b"\0"
+    for prefix in sorted(one.encode() for one in prefixes):
+        if start < prefix:
+            yield start, prefix
+        start = prefix_end(prefix)
+    yield start, b"\0"

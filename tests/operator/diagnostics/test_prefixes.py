@@ -1,0 +1,10 @@
+"""The keys that a policy's prefixes leave out."""
+
+from __future__ import annotations
+
+from dwcp_operator.diagnostics.prefixes import gaps
+
+
+def test_the_gaps_are_all_keys_without_a_prefix() -> None:
+    assert list(gaps(("x/", "b", "a"))) == [(b"\0", b"a"), (b"c", b"x/"), (b"x0", b"\0")]
+    assert list(gaps(("",))) == []
