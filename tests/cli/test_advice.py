@@ -57,6 +57,8 @@ KUBERNETES = "tests/kube/access/test_plugin.py"
 GUIDES = "tests/test_how_to.py"
 NOT_FOLLOWED = {
     MENTION: {
+        "cli/cluster/admin.py: admin client export",
+        "cli/cluster/admin.py: admin verify-chain",
         "cli/common/advice.py: status",
         "cli/data/txn_syntax.py: txn",
         "cli/diagnostics/top.py: top",

@@ -13,7 +13,7 @@ import msgspec
 from dwcp.wire.epoch_chain import STOLEN_KEYS, sign_anchor
 from dwcp.wire.records import EpochRecord
 from dwcp_cli.cluster import clients, members
-from dwcp_cli.common.exit_codes import exit_on_admin_errors
+from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on_admin_errors, fail
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted
 from dwcp_cli.common.options import EXISTING_FILE, data_option, timeout_option
 from dwcp_cli.common.output import JSON_RESULT, RESULT, row_text, show, warn
@@ -24,6 +24,10 @@ from dwcp_operator.admin.epochs import MODES, force_protocol, newest_chain, refr
 
 RELEASE: Final = "release"
 
+_SITES_ADVICE = (
+    "Get the current records from your own site with `dwcp admin client export`: clients and "
+    "`dwcp admin verify-chain` accept only a history that continues them"
+)
 _data = data_option()
 _timeout = timeout_option(30.0, "How long to wait for the next epoch.")
 
@@ -78,6 +82,8 @@ def anchor(data_dir: Path) -> None:
     """Print the signed hash of the current epoch record, as a trust anchor for clients."""
     genesis = load_genesis(data_dir).record
     chain = asyncio.run(newest_chain(genesis, data_dir, warn))
+    if chain.current.extension:  # a forged chain could name any key as that of a site
+        fail(EXIT_REFUSED, f"with spec.policy, no admin key can sign an anchor. {_SITES_ADVICE}")
     signer = admin_key_of(data_dir, chain.current)
     show(msgspec.to_builtins(sign_anchor(genesis, chain.current, signer)))
 
@@ -95,7 +101,8 @@ def verify_chain(data_dir: Path, file: Path | None) -> None:
     signed = load_genesis(data_dir)
     chain = asyncio.run(newest_chain(signed.record, data_dir, warn, with_recent=True))
     if file is None:
-        warn(STOLEN_KEYS)
+        of_sites = f"former members could have forged records that {data_dir} does not have yet"
+        warn(f"{of_sites}. {_SITES_ADVICE}" if chain.current.extension else STOLEN_KEYS)
     else:
         check_anchor(chain, file)
     rows = [_row(record) for record in chain.records]

@@ -88,7 +88,7 @@ class Driver:
                 f"the stored epoch records of this cluster are not valid: {fault}"
             )
         self._key = key
-        self._revoked = revoked(self._core.checker.records.current, key.public_key)
+        self._revoked = revoked(self._core.checker.records, key.public_key)
         if self._revoked is not None:
             raise errors.BadCluster(str(self._revoked))
         genesis_hash = genesis.hash()
@@ -573,7 +573,7 @@ class Driver:
         self._connect()
         if self._core.checker.epoch > before:
             self._watches.epoch_changed()
-        self._revoked = revoked(self._core.checker.records.current, self._key.public_key)
+        self._revoked = revoked(self._core.checker.records, self._key.public_key)
         if self._revoked is not None:
             self._fail_revoked(self._revoked)
         if self._documents is not None:

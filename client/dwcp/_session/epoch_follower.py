@@ -18,8 +18,10 @@ from typing import Final
 from dwcp import errors
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.wire.codes import Code
+from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.records import EpochRecord, Member
+from dwcp.wire.records import Member
+from dwcp.wire.sites import sites_of
 
 ASK_S_MAX: Final = 5.0
 AGAIN_S_MIN: Final = 0.1
@@ -27,15 +29,33 @@ AGAIN_S_MAX: Final = 1.0
 """The longest delay between two rounds of requests. It grows after each round without news."""
 
 
-def revoked(record: EpochRecord, key: bytes) -> errors.Refused | None:
-    """Why a key has no access under this record, or None if it belongs to a client."""
+def revoked(chain: RecordChain, key: bytes) -> errors.Refused | None:
+    """Why a key has no access under the newest record, or None if it belongs to a client."""
+    record = chain.current
     if record.has_client(key):
         return None
+    why = _eviction(chain, key) or (
+        "it was revoked, it belongs to another cluster, or epochs.msgpack in its directory is "
+        "outdated. Use the files that were created with this client"
+    )
     return errors.Refused(
         Code.PERMISSION_DENIED,
         f"the key {key.hex()[:12]}... is not a client of cluster {record.cluster} in epoch "
-        f"{record.epoch}: it was revoked, it belongs to another cluster, or epochs.msgpack in "
-        "its directory is outdated. Use the files that were created with this client",
+        f"{record.epoch}: {why}",
+    )
+
+
+def _eviction(chain: RecordChain, key: bytes) -> str | None:
+    last = next((sites_of(one) for one in reversed(chain.records) if one.has_client(key)), None)
+    if last is None or (now := sites_of(chain.current)) is None:
+        return None
+    site = last.policy.site(dict(last.owners())[key])
+    if site is None or any(one.key == site.key for one in now.policy.sites):
+        return None
+    what = "has a new key" if now.policy.site(site.name) else "was evicted"
+    return (
+        f"its site {site.name} {what}. Get a new client from a site in version "
+        f"{now.policy.version} of the policy"
     )
 
 

@@ -28,6 +28,7 @@ from typing import Final, Literal, Protocol
 import msgspec
 from msgspec import Struct
 
+from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.coverage import dot_of, dots_in, session_of, stamp_of
 from dwcp.crdt.document_state import BadEdit, DocumentState
 from dwcp.crdt.graph import FORGOTTEN, NO_HASH, Graph, Links
@@ -485,6 +486,8 @@ class Document:
         allowed = self._rules.authors.may_write(self.name, signer.public_key, epoch)
         if not allowed or signer.public_key in self._evicted:
             advice = f"use a client's key that may write documents/{self.name}"
+            if isinstance(authors := self._rules.authors, EpochAuthors) and authors.policy:
+                advice += ". Both `spec.policy.prefixes` and its site's `spec.access` must allow it"
             raise Refused("author", f"this key may not write in epoch {epoch}: {advice}")
         newest = max((self.graph.links(number).epoch for number in self.graph.heads), default=0)
         if epoch < newest:

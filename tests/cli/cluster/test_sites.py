@@ -70,10 +70,11 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_p
     paris.here("put", "shared/a", "hello")
     assert "hello" in perth.here("get", "shared/a")
     assert paris.condition("SitesIndependent")["status"] == "True"
-    for command in (("put", "ohio/a", "b"), ("bench write",)):
+    for command in (("put", "ohio/a", "b"), ("bench write",), ("doc edit", "a", "--set", "b=1")):
         assert "spec.policy.prefixes" in paris.refused(*command)
     assert "no client may administer" in paris.refused("compact", "1")
     backup = json.loads(perth.here("backup create", "--to", str(tmp_path), "-o", "json"))
+    perth.here("admin client export", "default", str(tmp_path / "evicted"))
     member = psutil.Process(perth.pids()["ledger-perth-0"])
     member.suspend()
     try:
@@ -88,6 +89,8 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_p
         member.resume()
     assert tokyo.condition("SitesIndependent")["reason"] == "VacantPlaces"
     perth.wait("it knows", lambda: perth.status()["summary"] == "Evicted")
+    assert "its site perth was evicted" in Local(tmp_path / "evicted").refused("get", "shared/a")
+    assert "admin client export" in tokyo.refused("admin anchor")
     tokyo.here("put", "shared/a", "again")
     tokyo.here("admin client export", "default", str(tmp_path / "client"))
     tokyo.wait("it is ready", lambda: tokyo.condition("Ready")["status"] == "True")
