@@ -42,7 +42,7 @@ from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.operations import MAX_HEADS, DocumentName, Operation
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import OLDER_FORMAT, SignedGenesis
-from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, Scope, Signature
+from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, Scope, Signature, Signer
 
 FORMAT: Final = 2
 PART_BYTES_MAX: Final = 32 * 1024 * 1024
@@ -225,10 +225,26 @@ def _decoded(body: bytes) -> BackupPart:
 
 
 class Permit(Struct, frozen=True, array_like=True):
-    """The admin's permission to read the whole state until `expires_ms` (Unix milliseconds)."""
+    """The admin's permission to read the whole state until `expires_ms` (Unix milliseconds).
+
+    `witness_sig` allows only reading the documents' names and versions. A site shows nothing else
+    to other sites, because they could replay `sig` at its own members.
+    """
 
     expires_ms: Count
     sig: Signature
+    witness_sig: Signature = bytes(64)
+
+    def signed(self, genesis: bytes, signer: Signer) -> Permit:
+        """A copy with both signatures."""
+        texts = self.signing_bytes(genesis), self.witness_bytes(genesis)
+        return Permit(self.expires_ms, *map(signer.sign, texts))
+
+    def witness_bytes(self, genesis: bytes) -> bytes:
+        """The bytes that `witness_sig` covers."""
+        return Scope(genesis, ZERO_HASH).signing_bytes(
+            "witness-permit", self.expires_ms.to_bytes(8, "big")
+        )
 
     def signing_bytes(self, genesis: bytes) -> bytes:
         """The bytes that the admin signs. `genesis` is the hash of the genesis record."""

@@ -82,6 +82,7 @@ class Attempt:
         self._file = scratch / "download"
         self._record = self._genesis
         self._stored_index = 0
+        self._other_sites: dict[bytes, Path] = {}
         self._warnings: list[str] = []
 
     @cached_property
@@ -196,7 +197,7 @@ class Attempt:
                     problem = "its state has documents in it"
                 elif self._is_padded(replay.importer.used_bytes - used_bytes):
                     problem = "it is much larger than its content"
-                # A site can ask no other witness, and its own member is as safe as this process.
+                # A site gets the state only from its own member, which is as safe as this process.
                 elif problem is None and chain is None and not record.extension:
                     problem = witnesses.state_problem(replay, member)
                 if problem is None:
@@ -210,7 +211,7 @@ class Attempt:
         return self._file.stat().st_size > 2 * used_bytes + OVERHEAD_BYTES_MAX
 
     def _add_documents(self, replay: Replay, files: dict[bytes, Path]) -> Verified:
-        parts = documents.joined_parts(files, replay)
+        parts = documents.joined_parts(files, replay, self._other_sites)
         documents.insert(parts, self._file)
         try:
             replay.take("the members' documents", map(framed, (*parts, replay.end)))
@@ -234,6 +235,11 @@ class Attempt:
                 raise BadCluster(f"the cluster cannot be reached. {_USE_VOLUMES}") from None
             record = self._record = records.current
             folder, sources = self._file.parent, self._sources(record)
+            # They are asked first, so that our own members have their edits by then.
+            others = [member for member in record.filled if member not in sources]
+            self._other_sites = await download.download_witnesses(
+                http, others, self._permit, folder, self._trust
+            )
             asked = replace(record, members=tuple(sources.values()))
             try:
                 files = await download.download_documents(

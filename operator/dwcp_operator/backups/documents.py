@@ -132,12 +132,18 @@ def _next_image(holding: Holding, frontier: Frontier, rules: Rules) -> bytes | N
     return image if image_digest(image) == frontier.image else None
 
 
-def joined_parts(files: Mapping[bytes, Path], replay: Replay) -> list[BackupPart]:
-    """The parts that add the members' downloads to a replay's documents. `files` are by key."""
+def joined_parts(
+    files: Mapping[bytes, Path], replay: Replay, other_sites: Mapping[bytes, Path] | None = None
+) -> list[BackupPart]:
+    """The parts that add the members' downloads to a replay's documents. `files` are by key.
+
+    `other_sites` count only as witnesses. Their edits could exceed any quota, and so prevent a
+    restore.
+    """
     documents = replay.importer.documents
     store = union({key: partial(_holdings, file) for key, file in files.items()}, replay)
     witnessed: dict[Witness, Versions] = {}
-    for key, file in sorted(files.items()):
+    for key, file in sorted({**files, **(other_sites or {})}.items()):
         with suppress(BackupDamagedError, BackupFaultError):
             witness, versions = _witness(file), Versions()
             for holding in _holdings(file):

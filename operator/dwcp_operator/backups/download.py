@@ -35,6 +35,7 @@ PIECE_BYTES: Final = 1024 * 1024
 DOCUMENTS_BYTES_MAX: Final = 512 * 1024**2
 """More than a member holds, even with the largest quota."""
 DOCUMENTS_S_MAX: Final = 240.0
+WITNESS_BYTES_MAX: Final = 16 * 1024**2
 STRAGGLERS_S: Final = 5.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=30.0)
 _SHORT: Final = aiohttp.ClientTimeout(total=2.0)
@@ -47,8 +48,7 @@ class NotTakenError(Exception):
 def make_permit(genesis: EpochRecord, admin: Ed25519Signer) -> bytes:
     """Sign a permit to download backups. It is valid for 15 minutes."""
     unsigned = Permit(int(time.time() * 1000) + PERMIT_MS, bytes(64))
-    sig = admin.sign(unsigned.signing_bytes(genesis.hash()))
-    return msgspec.msgpack.encode(msgspec.structs.replace(unsigned, sig=sig))
+    return msgspec.msgpack.encode(unsigned.signed(genesis.hash(), admin))
 
 
 async def download(
@@ -97,6 +97,24 @@ async def download_documents(
                     limit.reschedule(min(ends_s, limit.when() or ends_s))
     if not files:
         raise NotTakenError(f"no member sent its documents: {'; '.join(problems) or 'timed out'}")
+    return files
+
+
+async def download_witnesses(
+    http: aiohttp.ClientSession, members: list[Member], permit: bytes, folder: Path, trust: Trust
+) -> dict[bytes, Path]:
+    """Save which versions of the documents these members of other sites have, by their keys."""
+    files: dict[bytes, Path] = {}
+
+    async def save(member: Member) -> None:
+        whole, file = msgspec.msgpack.decode(permit, type=Permit), folder / f"witness-{member.name}"
+        shown = msgspec.msgpack.encode(msgspec.structs.replace(whole, sig=bytes(64)))
+        with suppress(NotTakenError, TimeoutError):  # the backup warns if too few answer
+            async with asyncio.timeout(STRAGGLERS_S):
+                await _save(http, member, "/witness", shown, file, trust, WITNESS_BYTES_MAX)
+            files[member.identity] = file
+
+    await asyncio.gather(*map(save, members))
     return files
 
 

@@ -351,5 +351,4 @@ def _taken(outcome: dict[str, Any]) -> BackupTaken | None:
 
 def _permit(admin: Ed25519Signer, genesis: bytes) -> bytes:
     unsigned = Permit(int(time.time() * 1000) + PERMIT_MS, bytes(64))
-    sig = admin.sign(unsigned.signing_bytes(genesis))
-    return msgspec.msgpack.encode(msgspec.structs.replace(unsigned, sig=sig))
+    return msgspec.msgpack.encode(unsigned.signed(genesis, admin))

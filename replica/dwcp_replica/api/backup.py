@@ -6,6 +6,7 @@ open snapshot makes the state's file grow.
 With `?after=INDEX` the answer is an incremental backup: only the log entries above that index.
 
 GET /dwcp/v1/backup/documents sends this replica's documents. A backup joins those of all members.
+GET /dwcp/v1/backup/witness sends only their names and versions, to any site of the policy.
 """
 
 from __future__ import annotations
@@ -34,13 +35,13 @@ from dwcp.wire.chain import Entry
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import Identity, SignedGenesis
-from dwcp.wire.sites import owner_key
+from dwcp.wire.sites import owner_key, sites_of
 from dwcp_replica.api.host import DocumentsBusyError, Host
 from dwcp_replica.api.problems import Problems
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup import ViewLostError, full_parts, incremental_parts
-from dwcp_replica.store.backup.documents import document_parts
-from dwcp_runtime.http_server import trust
+from dwcp_replica.store.backup.documents import Holding, document_parts
+from dwcp_runtime.http_server import take_turn, trust
 
 PERMIT_HEADER: Final = "DWCP-Permit"
 OCTETS: Final = "application/octet-stream"
@@ -56,6 +57,7 @@ class BackupHandler:
         self._host = host
         self._problems = problems
         self._busy = False
+        self._asking_sites: set[str] = set()
 
     async def get(self, request: web.Request) -> web.StreamResponse:
         """Stream a backup. If the connection ends before BackupEnd, the caller must retry."""
@@ -106,6 +108,27 @@ class BackupHandler:
         parts = document_parts((witness,), holdings)
         return await _send(request, itertools.chain(parts, (BackupEnd(None),)))
 
+    async def witness(self, request: web.Request) -> web.StreamResponse:
+        """Stream the signed list of documents. The caller may be hostile, so its limits stay."""
+        genesis, records = self._host.genesis(), self._host.certified()
+        documents = self._host.documents()
+        if genesis is None or records is None or documents is None:
+            return self._problems.json(503, "not-running", "this replica is not running")
+        if (site := _permitting_site(request, genesis, records)) is None:
+            return self._problems.json(403, "permit", "send a current permit of one of the sites")
+        if site in self._asking_sites:
+            return self._problems.json(503, "busy", "another backup of this site is in progress")
+        self._asking_sites.add(site)
+        try:
+            holdings, witness = await documents.holdings(site)
+            versions = (Holding(one.name, one.versions, None, ()) for one in holdings)
+            parts = itertools.chain(document_parts((witness,), versions), (BackupEnd(None),))
+            return await _send(request, parts, takes_turns=True)
+        except DocumentsBusyError:
+            return self._problems.json(503, "busy", "this replica's documents are busy")
+        finally:
+            self._asking_sites.remove(site)
+
     async def _send_log(
         self,
         request: web.Request,
@@ -134,6 +157,30 @@ class BackupHandler:
         return response
 
 
+def _permit_in(request: web.Request) -> Permit | None:
+    text = request.headers.get(PERMIT_HEADER, "")
+    try:
+        return _decode(base64.b64decode(text[:_PERMIT_CHARACTERS_MAX], validate=True))
+    except (ValueError, msgspec.DecodeError):
+        return None
+
+
+def _is_current(permit: Permit) -> bool:
+    """A permit can be replayed by anyone who has seen it, so it must expire soon."""
+    return 0 < permit.expires_ms - int(time.time() * 1000) <= PERMIT_MS_MAX
+
+
+def _permitting_site(
+    request: web.Request, genesis: SignedGenesis, records: Sequence[CertifiedRecord]
+) -> str | None:
+    """The site of the current policy that has signed the request's permit for witnesses."""
+    sites, permit = sites_of((records[-1] if records else genesis).record), _permit_in(request)
+    if sites is None or permit is None or not _is_current(permit):
+        return None
+    signed = permit.witness_bytes(genesis.record.hash()), permit.witness_sig
+    return next((s.name for s in sites.policy.sites if Ed25519Verifier.check(s.key, *signed)), None)
+
+
 def _permit_problem(
     request: web.Request,
     genesis: SignedGenesis,
@@ -142,31 +189,30 @@ def _permit_problem(
 ) -> str | None:
     """Why a request's permit is invalid; None if the admin or this member's site signed it."""
     admin = owner_key((records[-1] if records else genesis).record, me.identity if me else b"")
-    text = request.headers.get(PERMIT_HEADER, "")
     how = f"send the admin's permit in the header {PERMIT_HEADER}: `dwcp backup` makes one"
-    try:
-        permit = _decode(base64.b64decode(text[:_PERMIT_CHARACTERS_MAX], validate=True))
-    except (ValueError, msgspec.DecodeError):
+    if (permit := _permit_in(request)) is None:
         return f"there is no permit that can be read: {how}"
     # A backup contains every key, whatever the clients' roles allow, so only the admin may
     # grant it. The genesis hash keeps a permit for another cluster from working here.
     signed = permit.signing_bytes(genesis.record.hash())
     if not Ed25519Verifier.check(admin, signed, permit.sig):
         return f"the permit is not signed by this cluster's admin, or by this member's site: {how}"
-    left_ms = permit.expires_ms - int(time.time() * 1000)
-    # A permit can be replayed by anyone who has seen it, so it must expire soon.
-    if not 0 < left_ms <= PERMIT_MS_MAX:
+    if not _is_current(permit):
         return f"the permit is over, or longer than an hour, or a clock is wrong: {how}"
     return None
 
 
-async def _send(request: web.Request, parts: Iterator[BackupPart]) -> web.StreamResponse:
+async def _send(
+    request: web.Request, parts: Iterator[BackupPart], *, takes_turns: bool = False
+) -> web.StreamResponse:
     response = web.StreamResponse(headers={"Content-Type": OCTETS})
     await response.prepare(request)
     try:
         for part in parts:
             await response.write(framed(part))
             await asyncio.sleep(0)  # `write` lets the engine run only if the reader is slow
+            if takes_turns:
+                await take_turn(request, 0)
     except ViewLostError:
         response.force_close()
         return response  # without BackupEnd, the reader knows that the backup is incomplete

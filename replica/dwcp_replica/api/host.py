@@ -157,8 +157,11 @@ class DocumentService(Protocol):
         """Apply operations. Returns receipts for the valid ones, once they are durable."""
         ...
 
-    async def holdings(self) -> tuple[list[Holding], Witness]:
-        """A copy of all documents for a backup, and this member's signature on their list."""
+    async def holdings(self, site: str | None = None) -> tuple[list[Holding], Witness]:
+        """A copy of all documents for a backup, and this member's signature on their list.
+
+        If another `site` asks, the work is done in its turn.
+        """
         ...
 
     async def view(self, client: bytes, document: str) -> bytes | None:

@@ -63,6 +63,7 @@ class ApiServer:
         backup = BackupHandler(host, problems)
         app.router.add_get("/dwcp/v1/backup", backup.get)
         app.router.add_get("/dwcp/v1/backup/documents", backup.documents)
+        app.router.add_get("/dwcp/v1/backup/witness", backup.witness)
         app.router.add_post("/dwcp/v1/learners", epochs.learners)
         app.router.add_post("/dwcp/v1/keys", epochs.keys)
         app.router.add_post("/dwcp/v1/envelopes", envelopes.post)
@@ -80,7 +81,8 @@ class ApiServer:
         newest = records[-1] if records else self._host.genesis()
         if newest is not None and newest.record.extension:
             # Only this member's own site can permit a backup.
-            doubt(request, is_doubted=not request.path.startswith("/dwcp/v1/backup"))
+            is_own = request.path in ("/dwcp/v1/backup", "/dwcp/v1/backup/documents")
+            doubt(request, is_doubted=not is_own)
             own = request.get_extra_info("sockname") or ("",)
             if request.path == "/metrics" and not is_same_host(request.remote, own[0]):
                 message = (

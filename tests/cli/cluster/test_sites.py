@@ -138,7 +138,9 @@ def test_the_founding_waits_until_mistakes_are_corrected(sites: Sites) -> None:
 
 @pytest.mark.slow
 def test_a_site_manages_its_own_members_and_clients(sites: Sites, tmp_path: Path) -> None:
-    paris, ohio, *_ = sites.found()
+    prefixes = [{"prefix": "documents/", "quota": "8Mi", "write": ["ohio"]}]
+    paris, ohio, *_ = sites.found(prefixes=prefixes)
+    ohio.here("doc edit", "notes", "--set", "a=1")
     paris.here("admin client add", "web", "--read", "shared/")
     paris.here("admin client export", "web", str(tmp_path / "web"))
     paris.here("admin client export", "default", str(tmp_path / "default"))
@@ -160,6 +162,7 @@ def test_a_site_manages_its_own_members_and_clients(sites: Sites, tmp_path: Path
     paris.wait("it is replaced", lambda: "ledger-ohio-1" in paris.names(), 90)
     paris.settle()
     backup = json.loads(paris.here("backup create", "--to", str(tmp_path), "-o", "json"))
+    assert (backup["documents"], backup.get("warning")) == (1, None)
     paris.here("backup verify", backup["file"])
     assert "TO OHIO" in paris.here("status")
     assert "ledger-ohio-1" in paris.here("links")

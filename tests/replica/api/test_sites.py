@@ -12,12 +12,15 @@ from msgspec.structs import replace
 from dwcp import Client
 from dwcp._client.calls import driver_of
 from dwcp._net.http import Connector
+from dwcp._net.tls import pinned
+from dwcp.wire.backup import Permit
 from dwcp.wire.envelope import Rejected
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.records import NO_ADMIN, AdminChange
 from dwcp.wire.signing import ZERO_HASH
 from dwcp.wire.sites import SITES_VERSION, VALID_MS, Approval, SiteMember, SitesOrder
+from dwcp_operator.backups.download import NotTakenError, download, download_witnesses, make_permit
 from dwcp_replica.api import connect, reply_routes
 from support.client.members import signer
 from support.replica.harness import RawClient, Tasks
@@ -80,6 +83,23 @@ async def test_reads_need_no_vacant_place_and_other_sites_get_no_replays_or_metr
             other.get(f"{place.url}/metrics") as response,
         ):
             assert response.status == 403
+
+
+async def test_any_site_may_ask_a_witness_but_gets_no_data(tmp_path: Path) -> None:
+    async with named(Tasks(tmp_path)) as cluster:
+        chain, http = (await grow(cluster)).records, cluster.http.session
+        paris = chain.current.members[0]
+        permits = {site: make_permit(chain.genesis, signer(site)) for site in NAMES}
+        own = msgspec.msgpack.decode(permits["paris"], type=Permit)
+        expired = replace(own, expires_ms=1).signed(chain.genesis.hash(), signer("ohio"))
+        permits["expired"] = msgspec.msgpack.encode(expired)
+        for name, count in (("ohio", 1), ("perth", 0), ("expired", 0)):
+            files = await download_witnesses(http, [paris], permits[name], tmp_path, pinned)
+            assert len(files) == count, name
+        replayed = msgspec.msgpack.encode(replace(own, sig=own.witness_sig))
+        for permit in (permits["ohio"], replayed):
+            with pytest.raises(NotTakenError, match="answers 403"):
+                await download(http, paris, permit, tmp_path / "backup", pinned)
 
 
 @pytest.mark.slow

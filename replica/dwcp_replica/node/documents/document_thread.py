@@ -279,7 +279,7 @@ class DocumentThread:
         work = partial(self.member.submit, document, operations)
         return await self._run_in_turn(_STRANGERS, work, size_bytes)
 
-    async def holdings(self) -> tuple[list[Holding], Witness]:
+    async def holdings(self, site: str | None = None) -> tuple[list[Holding], Witness]:
         """See DocumentService."""
 
         async def copy() -> tuple[list[Holding], Witness]:
@@ -287,7 +287,7 @@ class DocumentThread:
             holdings = holdings_of(member.store)
             return holdings, witness_of(holdings, member.genesis.hash(), member.signer, now_ms)
 
-        return await self._run_in_turn(_BACKUPS, copy)
+        return await self._run_in_turn(("site", site) if site else _BACKUPS, copy)
 
     async def view(self, client: bytes, document: str) -> bytes | None:
         """See DocumentService."""
