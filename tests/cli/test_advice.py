@@ -66,6 +66,7 @@ NOT_FOLLOWED = {
         "console/standalone.py: kubectl console",
         "gateway/auth/passwords.py: gateway user",
         "operator/backups/encryption.py: backup keygen",
+        "operator/backups/recovery.py: backup restore",
         "operator/cluster/other_sites.py: up",
         "operator/diagnostics/report.py: report",
         "operator/local/restore.py: backup export",
