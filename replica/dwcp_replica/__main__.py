@@ -160,6 +160,7 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
     "--features", default=",".join(sorted(DEFAULT_FEATURES)), help="Parts of mode detection."
 )
 @click.option("--site-key", type=bytes.fromhex, metavar="HEX", help="Public key of its site.")
+@click.option("--metrics-listen", type=_AddressType(), help="HOST:PORT that serves only /metrics.")
 @click.option("--test-strategy", hidden=True)
 def _command(
     data: Path,
@@ -176,6 +177,7 @@ def _command(
     restore: str | None,
     restore_tls: Path | None,
     site_key: bytes | None,
+    metrics_listen: Address | None,
     test_strategy: str | None,
     features: str,
     client_tls_certificate: Path | None,
@@ -202,6 +204,7 @@ def _command(
         restore=restore,
         restore_tls=restore_tls,
         site_key=site_key,
+        metrics_listen=metrics_listen,
         features=_features(features),
     )
     _check_machine(config.machine)

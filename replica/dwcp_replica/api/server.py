@@ -71,8 +71,14 @@ class ApiServer:
         self._documents = DocumentsHandler(host, problems, metrics)
         self._documents.routes(app)
         app.router.add_route("*", "/v3/{path:.*}", problems.etcd_path)
-        runner = runner_of(app, _SHUTDOWN_TIMEOUT_S)
-        self._port = HttpServer(runner, lambda reason: metrics.rejected.labels(reason).inc())
+        inside = web.Application()
+        inside.router.add_get("/metrics", observe.metrics)
+
+        def count(reason: str) -> None:
+            metrics.rejected.labels(reason).inc()
+
+        self._port = HttpServer(runner_of(app, _SHUTDOWN_TIMEOUT_S), count)
+        self.metrics_port = HttpServer(runner_of(inside, _SHUTDOWN_TIMEOUT_S), count)
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -103,3 +109,4 @@ class ApiServer:
         """Close every connection and stop listening."""
         await self.disconnect_clients()
         await self._port.close()
+        await self.metrics_port.close()

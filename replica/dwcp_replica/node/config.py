@@ -71,6 +71,7 @@ class NodeConfig:
     - `restore`: the path or https URL of the backup to restore
     - `restore_tls`: the directory with the TLS files for that URL
     - `site_key`: the public key of this member's site, if it belongs to one
+    - `metrics_listen`: a port for `/metrics` that other sites cannot reach
     """
 
     data: Path
@@ -90,4 +91,5 @@ class NodeConfig:
     restore: str | None = None
     restore_tls: Path | None = None
     site_key: bytes | None = None
+    metrics_listen: Address | None = None
     features: frozenset[Feature] = DEFAULT_FEATURES

@@ -130,6 +130,8 @@ class ReplicaProcess:
         context = self._client_context()
         await self._api.start(listen.host, listen.port, context)
         try:
+            if (inside := self.config.metrics_listen) is not None:
+                await self._api.metrics_port.start(inside.host, inside.port, None)
             tls = context is not None
             _log.info("listening", extra={"phase": self.phase, "port": listen.port, "tls": tls})
             code = await self._serve(tasks)
