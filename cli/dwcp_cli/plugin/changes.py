@@ -59,6 +59,8 @@ def request_restart(cluster: KubeCluster) -> Outcome:
             raise KubeError(EXIT_REFUSED, cell_text(degraded["message"]))
         if upgrade.get("stable", {}).get("restart") != value or not _is_settled(raw):
             return None
+        if "policy" in raw["spec"]:
+            return "The members of this site were restarted."
         return f"All {raw['status']['replicas']} members were restarted."
 
     return outcome
@@ -93,10 +95,11 @@ def replace(
 def _add_removals(cluster: KubeCluster, members: set[str]) -> None:
     """Add to the annotation. Replacing it would cancel an earlier request that is not done yet."""
     _require_running(cluster)
-    metadata, present = cluster.raw["metadata"], _members(cluster.raw)
+    metadata, present = cluster.raw["metadata"], _own_members(cluster.raw)
     if unknown := sorted(members.difference(present)):
         known = ", ".join(present) or "none yet"
-        raise KubeError(EXIT_BAD_INPUT, f"{unknown[0]} is not a member. The members are: {known}")
+        what = "a member of this site. Its" if "policy" in cluster.raw["spec"] else "a member. The"
+        raise KubeError(EXIT_BAD_INPUT, f"{unknown[0]} is not {what} members are: {known}")
     earlier = metadata.get("annotations", {}).get(REMOVE_MEMBERS, "").split(",")
     value = ",".join(sorted(members | {name.strip() for name in earlier}.intersection(present)))
     version = metadata["resourceVersion"]
@@ -121,6 +124,8 @@ def request_hand_over(cluster: KubeCluster) -> Outcome:
         raise KubeError(EXIT_REFUSED, "no other member can take over")
     if "leader" not in before:
         raise KubeError(EXIT_REFUSED, "the members have no leader now: try again in a moment")
+    if before["leader"] not in _own_members(cluster.raw):
+        raise KubeError(EXIT_REFUSED, f"{before['leader']} leads: ask its site to hand over")
     cluster.patch({"metadata": {"annotations": {HAND_OVER: _term(before)}}})
 
     def outcome(raw: Object) -> str | None:
@@ -208,6 +213,12 @@ def _store(cluster: KubeCluster, like: str | None) -> Object:
         advice = f"choose one with --like: {names}"
         raise KubeError(EXIT_BAD_INPUT, f"the DWCPBackups differ in storage or key; {advice}")
     return first
+
+
+def _own_members(raw: Object) -> list[str]:
+    from dwcp_operator.cluster.offers import own_members
+
+    return own_members(raw.get("status", {}))
 
 
 def _members(raw: Object) -> list[str]:

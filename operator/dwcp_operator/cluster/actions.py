@@ -6,7 +6,7 @@ import hashlib
 import json
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, NoReturn
 
 import aiohttp
@@ -23,7 +23,7 @@ from dwcp_operator.errors import StoreError, UnreadableError
 from dwcp_operator.plan.agreement import Agreement, agreement, verified_reports
 from dwcp_operator.plan.desired_state import desired, rollout
 from dwcp_operator.plan.forecast import forecast
-from dwcp_operator.plan.observation import Observed
+from dwcp_operator.plan.observation import Observed, SiteRule
 from dwcp_operator.plan.parameters import with_settings
 from dwcp_operator.plan.steps import ReportFault, Step, WaitFor, WaitReason
 from dwcp_operator.platform import Platform
@@ -33,6 +33,7 @@ from dwcp_operator.resource.cluster import (
     ClusterStatus,
     DWCPCluster,
 )
+from dwcp_operator.resource.sites import slot_urls
 from dwcp_operator.status.progress import activities, waiting
 
 Tree = dict[str, Any]
@@ -67,7 +68,8 @@ class ClusterView:
 
     def patch(self, action: Action) -> Tree:
         """The action as a merge patch. Raises errors.Refused."""
-        offers = offers_of(self.cluster.spec.manifest(), self._members, self._agreed.primary)
+        own = [member.name for member in self.observed.own(self._members)]
+        offers = offers_of(self.cluster.spec.manifest(), own, self._agreed.primary)
         offer = next(one for one in offers if one.kind == action.kind)
         if offer.refusal:
             refuse(offer.refusal)
@@ -102,6 +104,10 @@ class ClusterView:
         after = DWCPCluster.model_validate(tree)
         now_ms = time.time_ns() // 1_000_000
         asked = desired(after, rollout(after, self.status), now_ms, self._members)
+        if (site := after.spec.site) is not None:  # its lists take the same steps as orders
+            count = len(self.observed.own(self._members)) if after.spec.policy else asked.count
+            rule = SiteRule(site.name, slot_urls(site.address), has_policy=False, turn=None)
+            asked = replace(asked, site=rule, count=count)
         wanted = with_settings(asked, self.chain.current, after.spec)
         expected = forecast(wanted, self.observed)
         warnings = list(_warnings(expected.remaining))
