@@ -6,154 +6,19 @@ Run it with `-m e2e -s` to see the figures. All sites and the attacker share thi
 from __future__ import annotations
 
 import asyncio
-import os
-import time
-from collections.abc import Sequence
-from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
-from dwcp import Client, errors
-from dwcp._net.http import open_session
-from dwcp.wire.operations import Failure, LeaseGrantRequest
-from dwcp.wire.sites import Prefix, SiteMember, SitesOrder
-from support.cli.attacker import HOSTILE, KEYS, Attacker, flooding, lying_member
-from support.cli.sites import NAMES, Site, local_sites, policy_of
-from support.replica.wait import until
-
-MEASURE_S = 10.0
-WRITERS = 8
-
-
-async def writes_per_s(clients: Sequence[Client]) -> float:
-    """Each writer also checks that its last value was kept."""
-    end_s = time.monotonic() + MEASURE_S
-
-    async def write(client: Client, key: str) -> int:
-        count = 0
-        while time.monotonic() < end_s:
-            await client.put(key, str(count := count + 1))
-        kv = await client.get(key)
-        assert kv is not None
-        assert kv.value == b"%d" % count
-        return count
-
-    writers = (
-        write(one, f"{NAMES[at]}/{n}") for at, one in enumerate(clients) for n in range(WRITERS)
-    )
-    return sum(await asyncio.gather(*writers)) / MEASURE_S
-
-
-async def forge_orders(attacker: Attacker) -> None:
-    policy, (own,) = attacker.sites.policy, attacker.listed().members
-
-    def puppet(name: str) -> SiteMember:
-        member = replace(own.member, name=name, identity=KEYS[0].public_key)
-        return SiteMember(member, KEYS[0].sign(SiteMember(member, b"").claim()))
-
-    greedy = replace(policy, version=2, prefixes=(Prefix("", 2**30, (HOSTILE,)),))
-    lists = (
-        attacker.listed("paris", members=(puppet("ledger-paris-9"),)),
-        attacker.listed(members=(puppet("ledger-paris-9"),)),
-        attacker.listed(members=(own, puppet("ledger-perth-9"))),
-    )
-    for order in (
-        *(SitesOrder(policy, (), (listed,)) for listed in lists),
-        SitesOrder(greedy, (), (attacker.listed(policy=greedy.hash(), clients=()),)),
-        attacker.approved(greedy, HOSTILE),
-        attacker.approved(greedy, HOSTILE, HOSTILE, HOSTILE),
-        attacker.approved(greedy, *NAMES),
-    ):
-        assert await attacker.send(order) == {409}
-
-
-async def misuse_the_store(hostile: Client, honest: Client) -> None:
-    lease = (await honest.lease_grant(600)).id
-    await honest.put("paris/mine", "true", lease=lease)
-    for attempt in (
-        lambda: hostile.put("paris/mine", "false"),
-        lambda: hostile.put("elsewhere", "false"),
-        lambda: hostile.delete(prefix="p"),
-        lambda: hostile.lease_revoke(lease),
-    ):
-        with pytest.raises(errors.Refused):
-            await attempt()
-
-    async def fill() -> None:
-        for number in range(20):
-            await hostile.put(f"perth/{number}", bytes(500_000))
-
-    with pytest.raises(errors.Refused, match=r"quota|space"):
-        await fill()
-    grants = [LeaseGrantRequest(3600)] * 1000
-    while not isinstance((await hostile.execute(*grants)).results[-1], Failure):
-        pass
-    await honest.put("paris/large", bytes(500_000), lease=(await honest.lease_grant(600)).id)
-    for serializable in (False, True) * 20:
-        kv = await honest.get("paris/mine", serializable=serializable)
-        assert kv is not None
-        assert kv.value == b"true"
-    assert [HOSTILE in name for name in honest.liars] == [True]
-
-
-async def evict(honest: Sequence[Site], attacker: Attacker, witness: Client) -> float:
-    """The seconds from three applies until a client has the record without the site."""
-    policy, began_s = policy_of(honest, 2, vacant=1), time.monotonic()
-    applies = asyncio.gather(*(asyncio.to_thread(site.apply, policy=policy) for site in honest))
-    accepted = 0
-    while witness.record.has_client(KEYS[0].public_key) and time.monotonic() - began_s < 90:
-        accepted += 202 in await attacker.send(attacker.own_change())
-        await witness.put("paris/evicting", "yes")
-        await asyncio.sleep(1)  # it has few changes, and spreads them over its eviction
-    took_s = time.monotonic() - began_s
-    await applies
-    assert accepted, "the attacker has not tried to block it"
-    return took_s
-
-
-async def attack(honest: Sequence[Site], hostile: Site) -> None:
-    async with AsyncExitStack() as stack:
-        enter = stack.enter_async_context
-        clients = [await enter(Client.from_directory(s.root, deadline_ms=30_000)) for s in honest]
-        paris, attacker = clients[0], Attacker(hostile.root, await enter(open_session()))
-        before = await writes_per_s(clients)
-        stack.enter_context(lying_member(hostile))
-        await forge_orders(attacker)
-        await attacker.begin_epoch()
-        thief = await enter(attacker.client(KEYS[0]))
-        await until(lambda: all(paris.connected.values()), what="the liar", seconds=30)
-        await misuse_the_store(thief, paris)
-        watch = await enter(thief.watch("paris/secret"))
-        with flooding(hostile):
-            async with paris.watch("shared/flooding") as flood:
-                await asyncio.wait_for(anext(flood), 60)
-            during = [await writes_per_s(clients)]
-            # Each epoch has another first leader, so the attacker's changes get it the lead.
-            while HOSTILE not in (record := attacker.chain.current).members[record.leader].name:
-                await attacker.begin_epoch()
-            during.append(await writes_per_s(clients))
-            print(f"\nwrites/s before: {before:.0f}")
-            print("under attack: {:.0f}, and after it took the lead: {:.0f}".format(*during))
-            assert paris.record.members == attacker.genesis.members
-            took_s = await evict(honest, attacker, paris)
-        print(
-            f"evicted in {took_s:.1f} s, epoch {paris.record.epoch}; load {os.getloadavg()[0]:.1f}"
-        )
-        assert [m for m in paris.record.members if not m.is_vacant] == attacker.victims
-        await paris.put("paris/secret", "new")
-        for attempt in (lambda: thief.get("paris/secret"), lambda: anext(watch)):
-            with pytest.raises(errors.DWCPError):
-                await attempt()
-        assert await attacker.send(attacker.own_change()) == {409}
-        assert min(during) >= before / 3
-        assert took_s < 60
+from support.cli.attacker import lying_member
+from support.cli.sites import local_sites
+from support.cli.takeover import attack
 
 
 @pytest.mark.e2e
 @pytest.mark.timeout(400)
 def test_one_site_cannot_take_over_the_cluster(tmp_path: Path) -> None:
     with local_sites(tmp_path) as sites:
-        *honest, hostile = sites.found()
-        asyncio.run(attack(honest, hostile))
+        *honest, hostile = everyone = sites.found()
+        roots = [site.root for site in everyone]
+        print(asyncio.run(attack(honest, roots, lying_member(hostile), "127.0.0.2")))

@@ -110,10 +110,10 @@ class Attacker:
 
 
 @contextmanager
-def _running(site: Site, command: list[str], **variables: str) -> Iterator[subprocess.Popen[bytes]]:
+def _running(root: Path, command: list[str], **variables: str) -> Iterator[subprocess.Popen[bytes]]:
     """Like the members, it gets its own session. Linux may share the processors by session."""
     with (
-        (site.root / "logs" / "attacker.log").open("ab") as out,
+        (root / "logs" / "attacker.log").open("ab") as out,
         subprocess.Popen(
             command, env=os.environ | variables, stdout=out, stderr=out, start_new_session=True
         ) as process,
@@ -133,15 +133,15 @@ def lying_member(site: Site) -> Iterator[None]:
         at = command.index("--token-file")
         del command[at : at + 2]
     site.ok("down")
-    with _running(site, [*command, "--test-strategy", "lie"], **{ALLOW_STRATEGIES: "1"}):
+    with _running(site.root, [*command, "--test-strategy", "lie"], **{ALLOW_STRATEGIES: "1"}):
         yield
 
 
 @contextmanager
-def flooding(site: Site) -> Iterator[None]:
+def flooding(root: Path, source: str) -> Iterator[None]:
     """The flood has its own process, or it would slow down the test's clients directly."""
-    command = [sys.executable, "-m", __name__, str(site.root)]
-    with _running(site, command, PYTHONPATH=str(Path(__file__).parents[2])) as process:
+    command = [sys.executable, "-m", __name__, str(root), source]
+    with _running(root, command, PYTHONPATH=str(Path(__file__).parents[2])) as process:
         yield
         assert process.poll() is None, "the flood has ended early"
 
@@ -154,10 +154,10 @@ async def _repeat(call: Callable[[], Awaitable[object]]) -> None:
             await asyncio.sleep(0.5)
 
 
-async def _flood(root: Path) -> None:
+async def _flood(root: Path, source: str) -> None:
     """Each client sends small, many and large writes and expensive reads, besides bad orders."""
     puts = [PutRequest(b"shared/flood/%d" % number) for number in range(500)]
-    elsewhere = Connector(local_addr=("127.0.0.2", 0))
+    elsewhere = Connector(local_addr=(source, 0))
     async with aiohttp.ClientSession(connector=elsewhere) as http, AsyncExitStack() as stack:
         attacker = Attacker(root, http)
         await attacker.follow()
@@ -178,4 +178,4 @@ async def _flood(root: Path) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(_flood(Path(sys.argv[1])))
+    asyncio.run(_flood(Path(sys.argv[1]), sys.argv[2]))

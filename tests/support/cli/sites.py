@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import yaml
 
@@ -26,6 +26,14 @@ def free_address() -> str:
         ports = [free_port() for _ in range(2 * SLOTS)]
         if ports[-1] - ports[0] == len(ports) - 1:
             return f"127.0.0.1:{ports[0]}"
+
+
+class AnySite(Protocol):
+    """A site on a host or on Kubernetes."""
+
+    line: Tree
+
+    def apply(self, **fields: Any) -> object: ...
 
 
 class Site(Local):
@@ -70,7 +78,7 @@ class Site(Local):
         return " ".join(s.get("problem", "") for s in self.status()["sites"] if s["name"] == name)
 
 
-def policy_of(sites: Iterable[Site], version: int = 1, **fields: Any) -> Tree:
+def policy_of(sites: Iterable[AnySite], version: int = 1, **fields: Any) -> Tree:
     """All sites may write shared/ and steady/, and each the prefix with its name."""
     lines = [site.line for site in sites]
     names = [line["name"] for line in lines]
