@@ -4391,6 +4391,16 @@ spec:
                         - ClusterIP
                         - NodePort
                         - LoadBalancer
+                      loadBalancerSourceRanges:
+                        description: 'The addresses that the load balancer accepts, such as 192.0.2.0/24.
+                          Absent: all.'
+                        type: array
+                        default: []
+                        maxItems: 64
+                        items:
+                          type: string
+                          pattern: ^(((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])/(3[0-2]|[12]?[0-9])|(([0-9a-fA-F]{1,4}:){7}([0-9a-fA-F]{1,4}|:)|([0-9a-fA-F]{1,4}:){1}((:[0-9a-fA-F]{1,4}){1,6}|:)|([0-9a-fA-F]{1,4}:){2}((:[0-9a-fA-F]{1,4}){1,5}|:)|([0-9a-fA-F]{1,4}:){3}((:[0-9a-fA-F]{1,4}){1,4}|:)|([0-9a-fA-F]{1,4}:){4}((:[0-9a-fA-F]{1,4}){1,3}|:)|([0-9a-fA-F]{1,4}:){5}((:[0-9a-fA-F]{1,4}){1,2}|:)|([0-9a-fA-F]{1,4}:){6}((:[0-9a-fA-F]{1,4}){1,1}|:)|:((:[0-9a-fA-F]{1,4}){1,7}|:))/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$
+                          maxLength: 43
                       certificateNames:
                         description: 'More DNS names and IP addresses for the gateways'' certificate:
                           those that outside clients use. No effect if you provide the certificate yourself.'
@@ -4415,16 +4425,6 @@ spec:
                         enum:
                         - Cluster
                         - Local
-                      loadBalancerSourceRanges:
-                        description: 'The addresses that the load balancer accepts, such as 192.0.2.0/24.
-                          Absent: all.'
-                        type: array
-                        default: []
-                        maxItems: 64
-                        items:
-                          type: string
-                          pattern: ^(((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])/(3[0-2]|[12]?[0-9])|(([0-9a-fA-F]{1,4}:){7}([0-9a-fA-F]{1,4}|:)|([0-9a-fA-F]{1,4}:){1}((:[0-9a-fA-F]{1,4}){1,6}|:)|([0-9a-fA-F]{1,4}:){2}((:[0-9a-fA-F]{1,4}){1,5}|:)|([0-9a-fA-F]{1,4}:){3}((:[0-9a-fA-F]{1,4}){1,4}|:)|([0-9a-fA-F]{1,4}:){4}((:[0-9a-fA-F]{1,4}){1,3}|:)|([0-9a-fA-F]{1,4}:){5}((:[0-9a-fA-F]{1,4}){1,2}|:)|([0-9a-fA-F]{1,4}:){6}((:[0-9a-fA-F]{1,4}){1,1}|:)|:((:[0-9a-fA-F]{1,4}){1,7}|:))/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$
-                          maxLength: 43
                   resources:
                     description: Compute resources of each gateway.
                     type: object
@@ -6333,6 +6333,219 @@ spec:
                         type: string
                         default: ''
                         maxLength: 1024
+              site:
+                description: 'This site, in a cluster of several sites. Absent: this operator runs all
+                  members.'
+                type: object
+                required:
+                - name
+                - address
+                properties:
+                  name:
+                    description: The site's name. It cannot change.
+                    type: string
+                    pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                    maxLength: 16
+                  address:
+                    description: 'Where all sites and clients reach this site: a host and the first of
+                      20 ports, such as paris.example:7000. If you change it, the site''s members are
+                      replaced.'
+                    type: string
+                    maxLength: 255
+                    x-kubernetes-validations:
+                    - message: is not a host and the first of 20 ports, such as paris.example:7000
+                      rule: self.matches(r'^(([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?[.])*[a-z]([a-z0-9-]{0,61}[a-z0-9])?|((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])|\[(([0-9a-f]{1,4}:){7}([0-9a-f]{1,4}|:)|([0-9a-f]{1,4}:){1}((:[0-9a-f]{1,4}){1,6}|:)|([0-9a-f]{1,4}:){2}((:[0-9a-f]{1,4}){1,5}|:)|([0-9a-f]{1,4}:){3}((:[0-9a-f]{1,4}){1,4}|:)|([0-9a-f]{1,4}:){4}((:[0-9a-f]{1,4}){1,3}|:)|([0-9a-f]{1,4}:){5}((:[0-9a-f]{1,4}){1,2}|:)|([0-9a-f]{1,4}:){6}((:[0-9a-f]{1,4}){1,1}|:)|:((:[0-9a-f]{1,4}){1,7}|:))\]):([1-9][0-9]{0,3}|([1-5][0-9]|6[0-4])[0-9]{3})$')
+                  service:
+                    description: The Service for these ports. Kubernetes only.
+                    type: object
+                    default: {}
+                    properties:
+                      labels:
+                        description: Additional labels. If you remove one here, it is removed from the
+                          objects. Kubernetes only.
+                        type: object
+                        maxProperties: 64
+                        x-kubernetes-validations:
+                        - message: 'has an invalid key: write it like team or example.com/team'
+                          rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                        - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/*
+                            or app.kubernetes.io/name: use another key'
+                          rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                        additionalProperties:
+                          type: string
+                          pattern: ^([A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?)?$
+                          maxLength: 63
+                      annotations:
+                        description: Additional annotations. If you remove one here, it is removed from
+                          the objects. Kubernetes only.
+                        type: object
+                        maxProperties: 64
+                        x-kubernetes-validations:
+                        - message: 'has an invalid key: write it like team or example.com/team'
+                          rule: self.all(k, k.matches('^([a-z0-9]([a-z0-9-]*[a-z0-9])?([.][a-z0-9]([a-z0-9-]*[a-z0-9])?)*/)?[A-Za-z0-9]([A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?$'))
+                        - message: 'has a key that the operator or Kubernetes sets, such as dwcp.dev/*
+                            or app.kubernetes.io/name: use another key'
+                          rule: self.all(k, !k.matches('^(([^/]*[.])?dwcp[.]dev/.*|app[.]kubernetes[.]io/(name|instance|component|part-of|managed-by)|(topology|pv|volume|volume[.]beta)[.]kubernetes[.]io/.*|pod-template-hash)$'))
+                        additionalProperties:
+                          type: string
+                          maxLength: 4096
+                      type:
+                        description: With NodePort, the ports of the site's address are the node ports.
+                          Use ClusterIP behind your own proxy, which must pass TLS through.
+                        type: string
+                        default: LoadBalancer
+                        enum:
+                        - ClusterIP
+                        - NodePort
+                        - LoadBalancer
+                      loadBalancerSourceRanges:
+                        description: 'The addresses that the load balancer accepts, such as 192.0.2.0/24.
+                          Absent: all.'
+                        type: array
+                        default: []
+                        maxItems: 64
+                        items:
+                          type: string
+                          pattern: ^(((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])/(3[0-2]|[12]?[0-9])|(([0-9a-fA-F]{1,4}:){7}([0-9a-fA-F]{1,4}|:)|([0-9a-fA-F]{1,4}:){1}((:[0-9a-fA-F]{1,4}){1,6}|:)|([0-9a-fA-F]{1,4}:){2}((:[0-9a-fA-F]{1,4}){1,5}|:)|([0-9a-fA-F]{1,4}:){3}((:[0-9a-fA-F]{1,4}){1,4}|:)|([0-9a-fA-F]{1,4}:){4}((:[0-9a-fA-F]{1,4}){1,3}|:)|([0-9a-fA-F]{1,4}:){5}((:[0-9a-fA-F]{1,4}){1,2}|:)|([0-9a-fA-F]{1,4}:){6}((:[0-9a-fA-F]{1,4}){1,1}|:)|:((:[0-9a-fA-F]{1,4}){1,7}|:))/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$
+                          maxLength: 43
+                      externalTrafficPolicy:
+                        description: With Local, members see the other sites' addresses, and limit each
+                          site separately. The site's address must then lead to the member's node. With
+                          Cluster, every node answers, but a hostile site can use up the others' share
+                          of new connections.
+                        type: string
+                        default: Local
+                        enum:
+                        - Cluster
+                        - Local
+              policy:
+                description: What the sites agree on. A site approves a policy by applying it.
+                type: object
+                required:
+                - version
+                - sites
+                - prefixes
+                properties:
+                  version:
+                    description: 1 at first. Raise it with each change.
+                    type: integer
+                    maximum: 2147483648
+                    minimum: 1
+                  sites:
+                    description: Each site's line, from its status.policy.line.
+                    type: array
+                    maxItems: 13
+                    minItems: 1
+                    items:
+                      description: A site's line in the policy.
+                      type: object
+                      required:
+                      - name
+                      - key
+                      - address
+                      properties:
+                        name:
+                          description: The site's name.
+                          type: string
+                          pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                          maxLength: 16
+                        key:
+                          description: The site's public key.
+                          type: string
+                          pattern: ^[0-9a-f]{64}$
+                        address:
+                          description: The site's address.
+                          type: string
+                          maxLength: 255
+                          x-kubernetes-validations:
+                          - message: is not a host and the first of 20 ports, such as paris.example:7000
+                            rule: self.matches(r'^(([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?[.])*[a-z]([a-z0-9-]{0,61}[a-z0-9])?|((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])|\[(([0-9a-f]{1,4}:){7}([0-9a-f]{1,4}|:)|([0-9a-f]{1,4}:){1}((:[0-9a-f]{1,4}){1,6}|:)|([0-9a-f]{1,4}:){2}((:[0-9a-f]{1,4}){1,5}|:)|([0-9a-f]{1,4}:){3}((:[0-9a-f]{1,4}){1,4}|:)|([0-9a-f]{1,4}:){4}((:[0-9a-f]{1,4}){1,3}|:)|([0-9a-f]{1,4}:){5}((:[0-9a-f]{1,4}){1,2}|:)|([0-9a-f]{1,4}:){6}((:[0-9a-f]{1,4}){1,1}|:)|:((:[0-9a-f]{1,4}){1,7}|:))\]):([1-9][0-9]{0,3}|([1-5][0-9]|6[0-4])[0-9]{3})$')
+                        members:
+                          description: 'The number of its members. Absent: 1.'
+                          type: integer
+                          maximum: 9
+                          minimum: 1
+                  prefixes:
+                    description: The keys that can be written. Prefixes must not overlap.
+                    type: array
+                    maxItems: 32
+                    minItems: 1
+                    items:
+                      description: 'The keys with a prefix: their quota, and the sites that may write
+                        them.'
+                      type: object
+                      required:
+                      - prefix
+                      - quota
+                      properties:
+                        prefix:
+                          description: The start of the keys.
+                          type: string
+                        quota:
+                          description: The limit for their size.
+                          type: string
+                          pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
+                          maxLength: 8
+                        write:
+                          description: The sites that may write them.
+                          type: array
+                          maxItems: 13
+                          items:
+                            type: string
+                            pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                            maxLength: 63
+                            minLength: 1
+                  vacant:
+                    description: Places without a member. Members and vacant places must add up to 4,
+                      7, 10 or 13.
+                    type: integer
+                    maximum: 13
+                    minimum: 0
+                  allowDominantSite:
+                    description: Allow a site to have more than f members. It can then stop the cluster
+                      and forge answers.
+                    type: boolean
+                  mode:
+                    description: 'Like spec.mode. Absent: Auto.'
+                    type: string
+                    enum:
+                    - Auto
+                    - Datacenter
+                    - Hybrid
+                    - Internet
+                  requestTimeout:
+                    description: 'Like spec.requestTimeout. Absent: 2s.'
+                    type: string
+                    pattern: ^[0-9]{1,6}(ms|s)$
+                    maxLength: 8
+                  keepHistory:
+                    description: 'How long old revisions are kept. Absent: 1h.'
+                    type: string
+                    pattern: ^[0-9]{1,6}[smh]$
+                  founder:
+                    description: The site that has the cluster, if an existing cluster grows to several
+                      sites.
+                    type: string
+                    pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                    maxLength: 63
+                    minLength: 1
+                  origin:
+                    description: The first state, if the sites recover from a backup. Copy one site's
+                      status.policy.origin.
+                    type: object
+                    required:
+                    - revision
+                    - hash
+                    properties:
+                      revision:
+                        description: The first revision.
+                        type: integer
+                        maximum: 9007199254740992
+                        minimum: 1
+                      hash:
+                        description: The hash of the backup's state, the accepted loss and the revision.
+                        type: string
+                        pattern: ^[0-9a-f]{64}$
             x-kubernetes-validations:
             - rule: 'self.trust == ''Crash'' ? self.replicas in [1, 3, 5] : self.replicas in [4, 7, 10,
                 13, 16, 19, 22, 25, 28, 31]'
@@ -6416,8 +6629,8 @@ spec:
                 one'
               fieldPath: .access
               reason: FieldValueInvalid
-            - rule: '!has(self.access) || self.clients.exists(c, !self.access.exists(a, a.client == c
-                && !a.admin))'
+            - rule: '!has(self.access) || has(self.policy) || self.clients.exists(c, !self.access.exists(a,
+                a.client == c && !a.admin))'
               message: 'spec.access leaves no client with administrator rights: remove one client''s entry,
                 or set admin: true'
               fieldPath: .access
@@ -6436,6 +6649,11 @@ spec:
               message: 'spec.gateway.service has loadBalancerSourceRanges, which do not protect a NodePort:
                 remove them, or use the type LoadBalancer'
               reason: FieldValueInvalid
+            - rule: '!has(self.site) || self.site.service.type != ''NodePort'' || !has(self.site.service.loadBalancerSourceRanges)
+                || size(self.site.service.loadBalancerSourceRanges) == 0'
+              message: 'spec.site.service has loadBalancerSourceRanges, which do not protect a NodePort:
+                remove them, or use the type LoadBalancer'
+              reason: FieldValueInvalid
             - rule: '!has(self.tls) || !has(self.tls.issuer) || has(self.tls.secretName)'
               message: 'spec.tls has an issuer but no secretName: name the Secret for the certificate'
               reason: FieldValueInvalid
@@ -6447,6 +6665,36 @@ spec:
                 || size(a.write) == 0))'
               message: 'spec.gateway allows anonymous users, but its client may write: set spec.gateway.client
                 to a client whose entry in spec.access has neither write nor admin'
+              reason: FieldValueInvalid
+            - rule: has(self.site) || !has(self.policy)
+              message: 'spec.policy needs spec.site: add its name and address'
+              reason: FieldValueInvalid
+            - rule: '!has(self.site) || self.trust == ''Byzantine'' && self.replicas < 10 && !(has(self.tls)
+                && has(self.tls.secretName))'
+              message: spec.site needs spec.trust Byzantine, at most 7 replicas, and no spec.tls.secretName
+              reason: FieldValueInvalid
+            - rule: '!has(oldSelf.site) || has(self.site) && self.site.name == oldSelf.site.name'
+              message: 'spec.site.name cannot be changed or removed: the members'' names contain it'
+              reason: FieldValueForbidden
+            - rule: '!has(self.policy) || self.replicas == 4'
+              message: 'spec.replicas cannot be set by one site: remove it, and see spec.policy'
+              fieldPath: .replicas
+              reason: FieldValueInvalid
+            - rule: '!has(self.policy) || self.mode == ''Auto'''
+              message: 'spec.mode cannot be set by one site: remove it, and see spec.policy'
+              fieldPath: .mode
+              reason: FieldValueInvalid
+            - rule: '!has(self.policy) || (self.policy.sites.map(s, has(s.members) ? s.members : 1).sum()
+                + (has(self.policy.vacant) ? self.policy.vacant : 0)) in [4, 7, 10, 13]'
+              message: 'spec.policy needs 4, 7, 10 or 13 places: add a site, or set `vacant`'
+              reason: FieldValueInvalid
+            - rule: '!has(self.policy) || (self.policy.sites.map(s, has(s.members) ? s.members : 1).sum()
+                + (has(self.policy.vacant) ? self.policy.vacant : 0)) < 4 || 3 * self.policy.sites.map(s,
+                has(s.members) ? s.members : 1).max() < (self.policy.sites.map(s, has(s.members) ? s.members
+                : 1).sum() + (has(self.policy.vacant) ? self.policy.vacant : 0)) || has(self.policy.allowDominantSite)
+                && self.policy.allowDominantSite'
+              message: 'spec.policy lets one site stop the cluster and forge answers: give each site fewer
+                than a third of the members, or set `allowDominantSite`'
               reason: FieldValueInvalid
             - rule: self.clients[0] == oldSelf.clients[0]
               message: 'the first name in spec.clients cannot be changed, since programs use this client
@@ -6616,6 +6864,94 @@ spec:
                 description: The cluster version. The members raise it once all of them support a higher
                   one.
                 type: integer
+              policy:
+                description: The policy of a cluster of sites.
+                type: object
+                required:
+                - site
+                - line
+                properties:
+                  site:
+                    description: The name of this site.
+                    type: string
+                  siteId:
+                    description: The id in the names and labels of this site's objects.
+                    type: string
+                    default: ''
+                  key:
+                    description: This site's public key.
+                    type: string
+                    default: ''
+                    pattern: ^[0-9a-f]{64}$|^$
+                  line:
+                    description: This site's line for a policy.
+                    type: string
+                  origin:
+                    description: The origin for the first policy, if the sites recover from a backup.
+                    type: string
+                  version:
+                    description: The version of the agreed policy.
+                    type: integer
+                  vacant:
+                    description: The number of its vacant places.
+                    type: integer
+                    default: 0
+                  pending:
+                    description: 'Such as "version 2: approved by paris and ohio, one more needed".'
+                    type: string
+                  changes:
+                    description: What the pending policy would change.
+                    type: array
+                    default: []
+                    items:
+                      type: string
+              sites:
+                description: The sites of the agreed policy, and those that this site wants to add.
+                type: array
+                items:
+                  description: One site, as this site sees it.
+                  type: object
+                  required:
+                  - name
+                  - address
+                  - joined
+                  properties:
+                    name:
+                      description: The site's name.
+                      type: string
+                    address:
+                      description: Its address in the policy.
+                      type: string
+                    joined:
+                      description: False if only the policy in this site's manifest names it.
+                      type: boolean
+                    members:
+                      description: The names of its members.
+                      type: array
+                      default: []
+                      items:
+                        type: string
+                    ready:
+                      description: How many of its members vote.
+                      type: integer
+                      default: 0
+                    versions:
+                      description: The versions of DWCP that its members report.
+                      type: array
+                      default: []
+                      items:
+                        type: string
+                    policyVersion:
+                      description: The version of the policy in its manifest.
+                      type: integer
+                    roundTripsUs:
+                      description: The shortest round trip to each other site, as its members report it.
+                      type: object
+                      additionalProperties:
+                        type: integer
+                    problem:
+                      description: What is wrong with the site, or how its policy differs.
+                      type: string
               storageSize:
                 description: The size that was last requested for the volumes, such as 2Gi. spec.storage.size
                   cannot be smaller.
@@ -7154,6 +7490,9 @@ spec:
         - rule: size(self.metadata.name) <= 50 && self.metadata.name.matches('^[a-z]([a-z0-9-]*[a-z0-9])?$')
           message: 'metadata.name is not a DNS label that leaves room for members'' names: use at most
             50 lower-case letters, digits and hyphens, beginning with a letter, such as demo'
+          reason: FieldValueInvalid
+        - rule: '!has(self.spec.site) || size(self.metadata.name) + size(self.spec.site.name) <= 56'
+          message: 'metadata.name and spec.site.name are too long: use 56 characters for both'
           reason: FieldValueInvalid
         - rule: quantity(self.spec.storage.size).compareTo(quantity(oldSelf.spec.storage.size)) >= 0 ||
             has(oldSelf.status) && has(oldSelf.status.storageSize) && quantity(self.spec.storage.size).compareTo(quantity(oldSelf.status.storageSize))

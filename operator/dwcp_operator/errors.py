@@ -10,7 +10,7 @@ class StoreError(ActionError):
 
 
 class RefusedError(ActionError):
-    """The operator or Kubernetes does not allow a Pod. Users must change the resource."""
+    """The operator or Kubernetes does not allow the spec. Users must change the resource."""
 
 
 class UnreadableError(Exception):

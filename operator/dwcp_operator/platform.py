@@ -34,7 +34,7 @@ class Platform(Protocol):
     async def read(self) -> bool:
         """Read everything; False when the resource is gone.
 
-        Raises UnreadableError, and UndecidedError after reporting it.
+        Raises RefusedError, UnreadableError, and UndecidedError after reporting it.
         """
 
     async def have_keys_changed(self) -> bool:
@@ -61,11 +61,16 @@ class Platform(Protocol):
     # --- members ---------------------------------------------------------------------------------
 
     def set_members(
-        self, members: tuple[str, ...] | None, joining: tuple[str, ...], plain: Collection[str] = ()
+        self,
+        members: tuple[str, ...] | None,
+        joining: tuple[str, ...],
+        plain: Collection[str] = (),
+        urls: Mapping[str, str] | None = None,
     ) -> None:
         """Set the members of the newest epoch record (None if there is none), and those joining.
 
-        `plain` are the members that the record names with http:// addresses.
+        `plain` are the members that the record names with http:// addresses. `urls` are those of
+        all members, also at other sites, as far as verified records have them.
         """
 
     def member(self, name: str) -> MemberObserved:
@@ -96,10 +101,16 @@ class Platform(Protocol):
     async def stop_member(self, name: str) -> bool:
         """Stop the member and keep its volume; False if there was nothing to stop."""
 
+    async def allow_drain(self, *, is_allowed: bool) -> bool:
+        """Say whether a site's node may be drained now. True if that must be withdrawn soon."""
+
     # --- keys and genesis ------------------------------------------------------------------------
 
     def site_key(self) -> Ed25519Signer:
         """The key of spec.site. Raises StoreError."""
+
+    def site_public_key(self) -> bytes:
+        """Its public key, which may outlast the private one. Raises StoreError."""
 
     def admin_keys(self) -> AdminKeys:
         """The admin's keys. Raises StoreError."""

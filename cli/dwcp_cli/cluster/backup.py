@@ -328,6 +328,7 @@ def restore(
 @_at
 @_key_file
 @click.option("--listen", type=Address(), default="127.0.0.1:7430", show_default=True)
+@click.option("--revision", type=int, help="The first revision, if sites have agreed on one.")
 @click.option("--origin-port", type=int, help="A second port that serves only the backup's hashes.")
 @click.option(
     "--tls",
@@ -341,6 +342,7 @@ def serve(
     at: datetime | None,
     key_file: Path | None,
     listen: tuple[str, int],
+    revision: int | None,
     origin_port: int | None,
     tls: Path,
 ) -> None:
@@ -361,7 +363,7 @@ def serve(
             stored = str(Path(scratch) / "volume")
             with exit_on_admin_errors():
                 read_volume(Path(source), Path(stored), warn)
-        origin = assemble(stored, encryption.read_key(key_file), genesis, at, file).origin
+        origin = assemble(stored, encryption.read_key(key_file), genesis, at, file, revision).origin
         click.echo(f"serving entry {origin.index} of {source} on {join_address(*listen)}")
         asyncio.run(serve_backup(file, origin, *listen, origin_port, TlsFiles.in_directory(tls)))
 

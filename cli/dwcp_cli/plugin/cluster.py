@@ -167,7 +167,7 @@ class KubeCluster:
         from dwcp_cli.plugin.port_forward import LOOPBACK, PortForward
 
         name = re.escape(self.name)
-        member = re.match(rf"({name}-[0-9]+)\.{name}-members\.", host)
+        member = re.match(rf"({name}-[a-z0-9-]+)\.{name}-members\.", host)
         if member is None:
             return host, port
         if (member[1], port) not in self._forwards:

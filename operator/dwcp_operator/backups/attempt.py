@@ -17,12 +17,21 @@ from functools import cached_property
 from pathlib import Path
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from dwcp._client.directory import trust_in
 from dwcp._net.fetch_records import http_session
 from dwcp.errors import BadCluster
-from dwcp.wire.backup import PART_BYTES_MAX, BackupDamagedError, BackupHead, framed, parts_of
+from dwcp.identity import Ed25519Verifier
+from dwcp.wire.backup import (
+    PART_BYTES_MAX,
+    BackupDamagedError,
+    BackupHead,
+    Permit,
+    framed,
+    parts_of,
+)
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.sites import owner_key
 from dwcp_console.maintenance import LAST_BACKUP_FILE
@@ -251,13 +260,17 @@ class Attempt:
             return record, files, [sources[m] for m in members if m in sources], index_min
 
     def _sources(self, record: EpochRecord) -> dict[Member, Member]:
-        """The members that accept our permit, and where. A site's are on this host."""
+        """The members that accept our permit, and where."""
         if not record.extension:
             return {member: member for member in record.members}
-        key = load_admin_key(self._data_dir, record).public_key
-        own = [member for member in record.members if owner_key(record, member.identity) == key]
+        permit = msgspec.msgpack.decode(self._permit, type=Permit)
+        signed = (permit.signing_bytes(self._genesis.hash()), permit.sig)
+        keys = {member: owner_key(record, member.identity) for member in record.members}
+        own = [member for member, key in keys.items() if Ed25519Verifier.check(key, *signed)]
         if not own:
             raise BadCluster(f"this site has no member in the cluster. {_USE_VOLUMES}")
+        if self._permit_file is not None:  # we have no site key, so this is not the site's host
+            return {member: member for member in own}
         return {member: replace(member, client=inside_url(member.client)) for member in own}
 
     async def _download(self, member: Member, after: int | None) -> None:

@@ -288,7 +288,12 @@ def verify_all(
 
 
 def assemble(
-    source: str, key: bytes | None, genesis: bytes, at: datetime | None, path: Path
+    source: str,
+    key: bytes | None,
+    genesis: bytes,
+    at: datetime | None,
+    path: Path,
+    revision: int | None = None,
 ) -> Verified:
     """Write one verified, unencrypted backup to `path`. Raises BackupError, OSError."""
     catalog, chains, is_named = Catalog.find(source, key)
@@ -300,7 +305,7 @@ def assemble(
     for chain in reversed(chains):
         try:
             with replacing(path) as out:
-                replay = Replay(genesis, at_ms, out, starts_cluster=True)
+                replay = Replay(genesis, at_ms, out, starts_cluster=True, revision=revision)
                 return replay.read(catalog, chain).finish()
         except BackupError as error:
             problems.append(str(error))

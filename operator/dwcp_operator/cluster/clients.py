@@ -187,7 +187,7 @@ class Clients:
     async def _set_rights(self, *, votes: bool) -> None:
         """Read the rights from the log if a check is due, and apply the differences."""
         spec, before = self._platform.state.cluster.spec, self._platform.state.status
-        if spec.access is None or spec.policy is not None or not votes:
+        if spec.access is None or spec.policy is not None or not (votes and self._genesis.is_admin):
             return
         wanted = wanted_rights(spec.clients, spec.access)
         roster = roster_of(self._chain.current, self._keys())

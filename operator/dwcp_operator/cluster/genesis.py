@@ -66,7 +66,7 @@ class Genesis:
                 cluster=cluster.metadata.name,
                 name=site.name,
                 address=site.address,
-                key=self._platform.site_key().public_key,
+                key=self._platform.site_public_key(),
                 wanted=cluster.spec.policy.encoded() if cluster.spec.policy else None,
             )
         if stored is None:

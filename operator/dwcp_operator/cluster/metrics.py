@@ -88,6 +88,12 @@ class OperatorMetrics:
                 ("renew_by", "When the renewal of such a certificate is overdue"),
             )
         )
+        self.votes = Gauge(
+            "dwcp_operator_votes",
+            "The members of a cluster that vote, including those at other sites",
+            ["cluster_namespace", "cluster_name"],
+            registry=self._registry,
+        )
         self.votes_needed = Gauge(
             "dwcp_operator_votes_needed",
             "A cluster's quorum, or 0 while it is being started or hibernates",

@@ -124,7 +124,7 @@ async def _first_notice(site: Site, probes: Iterable[Probe]) -> Heard:
     async def ask(probe: Probe) -> Heard:
         try:
             if not (signed := await probe.notice()):
-                return Heard(problem="has a member, but its `dwcp up` does not run")
+                return Heard(problem="has a member, but its operator or `dwcp up` does not run")
             notice = read_notice(signed, site.key, Ed25519Verifier())
         except ProbeError:
             return Heard()

@@ -26,13 +26,14 @@ from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer, utc_now
 from dwcp_operator.cluster.request_check import RequestCheck
 from dwcp_operator.cluster.site import SiteAgent
-from dwcp_operator.errors import StoreError, UndecidedError, UnreadableError
+from dwcp_operator.errors import RefusedError, StoreError, UndecidedError, UnreadableError
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, desired, rollout
 from dwcp_operator.plan.observation import Desired, Observed, RequestResult
 from dwcp_operator.plan.parameters import with_settings
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.quorum import faulty_max, quorum
+from dwcp_operator.plan.roll import may_drain
 from dwcp_operator.plan.steps import Action, Step, WaitFor, WaitReason
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import (
@@ -49,7 +50,7 @@ from dwcp_operator.status.event_reasons import EventReason
 from dwcp_operator.status.failures import FailureClock, failing_since, observed_at, with_failing
 from dwcp_operator.status.grouping import grouped
 from dwcp_operator.status.readiness import Readiness
-from dwcp_operator.status.sites import site_concerns, with_sites
+from dwcp_operator.status.sites import policy_status, site_concerns, with_sites
 from dwcp_operator.status.transitions import Transition, transitions
 from dwcp_operator.status.upgrade import upgrade_status
 from dwcp_operator.status.warning_events import Warnings, votes_needed
@@ -116,6 +117,7 @@ class Reconciler:
         self._quorum_loss = QuorumLossFilter()
         self._unconfirmed = False
         self._settled = False
+        self._is_drainable = False
         self._troubles: dict[str, tuple[int, float]] = {}
         self._readiness = Readiness()
         self._warnings = Warnings()
@@ -132,6 +134,7 @@ class Reconciler:
         self._export_certificates(exists=False)
         if self._labels is not None:
             self._metrics.votes_needed.remove(*self._labels)
+            self._metrics.votes.remove(*self._labels)
             self._labels = None
         await self._disconnect()
 
@@ -158,6 +161,8 @@ class Reconciler:
             return RESYNC_S  # the platform has told the user
         except UnreadableError as error:
             return await self._report_unusable(EventReason.RESOURCE_UNREADABLE, error)
+        except RefusedError as error:
+            return await self._report_unusable(EventReason.SPEC_REFUSED, error)
         except StoreError as error:
             return await self._report_unusable(EventReason.ACTION_FAILED, error)
         finally:
@@ -172,6 +177,7 @@ class Reconciler:
         """Report that the keys, the genesis or the resource are unusable. No action is taken."""
         self._settled = False
         self._metrics.errors.labels(type(error).__name__).inc()
+        await self._platform.allow_drain(is_allowed=False)
         await self._platform.report_unusable(reason, str(error))
         return RESYNC_S
 
@@ -184,6 +190,8 @@ class Reconciler:
         if known is not None and known.members != seen.desired.members:
             return await self._round(full=True)  # another epoch: the members have changed
         acts = any(isinstance(step, Action) for step in seen.steps)
+        is_allowed = not (acts or seen.desired.paused) and may_drain(seen.desired, seen.observed)
+        self._is_drainable = await self._platform.allow_drain(is_allowed=is_allowed)
         # The last read can be a minute old. Acting on it could undo a change that the user has made
         # since, such as a pause.
         if acts and not full:
@@ -214,11 +222,14 @@ class Reconciler:
         if (stored := self._platform.state.status) is not None:
             self._labels = (state.cluster.metadata.namespace, state.cluster.metadata.name)
             self._metrics.votes_needed.labels(*self._labels).set(votes_needed(stored))
+            self._metrics.votes.labels(*self._labels).set(stored.ready_replicas)
         return self._delay_s(seen.steps)
 
     def _losses(self, seen: Situation) -> tuple[Concern, ...]:
         """Problems that the user may solve without causing an event, as by restoring a Secret."""
         standing = self._genesis.standing
+        if self._platform.state.refusals:  # a refused policy is set aside, and would seem absent
+            standing = standing and replace(standing, wanted=standing.wanted or standing.agreed)
         of_site = site_concerns(standing, was_listed=self._site.was_listed) if standing else ()
         return (*of_site, *self._platform.concerns(seen), *self._executor.clients.concerns())
 
@@ -241,7 +252,9 @@ class Reconciler:
             asked = status.membership.joining if status and status.membership else ()
             joining = tuple(name for name in asked if name not in known.used)
             own = tuple(filter(self._genesis.owns, known.members))
-            self._platform.set_members(own, joining, known.plain)
+            members = self._genesis.chain.current.members if self._genesis.chain else ()
+            urls = dict.fromkeys(known.members, "") | {m.name: m.client for m in members}
+            self._platform.set_members(own, joining, known.plain, urls)
         self._read_at, self._stale = began, False
         return True
 
@@ -331,6 +344,8 @@ class Reconciler:
 
     def _delay_s(self, steps: tuple[Step, ...]) -> float:
         """The delay until the next round: short while work remains, longer after each failure."""
+        if self._is_drainable:
+            return BUSY_S
         if self._failed_rounds:
             return float(min(BUSY_S * 2 ** min(self._failed_rounds, 6), RESYNC_S))
         if self._unconfirmed:
@@ -386,7 +401,7 @@ class Reconciler:
         status = cluster_status(
             seen,
             generation=generation,
-            cluster_id=state.cluster_id,
+            cluster_id=None if state.cluster.spec.site else state.cluster_id,
             before=before,
             now=now,
             upgrade=upgrade_status(state.cluster, target, seen),
@@ -402,7 +417,10 @@ class Reconciler:
             ids = {"cluster_id": chain.genesis.cluster_id.hex()}
             status = status.model_copy(update={**ids, "cluster_version": chain.current.version})
         if self._site.notices is not None:
-            status = with_sites(status, before, seen, self._site.notices, now)
+            notices = self._site.notices
+            policy = policy_status(notices, state.cluster_id, self._genesis.origin)
+            status = with_sites(status, before, seen, notices, now)
+            status = status.model_copy(update={"policy": policy})
         expiring = certificate_concerns(certificates, time.time())
         lost = self._losses(seen)
         refused = [Concern(EventReason.SPEC_REFUSED, "Spec refused", r) for r in state.refusals]

@@ -140,7 +140,9 @@ class SiteAgent:
         if policy is None or notices.lists() is None:
             return replace(notice, obstacle=plain("; ".join(notices.obstacles())))
         if standing.genesis is None:
-            proposal = notices.proposal()
+            proposal, origin = notices.proposal(), self._genesis.origin
+            if proposal and policy.origin != (origin and origin.hash()):
+                return replace(notice, obstacle="it has not verified the backup in the policy")
             return replace(notice, genesis=proposal.hash() if proposal else None)
         if not standing.is_founded or not (standing.listed or standing.is_admin):
             return notice

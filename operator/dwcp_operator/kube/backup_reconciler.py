@@ -23,7 +23,7 @@ from dwcp_operator.errors import RefusedError, StoreError, UnreadableError
 from dwcp_operator.kube.admission import Admission
 from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, POD, SECRET, ApiError
 from dwcp_operator.kube.causes import cause_of
-from dwcp_operator.kube.credentials import admin_of
+from dwcp_operator.kube.credentials import admin_of, site_of
 from dwcp_operator.kube.member_state import container_exit, has_ended, is_terminating
 from dwcp_operator.kube.objects import backup as build
 from dwcp_operator.kube.objects.names import Object, Subject
@@ -197,19 +197,17 @@ class BackupReconciler:
         except UnreadableError as error:
             return f"DWCPCluster {wanted.spec.cluster} cannot be read: {error}"
         client = subject.client_secret(subject.cluster.spec.clients[0])
-        admin = await self._writer.api.get(SECRET, self._namespace, subject.admin_secret)
         genesis = (cluster.get("status") or {}).get("genesisHash")
         published = await self._writer.api.get(SECRET, self._namespace, client)
         if published is None or genesis is None:
             return f"DWCPCluster {wanted.spec.cluster} has not begun yet"
-        asks_members = wanted.spec.from_volume is None  # only they want a valid permit
-        if admin is None and asks_members:
-            return f"the Secret {subject.admin_secret} with the admin's key is missing: restore it"
         stamp = int(time.time())
         attempt = build.Attempt(wanted, raw["metadata"]["uid"], f"{self._name}-{stamp}")
         try:
             await self._admit(subject, wanted)
-            key = admin_of(admin).key if admin and asks_members else Ed25519Signer.generate()
+            key = Ed25519Signer.generate()
+            if wanted.spec.from_volume is None:  # only members want a valid permit
+                key = await self._key(subject, cluster["status"])
             permit = _permit(key, bytes.fromhex(genesis))
             secret = await self._writer.create(build.permit(attempt, permit))
             try:
@@ -226,6 +224,15 @@ class BackupReconciler:
             # Each attempt has a new name. A new message would wake this loop again at once.
             return str(error).replace(attempt.name, f"{self._name}-*")
         return None
+
+    async def _key(self, subject: Subject, status: Object) -> Ed25519Signer:
+        """The key that permits backups. Raises StoreError."""
+        is_site = "version" in status.get("policy", {})
+        name, owner = (subject.site_secret, "site") if is_site else (subject.admin_secret, "admin")
+        secret = await self._writer.api.get(SECRET, self._namespace, name)
+        if secret is None:
+            raise StoreError(f"the Secret {name} with the {owner}'s key is missing: restore it")
+        return site_of(secret) if is_site else admin_of(secret).key
 
     async def _admit(self, subject: Subject, wanted: DWCPBackup) -> None:
         """Raise RefusedError unless the Pod's template and volumes are allowed."""

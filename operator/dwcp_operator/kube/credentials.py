@@ -27,7 +27,20 @@ def admin_of(secret: Object) -> AdminKeys:
 
 def admin_secret(snapshot: Snapshot) -> Object:
     """The Secret with the admin's keys. Raises StoreError."""
-    name = snapshot.subject.admin_secret
+    return _required(snapshot, snapshot.subject.admin_secret, "admin")
+
+
+def site_of(secret: Object) -> Ed25519Signer:
+    """The site's key in its Secret. Raises StoreError."""
+    return _key(secrets.data_of(secret).get(secrets.SITE_KEY), secret["metadata"]["name"])
+
+
+def site_key(snapshot: Snapshot) -> Ed25519Signer:
+    """The site's key. Raises StoreError."""
+    return site_of(_required(snapshot, snapshot.subject.site_secret, "site"))
+
+
+def _required(snapshot: Snapshot, name: str, owner: str) -> Object:
     secret = snapshot.find(SECRET, name)
     if secret is None:
         problem = "is missing: restore it"
@@ -35,7 +48,7 @@ def admin_secret(snapshot: Snapshot) -> Object:
             subject = snapshot.subject
             labels = f"{CLUSTER_LABEL}={subject.name} {CLUSTER_ID_LABEL}={subject.cluster_id}"
             problem = f"is not marked as this cluster's: give it the labels {labels}, and no owner"
-        raise StoreError(f"the Secret {name} with the admin's key {problem}")
+        raise StoreError(f"the Secret {name} with the {owner}'s key {problem}")
     return secret
 
 

@@ -23,7 +23,7 @@ from dwcp_operator.kube.objects.resources import with_advice
 from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.access import Gateway, GatewayStatus, rotations
-from dwcp_operator.resource.gateway_service import NAMES_MAX
+from dwcp_operator.resource.services import NAMES_MAX
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.event_reasons import EventKind, EventReason
 from dwcp_runtime.addresses import join_address

@@ -57,7 +57,10 @@ def concerns(snapshot: Snapshot, *, begun: bool) -> Iterator[Concern]:
 
 def _admin_problem(snapshot: Snapshot) -> Iterator[str]:
     try:
-        credentials.admin_of(credentials.admin_secret(snapshot))
+        if snapshot.subject.has_other_sites:
+            credentials.site_key(snapshot)
+        else:
+            credentials.admin_of(credentials.admin_secret(snapshot))
     except StoreError as error:
         yield (
             f"{error}. Until then, members, clients and settings cannot change, and no backup is "

@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from typing import Any, Final, TypedDict
 
+from dwcp_operator.kube import sites
 from dwcp_operator.kube.api import CLAIM, POD
 from dwcp_operator.kube.objects.pod import SPEC_HASH, scheme_of
 from dwcp_operator.kube.snapshot import Snapshot
@@ -103,11 +105,11 @@ def member_state(snapshot: Snapshot, name: str, ages: Ages, *, begun: bool) -> M
     age_ms = partial(ages.age_ms, name)
     scheme = snapshot.subject.scheme(name)
     lost = claim is None or (is_terminating(claim) and begun)
-    return MemberObserved(
+    member = MemberObserved(
         name=name,
         volume=Volume.ABSENT if lost else Volume.PRESENT,
         running=running,
-        endpoint=snapshot.subject.client_url(name),
+        endpoint=sites.client_url(snapshot, name),
         # Without a genesis, no record says yet what is right.
         wrong_scheme=begun and pod is not None and scheme_of(pod) != scheme,
         attempts=1 if must_wait else 0,
@@ -118,6 +120,7 @@ def member_state(snapshot: Snapshot, name: str, ages: Ages, *, begun: bool) -> M
         **_of_pod(pod, age_ms, running=running),
         **_of_claim(claim, pod, age_ms),
     )
+    return replace(member, revision="unknown") if sites.must_restart(snapshot, name) else member
 
 
 def _is_evicted(pod: Mapping[str, Any]) -> bool:

@@ -26,7 +26,7 @@ from dwcp_operator.cluster_state import (
     StoredGenesis,
 )
 from dwcp_operator.errors import ActionError, RefusedError, StoreError, UndecidedError
-from dwcp_operator.kube import credentials, lost_secrets, recovery, restore, takeover
+from dwcp_operator.kube import credentials, lost_secrets, recovery, restore, sites, takeover
 from dwcp_operator.kube.admission import Admission
 from dwcp_operator.kube.api import (
     CLAIM,
@@ -57,9 +57,10 @@ from dwcp_operator.kube.objects import (
     secrets,
     storage,
 )
-from dwcp_operator.kube.objects.names import CLIENT_PORT, PEER_PORT, Object, Subject
+from dwcp_operator.kube.objects.names import CLIENT_PORT, Object, Subject
 from dwcp_operator.kube.objects.pod import CONTAINER, PodSettings, mounts_token, pod, scheme_of
 from dwcp_operator.kube.objects.resources import fits_without, with_advice
+from dwcp_operator.kube.objects.site import peer_address
 from dwcp_operator.kube.optional_objects import OptionalObjects, has_optional_objects
 from dwcp_operator.kube.pull_secret import PullSecret
 from dwcp_operator.kube.snapshot import Snapshot, is_ours, read
@@ -126,6 +127,7 @@ class KubePlatform:
         self._records: tuple[bytes, bytes | None] | None = None
         """The verified genesis and epochs that we last published. They repair the ConfigMap."""
         self._refusals: tuple[str, ...] = ()
+        self._is_drainable = False
 
     @property
     def _current(self) -> Snapshot:
@@ -176,7 +178,9 @@ class KubePlatform:
             return False
         if self._snapshot is not None and self._subject.uid != snapshot.subject.uid:
             return False  # a new resource with the same name starts from scratch
-        self._refusals = await self._admission(snapshot).refusals()
+        snapshot = await sites.prepared(self._writer, snapshot)
+        refusals = (snapshot.subject.refusal, *await self._admission(snapshot).refusals())
+        self._refusals = tuple(filter(None, refusals))
         gateways = self._gateways.is_waiting(snapshot)
         causes = await read_causes(self._writer.api, snapshot, gateways=gateways)
         self._remember(replace(snapshot, causes=causes))
@@ -240,21 +244,20 @@ class KubePlatform:
             network.members_service(subject),
             network.client_service(subject),
             network.network_policy(subject),
-            disruption.disruption_budget(subject, faulty),
+            disruption.site_budget(subject, is_open=self._is_drainable)
+            if subject.has_other_sites
+            else disruption.disruption_budget(subject, faulty),
         ):
             yield body["kind"], self._writer.ensure(snapshot, body)
         yield "pull secret", self._pull_secret.reconcile(subject)
         yield from restore.actions(self._writer, snapshot)
-        for existing, wanted in _created_once(snapshot):
-            yield (
-                f"labels of {wanted['name']}",
-                self._writer.ensure_labels(existing, wanted["labels"]),
-            )
+        yield from sites.actions(self._writer, snapshot)
+        yield from takeover.labels(self._writer, snapshot)
         for action in self._optional.actions(snapshot):
             yield "objects for other programs", action
         for action in self._gateways.actions(snapshot, published=seen.begun):
             yield "gateway", action
-        yield from self._kept_objects()
+        yield from takeover.kept_objects(self._writer, snapshot)
         yield from takeover.stamps(self._writer, snapshot)
         if snapshot.sources and all(member.ready for member in seen.observed.members):
             yield "end of the recovery", recovery.remove_readers(self._writer, snapshot)
@@ -264,20 +267,11 @@ class KubePlatform:
             yield f"token of {member}", self._renew_token(member, member_pod, begun=seen.begun)
         yield "restarts", self._report_restarts()
 
-    def _kept_objects(self) -> Iterator[tuple[str, Awaitable[object]]]:
-        """Make claims and keys follow spec.storage: their owner, and the claims' metadata."""
-        subject = self._subject
-        for kept in _reclaimed(self._current):
-            patch = storage.reclaim_patch(subject, kept)
-            if patch is not None:
-                yield f"reclaim of {kept['metadata']['name']}", self._writer.merge(kept, patch)
-            elif kept["kind"] == CLAIM.kind and (patch := storage.metadata_patch(subject, kept)):
-                yield f"metadata of {kept['metadata']['name']}", self._writer.merge(kept, patch)
-
     def concerns(self, seen: Situation) -> Iterator[Concern]:
         """Lost Secrets, and why gateways or the restore server do not run."""
         snapshot, name = self._current, self._subject.restore_name
         yield from lost_secrets.concerns(snapshot, begun=self.state.genesis is not None)
+        yield from sites.concerns(snapshot)
         if (cause := snapshot.causes.get(name)) is not None:
             yield Concern(cause.reason, f"Restore: {cause.reason}", f"{name}: {cause.text}")
         if seen.begun and not seen.desired.paused:
@@ -328,11 +322,15 @@ class KubePlatform:
     # --- members ---------------------------------------------------------------------------------
 
     def set_members(
-        self, members: tuple[str, ...] | None, joining: tuple[str, ...], plain: Collection[str] = ()
+        self,
+        members: tuple[str, ...] | None,
+        joining: tuple[str, ...],
+        plain: Collection[str] = (),
+        urls: Mapping[str, str] | None = None,
     ) -> None:
         """Set the members from the newest epoch record; None before there is one."""
         subject = replace(self._subject, present=members, joining=joining, plain=frozenset(plain))
-        self._remember(replace(self._current, subject=subject))
+        self._remember(replace(self._current, subject=replace(subject, urls=urls or {})))
 
     def member(self, name: str) -> MemberObserved:
         """The state of the member's Pod and volume."""
@@ -340,12 +338,12 @@ class KubePlatform:
 
     def contact(self, name: str) -> MemberContact:
         """The member's addresses. Records use DNS names, and the operator uses the Pod's IP."""
-        subject = self._subject
+        subject, url = self._subject, sites.client_url(self._current, name)
         running = self._current.find(POD, name)
         token = self._current.find(SECRET, subject.token_secret(name))
         return MemberContact(
-            peer_address=f"{subject.host(name)}:{PEER_PORT}",
-            client_url=subject.client_url(name),
+            peer_address=url and peer_address(url),
+            client_url=url,
             current_url=None
             if running is None
             else pod_url(running, scheme_of(running), CLIENT_PORT),
@@ -388,12 +386,18 @@ class KubePlatform:
         if not published and self._current.find(SECRET, subject.token_secret(name)) is None:
             await self._create_token(name)
         subject = replace(subject, next_members=next_members)
-        body = pod(subject, name, self._settings.pod, template, with_token=not published)
+        body = self._pod(subject, name, template, with_token=not published)
         try:
-            await self._writer.create_pod(body)
+            self._remember(self._current.with_object(await self._writer.create_pod(body)))
         except ApiError as error:
             raise RefusedError(str(error)) if error.is_refusal else error from None
         await self.report(EventReason.MEMBER_STARTED, f"created the Pod {name}")
+
+    def _pod(
+        self, subject: Subject, name: str, template: PodTemplate, *, with_token: bool
+    ) -> Object:
+        settings, exposure = self._settings.pod, sites.exposure(self._current, name)
+        return pod(subject, name, settings, template, with_token=with_token, exposure=exposure)
 
     def _would_wait(self, name: str) -> bool:
         """True while a new Pod would cause Warnings, because what it mounts is being created."""
@@ -412,7 +416,7 @@ class KubePlatform:
         await self._admission(self._current).member(template)
         if (problem := lost_secrets.members_tls_problem(self._current)) is not None:
             raise StoreError(f"it would not start again, because {problem}")
-        body = pod(self._subject, name, self._settings.pod, template, with_token=False)
+        body = self._pod(self._subject, name, template, with_token=False)
         # Without the dry run, a spec that admission refuses would leave the member down.
         body["metadata"]["name"] = f"{name}-trial"
         try:
@@ -420,8 +424,20 @@ class KubePlatform:
         except ApiError as error:
             if not fits_without(error.message, existing):
                 raise ActionError(with_advice(str(error), "spec.resources")) from None
-        await self._writer.evict(existing)
+        # A site's budget stays closed, so that no drain takes a second member in this turn.
+        stop = self._writer.delete if self._subject.has_other_sites else self._writer.evict
+        await stop(existing)
         return True
+
+    async def allow_drain(self, *, is_allowed: bool) -> bool:
+        """Open or close a site's disruption budget. `upkeep` reports a failure."""
+        if is_allowed != self._is_drainable:
+            self._is_drainable = True  # a failed request may still have opened it
+            with suppress(ActionError):
+                body = disruption.site_budget(self._subject, is_open=is_allowed)
+                await self._writer.ensure(self._current, body)
+                self._is_drainable = is_allowed
+        return is_allowed
 
     async def stop_member(self, name: str) -> bool:
         """Delete the member's Pod, and the token of a replica that will never be a member."""
@@ -436,8 +452,12 @@ class KubePlatform:
     # --- keys ------------------------------------------------------------------------------------
 
     def site_key(self) -> Ed25519Signer:
-        """Raises StoreError. The CRD has no spec.site either."""
-        raise StoreError("sites are not supported on Kubernetes yet: remove spec.site")
+        """The site's key. Raises StoreError if it is missing."""
+        return credentials.site_key(self._current)
+
+    def site_public_key(self) -> bytes:
+        """Its public key. Raises StoreError."""
+        return sites.public_key(self._current)
 
     def admin_keys(self) -> AdminKeys:
         """The admin's keys. Raises StoreError if they are missing."""
@@ -455,9 +475,7 @@ class KubePlatform:
         await self._patch_secret(secret, secrets.promotion_patch(secret))
 
     async def _patch_secret(self, secret: Object, patch: Object) -> None:
-        patched = await self._writer.merge(secret, patch)
-        objects = {**self._current.objects, (SECRET.kind, secret["metadata"]["name"]): patched}
-        self._remember(replace(self._current, objects=objects))
+        self._remember(self._current.with_object(await self._writer.merge(secret, patch)))
 
     def client_keys(self) -> Mapping[str, ClientKey]:
         """The clients' keys, except for those that are missing or damaged."""
@@ -467,15 +485,18 @@ class KubePlatform:
         """Restore lost keys from the Secrets that clients mount."""
         for secret in await lost_secrets.restore_client_keys(self._writer, self._current, named):
             name = secret["metadata"]["name"]
-            objects = {**self._current.objects, (SECRET.kind, name): secret}
-            self._remember(replace(self._current, objects=objects))
+            self._remember(self._current.with_object(secret))
             note = f"restored the Secret {name} from the Secrets that clients mount"
             await self.report(EventReason.SECRET_RESTORED, note)
+
+    def _first_secrets(self) -> list[str]:
+        admin = [] if self._subject.cluster.spec.site else [self._subject.admin_secret]
+        return [*admin, self._subject.client_keys_secret]
 
     def has_keys(self, *, tokens: bool) -> bool:
         """Whether all Secrets with keys, and with `tokens` those with tokens, exist."""
         subject = self._subject
-        names = [subject.admin_secret, subject.client_keys_secret]
+        names = self._first_secrets()
         names += [subject.token_secret(m) for m in subject.members] if tokens else []
         there = all(self._current.find(SECRET, name) is not None for name in names)
         return there and self.client_keys().keys() >= {*subject.cluster.spec.clients}
@@ -486,8 +507,7 @@ class KubePlatform:
         Raises ApiError, and StoreError when the keys of adopted volumes are missing.
         """
         subject, snapshot = self._subject, self._current
-        wanted = (subject.admin_secret, subject.client_keys_secret)
-        missing = [name for name in wanted if snapshot.find(SECRET, name) is None]
+        missing = [name for name in self._first_secrets() if snapshot.find(SECRET, name) is None]
         # The adopted genesis names the old keys. New keys would have no rights in it.
         if missing and subject.adopted_id is not None:
             raise StoreError(
@@ -660,25 +680,3 @@ def _storage_size(snapshot: Snapshot) -> str | None:
     claims = (snapshot.find(CLAIM, snapshot.subject.claim(m)) for m in snapshot.subject.members)
     sizes = [c["spec"]["resources"]["requests"]["storage"] for c in claims if c is not None]
     return max(sizes, key=lambda size: size_bytes(size) or 0, default=None)
-
-
-def _created_once(snapshot: Snapshot) -> Iterator[tuple[Object, Object]]:
-    """The objects that are never applied again, each with the metadata that it must keep."""
-    subject = snapshot.subject
-    wanted = [(CONFIG_MAP, subject.kept_metadata(subject.genesis_map))]
-    wanted += [(POD, backup.restore_metadata(subject))]
-    for member in subject.everyone:
-        wanted += [(POD, subject.metadata(member, member))]
-        wanted += [(CLAIM, subject.kept_metadata(subject.claim(member), member))]
-    for kind, metadata in wanted:
-        if (existing := snapshot.find(kind, metadata["name"])) is not None:
-            yield existing, metadata
-
-
-def _reclaimed(snapshot: Snapshot) -> Iterator[Object]:
-    """The volumes and their keys: the objects that spec.storage.reclaim applies to."""
-    subject = snapshot.subject
-    for place in (*subject.kept, *((CLAIM.kind, subject.claim(m)) for m in subject.everyone)):
-        kept = snapshot.objects.get(place)
-        if kept is not None and not is_terminating(kept):
-            yield kept

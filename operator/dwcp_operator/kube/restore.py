@@ -24,6 +24,7 @@ from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.plan.observation import Source
 from dwcp_operator.plan.parameters import restore_problem
+from dwcp_operator.resource.sites import origin_problem
 from dwcp_runtime.certificates import pinning_context
 from dwcp_runtime.self_signed import make_certificate_pem, make_key_pem
 
@@ -44,8 +45,17 @@ def actions(writer: Writer, snapshot: Snapshot) -> Iterator[tuple[str, Awaitable
         yield "keys of the restore", writer.create(new_secret(subject))
     elif not secrets.data_of(held).keys() >= _FILES:
         yield "keys of the restore", writer.ensure(snapshot, new_secret(subject))
+    server_pod = snapshot.find(POD, subject.restore_name)
+    if server_pod is not None and _is_outdated(subject, server_pod):
+        yield "revision of the restore", writer.delete(server_pod)
     for body in (backup.restore_policy(subject), backup.restore_service(subject)):
         yield f"{body['kind']} of the restore", writer.ensure(snapshot, body)
+
+
+def _is_outdated(subject: Subject, server_pod: Object) -> bool:
+    """True if the sites have agreed on a first revision since the Pod was created."""
+    arguments = (word for one in server_pod["spec"]["containers"] for word in one.get("args", ()))
+    return not {*backup.revision_option(subject)}.issubset(arguments)
 
 
 def new_secret(subject: Subject) -> Object:
@@ -84,7 +94,7 @@ async def served_backup(
         return ServedBackup(Source.SERVING)
     url = pod_url(server_pod, "https", ORIGIN_PORT)
     keys = snapshot.find(SECRET, snapshot.subject.restore_secret)
-    if url is None or keys is None:
+    if url is None or keys is None or _is_outdated(snapshot.subject, server_pod):
         return ServedBackup(Source.STARTING)
     # An impostor could name an older backup of the same cluster, which would verify too.
     trust = server_trust(keys)
@@ -103,7 +113,9 @@ async def served_backup(
     if origin.genesis.hex() != wanted.genesis_hash:
         problem = f"{name} serves a backup of another cluster than spec.bootstrap.backup names"
         return ServedBackup(Source.STARTING, problem=problem)
-    if (misfit := restore_problem(origin, snapshot.subject.cluster.spec)) is not None:
-        return ServedBackup(Source.STARTING, problem=misfit)
+    spec = snapshot.subject.cluster.spec
     accepted = msgspec.structs.replace(origin, loss=wanted.accepted_loss)
+    agreed = spec.policy.encoded().origin if spec.policy else None
+    if misfit := restore_problem(origin, spec) or (agreed and origin_problem(accepted, agreed)):
+        return ServedBackup(Source.STARTING, problem=misfit)
     return ServedBackup(Source.SERVING, accepted)

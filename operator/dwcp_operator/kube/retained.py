@@ -60,6 +60,12 @@ def is_left(resource: Mapping[str, Any]) -> bool:
 # --- which cluster -------------------------------------------------------------------------------
 
 
+def id_in(status: Mapping[str, Any]) -> str | None:
+    """The id of the objects, by a status. A site's objects are older than the cluster's id."""
+    own: str | None = (status.get("policy") or {}).get("siteId") or status.get("clusterId")
+    return own
+
+
 async def identify(
     api: KubeApi, raw: Object, subject: Subject, objects: Sequence[Object]
 ) -> Subject:
@@ -75,7 +81,7 @@ async def identify(
         and (controller_of(one) == own.uid or cluster_id == own.cluster_id)
     )
     if settled:  # if somebody has changed labels, the status or the majority is right
-        best = max(settled, key=lambda ids: (ids[0] == status.get("clusterId"), settled[ids]))
+        best = max(settled, key=lambda ids: (ids[0] == id_in(status), settled[ids]))
         return bound(subject, *best)
     if subject.cluster_id == own.cluster_id and status.get("genesisHash"):
         return own
@@ -131,6 +137,7 @@ async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Re
         cluster_id=old.cluster_id,
         originals=originals,
         copies=frozenset(volumes) - originals,
+        is_for_site=old.cluster.spec.site is not None,
         recovered_from=next((label(claim, RECOVERED_LABEL) for claim in claims), None),
     )
     records = records_in(kept)
@@ -139,12 +146,17 @@ async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Re
         return replace(retained, obstacle=problem)
     last = records[-1]
     obstacle = _difference(old, last)
-    if not obstacle and await api.get(SECRET, old.namespace, old.client_keys_secret) is None:
-        obstacle = f"the Secret {old.client_keys_secret} is missing"
+    for name in (old.client_keys_secret, *([old.site_secret] if last.extension else [])):
+        if not obstacle and await api.get(SECRET, old.namespace, name) is None:
+            obstacle = f"the Secret {name} is missing"
+    if foreign := sorted(name for name in volumes if not old.has_named(name)):
+        obstacle = f"spec.site.name is not that of its member {foreign[0]}"
+    names = (member.name for member in last.members)
     return replace(
         retained,
-        members=tuple(member.name for member in last.members),
-        quorum=quorum(len(last.members), last.trust),
+        members=tuple(names if foreign else filter(old.has_named, names)),
+        # The other sites have the quorum that replaces a site's lost members.
+        quorum=0 if last.extension else quorum(len(last.members), last.trust),
         obstacle=obstacle,
         has_other_backup=genesis.backup_of(old)
         not in (b"", secrets.data_of(kept).get(genesis.BACKUP)),
@@ -175,6 +187,8 @@ def records_in(kept: Object | None) -> list[EpochRecord] | None:
 def _difference(old: Subject, record: EpochRecord) -> str:
     """A setting that cannot change, and that differs between the record and the resource."""
     spec = old.cluster.spec
+    if record.extension:
+        return "" if spec.site else "it has sites, so it needs spec.site"
     if record.namespace != old.namespace:
         return f"it belongs to the namespace {record.namespace}"
     if record.trust != spec.trust:

@@ -42,6 +42,8 @@ from dwcp_operator.kube.objects.storage import is_original, is_stamped
 from dwcp_operator.plan.observation import Cause
 from dwcp_operator.resource.access import Tls
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
+from dwcp_operator.resource.manifest import first_problem
+from dwcp_operator.resource.sites import UNDER_POLICY
 from dwcp_operator.status.concerns import Concern
 
 Key = tuple[str, str]
@@ -81,6 +83,10 @@ class Snapshot:
         """An object of this cluster."""
         return self.objects.get((kind.kind, name))
 
+    def with_object(self, written: Object) -> Snapshot:
+        """The snapshot with an object that we have just written."""
+        return replace(self, objects={**self.objects, _key(written): written})
+
     @property
     def orphans(self) -> tuple[str, ...]:
         """Member Pods that belong to neither current nor joining members.
@@ -110,7 +116,7 @@ class Snapshot:
             status = _STATUS.validate_python(self.raw.get("status"))
         except ValidationError:
             return None
-        is_ours = status.cluster_id in (None, self.subject.cluster_id)
+        is_ours = retained.id_in(self.raw["status"]) in (None, self.subject.cluster_id)
         return status if is_ours and status.observed_generation >= 0 else None  # -1: the default
 
 
@@ -124,24 +130,23 @@ def cluster_domain(resolv_conf: Path = Path("/etc/resolv.conf")) -> str:
     return match[1].lower() if match else DEFAULT_DOMAIN
 
 
-def subject_of(raw: Mapping[str, Any]) -> Subject:
+def subject_of(raw: Mapping[str, Any], refusal: str | None = None) -> Subject:
     """The cluster that a resource and its status describe. Raises UnreadableError."""
     plain = {key: raw[key] for key in ("apiVersion", "kind", "metadata", "spec")}
     status, uid = raw.get("status") or {}, raw["metadata"]["uid"]
-    known, cluster_id = status.get("membership") or {}, status.get("clusterId")
+    known, cluster_id = status.get("membership") or {}, retained.id_in(status)
     try:
-        return Subject(
-            DWCPCluster.model_validate(plain),
-            uid,
-            tuple(known["names"]) if known else None,
-            tuple(known.get("joining") or ()),
-            adopted_id=None if cluster_id == uid.replace("-", "") else cluster_id,
-            domain=cluster_domain(),
-        )
+        cluster = DWCPCluster.model_validate(plain, context=refusal and UNDER_POLICY)
     except ValidationError as error:
-        first = error.errors(include_url=False)[0]
-        where = ".".join(str(part) for part in first["loc"])
-        raise UnreadableError(f"{where}: {first['msg']}") from None
+        if "policy" not in plain["spec"] or "version" not in status.get("policy", {}):
+            raise UnreadableError(first_problem(error)) from None
+        # The CRD cannot check all of a policy. A mistake in the next one must not stop repairs.
+        spec = {name: value for name, value in plain["spec"].items() if name != "policy"}
+        return subject_of({**raw, "spec": spec}, first_problem(error))
+    adopted_id = None if cluster_id == uid.replace("-", "") else cluster_id
+    subject = Subject(cluster, uid, adopted_id=adopted_id, domain=cluster_domain(), refusal=refusal)
+    present = tuple(filter(subject.has_named, known["names"])) if known else None
+    return replace(subject, present=present, joining=tuple(known.get("joining") or ()))
 
 
 async def read(
@@ -230,6 +235,7 @@ def _given(subject: Subject) -> list[str]:
 def _wanted_by_name(subject: Subject) -> list[tuple[Kind, str]]:
     """Secrets and ConfigMaps are read by name: the operator may not list them."""
     wanted = [(SECRET, subject.admin_secret), (SECRET, subject.client_keys_secret)]
+    wanted += [(SECRET, subject.site_secret)] if subject.cluster.spec.site else []
     for client in subject.cluster.spec.clients:
         wanted += [
             (SECRET, subject.client_secret(client)),

@@ -1,4 +1,4 @@
-"""Takes over the objects that an earlier resource has left, or waits for the user's decision."""
+"""Repairs owners and labels. Takes over what an earlier resource has left, or asks the user."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from typing import Final
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.kube.api import CLAIM, CLUSTER, CONFIG_MAP, DEPLOYMENT, POD, SECRET, ApiError
 from dwcp_operator.kube.events import Events
+from dwcp_operator.kube.member_state import is_terminating
+from dwcp_operator.kube.objects import backup, storage
 from dwcp_operator.kube.objects.names import (
     CLUSTER_ID_LABEL,
     MEMBER_LABEL,
@@ -67,6 +69,23 @@ async def _remove(writer: Writer, leftover: Object) -> None:
             await writer.merge(claim, patch)
     if not is_being_restored(leftover):
         await writer.delete(leftover)
+
+
+def labels(writer: Writer, snapshot: Snapshot) -> Actions:
+    """Put back the labels that objects have lost."""
+    for existing, wanted in _created_once(snapshot):
+        yield f"labels of {wanted['name']}", writer.ensure_labels(existing, wanted["labels"])
+
+
+def kept_objects(writer: Writer, snapshot: Snapshot) -> Actions:
+    """Make claims and keys follow spec.storage: their owner, and the claims' metadata."""
+    subject = snapshot.subject
+    for kept in _reclaimed(snapshot):
+        patch = storage.reclaim_patch(subject, kept)
+        if patch is not None:
+            yield f"reclaim of {kept['metadata']['name']}", writer.merge(kept, patch)
+        elif kept["kind"] == CLAIM.kind and (patch := storage.metadata_patch(subject, kept)):
+            yield f"metadata of {kept['metadata']['name']}", writer.merge(kept, patch)
 
 
 def stamps(writer: Writer, snapshot: Snapshot) -> Actions:
@@ -145,3 +164,25 @@ def _owner_patch(subject: Subject, resource: Object) -> Object:
             },
         }
     }
+
+
+def _created_once(snapshot: Snapshot) -> Iterator[tuple[Object, Object]]:
+    """The objects that are never applied again, each with the metadata that it must keep."""
+    subject = snapshot.subject
+    wanted = [(CONFIG_MAP, subject.kept_metadata(subject.genesis_map))]
+    wanted += [(POD, backup.restore_metadata(subject))]
+    for member in subject.everyone:
+        wanted += [(POD, subject.metadata(member, member))]
+        wanted += [(CLAIM, subject.kept_metadata(subject.claim(member), member))]
+    for kind, metadata in wanted:
+        if (existing := snapshot.find(kind, metadata["name"])) is not None:
+            yield existing, metadata
+
+
+def _reclaimed(snapshot: Snapshot) -> Iterator[Object]:
+    """The volumes and their keys: the objects that spec.storage.reclaim applies to."""
+    subject = snapshot.subject
+    for place in (*subject.kept, *((CLAIM.kind, subject.claim(m)) for m in subject.everyone)):
+        kept = snapshot.objects.get(place)
+        if kept is not None and not is_terminating(kept):
+            yield kept

@@ -27,6 +27,7 @@ from dwcp_operator.local.errors import (
     RefusedChangeError,
 )
 from dwcp_operator.plan.parameters import restore_problem
+from dwcp_operator.plan.site import first_policy_problem
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import (
     API_VERSION,
@@ -38,7 +39,7 @@ from dwcp_operator.resource.cluster import (
     DWCPCluster,
 )
 from dwcp_operator.resource.manifest import load_manifest
-from dwcp_operator.resource.sites import is_founding, policy_line
+from dwcp_operator.resource.sites import origin_line, origin_problem, policy_line
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.files import DRAFTS, replace_file, write_once
 
@@ -509,8 +510,6 @@ def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -
             f"{layout.root} belongs to the site {before.site.name}: keep spec.site.name, or name "
             "another directory with --data"
         )
-    if site is not None and spec.fast_reads and not has_begun:
-        raise RefusedChangeError("spec.fastReads is not supported for a new site: remove it")
     if site is None or spec.policy is None:
         return
     if not layout.site_key.exists():
@@ -520,24 +519,9 @@ def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -
         )
     if has_begun and _has_policy(layout):
         return  # a site may approve its own eviction, or its next key
-    policy, key = spec.policy.encoded(), _public_key(layout.site_key)
-    line = policy.site(site.name)
-    if line is None or (line.key, line.address) != (key, site.address):
-        what = (
-            "no line" if line is None else "another key" if line.key != key else "another address"
-        )
-        raise RefusedChangeError(
-            f"spec.policy.sites has {what} for {site.name}. Its line is:\n{policy_line(site, key)}"
-        )
-    is_creator = has_begun and layout.admin_key.exists()
-    if is_creator and (policy.version, policy.founder) != (1, site.name):
-        raise RefusedChangeError(
-            f"this cluster exists: give its first policy version: 1 and founder: {site.name}"
-        )
-    if not has_begun and (policy.version, policy.founder) == (1, site.name):
-        raise RefusedChangeError(f"{layout.root} has no cluster: remove spec.policy.founder")
-    if is_founding(policy) and (policy.origin is None) != (spec.restore is None):
-        raise RefusedChangeError("set both spec.bootstrap and spec.policy.origin, or neither")
+    key, is_creator = _public_key(layout.site_key), has_begun and layout.admin_key.exists()
+    if problem := first_policy_problem(spec, key, has_begun=has_begun, is_creator=is_creator):
+        raise RefusedChangeError(problem)
 
 
 def _has_policy(layout: Layout) -> bool:
@@ -559,11 +543,8 @@ def _prepare_site(layout: Layout, spec: ClusterSpec) -> None:
         from dwcp_operator.local.restore import origin_of  # loads half of the replica
 
         origin = origin_of(spec.restore, spec.policy.origin.revision)[1]
-        if origin.hash().hex() != spec.policy.origin.hash:
-            raise RefusedChangeError(
-                f"spec.policy.origin does not match this backup, which ends at entry "
-                f"{origin.index}: all sites need the same file and the same acceptedLoss"
-            )
+        if problem := origin_problem(origin, bytes.fromhex(spec.policy.origin.hash)):
+            raise RefusedChangeError(problem)
         replace_file(layout.origin, msgspec.msgpack.encode(origin))
 
 
@@ -573,7 +554,7 @@ def policy_lines(layout: Layout, spec: ClusterSpec) -> dict[str, str]:
     lines = {"line": policy_line(spec.site, _public_key(layout.site_key))}
     if spec.restore is not None and not layout.genesis.exists():
         origin = msgspec.msgpack.decode(layout.origin.read_bytes(), type=Origin)
-        lines["origin"] = f'origin: {{revision: {origin.revision}, hash: "{origin.hash().hex()}"}}'
+        lines["origin"] = origin_line(origin)
     return lines
 
 

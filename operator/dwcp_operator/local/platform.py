@@ -206,10 +206,14 @@ class LocalPlatform:
     # --- members ---------------------------------------------------------------------------------
 
     def set_members(
-        self, members: tuple[str, ...] | None, joining: tuple[str, ...], plain: Collection[str] = ()
+        self,
+        members: tuple[str, ...] | None,
+        joining: tuple[str, ...],
+        plain: Collection[str] = (),
+        urls: Mapping[str, str] | None = None,
     ) -> None:
         """Set the members from the newest epoch record; None before there is one."""
-        del plain  # local members have always used TLS
+        del plain, urls  # cluster.json has the addresses
         self._members, self._joining = members, joining
 
     def _everyone(self) -> tuple[str, ...]:
@@ -351,6 +355,11 @@ class LocalPlatform:
             self._keep_as_former(name)
         return False
 
+    async def allow_drain(self, *, is_allowed: bool) -> bool:
+        """False: nobody drains a host."""
+        del is_allowed
+        return False
+
     def _keep_as_former(self, name: str) -> None:
         """Mark a former member's directory, and delete all but the newest marked ones."""
         volume = self._layout.volume(name)
@@ -377,6 +386,10 @@ class LocalPlatform:
     def site_key(self) -> Ed25519Signer:
         """The site's key. Raises StoreError if it is missing."""
         return _load(self._layout.site_key)
+
+    def site_public_key(self) -> bytes:
+        """Its public key. Raises StoreError."""
+        return self.site_key().public_key
 
     def admin_keys(self) -> AdminKeys:
         """The admin's keys. Raises StoreError if they are missing."""

@@ -31,6 +31,7 @@ class Retained:
     - `obstacle`: why this resource cannot continue it, whatever the volumes are
     - `recovered_from`: the id of the cluster from whose volumes it was recovered
     - `has_other_backup`: the resource names a backup from which this cluster did not start
+    - `is_for_site`: the resource is a site, and sites recover only from a shared backup
     """
 
     cluster_id: str
@@ -41,6 +42,7 @@ class Retained:
     obstacle: str = ""
     recovered_from: str | None = None
     has_other_backup: bool = False
+    is_for_site: bool = False
 
     @property
     def tag(self) -> str:
@@ -60,7 +62,7 @@ class Retained:
     @property
     def is_recoverable(self) -> bool:
         """Whether any volume of its last members is there."""
-        return bool(self.last(self.originals | self.copies))
+        return bool(self.last(self.originals | self.copies)) and not self.is_for_site
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

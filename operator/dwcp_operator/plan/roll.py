@@ -33,6 +33,8 @@ TURN_MS: Final = 6000
 OPEN_MS: Final = 2000
 """A site stops a member only this early in its turn, so that the next site sees the effect."""
 REPORT_AGE_MS_MAX: Final = 2500
+DRAIN_RETRY_MS: Final = 5000
+"""How often `kubectl drain` tries to evict a Pod."""
 
 
 def is_begun(genesis: GenesisHeld | None) -> bool:
@@ -110,7 +112,19 @@ def _has_turn(desired: Desired, observed: Observed, staying: set[str]) -> bool:
     fresh = [name for name in staying if reports[name].age_ms <= REPORT_AGE_MS_MAX]
     if clock_ms is None or len(fresh) < quorum(n):
         return False
-    return (clock_ms - position * TURN_MS) % (sites * TURN_MS) < OPEN_MS
+    cycle_ms = sites * TURN_MS
+    if cycle_ms % DRAIN_RETRY_MS == 0:  # each retry would miss the turn by the same time
+        cycle_ms += OPEN_MS
+    return (clock_ms - position * TURN_MS) % cycle_ms < OPEN_MS
+
+
+def may_drain(desired: Desired, observed: Observed) -> bool:
+    """True while a drain may stop any one member of a site, by the rules for a restart."""
+    if desired.site is None or desired.site.turn is None or observed.joining or observed.former:
+        return False
+    reports = verified_reports(observed)
+    good = good_members(desired.members, reports, agreement(reports, len(desired.members)))
+    return all(_has_turn(desired, observed, good - {m.name}) for m in observed.own(desired.members))
 
 
 def _is_stuck(member: MemberObserved) -> bool:

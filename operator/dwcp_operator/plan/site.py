@@ -9,7 +9,8 @@ from dwcp.wire.members.site_rules import lists_needed
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import Policy, Site, SiteList, Sites, sites_of
 from dwcp_operator.plan.observation import Desired, SiteRule
-from dwcp_operator.resource.sites import slot_urls
+from dwcp_operator.resource.cluster import ClusterSpec
+from dwcp_operator.resource.sites import is_founding, policy_line, slot_urls
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,6 +106,29 @@ class Standing:
         if has_policy:
             return replace(asked, site=rule, count=line.members if line else 0)
         return replace(asked, site=rule, count=len(asked.members) if self.wanted else asked.count)
+
+
+def first_policy_problem(
+    spec: ClusterSpec, key: bytes, *, has_begun: bool, is_creator: bool
+) -> str | None:
+    """Why the site with this public key cannot start with spec.policy, or None."""
+    if (site := spec.site) is None or spec.policy is None:
+        return None
+    policy = spec.policy.encoded()
+    line, is_founder = policy.site(site.name), (policy.version, policy.founder) == (1, site.name)
+    if line is None or (line.key, line.address) != (key, site.address):
+        what = "no line" if not line else "another key" if line.key != key else "another address"
+        own = policy_line(site, key)
+        return f"spec.policy.sites has {what} for {site.name}. Its line is:\n{own}"
+    if is_creator and not is_founder:
+        return f"this cluster exists: give its first policy version: 1 and founder: {site.name}"
+    if not has_begun and is_founder:
+        return f"{site.name} has no cluster: remove spec.policy.founder"
+    if not has_begun and spec.fast_reads:
+        return "spec.fastReads is not supported for a new site: remove it"
+    if is_founding(policy) and (policy.origin is None) != (spec.restore is None):
+        return "set both spec.bootstrap and spec.policy.origin, or neither"
+    return None
 
 
 def differences(old: Policy, new: Policy) -> Iterator[str]:

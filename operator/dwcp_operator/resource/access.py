@@ -19,8 +19,8 @@ from dwcp_operator.resource.fields import (
     checked,
     refuse,
 )
-from dwcp_operator.resource.gateway_service import GatewayService
 from dwcp_operator.resource.pods import Resources
+from dwcp_operator.resource.services import GatewayService
 from dwcp_operator.resource.template import PodOverrides
 
 CLIENTS_MAX: Final = 16

@@ -17,11 +17,10 @@ from pydantic import (
     ValidationInfo,
     model_validator,
 )
-from pydantic.json_schema import SkipJsonSchema
 
 from dwcp.wire.members.volume import MIB, VOLUME_PER_QUOTA
 from dwcp.wire.sites import PREFIXES_MAX
-from dwcp_operator.resource import rules
+from dwcp_operator.resource import rules, sites
 from dwcp_operator.resource.access import (
     NO_ADMIN,
     AccessStatus,
@@ -122,7 +121,6 @@ _SHARED: Final = (
     "documents",
 )
 """The fields that affect all members, so that no site can set them alone."""
-_SITE_NAMES_LENGTH_MAX: Final = 56
 
 
 def _replicas(value: int, info: ValidationInfo) -> int:
@@ -276,10 +274,10 @@ class ClusterSpec(Model):
     bootstrap: Bootstrap | None = None
     """Where the data of a new cluster comes from. Absent: the cluster starts empty, unless an
     earlier one with the same name has left volumes."""
-    site: SkipJsonSchema[OwnSite | None] = None
-    """This site, in a cluster of several. Not on Kubernetes."""
-    policy: SkipJsonSchema[SharedPolicy | None] = None
-    """What the sites agree on."""
+    site: OwnSite | None = None
+    """This site, in a cluster of several sites. Absent: this operator runs all members."""
+    policy: SharedPolicy | None = None
+    """What the sites agree on. A site approves a policy by applying it."""
 
     @property
     def request_timeout_ms(self) -> int:
@@ -307,9 +305,10 @@ class ClusterSpec(Model):
         return self
 
     @model_validator(mode="after")
-    def _has_valid_access(self) -> Self:
+    def _has_valid_access(self, info: ValidationInfo) -> Self:
         problem = access_problem(self.clients, self.access)
-        if problem is not None and not (problem == NO_ADMIN and self.policy):
+        has_policy = self.policy is not None or info.context == sites.UNDER_POLICY
+        if problem is not None and not (problem == NO_ADMIN and has_policy):
             refuse(f".access {problem}")
         refuse(gateway_problem(self.clients, self.access, self.gateway))
         return self
@@ -317,10 +316,10 @@ class ClusterSpec(Model):
     @model_validator(mode="after")
     def _fits_the_sites(self) -> Self:
         if self.site is None:
-            refuse(".policy needs spec.site: add its name and address" if self.policy else None)
+            refuse(sites.NEEDS_SITE if self.policy else None)
             return self
-        if self.trust != "Byzantine" or self.replicas >= SLOTS:
-            refuse(".site needs spec.trust Byzantine, and at most 7 replicas")
+        if self.trust != "Byzantine" or self.replicas >= SLOTS or (self.tls or Tls()).secret_name:
+            refuse(sites.UNFIT)
         if any(max(len(e.read), len(e.write)) > PREFIXES_MAX for e in self.access or ()):
             refuse(f".access has too many prefixes for a site: use at most {PREFIXES_MAX}")
         if self.policy is None:
@@ -328,7 +327,7 @@ class ClusterSpec(Model):
         given, defaults = self.manifest(), ClusterSpec().manifest()
         for field in _SHARED:
             if given.get(field) != defaults.get(field):
-                refuse(f".{field} cannot be set by one site: remove it, and see spec.policy")
+                refuse(f".{field} {sites.NOT_ALONE}")
         if any(entry.admin for entry in self.access or ()):
             refuse(".access has an administrator, and a cluster of sites has none: remove admin")
         if (needed_bytes := self.policy.encoded().quota_bytes) > self.quota_bytes:
@@ -521,9 +520,9 @@ class ClusterStatus(Model):
     """Hash of the genesis record, on which every client's trust is based: 64 hex digits."""
     cluster_version: int | None = None
     """The cluster version. The members raise it once all of them support a higher one."""
-    policy: SkipJsonSchema[PolicyStatus | None] = None
+    policy: PolicyStatus | None = None
     """The policy of a cluster of sites."""
-    sites: SkipJsonSchema[Annotated[tuple[SiteStatus, ...], Field(strict=False)] | None] = None
+    sites: Annotated[tuple[SiteStatus, ...], Field(strict=False)] | None = None
     """The sites of the agreed policy, and those that this site wants to add."""
     storage_size: Annotated[str, Field(max_length=32)] | None = None
     """The size that was last requested for the volumes, such as 2Gi. spec.storage.size cannot be
@@ -574,9 +573,9 @@ class DWCPCluster(Model):
 
     @model_validator(mode="after")
     def _leaves_room_for_names(self) -> Self:
-        site, most = self.spec.site, _SITE_NAMES_LENGTH_MAX
-        if site is not None and len(self.metadata.name + site.name) > most:
-            refuse(f"metadata.name and spec.site.name are too long: use {most} characters for both")
+        site = self.spec.site
+        if site is not None and len(self.metadata.name + site.name) > sites.NAMES_LENGTH_MAX:
+            refuse(sites.NAMES_TOO_LONG)
         return self
 
     @property

@@ -16,11 +16,11 @@ import yaml
 from pydantic import BaseModel
 
 from dwcp.wire.members.volume import MIB, QUOTA_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_PER_QUOTA
-from dwcp_operator.resource import access, backup_store, backups, rules, store
+from dwcp_operator.resource import access, backup_store, backups, rules, sites, store
 from dwcp_operator.resource import cluster as resources
 from dwcp_operator.resource.backups import DWCPBackup
 from dwcp_operator.resource.cluster import DWCPCluster
-from dwcp_operator.resource.gateway_service import RANGES_UNUSED
+from dwcp_operator.resource.services import RANGES_UNUSED
 
 Schema = dict[str, Any]
 
@@ -136,9 +136,17 @@ def _version(
 def schema() -> Schema:
     """The structural schema of the resource."""
     root = _root(DWCPCluster)
+    _drop_defaults(root["properties"]["spec"]["properties"]["policy"])
     root["properties"]["spec"]["x-kubernetes-validations"] = list(_spec_rules())
     root["x-kubernetes-validations"] = list(_root_rules())
     return root
+
+
+def _drop_defaults(node: Schema) -> None:
+    """A policy stays as it was written, because sites have different versions of the CRD."""
+    node.pop("default", None)
+    for child in node.get("items", node).get("properties", {}).values():
+        _drop_defaults(child)
 
 
 def backup_schema() -> Schema:
@@ -215,7 +223,7 @@ def _resolved(node: Schema, definitions: Mapping[str, Schema]) -> Schema:
 def _with_list_key(name: str, node: Schema) -> Schema:
     if node.get("type") != "array" or "x-kubernetes-list-type" in node:
         return node
-    if name in _LIST_KEYS:
+    if name in _LIST_KEYS and node["items"]["type"] == "object":
         node["x-kubernetes-list-type"] = "map"
         node["x-kubernetes-list-map-keys"] = [_LIST_KEYS[name]]
     elif name in ("clients", "days"):
@@ -239,6 +247,11 @@ def _root_rules() -> Iterator[Schema]:
         f"self.metadata.name.matches('{rules.NAME_PATTERN}')",
         "metadata.name is not a DNS label that leaves room for members' names: use at most "
         f"{longest} lower-case letters, digits and hyphens, beginning with a letter, such as demo",
+    )
+    yield _rule(
+        "!has(self.spec.site) || "
+        f"size(self.metadata.name) + size(self.spec.site.name) <= {sites.NAMES_LENGTH_MAX}",
+        sites.NAMES_TOO_LONG,
     )
     # The status says which size volumes have already been asked for.
     yield _rule(
@@ -278,6 +291,7 @@ def _spec_rules() -> Iterator[Schema]:
     yield from _store_rules()
     yield from _bootstrap_rules()
     yield from _access_rules()
+    yield from _site_rules()
     first = "self.clients[0] == oldSelf.clients[0]"
     yield _rule(first, rules.FIRST_CLIENT, reason="FieldValueForbidden")
     for fixed in rules.FIXED:
@@ -353,7 +367,7 @@ def _access_rules() -> Iterator[Schema]:
     known = "!has(self.access) || self.access.all(a, a.client in self.clients)"
     yield _rule(known, f"spec.access {access.NO_CLIENT}", ".access")
     yield _rule(
-        "!has(self.access) || "
+        "!has(self.access) || has(self.policy) || "
         "self.clients.exists(c, !self.access.exists(a, a.client == c && !a.admin))",
         f"spec.access {access.NO_ADMIN}",
         ".access",
@@ -367,12 +381,13 @@ def _access_rules() -> Iterator[Schema]:
         "self.gateway.users.clients.all(c, c in self.clients)",
         f"spec.gateway.users {access.NO_CLIENT}",
     )
-    ranges = "self.gateway.service.loadBalancerSourceRanges"
-    yield _rule(
-        "!has(self.gateway) || self.gateway.service.type != 'NodePort' || "
-        f"!has({ranges}) || size({ranges}) == 0",
-        f"spec.gateway.service {RANGES_UNUSED}",
-    )
+    for part in ("gateway", "site"):
+        ranges = f"self.{part}.service.loadBalancerSourceRanges"
+        yield _rule(
+            f"!has(self.{part}) || self.{part}.service.type != 'NodePort' || "
+            f"!has({ranges}) || size({ranges}) == 0",
+            f"spec.{part}.service {RANGES_UNUSED}",
+        )
     for given, field in (("tls", "tls"), ("gateway", "gateway.tls")):  # the latter has a default
         tls = f"self.{field}"
         rule = f"!has(self.{given}) || !has({tls}.issuer) || has({tls}.secretName)"
@@ -382,6 +397,37 @@ def _access_rules() -> Iterator[Schema]:
         "has(self.access) && self.access.exists(a, a.client == self.gateway.client && "
         "!a.admin && (!has(a.write) || size(a.write) == 0))",
         f"spec.gateway {access.NO_READER}",
+    )
+
+
+def _site_rules() -> Iterator[Schema]:
+    """The likely mistakes. The operator checks the rest of a policy before it signs anything."""
+    yield _rule("has(self.site) || !has(self.policy)", f"spec{sites.NEEDS_SITE}")
+    yield _rule(
+        f"!has(self.site) || self.trust == 'Byzantine' && self.replicas < {sites.SLOTS} && "
+        f"!{_has('self', ('tls', 'secretName'))}",
+        f"spec{sites.UNFIT}",
+    )
+    yield _rule(
+        "!has(oldSelf.site) || has(self.site) && self.site.name == oldSelf.site.name",
+        "spec.site.name cannot be changed or removed: the members' names contain it",
+        reason="FieldValueForbidden",
+    )
+    defaults: Schema = resources.ClusterSpec().manifest()
+    for field in ("replicas", "mode"):
+        rule = f"!has(self.policy) || self.{field} == {_literal(defaults[field])}"
+        yield _rule(rule, f"spec.{field} {sites.NOT_ALONE}", f".{field}")
+    counts = "self.policy.sites.map(s, has(s.members) ? s.members : 1)"
+    places = f"({counts}.sum() + (has(self.policy.vacant) ? self.policy.vacant : 0))"
+    yield _rule(
+        f"!has(self.policy) || {places} in [4, 7, 10, 13]",
+        "spec.policy needs 4, 7, 10 or 13 places: add a site, or set `vacant`",
+    )
+    yield _rule(
+        f"!has(self.policy) || {places} < 4 || 3 * {counts}.max() < {places} || "
+        "has(self.policy.allowDominantSite) && self.policy.allowDominantSite",
+        "spec.policy lets one site stop the cluster and forge answers: give each site fewer than "
+        "a third of the members, or set `allowDominantSite`",
     )
 
 

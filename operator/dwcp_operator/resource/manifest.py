@@ -203,6 +203,12 @@ def _problems(error: ValidationError, root: yaml.Node) -> tuple[Problem, ...]:
     return tuple(problems.values())
 
 
+def first_problem(error: ValidationError) -> str:
+    """The first error of a resource that did not come from a file."""
+    details = error.errors(include_url=False)[0]
+    return _sentence(details, tuple(part for part in details["loc"] if not _is_branch(part)))
+
+
 def _is_branch(part: str | int) -> bool:
     return part in ("str", "int")
 

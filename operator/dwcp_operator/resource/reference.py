@@ -17,7 +17,7 @@ _HEADER = f"""\
 
 A cluster, for `kubectl apply -f` and `dwcp up -f`. Unknown fields are refused. The short name for
 `kubectl` is `{resources.SHORT_NAMES[0]}`. [Customize Pods](../how-to/pod-templates.md) lists the
-fields of the templates. `dwcp up` also accepts [`spec.site` and `spec.policy`](../how-to/sites.md).
+fields of the templates. `spec.site` and `spec.policy` are for [several sites](../how-to/sites.md).
 """
 
 _EXAMPLE = f"""\

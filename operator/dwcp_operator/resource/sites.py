@@ -1,4 +1,4 @@
-"""The fields for a cluster of several sites (docs/how-to/sites.md). They are not in the CRD."""
+"""The fields for a cluster of several sites (docs/how-to/sites.md)."""
 
 from __future__ import annotations
 
@@ -11,14 +11,28 @@ from pydantic import Field, model_validator
 
 from dwcp.wire import sites as wire
 from dwcp.wire.members.site_rules import QUOTA_BYTES_MAX, is_address, policy_problem
+from dwcp.wire.records import Origin
 from dwcp_operator.resource import rules
-from dwcp_operator.resource.fields import Label, Model, Size, checked, refuse
+from dwcp_operator.resource.fields import DURATION, EMPTY, Label, Model, Size, cel, checked, refuse
+from dwcp_operator.resource.services import ADDRESS_PATTERN, SiteService
 from dwcp_runtime.addresses import join_address, split_address
 
 SLOTS: Final = 10
 """How many replicas a site can run at once. Each takes two ports, from the site's address on."""
 NAME_LENGTH_MAX: Final = 16
 HOW_TO: Final = "docs/how-to/sites.md"
+NAMES_LENGTH_MAX: Final = 56
+NAMES_TOO_LONG: Final = (
+    f"metadata.name and spec.site.name are too long: use {NAMES_LENGTH_MAX} characters for both"
+)
+UNDER_POLICY: Final = "under a policy"
+"""The validation context for a spec whose policy was left out."""
+_BAD_ADDRESS: Final = (
+    f"is not a host and the first of {2 * SLOTS} ports, such as paris.example:7000"
+)
+NEEDS_SITE: Final = ".policy needs spec.site: add its name and address"
+UNFIT: Final = ".site needs spec.trust Byzantine, at most 7 replicas, and no spec.tls.secretName"
+NOT_ALONE: Final = "cannot be set by one site: remove it, and see spec.policy"
 
 
 def slot_ports(address: str) -> range:
@@ -50,7 +64,7 @@ def inside_url(url: str) -> str:
 def _address_problem(text: str) -> str | None:
     if is_address(text) and len(slot_ports(text)) == SLOTS:
         return None
-    return f"is not a host and the first of {2 * SLOTS} ports, such as paris.example:7000"
+    return _BAD_ADDRESS
 
 
 def _hex_problem(text: str) -> str | None:
@@ -58,59 +72,97 @@ def _hex_problem(text: str) -> str | None:
     return None if is_valid else "is not 64 hex digits: copy that site's whole line again"
 
 
-Address = Annotated[str, checked(_address_problem)]
-Hex = Annotated[str, checked(_hex_problem)]
-SiteName = Annotated[str, Field(max_length=NAME_LENGTH_MAX), checked(rules.label_problem)]
+Address = Annotated[
+    str,
+    Field(
+        max_length=255, json_schema_extra=cel((f"self.matches(r'{ADDRESS_PATTERN}')", _BAD_ADDRESS))
+    ),
+    checked(_address_problem),
+]
+Hex = Annotated[
+    str, Field(json_schema_extra={"pattern": rules.HASH_PATTERN}), checked(_hex_problem)
+]
+SiteName = Annotated[
+    str,
+    Field(max_length=NAME_LENGTH_MAX, json_schema_extra={"pattern": rules.LABEL_PATTERN}),
+    checked(rules.label_problem),
+]
 
 
 class OwnSite(Model):
     """The site that applies this manifest."""
 
     name: SiteName
+    """The site's name. It cannot change."""
     address: Address
+    """Where all sites and clients reach this site: a host and the first of 20 ports, such as
+    paris.example:7000. If you change it, the site's members are replaced."""
+    service: SiteService = Field(default_factory=SiteService, json_schema_extra=EMPTY)
+    """The Service for these ports. Kubernetes only."""
 
 
 class PolicySite(Model):
     """A site's line in the policy."""
 
     name: SiteName
+    """The site's name."""
     key: Hex
+    """The site's public key."""
     address: Address
-    members: Annotated[int, Field(ge=1, lt=SLOTS)] = 1
+    """The site's address."""
+    members: Annotated[int, Field(ge=1, le=SLOTS - 1)] = 1
+    """The number of its members. Absent: 1."""
 
 
 class PolicyPrefix(Model):
     """The keys with a prefix: their quota, and the sites that may write them."""
 
     prefix: str
+    """The start of the keys."""
     quota: Size
+    """The limit for their size."""
     write: Annotated[tuple[Label, ...], Field(strict=False, max_length=wire.SITES_MAX)] = ()
+    """The sites that may write them."""
 
 
 class PolicyOrigin(Model):
-    """The first state of a recovered cluster. The hash covers the revision too."""
+    """The first state of a recovered cluster."""
 
     revision: Annotated[int, Field(ge=1, le=2**53)]
+    """The first revision."""
     hash: Hex
+    """The hash of the backup's state, the accepted loss and the revision."""
 
 
 class SharedPolicy(Model):
-    """What all sites apply. `wire.Policy` describes the fields."""
+    """What all sites apply."""
 
     version: Annotated[int, Field(ge=1, le=2**31)]
+    """1 at first. Raise it with each change."""
     sites: Annotated[
         tuple[PolicySite, ...], Field(strict=False, min_length=1, max_length=wire.SITES_MAX)
     ]
+    """Each site's line, from its status.policy.line."""
     prefixes: Annotated[
         tuple[PolicyPrefix, ...], Field(strict=False, min_length=1, max_length=wire.PREFIXES_MAX)
     ]
+    """The keys that can be written. Prefixes must not overlap."""
     vacant: Annotated[int, Field(ge=0, le=wire.SITES_MAX)] = 0
+    """Places without a member. Members and vacant places must add up to 4, 7, 10 or 13."""
     allow_dominant_site: bool = False
+    """Allow a site to have more than f members. It can then stop the cluster and forge answers."""
     mode: Literal["Auto", "Datacenter", "Hybrid", "Internet"] = "Auto"
-    request_timeout: Annotated[str, checked(rules.request_timeout_problem)] = "2s"
-    keep_history: Annotated[str, checked(rules.age_problem)] = "1h"
+    """Like spec.mode. Absent: Auto."""
+    request_timeout: Annotated[str, DURATION, checked(rules.request_timeout_problem)] = "2s"
+    """Like spec.requestTimeout. Absent: 2s."""
+    keep_history: Annotated[
+        str, Field(json_schema_extra={"pattern": rules.AGE_PATTERN}), checked(rules.age_problem)
+    ] = "1h"
+    """How long old revisions are kept. Absent: 1h."""
     founder: Label | None = None
+    """The site that has the cluster, if an existing cluster grows to several sites."""
     origin: PolicyOrigin | None = None
+    """The first state, if the sites recover from a backup. Copy one site's status.policy.origin."""
 
     def encoded(self) -> wire.Policy:
         """The policy that is signed. It is sorted, so the order of the lines does not matter."""
@@ -158,10 +210,13 @@ class SiteStatus(Model):
     """One site, as this site sees it."""
 
     name: str
+    """The site's name."""
     address: str
+    """Its address in the policy."""
     joined: bool
     """False if only the policy in this site's manifest names it."""
     members: Annotated[tuple[str, ...], Field(strict=False)] = ()
+    """The names of its members."""
     ready: int = 0
     """How many of its members vote."""
     versions: Annotated[tuple[str, ...], Field(strict=False)] = ()
@@ -171,6 +226,7 @@ class SiteStatus(Model):
     round_trips_us: dict[str, int] = Field(default_factory=dict)
     """The shortest round trip to each other site, as its members report it."""
     problem: str | None = None
+    """What is wrong with the site, or how its policy differs."""
 
 
 class PolicyStatus(Model):
@@ -178,10 +234,18 @@ class PolicyStatus(Model):
 
     site: str
     """The name of this site."""
+    site_id: str = ""
+    """The id in the names and labels of this site's objects."""
+    key: Annotated[str, Field(pattern=f"{rules.HASH_PATTERN}|^$")] = ""
+    """This site's public key."""
     line: str
     """This site's line for a policy."""
+    origin: str | None = None
+    """The origin for the first policy, if the sites recover from a backup."""
     version: int | None = None
+    """The version of the agreed policy."""
     vacant: int = 0
+    """The number of its vacant places."""
     pending: str | None = None
     """Such as "version 2: approved by paris and ohio, one more needed"."""
     changes: Annotated[tuple[str, ...], Field(strict=False)] = ()
@@ -191,3 +255,19 @@ class PolicyStatus(Model):
 def policy_line(site: OwnSite, key: bytes) -> str:
     """The line that a site gives to the others, as an item of spec.policy.sites."""
     return f'- {{name: {site.name}, address: "{site.address}", key: "{key.hex()}"}}'
+
+
+def origin_line(origin: Origin) -> str:
+    """The line for spec.policy with which sites recover from a backup."""
+    fields = f'revision: {origin.revision}, hash: "{origin.hash().hex()}"'
+    return f"origin: {{{fields}}}  # up to entry {origin.index}"
+
+
+def origin_problem(origin: Origin, wanted: bytes) -> str | None:
+    """Why a backup is not the one with the hash in the policy, or None."""
+    if origin.hash() == wanted:
+        return None
+    return (
+        f"spec.policy.origin does not match this backup, which ends at entry {origin.index}: "
+        "all sites need the same file and the same acceptedLoss"
+    )

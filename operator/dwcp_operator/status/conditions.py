@@ -21,7 +21,7 @@ from dwcp_operator.plan.agreement import (
 )
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed
 from dwcp_operator.plan.quorum import faulty_max, quorum
-from dwcp_operator.plan.steps import Step, WaitFor
+from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
 from dwcp_operator.resource.cluster import Condition, ConditionType
 from dwcp_operator.resource.rules import CRASH_TRUST_SIZES
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
@@ -92,6 +92,7 @@ class Reason(StrEnum):
     INDEPENDENT = "NoSiteHoldsTooMany"
     DOMINANT_SITE = "SiteHoldsTooMany"
     VACANT_PLACES = "VacantPlaces"
+    NO_LOAD_BALANCER = "NoLoadBalancer"
     NO_POLICY = "NoPolicy"
     SITE_EVICTED = "SiteEvicted"
     POLICY_DIFFERS = "PolicyDiffers"
@@ -205,7 +206,9 @@ def summary(seen: Situation) -> str:
     if seen.desired.paused:
         return "Paused"
     if not seen.begun:
-        return f"Cannot start: {cause[0]}" if (cause := _causes(seen)) else "Starting"
+        waits = any(isinstance(s, WaitFor) and s.reason is WaitReason.SITES for s in seen.steps)
+        doing = "Waiting for sites" if waits else "Starting"
+        return f"Cannot start: {cause[0]}" if (cause := _causes(seen)) else doing
     if seen.hibernates:
         return "Hibernating" if down < len(seen.filled) else "Hibernated"
     if seen.planned is Reason.STARTING_MEMBERS and not _causes(seen):

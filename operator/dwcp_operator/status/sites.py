@@ -7,11 +7,19 @@ from typing import Final
 
 from dwcp.wire.members.site_rules import approvals_missing, dominance
 from dwcp.wire.quorum import faults
+from dwcp.wire.records import Origin
 from dwcp.wire.sites import Policy, Site, Sites
 from dwcp_operator.plan.notices import Notices
 from dwcp_operator.plan.site import Standing, differences
 from dwcp_operator.resource.cluster import ClusterStatus
-from dwcp_operator.resource.sites import HOW_TO, OwnSite, PolicyStatus, SiteStatus, policy_line
+from dwcp_operator.resource.sites import (
+    HOW_TO,
+    OwnSite,
+    PolicyStatus,
+    SiteStatus,
+    origin_line,
+    policy_line,
+)
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Reason, Situation, Verdict, condition
 from dwcp_operator.status.grouping import listed, plain
@@ -19,25 +27,34 @@ from dwcp_operator.status.grouping import listed, plain
 FOLLOWS_AGREED: Final = "this site follows the agreed policy"
 
 
-def with_sites(
-    status: ClusterStatus, before: ClusterStatus | None, seen: Situation, notices: Notices, now: str
-) -> ClusterStatus:
-    """The status with the sites and the policy. SitesIndependent replaces zones and nodes."""
+def policy_status(notices: Notices, site_id: str, origin: Origin | None) -> PolicyStatus:
+    """The agreed policy and the next one. `origin` is that of the backup to start from."""
     standing, following = notices.standing, notices.next_policy()
     agreed = standing.agreed if standing.is_founded else None
-    policy = PolicyStatus(
+    return PolicyStatus(
         site=standing.name,
         line=policy_line(OwnSite(name=standing.name, address=standing.address), standing.key),
+        site_id=site_id,
+        key=standing.key.hex(),
+        origin=origin_line(origin) if origin and standing.genesis is None else None,
         version=agreed.version if agreed else None,
         vacant=agreed.vacant if agreed else 0,
         pending=pending_text(notices),
         changes=tuple(map(plain, differences(agreed, following))) if agreed and following else (),
     )
+
+
+def with_sites(
+    status: ClusterStatus, before: ClusterStatus | None, seen: Situation, notices: Notices, now: str
+) -> ClusterStatus:
+    """The status with the sites. SitesIndependent replaces zones and nodes."""
+    standing = notices.standing
+    agreed = standing.agreed if standing.is_founded else None
     old = {c.type: c for c in (before.conditions if before else ())}.get("SitesIndependent")
     new = condition("SitesIndependent", independence(agreed), status.observed_generation, old, now)
     kept = (c for c in status.conditions if c.type not in ("ZonesSpread", "NodesSpread"))
     sites = tuple(_site(site, seen, notices) for site in standing.everybody)
-    return status.model_copy(update={"policy": policy, "sites": sites, "conditions": (*kept, new)})
+    return status.model_copy(update={"sites": sites, "conditions": (*kept, new)})
 
 
 def independence(policy: Policy | None) -> Verdict:
@@ -97,6 +114,11 @@ def pending_text(notices: Notices) -> str | None:
         missing = approvals_missing(standing.agreed, names)
         more = f", {'one' if missing == 1 else missing} more needed" if missing else ""
         parts.append(f"approved by {listed(names) or 'no site'}{more}")
+    founder = policy.site(policy.founder or "") if standing.record is None else None
+    if founder and (notice := notices.of(founder)) and notice.configuration is None:
+        # The other new sites start no member before that, so they cannot answer yet.
+        problem = notices.problem(founder) or "is still moving its members to its address"
+        return f"version {policy.version}: {founder.name} {plain(problem)}"
     parts += [*notices.obstacles()] or _delays(notices)
     return f"version {policy.version}: {'; '.join(map(plain, parts)) or 'applied by all sites'}"
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 
 import pytest
 
 from support.kube import reliability
 from support.kube.load import Load
 from support.kube.product import Cluster, Make
+from support.kube.victims import lying
 from support.sandbox.cluster import Sandbox
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(300)]
@@ -55,13 +55,3 @@ def corrupt(cluster: Cluster, member: str) -> None:
     cluster.sandbox.wait(f"pod/{member}", "--for=condition=Ready", cluster.where, timeout_s=60)
     cluster.annotate("dwcp.dev/paused-")
     cluster.wait_all_ready()
-
-
-def lying(pod: dict[str, Any]) -> dict[str, Any]:
-    """The same Pod, with a replica that tells members one thing and clients another."""
-    kept = ("name", "namespace", "labels", "annotations", "ownerReferences")
-    metadata = {name: pod["metadata"][name] for name in kept}
-    (container,) = pod["spec"]["containers"]
-    container["args"] += ["--test-strategy", "lie"]
-    container["env"] += [{"name": "DWCP_ALLOW_TEST_STRATEGIES", "value": "1"}]
-    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod["spec"]}

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import yaml
 
+from support.cli.sites import NAMES, policy_of
 from support.kube import backups, product
 from support.kube.plugin import shell_environment
 from support.kube.product import ROOT, Cluster, Make
+from support.kube.sites import kube_sites
 from support.pages import Page, until
 from support.peers.build import ensure
 from support.sandbox.cluster import Sandbox
@@ -119,3 +123,23 @@ def test_the_commands_of_the_plugin_guide_work(
         page.serve("kubectl dwcp console", ready="Console")
         page.run("kubectl dwcp backup", "kubectl dwcp hand-over", "kubectl dwcp restart")
         page.run("kubectl dwcp replace", "kubectl dwcp hibernate on", "kubectl dwcp hibernate off")
+
+
+def test_the_commands_of_the_sites_guide_work(sandbox: Sandbox, tmp_path: Path) -> None:
+    with kube_sites(sandbox, *NAMES) as (paris, *others):
+        tools = shell_environment(sandbox, paris.namespace, tmp_path)
+        with Page("how-to/sites-on-kubernetes.md", tmp_path, tools) as page:
+            address = paris.spec["site"]["address"]
+            page.own = {"paris.example:7000": address, "LoadBalancer": "NodePort"}
+            page.save("site.yaml", "kind: DWCPCluster")
+            (paris.line,) = yaml.safe_load(page.run("kubectl apply", "kubectl wait", "kubectl get"))
+            page.run("kubectl get service")
+            for site in others:
+                site.create_key()
+            policy, file = policy_of([paris, *others]), tmp_path / "site.yaml"
+            for site in others:
+                site.apply(policy=policy)
+            manifest = yaml.safe_load(file.read_text())
+            manifest["spec"]["policy"] = policy
+            file.write_text(json.dumps(manifest))
+            assert "perth" in page.run("kubectl apply", "kubectl wait", "kubectl dwcp status")

@@ -6,6 +6,7 @@ import json
 import shutil
 import subprocess
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode, urlsplit
@@ -119,6 +120,40 @@ def test_missing_votes_raise_no_alert_if_the_operator_expects_them(tmp_path: Pat
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump(seven))
     whole = {"rule_files": ["rules.yaml"], "tests": tests}
     (tmp_path / "test.yaml").write_text(yaml.safe_dump(whole))
+    promtool("test", "rules", tmp_path / "test.yaml")
+
+
+@pytest.mark.parametrize(
+    ("votes", "healthy", "alerts"),
+    [
+        ("4", 1, []),
+        ("3", 1, ["QuorumAtRisk"]),
+        ("2", 1, ["NoQuorum"]),
+        ("_", 1, []),
+        ("_", 0, ["NoQuorum"]),
+    ],
+)
+def test_a_sites_alerts_count_the_other_sites(
+    votes: str, healthy: int, alerts: list[str], tmp_path: Path
+) -> None:
+    """With _, Prometheus does not scrape the operator."""
+    urls = {f"demo-{name}-0": "" for name in "abcd"}
+    site = replace(subject(site={"name": "a", "address": "a:7000"}), urls=urls)
+    series = {
+        'dwcp_operator_votes{cluster_namespace="shop",cluster_name="demo"}': votes,
+        'dwcp_healthy{namespace="shop",pod="demo-a-0"}': healthy,
+    }
+    query = 'count by (alertname) (ALERTS{alertstate="firing"})'
+    firing = [{"labels": f'{{alertname="DWCP{name}"}}', "value": 1} for name in alerts]
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": f"{one}x30"} for name, one in series.items()],
+        "promql_expr_test": [{"expr": query, "eval_time": "20m", "exp_samples": firing}],
+    }
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(monitoring.prometheus_rule(site)["spec"]))
+    (tmp_path / "test.yaml").write_text(
+        yaml.safe_dump({"rule_files": ["rules.yaml"], "tests": [test]})
+    )
     promtool("test", "rules", tmp_path / "test.yaml")
 
 

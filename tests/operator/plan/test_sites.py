@@ -23,6 +23,7 @@ from dwcp_operator.plan.observation import (
     Volume,
 )
 from dwcp_operator.plan.planner import plan
+from dwcp_operator.plan.roll import DRAIN_RETRY_MS, may_drain
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.plan.steps import RollMember
 from dwcp_operator.status.sites import pending_text
@@ -139,8 +140,31 @@ def test_four_planners_restart_one_member_at_a_time(seed: int) -> None:
         own = draw.choice([name for name in names if name not in outages])
         rule = SiteRule(own.split("-")[1], (), turn=(names.index(own), len(names)))
         observed = Observed(genesis=genesis, members=tuple(member(n, own, now_ms) for n in names))
-        if RollMember(own) in plan(Desired("demo", names, revision="new", site=rule), observed):
+        desired = Desired("demo", names, revision="new", site=rule)
+        is_drained = seed >> names.index(own) & 1
+        if (
+            may_drain(desired, observed)
+            if is_drained
+            else RollMember(own) in plan(desired, observed)
+        ):
             assert all(outage.stop <= now_ms for outage in outages.values())
             outages[own] = range(
                 now_ms + draw.randrange(1000), now_ms + draw.randrange(1000, 15_000)
             )
+
+
+@pytest.mark.parametrize(("count", "places"), [(4, 4), (5, 7), (7, 7), (10, 10)])
+def test_the_retries_of_a_drain_meet_the_sites_turn(count: int, places: int) -> None:
+    names = tuple(f"demo-s{number}-0" for number in range(places))
+    desired = Desired("demo", names, site=SiteRule("s0", (), turn=(0, count)))
+
+    def is_open(clock_ms: int) -> bool:
+        report = healthy_report(primary=names[0], clock_ms=clock_ms)
+        members = (
+            MemberObserved(name=n, is_remote=n != names[0], running=True, report=report)
+            for n in names
+        )
+        return may_drain(desired, Observed(members=tuple(members)))
+
+    for first_ms in range(10_000, 15_000, 500):
+        assert any(map(is_open, range(first_ms, 400_000, DRAIN_RETRY_MS)))

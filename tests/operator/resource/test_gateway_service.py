@@ -9,7 +9,7 @@ from ipaddress import ip_address
 import pytest
 from pydantic import ValidationError
 
-from dwcp_operator.resource.gateway_service import GatewayService
+from dwcp_operator.resource.services import GatewayService
 
 
 def is_accepted(**fields: object) -> bool:

@@ -22,6 +22,7 @@ from dwcp import Client
 from dwcp.errors import DWCPError
 
 REST_S = 0.05
+FOLDER = sys.argv[1]
 
 async def main():
     stop = asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
@@ -29,7 +30,7 @@ async def main():
     async with Client.from_directory("/etc/dwcp") as client:
         while not stop.done():
             try:
-                await client.put(f"load/{written:09}", str(written), timeout_ms=30000)
+                await client.put(f"{FOLDER}/{written:09}", str(written), timeout_ms=30000)
             except DWCPError:
                 continue
             now = time.monotonic()
@@ -38,9 +39,9 @@ async def main():
             if written == 1:
                 print("writing", flush=True)
             await asyncio.sleep(REST_S)  # so that the writes leave time to the restarts
-        stored, start, more = set(), b"load/", True
+        stored, start, more = set(), f"{FOLDER}/".encode(), True
         while more:
-            page = await client.range(start, b"load0", limit=500, timeout_ms=30000)
+            page = await client.range(start, f"{FOLDER}0".encode(), limit=500, timeout_ms=30000)
             stored |= {kv.value.decode() for kv in page.kvs}
             more, start = page.more, page.kvs[-1].key + b"\\0" if page.kvs else b""
         lost = len({str(i) for i in range(written)} - stored)
@@ -65,11 +66,11 @@ class Written:
 class Load:
     """Writes while the block runs, then sets `result`. The client's pod must exist."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, folder: str = "load") -> None:
         pod = cluster.sandbox.get("pod", f"{cluster.name}-app", cluster.where)
         waiting = victims.in_pod(pod["metadata"]["uid"], "sleep", "infinity")
         enter = ["nsenter", f"--target={waiting.pid}", "--mount", "--net", "--pid", "--"]
-        self._command = [*enter, "/opt/dwcp/bin/python", "-c", _PROGRAM]
+        self._command = [*enter, "/opt/dwcp/bin/python", "-c", _PROGRAM, folder]
         self._environment = waiting.environ()
         self._process: subprocess.Popen[str] | None = None
         self.result: Written | None = None

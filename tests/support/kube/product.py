@@ -88,7 +88,7 @@ def down(sandbox: Sandbox) -> None:
     teardown.down(sandbox.layout, sandbox.processes)
 
 
-def install(sandbox: Sandbox, tag: str, **values: object) -> None:
+def install(sandbox: Sandbox, tag: str, namespace: str = SYSTEM, /, **values: object) -> None:
     """Install or upgrade the operator's chart, and wait until the operator is ready."""
     repository, _, version = tag.rpartition(":")
     settings: dict[str, object] = {
@@ -96,7 +96,7 @@ def install(sandbox: Sandbox, tag: str, **values: object) -> None:
         "volumeAccessMode": "ReadWriteOncePod",
         **values,
     }
-    where = f"--namespace={SYSTEM}"
+    where = f"--namespace={namespace}"
     charts = ROOT / "charts"
     with step("operator installed"):
         pairs = [f"--set-json={name}={json.dumps(value)}" for name, value in settings.items()]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import psutil
 
@@ -56,3 +57,13 @@ def in_pod(uid: str, *words: str) -> psutil.Process:
 def _argument(process: psutil.Process, option: str) -> str | None:
     line = process.cmdline()
     return line[line.index(option) + 1] if option in line else None
+
+
+def lying(pod: dict[str, Any]) -> dict[str, Any]:
+    """The same Pod, with a replica that tells members one thing and clients another."""
+    kept = ("name", "namespace", "labels", "annotations", "ownerReferences")
+    metadata = {name: pod["metadata"][name] for name in kept}
+    (container,) = pod["spec"]["containers"]
+    container["args"] += ["--test-strategy", "lie"]
+    container["env"] += [{"name": "DWCP_ALLOW_TEST_STRATEGIES", "value": "1"}]
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod["spec"]}

@@ -71,7 +71,7 @@ class _ReadOnlyPlatform(KubePlatform):
     def contact(self, name: str) -> MemberContact:
         """Members are asked by name: a forwarded port can replace a name, but not a Pod's IP."""
         contact = super().contact(name)
-        return replace(contact, current_url=contact.current_url and contact.client_url)
+        return replace(contact, current_url=contact.current_url and self._subject.client_url(name))
 
     def _genesis(self) -> StoredGenesis | None:
         """The published copy is in a Secret. The observer gets its signatures from the members."""

@@ -192,6 +192,7 @@ def restore_pod(
         *("--genesis", source.genesis_hash, "--listen", f":{SERVE_PORT}"),
         *(f"--origin-port={ORIGIN_PORT}", "--tls", restore_keys.DIRECTORY),
     ]
+    arguments += revision_option(subject)
     if source.time is not None:
         arguments += ["--at", source.time]
     keys, mount = restore_keys.volume(subject, restore_keys.SERVER), restore_keys.mount()
@@ -201,6 +202,12 @@ def restore_pod(
     container["ports"] = [{"name": "serve", "containerPort": SERVE_PORT}]
     container["startupProbe"] = startup(f"tcp://localhost:{ORIGIN_PORT}")
     return _as_job(body, subject)
+
+
+def revision_option(subject: Subject) -> list[str]:
+    """The option of the restore Pod for the first revision, if sites have agreed on one."""
+    policy = subject.cluster.spec.policy
+    return [f"--revision={policy.origin.revision}"] if policy and policy.origin else []
 
 
 def restore_service(subject: Subject) -> Object:

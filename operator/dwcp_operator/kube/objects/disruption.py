@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from dwcp_operator.kube.objects.names import Object, Subject
 from dwcp_operator.plan.quorum import quorum
+
+TURNS_ANNOTATION: Final = "dwcp.dev/takes-turns"
 
 
 def disruption_budget(subject: Subject, ready_but_faulty: int) -> Object:
@@ -18,6 +22,17 @@ def disruption_budget(subject: Subject, ready_but_faulty: int) -> Object:
     least = min(n, quorum(n) + ready_but_faulty)
     if subject.joining:
         least = n  # allow no evictions during a change of members
+    return _budget(subject, least)
+
+
+def site_budget(subject: Subject, *, is_open: bool) -> Object:
+    """A site's budget cannot count other sites' members. The operator opens it in its turn."""
+    body = _budget(subject, max(0, len(subject.members) - is_open))
+    body["metadata"]["annotations"] = {TURNS_ANNOTATION: "true"}
+    return body
+
+
+def _budget(subject: Subject, least: int) -> Object:
     return {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",

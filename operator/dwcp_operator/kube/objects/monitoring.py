@@ -65,6 +65,8 @@ Counters of rare events have no series before the first one; `or vector(0)` show
 
 def pod_monitor(subject: Subject) -> Object:
     """The PodMonitor that makes the Prometheus operator scrape the members."""
+    of_site = {"port": "site-metrics", "path": "/metrics", "interval": SCRAPE_INTERVAL}
+    endpoints = [_endpoint(subject), *([of_site] if subject.cluster.spec.site else [])]
     return {
         "apiVersion": API_VERSION,
         "kind": "PodMonitor",
@@ -72,7 +74,7 @@ def pod_monitor(subject: Subject) -> Object:
         "spec": {
             "selector": {"matchLabels": subject.selector},
             "podTargetLabels": [MEMBER_LABEL],
-            "podMetricsEndpoints": [_endpoint(subject)],
+            "podMetricsEndpoints": endpoints,
         },
     }
 
@@ -133,19 +135,20 @@ def prometheus_rule(subject: Subject) -> Object:
 
 
 def _labels(subject: Subject) -> str:
-    return f'namespace="{subject.namespace}",pod=~"{subject.name}-[0-9]+"'
+    site = f"(-{subject.cluster.spec.site.name})?" if subject.cluster.spec.site else ""
+    return f'namespace="{subject.namespace}",pod=~"{subject.name}{site}-[0-9]+"'
 
 
-def _alerts(subject: Subject) -> Iterator[Object]:
-    """Every alert has a section in docs/how-to/alerts.md that says what to do."""
-    labels, n = _labels(subject), len(subject.members)
-    need, where = quorum(n), f"{subject.namespace}/{subject.name}"
+def _quorum_alerts(subject: Subject) -> Iterator[Object]:
+    labels, n = _labels(subject), len(subject.urls if subject.has_other_sites else subject.members)
+    need, where = quorum(max(n, 1)), f"{subject.namespace}/{subject.name}"
     votes = f"(sum(dwcp_ready{{{labels}}}) or vector(0))"
-    pod = "{{ $labels.pod }}"
     # Prometheus takes minutes to load changed rules, so the operator's figure comes first.
     cluster = f'cluster_namespace="{subject.namespace}",cluster_name="{subject.name}"'
     needed = f"(max(dwcp_operator_votes_needed{{{cluster}}}) or vector({need}))"
-    if not subject.cluster.spec.hibernate:
+    if subject.has_other_sites:  # Prometheus cannot scrape them
+        votes = f"(max(dwcp_operator_votes{{{cluster}}}) or {n} * max(dwcp_healthy{{{labels}}}))"
+    if n and not subject.cluster.spec.hibernate:
         yield _alert(
             "DWCPNoQuorum",
             f"{votes} < {needed}",
@@ -160,6 +163,13 @@ def _alerts(subject: Subject) -> Iterator[Object]:
             "warning",
             f"{where} stops accepting writes if one more member fails.",
         )
+
+
+def _alerts(subject: Subject) -> Iterator[Object]:
+    """Every alert has a section in docs/how-to/alerts.md that says what to do."""
+    labels, where = _labels(subject), f"{subject.namespace}/{subject.name}"
+    pod = "{{ $labels.pod }}"
+    yield from _quorum_alerts(subject)
     yield _alert(
         "DWCPByzantineEvidence",
         f"sum(dwcp_byzantine_evidence_total{{{labels}}}) > 0",

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
@@ -21,6 +22,8 @@ RESTORED_LABEL: Final = "velero.io/restore-name"
 """Velero puts it on each object that it restores."""
 CLIENT_PORT: Final = 7420
 PEER_PORT: Final = 7421
+METRICS_PORT: Final = 7422
+"""Only a site's members have it, because other sites reach their client port."""
 ORIGIN_PORT: Final = 7431
 SERVE_PORT: Final = 7430
 DEFAULT_DOMAIN: Final = "cluster.local"
@@ -38,6 +41,8 @@ class Subject:
     `adopted_id` is the cluster's id if an earlier resource has created it. `recovered_from` is the
     id of the cluster whose volumes supplied its first state.
     `next_members` are all members after a change that adds some, if the caller knows them.
+    At a site, `present` are its own members, and `urls` has the URLs of all. `refusal` says why
+    the resource's spec.policy was left out of `cluster`.
     """
 
     cluster: DWCPCluster
@@ -49,6 +54,8 @@ class Subject:
     domain: str = DEFAULT_DOMAIN
     plain: frozenset[str] = frozenset()
     next_members: tuple[str, ...] = ()
+    urls: Mapping[str, str] = field(default_factory=dict)
+    refusal: str | None = None
 
     @property
     def name(self) -> str:
@@ -83,6 +90,21 @@ class Subject:
         """Whether the first members download their state: a backup, or a recovered volume."""
         return self.cluster.spec.restore is not None or self.recovered_from is not None
 
+    @property
+    def has_other_sites(self) -> bool:
+        """True unless this operator runs the whole cluster."""
+        runs_all = bool(self.urls) and all(map(self.has_named, self.urls))
+        return self.cluster.spec.site is not None and not runs_all
+
+    def is_exposed(self, member: str) -> bool:
+        """True for a member with this site's name. Other sites can reach it."""
+        site = self.cluster.spec.site
+        return site is not None and member.rpartition("-")[0] == f"{self.name}-{site.name}"
+
+    def has_named(self, member: str) -> bool:
+        """False for the name of another site's member, or of a vacant place."""
+        return member.rpartition("-")[0] == self.name or self.is_exposed(member)
+
     # --- names -----------------------------------------------------------------------------
 
     @property
@@ -98,6 +120,16 @@ class Subject:
     def members_service(self) -> str:
         """The headless Service that gives each member a name."""
         return f"{self.name}-members"
+
+    @property
+    def site_service(self) -> str:
+        """The Service through which other sites reach the members."""
+        return f"{self.name}-site"
+
+    @property
+    def site_secret(self) -> str:
+        """The Secret with the site's key. Reclaimed like the volumes."""
+        return f"{self.name}-{self._tag}-site"
 
     @property
     def account(self) -> str:
@@ -131,7 +163,7 @@ class Subject:
     @property
     def kept(self) -> tuple[tuple[str, str], ...]:
         """The kinds and names of the objects that are reclaimed with the volumes."""
-        keys = map(self.client_key_secret, self.cluster.spec.clients)
+        keys = (*map(self.client_key_secret, self.cluster.spec.clients), self.site_secret)
         secrets = (self.admin_secret, self.client_keys_secret, *keys, self.gateway_secret("ca"))
         return (*(("Secret", name) for name in secrets), ("ConfigMap", self.genesis_map))
 
@@ -200,7 +232,7 @@ class Subject:
         return "http" if member in self.plain else "https"
 
     def client_url(self, member: str) -> str:
-        """The member's client API, as records name it."""
+        """The member's client API inside Kubernetes."""
         return f"{self.scheme(member)}://{self.host(member)}:{CLIENT_PORT}"
 
     # --- metadata --------------------------------------------------------------------------

@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
-from dwcp_operator.kube.objects.names import ALL_FAMILIES, CLIENT_PORT, PEER_PORT, Object, Subject
+from dwcp_operator.kube.objects.names import (
+    ALL_FAMILIES,
+    CLIENT_PORT,
+    METRICS_PORT,
+    PEER_PORT,
+    Object,
+    Subject,
+)
 
-_PORTS = ({"name": "client", "port": CLIENT_PORT, "targetPort": "client"},)
+_PORTS = ({"name": "client", "port": CLIENT_PORT, "targetPort": CLIENT_PORT},)
 
 
 def members_service(subject: Subject) -> Object:
@@ -12,7 +19,7 @@ def members_service(subject: Subject) -> Object:
 
     Members must be reachable to receive the genesis, and are not ready until then.
     """
-    ports = [*_PORTS, {"name": "peer", "port": PEER_PORT, "targetPort": "peer"}]
+    ports = [*_PORTS, {"name": "peer", "port": PEER_PORT, "targetPort": PEER_PORT}]
     return {
         "apiVersion": "v1",
         "kind": "Service",
@@ -43,7 +50,11 @@ def client_service(subject: Subject) -> Object:
 
 
 def network_policy(subject: Subject) -> Object:
-    """Clients, probes and scrapers reach the client port; only members reach the peer port."""
+    """Clients, probes and scrapers reach the client port; only members reach the peer port.
+
+    Other sites come through a load balancer or a node, so the firewall there must filter them.
+    """
+    ports = (CLIENT_PORT, PEER_PORT, METRICS_PORT) if subject.cluster.spec.site else (CLIENT_PORT,)
     return {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
@@ -52,7 +63,7 @@ def network_policy(subject: Subject) -> Object:
             "podSelector": {"matchLabels": subject.selector},
             "policyTypes": ["Ingress"],
             "ingress": [
-                {"ports": [{"protocol": "TCP", "port": CLIENT_PORT}]},
+                {"ports": [{"protocol": "TCP", "port": port} for port in ports]},
                 {
                     "from": [{"podSelector": {"matchLabels": subject.selector}}],
                     "ports": [{"protocol": "TCP", "port": PEER_PORT}],

@@ -12,6 +12,7 @@ from dwcp_operator.kube.objects.node_limit import node_limit
 from dwcp_operator.kube.objects.probes import probes
 from dwcp_operator.kube.objects.resources import MEMBER_REQUESTS, with_defaults
 from dwcp_operator.kube.objects.secrets import CERTIFICATE, PRIVATE_KEY
+from dwcp_operator.kube.objects.site import Exposure, is_local
 from dwcp_operator.resource.pods import Placement, PodTemplate, tracing_variables
 from dwcp_operator.resource.template import with_overrides
 
@@ -71,6 +72,7 @@ def pod(
     template: PodTemplate,
     *,
     with_token: bool,
+    exposure: Exposure | None = None,
 ) -> Object:
     """The Pod that runs a member on its volume, made from `template`.
 
@@ -78,6 +80,11 @@ def pod(
     """
     metadata = subject.metadata(member, member)
     metadata["annotations"] = {SPEC_HASH: template.revision}
+    metadata["annotations"] |= exposure.annotations() if exposure else {}
+    container = _container(subject, member, settings, template, exposure, with_token=with_token)
+    affinity, spread = anti_affinity(subject.selector), _spread(subject)
+    if is_local(subject):  # load balancers choose nodes for a whole Service, not for each port
+        affinity, spread = {"podAffinity": affinity["podAntiAffinity"]}, []
     body = {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -93,11 +100,11 @@ def pod(
             **settings.pod_fields(subject),
             **_placed(template.placement, member),
             "topologySpreadConstraints": [
-                *_spread(subject),
+                *spread,
                 *node_limit(subject, member, template.placement),
             ],
-            "affinity": anti_affinity(subject.selector),
-            "containers": [_container(subject, member, settings, template, with_token=with_token)],
+            "affinity": affinity,
+            "containers": [container],
             "volumes": _volumes(subject, member, with_token=with_token),
         },
     }
@@ -134,9 +141,11 @@ def _container(
     member: str,
     settings: PodSettings,
     template: PodTemplate,
+    exposure: Exposure | None,
     *,
     with_token: bool,
 ) -> Object:
+    ports = exposure.ports() if exposure else {"client": CLIENT_PORT, "peer": PEER_PORT}
     mounts: list[Object] = [{"name": "data", "mountPath": _DATA}]
     if with_token:
         mounts.append({"name": _TOKEN_KEY, "mountPath": _TOKEN_DIRECTORY, "readOnly": True})
@@ -153,16 +162,14 @@ def _container(
         "args": [
             *_arguments(subject, member, with_token=with_token),
             *template.arguments(*_place(subject, member)),
+            *(exposure.arguments() if exposure else ()),
         ],
         # A volume that cannot be used is shown in the status; restarting would not help it.
         "env": [*environment({"DWCP_STAY_ON_REFUSAL": "1", **tracing}), *_copy_checks()],
-        "ports": [
-            {"name": "client", "containerPort": CLIENT_PORT},
-            {"name": "peer", "containerPort": PEER_PORT},
-        ],
+        "ports": [{"name": name, "containerPort": port} for name, port in ports.items()],
         "resources": with_defaults(template.resources, MEMBER_REQUESTS),
         "securityContext": container_security(),
-        **probes("client", CLIENT_PORT, "/healthz", tls=scheme == "https"),
+        **probes(next(iter(ports)), CLIENT_PORT, "/healthz", tls=scheme == "https"),
         "volumeMounts": mounts,
     }
 

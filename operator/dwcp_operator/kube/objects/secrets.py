@@ -12,6 +12,7 @@ from dwcp_operator.resource.access import rotations
 from dwcp_operator.resource.cluster import ROTATE_ADMIN_KEY_ANNOTATION
 
 ADMIN_KEY = "admin.key"
+SITE_KEY = "site.key"
 NEXT_ADMIN_KEY = "admin.next.key"
 TOKEN = "token"  # noqa: S105 - the name of a key
 CLIENT_KEY = "client.key"
@@ -55,6 +56,12 @@ def admin(subject: Subject, seed: bytes) -> Object:
     """
     metadata = subject.reclaimed_metadata(subject.admin_secret)
     return _secret(metadata, {ADMIN_KEY: key_text(seed)}, immutable=False)
+
+
+def site(subject: Subject, seed: bytes) -> Object:
+    """The site's key. Kept with the volumes."""
+    metadata = subject.reclaimed_metadata(subject.site_secret)
+    return _secret(metadata, {SITE_KEY: key_text(seed)}, immutable=True)
 
 
 def next_admin_patch(secret: Object, seed: bytes, requested: str) -> Object:

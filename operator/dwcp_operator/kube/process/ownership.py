@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from dwcp_operator.kube.api import BACKUP, CLUSTER
 from dwcp_operator.kube.objects.backup import BACKUP_LABEL, READER_LABEL, RESTORE_LABEL
+from dwcp_operator.kube.objects.disruption import TURNS_ANNOTATION
 from dwcp_operator.kube.objects.gateway import GATEWAY_LABEL
 from dwcp_operator.kube.objects.names import CLUSTER_LABEL
 from dwcp_operator.kube.process.loops import Name
@@ -37,6 +38,8 @@ def owner_of(body: Mapping[str, Any]) -> Name | None:
 def version_of(body: Mapping[str, Any]) -> str:
     """A text that changes when the object changes. A status that we write does not count."""
     metadata = body["metadata"]
+    if TURNS_ANNOTATION in (metadata.get("annotations") or {}):
+        return str(metadata["uid"])  # we change it in every turn, which also repairs it
     if body["kind"] not in _RESOURCES:
         return f"{body['kind']} {metadata['resourceVersion']}"
     parts = ("uid", "generation", "labels", "annotations", "deletionTimestamp")

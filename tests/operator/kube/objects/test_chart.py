@@ -46,7 +46,6 @@ def test_the_clusters_values_are_the_fields_of_spec() -> None:
     )
     properties = cluster_chart.values_schema()["properties"]
     fields = {field.alias or name for name, field in ClusterSpec.model_fields.items()}
-    fields -= {"site", "policy"}  # not on Kubernetes
     assert properties.keys() == fields | {"name", "annotations", "labels", "global"}
     assert properties["replicas"]["enum"][:5] == [1, 3, 4, 5, 7]
     assert "x-kubernetes" not in path.read_text()

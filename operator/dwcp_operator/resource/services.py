@@ -1,4 +1,4 @@
-"""The resource's fields for the gateways' Service, through which outside clients connect."""
+"""The resource's fields for the Services that are reachable from outside Kubernetes."""
 
 from __future__ import annotations
 
@@ -31,6 +31,8 @@ _IPV6: Final = "|".join(
 _REST: Final = "([a-z0-9-]{0,61}[a-z0-9])?"
 _NAME: Final = f"^(([*][.])?([a-z0-9]{_REST}[.])*[a-z]{_REST}|{_IPV4}|{_IPV6})$"
 _RANGE: Final = f"^({_IPV4}/(3[0-2]|[12]?[0-9])|({_IPV6})/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$"
+_HOST: Final = rf"([a-z0-9]{_REST}[.])*[a-z]{_REST}|{_IPV4}|\[({_IPV6.replace('A-F', '')})\]"
+ADDRESS_PATTERN: Final = f"^({_HOST}):([1-9][0-9]{{0,3}}|([1-5][0-9]|6[0-4])[0-9]{{3}})$"
 
 
 def _name_problem(text: str) -> str | None:
@@ -51,7 +53,21 @@ _Range = Annotated[
 ]
 
 
-class GatewayService(ExtraMetadata):
+class _OutsideService(ExtraMetadata):
+    type: Literal["ClusterIP", "NodePort", "LoadBalancer"]
+    load_balancer_source_ranges: Annotated[
+        tuple[_Range, ...], Field(strict=False, max_length=RANGES_MAX)
+    ] = ()
+    """The addresses that the load balancer accepts, such as 192.0.2.0/24. Absent: all."""
+
+    @model_validator(mode="after")
+    def _ranges_protect(self) -> Self:
+        if self.type == "NodePort" and self.load_balancer_source_ranges:
+            refuse(RANGES_UNUSED)
+        return self
+
+
+class GatewayService(_OutsideService):
     """The Service in front of the gateways."""
 
     type: Literal["ClusterIP", "NodePort", "LoadBalancer"] = "ClusterIP"
@@ -64,13 +80,15 @@ class GatewayService(ExtraMetadata):
     external_traffic_policy: Literal["Cluster", "Local"] = "Cluster"
     """With Local, gateways see the addresses of outside clients, but only nodes that run a gateway
     answer. No effect with ClusterIP."""
-    load_balancer_source_ranges: Annotated[
-        tuple[_Range, ...], Field(strict=False, max_length=RANGES_MAX)
-    ] = ()
-    """The addresses that the load balancer accepts, such as 192.0.2.0/24. Absent: all."""
 
-    @model_validator(mode="after")
-    def _ranges_protect(self) -> Self:
-        if self.type == "NodePort" and self.load_balancer_source_ranges:
-            refuse(RANGES_UNUSED)
-        return self
+
+class SiteService(_OutsideService):
+    """The Service through which other sites reach this site's members."""
+
+    type: Literal["ClusterIP", "NodePort", "LoadBalancer"] = "LoadBalancer"
+    """With NodePort, the ports of the site's address are the node ports. Use ClusterIP behind your
+    own proxy, which must pass TLS through."""
+    external_traffic_policy: Literal["Cluster", "Local"] = "Local"
+    """With Local, members see the other sites' addresses, and limit each site separately. The
+    site's address must then lead to the member's node. With Cluster, every node answers, but a
+    hostile site can use up the others' share of new connections."""

@@ -1,0 +1,115 @@
+"""A site on Kubernetes: its key, and its members' public addresses.
+
+The newest epoch record has a member's address. Until a record names a replica, its Pod has it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Iterator
+from contextlib import suppress
+
+from dwcp.identity import Ed25519Signer
+from dwcp.wire.members.site_rules import is_address
+from dwcp_operator.errors import ActionError, RefusedError, StoreError
+from dwcp_operator.kube import credentials
+from dwcp_operator.kube.api import CONFIG_MAP, POD, SECRET, SERVICE
+from dwcp_operator.kube.objects import secrets
+from dwcp_operator.kube.objects.site import Exposure, port_of, service
+from dwcp_operator.kube.retained import records_in
+from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.writer import TakenError, Writer
+from dwcp_operator.plan.site import first_policy_problem
+from dwcp_operator.resource.sites import slot_urls
+from dwcp_operator.status.concerns import Concern
+from dwcp_operator.status.conditions import Reason
+
+
+async def prepared(writer: Writer, snapshot: Snapshot) -> Snapshot:
+    """Create a new site's key, and check that its first policy fits it.
+
+    Raises ApiError, RefusedError and StoreError.
+    """
+    subject, spec = snapshot.subject, snapshot.subject.cluster.spec
+    if spec.site is None:
+        return snapshot
+    records = records_in(snapshot.find(CONFIG_MAP, subject.genesis_map))
+    shown = snapshot.status and snapshot.status.policy
+    if (records and records[-1].extension) or (shown and shown.version):
+        return snapshot  # the policy names its key, so a new one would only hide the loss
+    if snapshot.find(SECRET, subject.site_secret) is None and not subject.cluster.paused:
+        with suppress(TakenError):  # `public_key` says what to do
+            body = secrets.site(subject, Ed25519Signer.generate().seed)
+            snapshot = snapshot.with_object(await writer.create(body))
+    is_creator = records is not None and records[0].cluster_id.hex() == subject.cluster_id
+    key = public_key(snapshot)
+    if problem := first_policy_problem(spec, key, has_begun=bool(records), is_creator=is_creator):
+        raise RefusedError(problem)
+    return snapshot
+
+
+def public_key(snapshot: Snapshot) -> bytes:
+    """The site's public key. Members restart even if the Secret is lost. Raises StoreError."""
+    try:
+        return credentials.site_key(snapshot).public_key
+    except StoreError:
+        if snapshot.status is None or snapshot.status.policy is None:
+            raise
+        return bytes.fromhex(snapshot.status.policy.key)
+
+
+def client_url(snapshot: Snapshot, member: str) -> str:
+    """The member's URL for records. Empty if a site's new replica has none yet."""
+    subject = snapshot.subject
+    if not subject.is_exposed(member):
+        return subject.client_url(member)
+    url = subject.urls.get(member) or Exposure.of(snapshot.find(POD, member)).url
+    return url if is_address(url.removeprefix("https://")) else ""
+
+
+def _urls_in_use(snapshot: Snapshot) -> list[str]:
+    pods = (name for kind, name in snapshot.objects if kind == POD.kind)
+    names = filter(snapshot.subject.is_exposed, {*snapshot.subject.urls, *pods})
+    return [url for name in names if (url := client_url(snapshot, name))]
+
+
+def exposure(snapshot: Snapshot, member: str) -> Exposure | None:
+    """The address and key for a member's next Pod, if it has a site's name. Raises ActionError."""
+    site = snapshot.subject.cluster.spec.site
+    if site is None or not snapshot.subject.is_exposed(member):
+        return None
+    taken = [*map(port_of, _urls_in_use(snapshot))]
+    free = (url for url in slot_urls(site.address) if all(abs(port_of(url) - p) > 1 for p in taken))
+    if not (url := client_url(snapshot, member) or next(free, "")):
+        raise ActionError(f"all ports of {site.address} are in use: replace fewer members at once")
+    return Exposure(url, public_key(snapshot).hex())
+
+
+def must_restart(snapshot: Snapshot, member: str) -> bool:
+    """True if the member's Pod has the wrong address or site key."""
+    subject, site = snapshot.subject, snapshot.subject.cluster.spec.site
+    if site is None or not subject.is_exposed(member) or not (pod := snapshot.find(POD, member)):
+        return False
+    allowed = (subject.urls[member],) if member in subject.urls else slot_urls(site.address)
+    held = Exposure.of(pod)
+    return held.url not in allowed or held.key != public_key(snapshot).hex()
+
+
+def actions(writer: Writer, snapshot: Snapshot) -> Iterator[tuple[str, Awaitable[object]]]:
+    """Reconcile the site's Service. It exists from the start, so that DNS can point to it."""
+    if (site := snapshot.subject.cluster.spec.site) is not None:
+        body = service(snapshot.subject, site, _urls_in_use(snapshot))
+        yield "Service for the ports of spec.site.address", writer.ensure(snapshot, body)
+
+
+def concerns(snapshot: Snapshot) -> Iterator[Concern]:
+    """A load balancer that has no address."""
+    name = snapshot.subject.site_service
+    held = snapshot.find(SERVICE, name) if snapshot.subject.cluster.spec.policy else None
+    if held is None or held["spec"].get("type") != "LoadBalancer":
+        return
+    if not held.get("status", {}).get("loadBalancer", {}).get("ingress"):
+        message = (
+            f"the Service {name} has no external address, so other sites cannot reach this one: "
+            "wait for its load balancer, or set spec.site.service.type to NodePort"
+        )
+        yield Concern(Reason.NO_LOAD_BALANCER, "No load balancer", message)

@@ -1,0 +1,98 @@
+"""A cluster on Kubernetes grows to four sites, and they later recover from a backup."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from support.cli.sites import NAMES, policy_of
+from support.kube import backups, reliability
+from support.kube.load import Load
+from support.kube.sites import KubeSite, kube_sites
+from support.sandbox.cluster import Sandbox
+
+pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def sites(sandbox: Sandbox) -> Iterator[list[KubeSite]]:
+    with kube_sites(sandbox, *NAMES) as sites:
+        yield sites
+
+
+def test_a_cluster_grows_to_four_sites(
+    sites: list[KubeSite], image: str, tell: Callable[[str], None]
+) -> None:
+    paris, own = sites[0], sites[0].spec["site"]
+    paris.apply(site=None, upgrade={"settleTime": "0s"})
+    paris.wait_ready()
+    paris.start_client(image)
+    paris.put("paris/old", "kept")
+    with Load(paris, "steady") as load:
+        paris.spec["site"] = own
+        for site in sites:
+            site.create_key()
+        for site in sites:
+            site.apply(policy=policy_of(sites, founder="paris"))
+        for site in sites:
+            site.wait_for_policy(1)
+    assert load.result is not None
+    assert load.result.lost == 0
+    reliability.note("a cluster on Kubernetes grows to four sites", load.result, "")
+    tell(f"growth on Kubernetes: {load.result.writes} writes, pause {load.result.pause_ms} ms")
+    assert "adminKey" not in paris.status()
+    assert [site["ready"] for site in paris.status()["sites"]] == [1, 1, 1, 1]
+
+
+def start_anew(site: KubeSite, **fields: object) -> None:
+    """Delete the resource, and create the site again with a new key."""
+    site.sandbox.kubectl("delete", "dwcpcluster/ledger", site.where, "--cascade=foreground")
+    site.apply(policy=None, **fields)
+    site.wait_condition("Degraded", "RetainedVolumes")
+    site.annotate(f"dwcp.dev/bootstrap=new@{site.raw()['metadata']['uid'][:8]}")
+    site.create_key()
+
+
+def test_a_site_gets_a_new_key(sites: list[KubeSite], sandbox: Sandbox) -> None:
+    perth = sites[3]
+    secret = f"secret/ledger-{perth.status()['policy']['siteId'][:8]}-site"
+    sandbox.kubectl("delete", secret, "pod/ledger-perth-0", perth.where)
+    perth.wait_condition("Degraded", "SecretMissing", 90)
+    perth.wait_all_ready()
+    start_anew(perth)
+    for site in sites:
+        site.apply(policy=policy_of(sites, 2))
+    perth.wait_for_policy(2)
+    perth.wait_for_pods(1)
+
+
+def test_the_sites_recover_from_one_backup(
+    sites: list[KubeSite], sandbox: Sandbox, image: str
+) -> None:
+    folders, taken = [], {}
+    for site in sites:
+        backups.claim(sandbox, site.namespace)
+        site.apply(hibernate=True)
+    for site in sites:
+        site.wait_condition("Progressing", "Hibernated")
+        (member,) = next(s["members"] for s in site.status()["sites"] if s["name"] == site.site)
+        source = {"member": member}
+        backups.take(sandbox, site.namespace, "last", cluster="ledger", fromVolume=source)
+        last = backups.last_of(sandbox, site.namespace, "last")
+        volume = sandbox.get("pvc/backups", site.where)["spec"]["volumeName"]
+        folders.append(Path(sandbox.get("pv", volume)["spec"]["local"]["path"]))
+        taken[last["index"]] = folders[-1] / last["file"]
+    backup = {"claim": "backups", "file": "agreed.dwcpbackup", "genesisHash": last["genesisHash"]}
+    for site, folder in zip(sites, folders, strict=True):
+        shutil.copyfile(taken[max(taken)], folder / backup["file"])
+        start_anew(site, hibernate=None, bootstrap={"backup": backup})
+    policy = policy_of(sites, **sites[0].policy_field("origin"))
+    for site in sites:
+        site.apply(policy=policy)
+    for site in sites:
+        site.wait_for_policy(1)
+    sites[1].start_client(image)
+    assert sites[1].get("paris/old") == "kept"

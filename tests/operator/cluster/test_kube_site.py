@@ -1,0 +1,109 @@
+"""A site's key, ports and disruption budget on Kubernetes. Members do not respond here."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import yaml
+
+from dwcp._net.http import open_session
+from dwcp_operator.cluster.reconciler import Reconciler
+from dwcp_operator.kube import sites
+from dwcp_operator.kube.objects.site import Exposure, service
+from dwcp_operator.kube.snapshot import Snapshot
+from support.kube.apiserver import ApiServer, serving
+from support.kube.genesis_setup import platform_of, reconciler
+from support.kube.rounds import condition, rounds, status_of
+from support.kube.subjects import UID, resource, subject
+
+SITE = {"name": "paris", "address": "paris.example:7000"}
+
+
+async def apply(server: ApiServer, loop: Reconciler, site: dict[str, Any]) -> None:
+    """Both steps of the founding, for two of seven members."""
+    server.put("dwcpclusters", resource(site=site))
+    await rounds(loop, 2)
+    (own,) = yaml.safe_load(status_of(server)["policy"]["line"])
+    others = [
+        {"name": f"s{n}", "address": f"127.0.0.{n}:1", "key": str(n) * 64} for n in range(1, 6)
+    ]
+    prefixes = [{"prefix": "a/", "quota": "1Mi"}]
+    policy = {"version": 1, "sites": [own | {"members": 2}, *others], "prefixes": prefixes}
+    server.put("dwcpclusters", resource(site=site, policy=policy))
+    await rounds(loop, 4)
+    await loop.close()
+
+
+def routes(server: ApiServer) -> dict[int, list[tuple[str, int]]]:
+    """The Pods and their ports behind each port of the Service, as Kubernetes resolves them."""
+    found: dict[int, list[tuple[str, int]]] = {}
+    for port in server.objects["services", "shop", "demo-site"]["spec"]["ports"]:
+        for name in server.names("pods"):
+            for own in server.objects["pods", "shop", name]["spec"]["containers"][0]["ports"]:
+                if own["name"] == port["targetPort"]:
+                    found.setdefault(port["port"], []).append((name, own["containerPort"]))
+    return found
+
+
+async def test_each_port_leads_to_one_member_and_follows_a_corrected_address() -> None:
+    async with serving() as (server, api), open_session() as http:
+        for first in (7000, 8000):
+            await apply(server, reconciler(api, http), SITE | {"address": f"a.example:{first}"})
+            targets = [[(f"demo-paris-{n}", port)] for n in (0, 1) for port in (7420, 7421)]
+            assert routes(server) == dict(enumerate(targets, first))
+        assert f"demo-{UID[:8]}-admin" not in server.names("secrets")
+        assert condition(server, "Degraded")["reason"] == "NoLoadBalancer"
+        assert "clusterId" not in status_of(server), "the sites have not chosen it yet"
+
+
+async def test_closing_the_budget_is_retried() -> None:
+    async with serving() as (server, api), open_session() as http:
+        await apply(server, reconciler(api, http), SITE)
+        platform = platform_of(api)
+        await platform.read()
+        for is_allowed, is_away, least in ((True, False, 1), (False, True, 1), (False, False, 2)):
+            server.away = is_away
+            await platform.allow_drain(is_allowed=is_allowed)
+            budget = server.objects["poddisruptionbudgets", "shop", "demo"]
+            assert budget["spec"]["minAvailable"] == least
+
+
+async def test_a_key_that_the_policy_names_is_not_replaced_if_it_is_lost() -> None:
+    async with serving() as (server, api), open_session() as http:
+        await apply(server, reconciler(api, http), SITE)
+        status_of(server)["policy"]["version"] = 1
+        del server.objects["secrets", "shop", name := f"demo-{UID[:8]}-site"]
+        platform = platform_of(api)
+        await platform.read()
+        assert name not in server.names("secrets")
+        assert platform.site_public_key().hex() == status_of(server)["policy"]["key"]
+
+
+def test_the_record_decides_where_a_member_is() -> None:
+    """Another site's address takes no port, and that of a member without a Pod stays taken."""
+    urls = {"demo-paris-0": "https://old:7001", "demo-ohio-0": "https://paris.example:7004"}
+    raw = {"status": {"policy": {"site": "paris", "line": "", "key": "ab" * 32}}}
+    snapshot = Snapshot(replace(subject(site=SITE), urls=urls), raw, {}, frozenset())
+    assert sites.exposure(snapshot, "demo-paris-0") == Exposure("https://old:7001", "ab" * 32)
+    assert sites.exposure(snapshot, "demo-paris-1") == Exposure(urls["demo-ohio-0"], "ab" * 32)
+
+
+@pytest.mark.parametrize(
+    ("kind", "member", "traffic"),
+    [
+        ("LoadBalancer", "demo-ohio-0", "Local"),
+        ("NodePort", "demo-ohio-0", "Local"),
+        ("NodePort", "demo-0", "Cluster"),
+        ("ClusterIP", "demo-ohio-0", None),
+    ],
+)
+def test_members_see_source_addresses_once_there_are_other_sites(
+    kind: str, member: str, traffic: str | None
+) -> None:
+    own = replace(subject(site=SITE | {"service": {"type": kind}}), urls={member: ""})
+    assert own.cluster.spec.site is not None
+    spec = service(own, own.cluster.spec.site, ())["spec"]
+    assert spec.get("externalTrafficPolicy") == traffic
+    assert spec["ports"][0].get("nodePort") == (7000 if kind == "NodePort" else None)
