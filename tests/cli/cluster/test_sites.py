@@ -82,8 +82,12 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_p
         for site in (paris, ohio):
             site.apply(policy=policy)
         words = "version 2: approved by ohio and paris, one more needed"
-        tokyo.wait(words, lambda: tokyo.status()["policy"].get("pending") == words)
-        assert "without perth" in tokyo.status()["policy"]["changes"]
+
+        def is_pending() -> bool:
+            shown = tokyo.status()["policy"]
+            return shown.get("pending") == words and "without perth" in shown["changes"]
+
+        tokyo.wait(words, is_pending)
         agree([tokyo], policy)
     finally:
         member.resume()

@@ -25,11 +25,15 @@ async def test_notices_cannot_be_replayed_and_closed_ports_are_named(tmp_path: P
     with local_sites(tmp_path) as sites:
         paris, *_ = four = [sites.add(name) for name in NAMES]
         paris.apply(policy=policy_of(four))
-        psutil.Process(read_supervisor(Layout(paris.root)).pid).kill()
         key, url = Ed25519Signer.load(paris.root / "site.key"), f"https://{paris.line['address']}"
         async with open_session() as http:
             probe = Probe(http, "paris", url, timeout_s=30)
-            signed = await probe.notice()
+            async with asyncio.timeout(60):  # `up` can return before the member has the list
+                notice = None
+                while not (notice and notice.listed):
+                    if signed := await probe.notice():
+                        notice = notices.read_notice(signed, key.public_key, Ed25519Verifier())
+            psutil.Process(read_supervisor(Layout(paris.root)).pid).kill()
             await probe.leave_notice(b"forged", Ed25519Signer.generate())
             assert await probe.notice() != b"forged"
             async with http.get(url + notices.NOTICE_PATH, ssl=False) as answer:
@@ -38,7 +42,6 @@ async def test_notices_cannot_be_replayed_and_closed_ports_are_named(tmp_path: P
             assert await probe.post("PUT", notices.NOTICE_PATH, put) is None
             assert await probe.post("PUT", notices.NOTICE_PATH, put) is not None
 
-            notice = notices.read_notice(signed, key.public_key, Ed25519Verifier())
             ohio = Standing(
                 cluster="ledger", name="ohio", address="", key=b"", wanted=notice.policy
             )
