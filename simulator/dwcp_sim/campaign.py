@@ -13,6 +13,7 @@ from dwcp_sim.checks.checker import Violation
 from dwcp_sim.page import rewritten
 from dwcp_sim.run import Report, Simulation
 from dwcp_sim.scenario import Scenario, derive, short
+from dwcp_sim.sites.contest import Contest
 from dwcp_sim.sites.run import SitesSimulation
 from dwcp_sim.sites.scenarios import derive_sites
 from dwcp_sim.world.host import BROKEN
@@ -97,6 +98,8 @@ def attempt(scenario: Scenario) -> Report | str:
     """Simulate a run. Returns its report, or a description of the failure."""
     REACHED.clear()
     try:
+        if scenario.sites and scenario.sites.is_contest:
+            return Contest(scenario).run()
         return (SitesSimulation if scenario.sites else Simulation)(scenario).run()
     except FAILURES as broken:
         return f"{type(broken).__name__}: {broken}"

@@ -315,6 +315,8 @@ class SitePlan:
     """No fault excuses a slow change."""
     sends_once: bool = False
     """Operators send only their first orders, and only to one member."""
+    is_contest: bool = False
+    """All sites have clients, which compete for the leader (sites/contest.py)."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -261,6 +261,10 @@ class Replica:
         """How many requests wait to become final."""
         return len(self._core.pool)
 
+    def is_waiting(self, digest: bytes) -> bool:
+        """True if this request waits to become final."""
+        return digest in self._core.pool
+
     def unordered(self) -> list[Envelope]:
         """The waiting requests that are not in the log."""
         return self._core.pool.waiting(len(self._core.pool))
@@ -334,7 +338,10 @@ class Replica:
                 # Without the state, this replica cannot tell whether the request was executed long
                 # ago. It would time it, and blame a leader that rightly ignores it.
                 is_added = core.execution.has_state and core.pool.add(envelope, core.now_ms)
-                if is_added and not self._is_idle:
+                # A hostile site's member can put a request into the pool before its client sends
+                # it. The leader is judged from now on, so it must get the request now.
+                is_judged = core.record.extension and envelope.client not in core.pool.members
+                if (is_added or is_judged) and not self._is_idle:
                     self._driver.submitted(core, envelope)
             case Applied(index, state, saved, has_garbage):
                 core.execution.note_garbage(is_left=has_garbage)

@@ -17,7 +17,8 @@ honest, so the estimate is too low. It then allows several times as much, and sl
 estimate.
 
 All clients of a site count as one, because they share one turn. A site could otherwise delay one of
-its clients with the requests of another, and get an honest leader blamed.
+its clients with the requests of another, and get an honest leader blamed. `SiteJudge` keeps a
+leader from using this to starve other sites.
 
 This module reads no clock. Times are milliseconds of the caller's monotonic clock.
 """
@@ -40,6 +41,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.effects import Suspect
 from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX
 from dwcp_replica.consensus.log.shares import shares_of
+from dwcp_replica.store.site_waits import BYTES_PER_MS, SiteWaits, Wait
 from dwcp_replica.store.store import Outcome
 
 FACTOR: Final = 2
@@ -47,8 +49,6 @@ FACTOR: Final = 2
 SLACK_MS: Final = 3.0
 ROUND_TRIPS: Final = {"pbft": 2, "raft": 3}
 """From a backup's forwarding until it executes the request (consensus/modes/predict.py)."""
-BYTES_PER_MS: Final = 12_500
-"""100 Mbit/s: the rate at which a leader is expected to pass a request on."""
 ENTRIES_AHEAD_MAX: Final = IN_FLIGHT_MAX + 2
 """Clients take turns, so only this many entries of other clients count towards the estimate."""
 DEBT_TIMEOUTS: Final = 2
@@ -88,13 +88,7 @@ class LeaderJudge:
         self._own_ms = own_ms
         self._rtt_ms = rtt_ms
         self._timed: dict[bytes, _Timed] = {}
-        self._judged_ms: dict[bytes, float] = {}
-        self._debt_ms: dict[tuple[bytes, bytes], float] = {}
-        """By the keys of leader and client."""
-        self._suspected_ms: dict[bytes, float] = {}
-        """When each leader was last suspected, by key. The latest comes last."""
-        self._tolerance = (1.0, 0.0)
-        """The factor on all estimates, and when it was set."""
+        self._debts = _Debts()
 
     def arrived(
         self, envelope: Envelope, record: EpochRecord, leader: int | None, now_ms: float
@@ -136,7 +130,7 @@ class LeaderJudge:
             if timed is not None and timed.request == outcome.request:
                 del self._timed[client]
                 if _is_useful(outcome):
-                    is_slow |= self._judge(client, timed, record, now_ms)
+                    is_slow |= self._debts.add(client, timed, record, leader, now_ms)
         return Suspect(leader) if is_slow else None
 
     def _earn(self, outcomes: Sequence[Outcome], record: EpochRecord, network_ms: float) -> None:
@@ -147,8 +141,7 @@ class LeaderJudge:
         useful = [owner(outcome.client) for outcome in of_clients if _is_useful(outcome)]
         # Members' requests are few, unless the leader makes them up. They get no margin.
         share = len(useful) / len(of_clients) if of_clients else 1 / FACTOR
-        # A Raft leader does the work of all its followers' messages.
-        load = max(1, (len(record.members) - 1) / FACTOR) if record.protocol == "raft" else 1
+        load = _load(record)
         own_ms, served, index = self._own_ms(), set(useful), outcomes[0].index
         for client, timed in self._timed.items():
             is_new = index != timed.index
@@ -157,7 +150,79 @@ class LeaderJudge:
                 timed.earned_ms += share * (load * (own_ms - timed.own_ms) + is_new * network_ms)
             timed.own_ms, timed.index = own_ms, index
 
-    def _judge(self, client: bytes, timed: _Timed, record: EpochRecord, now_ms: float) -> bool:
+
+class SiteJudge:
+    """Decides for one backup whether the leader holds back other sites (site_waits.py).
+
+    `rtt_ms(key)` returns the round trip to a member, or None. Without sites, nothing is timed.
+    """
+
+    def __init__(
+        self,
+        me: Callable[[], bytes],
+        own_ms: Callable[[], float],
+        rtt_ms: Callable[[bytes], float | None],
+        is_waiting: Callable[[bytes], bool],
+    ) -> None:
+        self._me, self._own_ms, self._rtt_ms, self._is_waiting = me, own_ms, rtt_ms, is_waiting
+        self._waits: SiteWaits | None = None
+        self._useful: set[bytes] = set()
+        self._debts = _Debts()
+
+    def forwarded(
+        self, envelope: Envelope, record: EpochRecord, leader: int | None, now_ms: float
+    ) -> None:
+        """Start to time a request that this member forwards to the leader now."""
+        if waits := self._under(record, leader):
+            waits.add(envelope, now_ms, _load(record) * self._own_ms())
+
+    def executed(self, outcomes: Sequence[Outcome]) -> None:
+        """Take outcomes of the current entry."""
+        if self._waits is not None:
+            self._useful.update(outcome.request for outcome in outcomes if _is_useful(outcome))
+
+    def entry_ended(
+        self, batch: Sequence[Envelope], record: EpochRecord, leader: int | None, now_ms: float
+    ) -> Suspect | None:
+        """Take a whole entry. Returns an input for the engine if the leader is unfair."""
+        useful, self._useful = self._useful, set()
+        if not (waits := self._under(record, leader)):
+            return None
+        # The longest link, because a hostile backup can answer probes and withhold its votes.
+        rtts_ms = [rtt_ms for key in waits.backups if (rtt_ms := self._rtt_ms(key)) is not None]
+        if not rtts_ms:
+            self._waits = None
+            return None
+        round_ms = ROUND_TRIPS[record.protocol] * max(rtts_ms)
+        is_slow = False
+        for wait in waits.executed(batch, useful, now_ms, _load(record) * self._own_ms(), round_ms):
+            is_slow |= self._debts.add(wait.site, wait, record, waits.leader, now_ms)
+        return Suspect(waits.leader) if is_slow else None
+
+    def _under(self, record: EpochRecord, leader: int | None) -> SiteWaits | None:
+        waits = self._waits
+        if leader is None or not record.extension:
+            self._waits = None
+        elif waits is None or (waits.record.epoch, waits.leader) != (record.epoch, leader):
+            self._waits = SiteWaits(record, leader, self._me(), self._is_waiting)
+        return self._waits
+
+
+class _Debts:
+    """The time that each leader has cost each client beyond the estimates."""
+
+    def __init__(self) -> None:
+        self._judged_ms: dict[bytes, float] = {}
+        self._debt_ms: dict[tuple[bytes, bytes], float] = {}
+        """By the keys of leader and client."""
+        self._suspected_ms: dict[bytes, float] = {}
+        """When each leader was last suspected, by key. The latest comes last."""
+        self._tolerance = (1.0, 0.0)
+        """The factor on all estimates, and when it was set."""
+
+    def add(
+        self, client: bytes, timed: _Timed | Wait, record: EpochRecord, leader: int, now_ms: float
+    ) -> bool:
         """Add a request's excess to the leader's debt. Returns True if the debt is too high."""
         waited_ms = max(now_ms - timed.since_ms, 1e-3)
         allowed_ms = self._tolerance_at(now_ms) * (FACTOR * timed.earned_ms + SLACK_MS)
@@ -165,7 +230,9 @@ class LeaderJudge:
         span_ms = SAMPLE_EVERY_MIN * waited_ms + SAMPLE_MS
         span_ms = min(span_ms, now_ms - self._judged_ms.get(client, -inf))
         self._judged_ms[client] = now_ms
-        key = record.members[timed.leader].identity
+        key = record.members[leader].identity
+        # With new members, a site could otherwise shed its debts and raise the tolerance.
+        key = shares_of(record).members.get(key, key)
         limit_ms = max(DEBT_TIMEOUTS * record.parameters.request_timeout_ms, DEBT_MS_MIN)
         lost_ms = min(span_ms * max(-0.5, 1 - allowed_ms / waited_ms), limit_ms / SLOW_REQUESTS_MIN)
         debt_ms = min(self._debt_ms.pop((key, client), 0.0) + lost_ms, limit_ms)
@@ -188,6 +255,11 @@ class LeaderJudge:
     def _tolerance_at(self, now_ms: float) -> float:
         tolerance, since_ms = self._tolerance
         return max(1.0, float(tolerance * 0.5 ** ((now_ms - since_ms) / FORGET_MS)))
+
+
+def _load(record: EpochRecord) -> float:
+    """The leader's work as a multiple of a backup's. In Raft, it handles all messages."""
+    return max(1, (len(record.members) - 1) / FACTOR) if record.protocol == "raft" else 1
 
 
 def _is_useful(outcome: Outcome) -> bool:

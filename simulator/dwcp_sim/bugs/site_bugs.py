@@ -18,9 +18,11 @@ from dwcp_replica.consensus.epochs import records, site_orders
 from dwcp_replica.consensus.epochs.site_orders import SiteOrders
 from dwcp_replica.consensus.epochs.version import VersionOffers
 from dwcp_replica.consensus.rules import proposals, triggers
+from dwcp_replica.store.leader_judge import SiteJudge
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
 from dwcp_sim.scenario import Fault, Install, SendPanics, SiteAction, SiteChange, SitePlan
 from dwcp_sim.sites.hostile import ORDERS_ONLY
+from dwcp_sim.sites.unfair import FAVOR
 from dwcp_sim.world.network import Link
 
 
@@ -374,6 +376,11 @@ def policy_before_its_version(patches: Patches) -> None:
     patches.set(site_rules, "SITES_VERSION", 1)
 
 
+def leader_favors_its_site(patches: Patches) -> None:
+    """A leader stays although it orders the requests of other sites one at a time."""
+    patches.set(SiteJudge, "forwarded", lambda *_: None)
+
+
 def _calm(
     attack: str = "",
     *events: SiteAction | Fault,
@@ -398,6 +405,20 @@ def _calm(
         watching=False,
         changes_max=changes_max,
         sites=SitePlan((0, 1, 2, 3), site, (attack,), is_calm=True, **plan),
+    )
+
+
+def contest(lie: str, site: int = 0) -> Setting:
+    """Four distant sites with six busy clients each. The member of `site` lies."""
+    return Setting(
+        n=4,
+        liars={site: lie},
+        faults=(),
+        network=Link(50, 52),
+        fast_reads=False,
+        watching=False,
+        clients=24,
+        sites=SitePlan((0, 1, 2, 3), site, (), is_contest=True),
     )
 
 
@@ -454,6 +475,7 @@ _SETTINGS: Final[dict[Callable[[Patches], None], Setting]] = {
     ),
     list_of_any_size: _calm("inflate"),
     list_with_any_address: _calm("odd-address"),
+    leader_favors_its_site: contest(FAVOR),
     version_by_quorum: _calm("", *_UPDATES[:3]),
     offers_never_expire: dataclasses.replace(_calm("", *_ROLLBACK), quiet=(0, 2000)),
     offers_outlive_the_epoch: _calm(

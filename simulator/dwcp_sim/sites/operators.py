@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import cycle
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -86,11 +87,13 @@ class Operators:
         sites = tuple(map(self._line, self._manifests))
         self.suspect = sites[scenario.sites.suspect]
         self.home = next(site.name for site in reversed(sites) if site != self.suspect)
-        self._manifests[self.home].clients += [site_client(self.home, one) for one in clients]
+        writers = tuple(self._manifests) if scenario.sites.is_contest else (self.home,)
+        for name, client in zip(cycle(writers), clients):
+            self._manifests[name].clients.append(site_client(name, client))
         self.wanted = Policy(
             VERSION_STEP,
             sites,
-            (Prefix("k", 2**30, (self.home,)),),
+            (Prefix("k", 2**30, writers),),
             mode="Internet" if scenario.protocol == "pbft" else "Datacenter",
             request_timeout_ms=scenario.timeout_ms,
         )

@@ -16,6 +16,7 @@ from dwcp_sim.scenario import FAULTS_MS, Fault, Install, Scenario, SiteChange
 from dwcp_sim.sites.checker import SitesChecker
 from dwcp_sim.sites.hostile import EVERY_MS, ORDERS_ONLY, HostileSite
 from dwcp_sim.sites.operators import Operators, site_member
+from dwcp_sim.sites.unfair import FAVOR, Favor
 from dwcp_sim.sites.wishes import Wishes
 from dwcp_sim.world import limits
 from dwcp_sim.world.host import Host
@@ -63,6 +64,8 @@ class SitesSimulation(Simulation):
         """Create the liar for a member, or return None if it is honest."""
         if self.scenario.liars.get(me) == ORDERS_ONLY:
             return Liar(self.context(me, signer, side))
+        if self.scenario.liars.get(me) == FAVOR:
+            return Favor(self.context(me, signer, side))
         return super().liar(me, signer, side)
 
     def _plan_faults(self) -> None:

@@ -11,6 +11,7 @@ from dwcp_sim import scenario as plan
 from dwcp_sim.liars.clock_lies import FAST_CLOCK
 from dwcp_sim.scenario import Fault, Install, Scenario, SiteAction, SiteChange, SitePlan
 from dwcp_sim.sites.hostile import ATTACKS, ORDERS_ONLY
+from dwcp_sim.sites.unfair import FAVOR
 
 OWNERS: Final = {4: ((0, 1, 2, 3),), 7: ((0, 0, 1, 1, 2, 2, 3), (0, 1, 2, 2, 3, 4, 5))}
 """The site of each member, by the number of members."""
@@ -27,7 +28,7 @@ def derive_sites(
     owners = rng.choice(OWNERS[base.n])
     suspect = rng.choice((0, 1, rng.choice(owners)))  # these lead first
     members = [member for member, site in enumerate(owners) if site == suspect]
-    lies = [*base.liars.values()] * 6 + [ORDERS_ONLY, ORDERS_ONLY, FAST_CLOCK]
+    lies = [*base.liars.values()] * 6 + [ORDERS_ONLY, ORDERS_ONLY, FAST_CLOCK, FAVOR]
     liars = {m: rng.choice(lies) for m in members} if rng.random() < 0.85 else {}
     faults: list[Fault] = []
     for fault in base.faults:

@@ -69,7 +69,7 @@ from dwcp_replica.consensus.restore import OwnState
 from dwcp_replica.net.throttle import Throttle
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.checkpoint_store import CheckpointStore
-from dwcp_replica.store.leader_judge import LeaderJudge
+from dwcp_replica.store.leader_judge import LeaderJudge, SiteJudge
 from dwcp_replica.store.lease_voter import LeaseVoter
 from dwcp_replica.store.records import MemoryRecords, MemoryView
 from dwcp_replica.store.refusals import Refusal
@@ -201,6 +201,9 @@ class Host:
             is_settled=self.store.is_settled,
             supported=self.supported,
         )
+        self._site_judge = SiteJudge(
+            lambda: self.identity, lambda: self.disk.busy_ms, self._rtt_ms, self.core.is_waiting
+        )
         self.store.enter(self.core.status().record)
         self.checkpoints.stable(self.core.stable_index)
         self._saving = None
@@ -330,6 +333,10 @@ class Host:
         if self._throttle.admits(place, message, self.clock_ms / 1000):
             self.feed(Received(place, message))
 
+    def _rtt_ms(self, key: bytes) -> float | None:
+        names = (peer.name for peer in self.peers if peer.identity == key)
+        return next((self.world.rtt_ms(self.name, name) for name in names), None)
+
     def _quorum_rtt_ms(self) -> float | None:
         """The round trip in which this member reaches a quorum, as it would measure it."""
         others = [peer for peer in self.peers if self.record.member_with(peer.identity) is not None]
@@ -377,6 +384,9 @@ class Host:
         if decision in (Verdict.SUBMIT, Verdict.SUBMITTED):
             self._judge.arrived(envelope, self.core.record, self.core.followed, self.clock_ms)
         if decision is Verdict.SUBMIT:
+            self._site_judge.forwarded(
+                envelope, self.core.record, self.core.followed, self.clock_ms
+            )
             self.feed(Submit(envelope))
         elif isinstance(decision, Outcome):
             self._answer(decision)
@@ -534,12 +544,16 @@ class Host:
         index = entry.header.index
         if entry.header.epoch != self.store.record.epoch:
             self.store.enter(self.core.record_of(entry.header.epoch))
-        outcomes = self.store.apply(index, decode_batch(entry.body))
+        batch = decode_batch(entry.body)
+        outcomes = self.store.apply(index, batch)
         self.observer.executed(self, index, entry.header.hash(), outcomes)
         for outcome in outcomes:
             self._admission.forget(outcome.request)
             self._answer(outcome)
-        slow = self._judge.executed(outcomes, self.core.record, self.core.followed, self.clock_ms)
+        now = (self.core.record, self.core.followed, self.clock_ms)
+        self._site_judge.executed(outcomes)
+        unfair = self._site_judge.entry_ended(batch.envelopes, *now)
+        slow = self._judge.executed(outcomes, *now) or unfair
         if slow is not None:
             self.feed(slow)
         self.reads.answer_pulls()

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import replace
 from random import Random
 
 import msgspec
 import pytest
 from click.testing import CliRunner
 
+from dwcp.wire.envelope import Envelope
+from dwcp.wire.members.peer import Forward
 from dwcp.wire.records import Protocol
 from dwcp.wire.sites import SitesOrder
 from dwcp_sim.bugs.bug_hunt import Setting
+from dwcp_sim.bugs.site_bugs import contest
 from dwcp_sim.campaign import campaign, replay
 from dwcp_sim.command import sim
 from dwcp_sim.liars.mutation import invented
 from dwcp_sim.scenario import SiteChange, SitePlan
+from dwcp_sim.sites.contest import Contest
 from dwcp_sim.sites.hostile import ATTACKS, ORDERS_ONLY
 from dwcp_sim.sites.run import SitesSimulation
 from dwcp_sim.sites.scenarios import derive_sites
@@ -61,3 +66,31 @@ def test_a_short_campaign_finds_no_violation() -> None:
     summary = campaign(1, lambda runs: runs == 8, print, sites=True)
     assert summary.failures == []
     assert summary.with_liars
+
+
+@pytest.mark.slow
+def test_a_hostile_site_cannot_make_backups_time_requests_that_the_leader_lacks() -> None:
+    """Its member gives the backups each request, and then its client sends it only to them."""
+    run = Contest(replace(contest(ORDERS_ONLY, 3), clients=4).scenario(1))
+    _, *backups, hostile = run.hosts
+
+    def send(_member: int, request: Envelope) -> None:
+        run.checker.submitted.add(request.digest())
+        for backup in backups:
+            backup.receive(hostile.identity, Forward((request,)))
+            backup.envelope(request)
+
+    *others, client = run.clients
+    client._send = send  # type: ignore[assignment, method-assign]
+    for other in others:
+        other._left = 0
+    run.world.link = Link(20, 22)
+    run.world.run(10_000, lambda: False)
+    assert run.checker.views == 1
+    assert len(client.calls) > 50
+
+
+@pytest.mark.slow
+def test_a_busy_leader_stays_on_long_links_while_a_hostile_backup_is_silent() -> None:
+    setting = replace(contest("silent", 3), clients=64, network=Link(100, 200))
+    assert Contest(setting.scenario(1)).run().views == 1

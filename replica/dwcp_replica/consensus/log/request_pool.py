@@ -106,6 +106,9 @@ class RequestPool:
     def __len__(self) -> int:
         return len(self._waiting)
 
+    def __contains__(self, digest: bytes) -> bool:
+        return digest in self._waiting
+
     def enter_epoch(self, record: EpochRecord) -> None:
         """Accept requests of an epoch's clients, and of its members, which send network reports."""
         clients = {client.key for client in record.clients}

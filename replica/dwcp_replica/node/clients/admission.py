@@ -56,7 +56,7 @@ from dwcp_replica.node.supervisor import TaskSupervisor
 from dwcp_replica.store import Outcome, Refusal, RefusalReason, Store
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.kv.watch_events import PulledEvents
-from dwcp_replica.store.leader_judge import LeaderJudge
+from dwcp_replica.store.leader_judge import LeaderJudge, SiteJudge
 
 RETRY_AFTER_MS: Final = 100
 
@@ -80,6 +80,7 @@ class Admission:
         may_read: Callable[[Sequence[Read]], bool],
         supervisor: TaskSupervisor,
         rtt_ms: Callable[[], float | None],
+        link_ms: Callable[[bytes], float | None],
     ) -> None:
         self.genesis = genesis
         self.verifier = verifier
@@ -98,7 +99,13 @@ class Admission:
         self.reads = ReadQueue(store, engine.site_time.charge)
         self.pulls = PendingPulls(store, self._page, self._denied, engine.site_time.charge)
         self._rules = AdmissionRules(store)
-        self._judge = LeaderJudge(lambda: thread_ms() + engine.disk_ms, rtt_ms)
+        self._judge = LeaderJudge(self._own_ms, rtt_ms)
+        self._site_judge = SiteJudge(
+            lambda: self._signer.public_key, self._own_ms, link_ms, engine.is_waiting
+        )
+
+    def _own_ms(self) -> float:
+        return thread_ms() + self._engine.disk_ms
 
     def enter(self, record: EpochRecord, me: int, signer: Signer) -> None:
         """Switch to a new epoch record, and to our key in it."""
@@ -236,9 +243,17 @@ class Admission:
     def judge_leader(self, outcomes: tuple[Outcome, ...]) -> None:
         """Time requests until their execution. It is not the leader's fault if answers are held."""
         engine = self._engine
+        self._site_judge.executed(outcomes)
         slow = self._judge.executed(outcomes, engine.record, engine.followed, _now_ms())
         if slow is not None:
             engine.inbox.put(slow)
+
+    def judge_entry(self, batch: Sequence[Envelope]) -> None:
+        """Check that the leader does not hold back other sites."""
+        engine = self._engine
+        unfair = self._site_judge.entry_ended(batch, engine.record, engine.followed, _now_ms())
+        if unfair is not None:
+            engine.inbox.put(unfair)
 
     def _may_share(self, outcome: Outcome) -> bool:
         return (
@@ -282,6 +297,8 @@ class Admission:
             case verdict:
                 if verdict is Verdict.SUBMIT:
                     engine.inbox.put(Submit(envelope))
+                if verdict is Verdict.SUBMIT and sender == envelope.client:
+                    self._site_judge.forwarded(envelope, engine.record, engine.followed, _now_ms())
                 # Only from the client's own connection: a slow leader could resend requests to us
                 # just before it orders them, and so look fast.
                 if sender == envelope.client:

@@ -18,12 +18,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final, Protocol
 
-from dwcp.wire.envelope import decode_batch
+from dwcp.wire.envelope import Envelope, decode_batch
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.members.peer import Certificate, Entry, Header
 from dwcp.wire.records import EpochRecord, Member
@@ -107,6 +107,10 @@ class Effects(Protocol):
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
         """Answer the clients that wait for these."""
+        ...
+
+    def entry_ended(self, batch: Sequence[Envelope]) -> None:
+        """All requests of an entry were executed."""
         ...
 
     def advanced(self) -> None:
@@ -241,6 +245,10 @@ class Engine:
     def pending(self) -> int:
         """How many requests wait to become final (Replica.pending)."""
         return self._core.pending
+
+    def is_waiting(self, digest: bytes) -> bool:
+        """True if this request waits to become final (Replica.is_waiting)."""
+        return self._core.is_waiting(digest)
 
     @property
     def checkpoint_index(self) -> int:
@@ -601,7 +609,8 @@ class Engine:
             self._enter(entry.header.epoch)
             outcomes: list[Outcome] = []
             began_s = time.monotonic()
-            for outcome in self._store.steps(index, decode_batch(entry.body)):
+            batch = decode_batch(entry.body)
+            for outcome in self._store.steps(index, batch):
                 outcomes.append(outcome)
                 if not outcome.duplicate:  # a leader can repeat the requests of other sites
                     self.site_time.charge(outcome.client, time.monotonic() - began_s)
@@ -611,6 +620,7 @@ class Engine:
                     since_s = time.monotonic()
                 began_s = time.monotonic()
             self._flush_outcomes(outcomes)
+            self._effects.entry_ended(batch.envelopes)
             # First, or the next epoch's quota would decide this on the members that know it.
             state = self._checkpoints.executed(len(entry.body))
             if self._next is not None:

@@ -1,0 +1,47 @@
+"""A run in which the clients of all sites are busy, and their answers are counted."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Final
+
+from dwcp_sim.checks.checker import Violation
+from dwcp_sim.run import Report
+from dwcp_sim.scenario import Scenario
+from dwcp_sim.sites.run import SitesSimulation
+
+WARM_UP_MS: Final = 10_000
+"""The time in which the members must replace an unfair leader."""
+COUNTED_MS: Final = 3000
+DELAYS: Final = {"pbft": 5, "raft": 7}
+"""The one-way delays from a request to its answer in an idle cluster."""
+
+
+class Contest(SitesSimulation):
+    """Each honest site must get a third of the answers that it would get from an idle cluster."""
+
+    def __init__(self, scenario: Scenario) -> None:
+        busy = replace(scenario, operations=10**6, think_ms=0, value_bytes_max=0, real=False)
+        super().__init__(replace(busy, timeout_ms=2000, interval=100))
+        self.world.steps_max *= 10
+
+    def run(self) -> Report:
+        """Simulate with the real limits, and check the counts. Raises Violation."""
+        self._plan_faults()
+        self.world.run(WARM_UP_MS + COUNTED_MS, lambda: False)
+        idle_ms = DELAYS[self.scenario.protocol] * self.scenario.network.delay_ms_max
+        answers = self.answers()
+        possible = len(self.clients) // len(answers) * COUNTED_MS // idle_ms
+        for site, count in enumerate(answers):
+            if site != self._plan.suspect and 3 * count < possible:
+                raise Violation(f"progress: s{site} got {count} of {possible} possible answers")
+        return self._report(0)
+
+    def answers(self) -> list[int]:
+        """The number of answers that each site got after the warm-up."""
+        sites = len(set(self._plan.owners))
+        counts = [
+            sum((call.returned_ms or 0) > WARM_UP_MS for call in client.calls)
+            for client in self.clients
+        ]
+        return [sum(counts[site::sites]) for site in range(sites)]
