@@ -138,7 +138,9 @@ class LeaderJudge:
         clients = {client.key for client in record.clients}
         of_clients = [outcome for outcome in outcomes if outcome.client in clients]
         owner = shares_of(record).owner
-        useful = [owner(outcome.client) for outcome in of_clients if _is_useful(outcome)]
+        # A hostile site could get an honest leader blamed with a flood of refused requests. And as
+        # leader, it can sign useful ones anyway.
+        useful = [owner(one.client) for one in of_clients if record.extension or _is_useful(one)]
         # Members' requests are few, unless the leader makes them up. They get no margin.
         share = len(useful) / len(of_clients) if of_clients else 1 / FACTOR
         load = _load(record)

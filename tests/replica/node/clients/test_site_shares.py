@@ -69,14 +69,16 @@ def test_a_site_has_one_share_of_the_admitted_requests() -> None:
     assert rules.check(request(HONEST), 0, 0.0, is_client=True) == BODY
 
 
-def test_a_leader_is_not_blamed_if_a_client_waits_behind_its_own_site() -> None:
+@pytest.mark.parametrize("is_useless", [False, True])
+def test_a_leader_is_not_blamed_if_a_client_waits_behind_its_own_site(is_useless: bool) -> None:
     now_ms, (waiting, busy) = 0, HOSTILE[:2]
     judge = LeaderJudge(lambda: now_ms, lambda: 0.1)
     for number in range(20):
         judge.arrived(timed := request(waiting, number), RECORD, 0, now_ms)
         for one in [request(busy)] * 100 + [timed]:
             now_ms += 10
-            outcome = Outcome(one.digest(), one.client, 1, 1, now_ms, 1, b"", duplicate=False)
+            is_repeated = is_useless and one is not timed
+            outcome = Outcome(one.digest(), one.client, 1, 1, now_ms, 1, b"", is_repeated)
             assert judge.executed([outcome], RECORD, 0, now_ms) is None
 
 
