@@ -89,6 +89,15 @@ class FrameReader:
         self._data: bytes | bytearray = b""
         self._at = 0
 
+    @property
+    def held_bytes(self) -> int:
+        """The size of the buffer."""
+        return len(self._data)
+
+    def clear(self) -> None:
+        """Free the buffer."""
+        self._data, self._at = b"", 0
+
     def feed(self, data: bytes) -> None:
         """Add what was read."""
         if self._at == len(self._data):
@@ -105,6 +114,8 @@ class FrameReader:
         """The next frame, as its kind and payload; None until it is complete. Raises FrameError."""
         data, at = self._data, self._at
         if len(data) < at + 2:
+            if at == len(data):  # or an idle connection would keep its last frame
+                self.clear()
             return None
         first, second = data[at], data[at + 1]
         size, start = second & 0x7F, at + 2
@@ -141,6 +152,8 @@ class FrameSocket(asyncio.Protocol):
         self._size_max = size_max
         self._reader = FrameReader(HELLO_BYTES_MAX)
         self._receiver: OnFrame | None = None
+        self.on_held: Callable[[int], None] | None = None
+        """Gets the size of the buffer after each read. It may raise FrameError."""
         self._has_sent_close = False
         self._paused_until: asyncio.Future[None] | None = None
         self._ended: asyncio.Future[None] = loop.create_future()
@@ -219,8 +232,10 @@ class FrameSocket(asyncio.Protocol):
         try:
             while self._receiver is not None and self._paused_until is None:
                 if (frame := self._reader.next()) is None:
-                    return
+                    break
                 self._on_frame(*frame)
+            if self.on_held is not None:
+                self.on_held(self._reader.held_bytes)
         except Exception as error:  # noqa: BLE001 - raised by `receive_hello` or `serve`
             self._end(error)
 
@@ -264,6 +279,7 @@ class FrameSocket(asyncio.Protocol):
 
     def _end(self, error: BaseException | None) -> None:
         self._receiver = None
+        self._reader.clear()
         self._timer.cancel()
         if self._paused_until is not None:
             self._paused_until.cancel()

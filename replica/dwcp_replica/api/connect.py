@@ -100,7 +100,8 @@ async def serve_client(
     try:
         client = await _authenticate(service, socket, traces=traces)
         if limit.has_room(client, service.shares):
-            with limit.holding(client, service.shares):
+            site = service.shares.owners.get(client)
+            with limit.holding(client, service.shares), limit.buffering(socket, site):
                 await serve(client)
         else:
             metrics.rejected.labels(TOO_MANY).inc()

@@ -7,12 +7,16 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from aiohttp import WSCloseCode
+
 from dwcp_replica.consensus.log.shares import Shares
+from dwcp_replica.frames import FrameError, FrameSocket
 
 RESERVED_PART: Final = 8
 FEW_CONNECTIONS: Final = 8
 SITE_CONNECTIONS_MAX: Final = 256
-"""Each can hold an incomplete request in memory."""
+SITE_UNREAD_BYTES_MAX: Final = 32 * 1024 * 1024
+"""For the frames on all connections of a site that are incomplete, or wait for their turn."""
 
 
 class ConnectionLimit:
@@ -22,6 +26,7 @@ class ConnectionLimit:
         self._count_max = count_max
         self._count = 0
         self._held: Counter[bytes] = Counter()
+        self._unread_bytes: Counter[bytes] = Counter()
 
     @property
     def is_full(self) -> bool:
@@ -50,3 +55,27 @@ class ConnectionLimit:
             self._held[client] -= 1
             if not self._held[client]:
                 del self._held[client]
+
+    @contextmanager
+    def buffering(self, socket: FrameSocket, site: bytes | None) -> Iterator[None]:
+        """Count a socket's buffer while the block runs. End it if it exceeds its site's limit."""
+        if site is None:
+            yield
+            return
+        counted_bytes = 0
+
+        def count(held_bytes: int) -> None:
+            nonlocal counted_bytes
+            others_bytes = self._unread_bytes[site] - counted_bytes
+            fits = others_bytes + held_bytes <= SITE_UNREAD_BYTES_MAX
+            counted_bytes = held_bytes if fits else 0
+            self._unread_bytes[site] = others_bytes + counted_bytes
+            if not fits:
+                raise FrameError(WSCloseCode.TRY_AGAIN_LATER, "too-much-memory")
+
+        socket.on_held = count
+        try:
+            yield
+        finally:
+            socket.on_held = None
+            count(0)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -18,10 +20,11 @@ from dwcp.wire.envelope import Rejected
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.records import NO_ADMIN, AdminChange
-from dwcp.wire.signing import ZERO_HASH
+from dwcp.wire.signing import ZERO_HASH, Signer
 from dwcp.wire.sites import SITES_VERSION, VALID_MS, Approval, SiteMember, SitesOrder
 from dwcp_operator.backups.download import NotTakenError, download, download_witnesses, make_permit
-from dwcp_replica.api import connect, reply_routes
+from dwcp_replica.api import connect, connection_limit, reply_routes
+from dwcp_replica.frames import encode_frames
 from support.client.members import signer
 from support.replica.harness import RawClient, Tasks
 from support.replica.site_keys import NAMES, clients_of, list_of, policy_of
@@ -123,3 +126,35 @@ async def test_connections_of_a_site_that_do_not_read_share_one_limit(
                 await ws.send_bytes(msgspec.msgpack.encode(query))
             dropped = 'dwcp_rejected_total{reason="slow-reader"}'
             await http.eventually(lambda: http.metric(place, dropped), what="the drop")
+
+
+@pytest.mark.slow
+async def test_unfinished_requests_of_a_site_share_one_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection_limit, "SITE_UNREAD_BYTES_MAX", 2_500_000)
+    frame = encode_frames([bytes(1_000_000)], masked=True)
+    async with named(Tasks(tmp_path)) as cluster, AsyncExitStack() as held:
+        raw, http, place = await grow(cluster), cluster.http, cluster.places[0]
+        genesis = raw.records.genesis.hash()
+
+        async def send(path: str, key: Signer, data: bytes) -> aiohttp.ClientWebSocketResponse:
+            url = f"{place.url}/dwcp/v1/{path}"
+            ws = await held.enter_async_context(http.session.ws_connect(url, ssl=False))
+            hello = msgspec.msgpack.decode(await ws.receive_bytes(), type=ServerHello)
+            await ws.send_bytes(msgspec.msgpack.encode(client_hello(genesis, key, hello)))
+            ws._writer.transport.write(data)
+            held.callback(ws._writer.transport.abort)
+            return ws
+
+        async def has_dropped(count: int) -> bool:
+            metric = 'dwcp_rejected_total{reason="too-much-memory"}'
+            return await http.metric(place, metric) == count
+
+        for count, path in enumerate(("connect", "docs/connect"), 1):
+            for key in clients_of("paris")[:3]:
+                await send(path, key, frame[:-1])
+            await http.eventually(partial(has_dropped, count), what="the drop")
+            for key in clients_of("ohio")[:4]:  # finished requests hold nothing
+                assert await (await send(path, key, frame)).receive_bytes()
+            assert await has_dropped(count)
