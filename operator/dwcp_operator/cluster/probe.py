@@ -353,7 +353,7 @@ def _report(status: StatusView, now: str) -> Report | None:
         seen_at=now,
         settled=status.settled,
         documents_behind=status.documents_behind,
-        illness=None if status.illness is None else status.illness[:MESSAGE_CHARS_MAX],
+        illness=status.illness and plain(status.illness, MESSAGE_CHARS_MAX),
         suspects={
             peer.name[:64]: peer.suspicion[:64]
             for peer in status.peers[:64]

@@ -151,14 +151,14 @@ async def test_health_suspicions_and_the_last_switch_are_read() -> None:
     network = {"rttUs": 1200, "jitterUs": None, "loss": None, "rateBps": 10**9}
     last = {"before": "Internet", "after": "Datacenter", "reason": "network", "index": 9}
     status = STATUS | {
-        "illness": "w" * 1000,
+        "illness": "\x7f\x1bw" * 1000,
         "peers": [{"name": "demo-0", "suspicion": "silent"}, {"name": "demo-2"}],
         "modes": {"lastSwitch": last | {"atMs": 1_700_000_000_000, "network": network}},
     }
     report = await ask(
         status_handler(json.dumps(status).encode()), lambda p: p.report(GENESIS, "now")
     )
-    assert (len(report.illness), report.suspects) == (300, {"demo-0": "silent"})
+    assert (report.illness, report.suspects) == ("??w" * 100, {"demo-0": "silent"})
     assert report.switch == SwitchSeen(
         "Internet", "Datacenter", "network", 9, "2023-11-14T22:13:20Z", 1200, rate_bps=10**9
     )
