@@ -127,7 +127,8 @@ def open_session(connector: Connector | None = None, **options: Any) -> aiohttp.
     # aiohttp has `allow_redirects` only for single requests, and middlewares only since 3.12.
     hooks = aiohttp.TraceConfig()
     hooks.on_request_redirect.append(_refuse_redirect)
-    connector = connector or Connector()
+    # With a shared limit, members that hang would delay the requests to all others.
+    connector = connector or Connector(limit=0)
     connector.handler = _LimitedHandler
     # A member could set cookies for a whole domain, and so change the requests to other members.
     cookies = aiohttp.DummyCookieJar()

@@ -1,16 +1,19 @@
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
 
 import pytest
 
+from dwcp_operator.cluster.probe import Probe
 from dwcp_operator.kube.api import CLUSTER
 from dwcp_operator.kube.process.loops import Name
 from dwcp_operator.kube.process.operator import Operator
 from dwcp_operator.kube.process.options import from_environment
 from dwcp_operator.kube.process.scope import Scope
+from dwcp_operator.resource.sites import SLOTS
 from support.kube.apiserver import serving
 from support.kube.rounds import condition
 from support.kube.subjects import resource
@@ -49,3 +52,20 @@ async def test_a_crash_shows_in_the_status_and_warns_once() -> None:
         await operator._http.close()
         assert "KeyError" in condition(server, "Stalled")["message"]
         assert sum(write.endswith("/events") for write in server.writes) == 1
+
+
+async def test_sites_that_hang_do_not_use_up_the_connections_to_members() -> None:
+    accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
+    silent = await asyncio.start_server(
+        lambda _, writer: accepted.put_nowait(writer), "127.0.0.1", backlog=256
+    )
+    async with silent, serving() as (_, api):
+        url = f"http://127.0.0.1:{silent.sockets[0].getsockname()[1]}"
+        async with Operator(from_environment(), api, Scope())._http as http, asyncio.timeout(20):
+            probe = Probe(http, "silent", url, timeout_s=60)
+            asking = [asyncio.create_task(probe.notice()) for _ in range(12 * SLOTS)]
+            writers = [await accepted.get() for _ in asking]
+            for task, writer in zip(asking, writers, strict=True):
+                task.cancel()
+                writer.close()
+            await asyncio.wait(asking)
