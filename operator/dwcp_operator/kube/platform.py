@@ -181,6 +181,8 @@ class KubePlatform:
         snapshot = await sites.prepared(self._writer, snapshot)
         refusals = (snapshot.subject.refusal, *await self._admission(snapshot).refusals())
         self._refusals = tuple(filter(None, refusals))
+        if before is None:  # our predecessor may have stopped in its turn
+            self._is_drainable = sites.is_budget_open(snapshot)
         gateways = self._gateways.is_waiting(snapshot)
         causes = await read_causes(self._writer.api, snapshot, gateways=gateways)
         self._remember(replace(snapshot, causes=causes))

@@ -12,8 +12,9 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.members.site_rules import is_address
 from dwcp_operator.errors import ActionError, RefusedError, StoreError
 from dwcp_operator.kube import credentials
-from dwcp_operator.kube.api import CONFIG_MAP, POD, SECRET, SERVICE
+from dwcp_operator.kube.api import BUDGET, CONFIG_MAP, POD, SECRET, SERVICE
 from dwcp_operator.kube.objects import secrets
+from dwcp_operator.kube.objects.disruption import TURNS_ANNOTATION
 from dwcp_operator.kube.objects.site import Exposure, port_of, service
 from dwcp_operator.kube.retained import records_in
 from dwcp_operator.kube.snapshot import Snapshot
@@ -92,6 +93,14 @@ def must_restart(snapshot: Snapshot, member: str) -> bool:
     allowed = (subject.urls[member],) if member in subject.urls else slot_urls(site.address)
     held = Exposure.of(pod)
     return held.url not in allowed or held.key != public_key(snapshot).hex()
+
+
+def is_budget_open(snapshot: Snapshot) -> bool:
+    """True if a site's disruption budget allows an eviction."""
+    held = snapshot.find(BUDGET, snapshot.subject.name)
+    if held is None or TURNS_ANNOTATION not in held["metadata"].get("annotations", {}):
+        return False
+    return bool(held["spec"].get("minAvailable") != len(snapshot.subject.members))
 
 
 def actions(writer: Writer, snapshot: Snapshot) -> Iterator[tuple[str, Awaitable[object]]]:

@@ -70,6 +70,18 @@ async def test_closing_the_budget_is_retried() -> None:
             assert budget["spec"]["minAvailable"] == least
 
 
+async def test_a_new_operator_closes_the_budget_of_a_paused_site() -> None:
+    async with serving() as (server, api), open_session() as http:
+        await apply(server, reconciler(api, http), SITE)
+        await (platform := platform_of(api)).read()
+        await platform.allow_drain(is_allowed=True)
+        metadata = server.objects["dwcpclusters", "shop", "demo"]["metadata"]
+        metadata["annotations"] = {"dwcp.dev/paused": "true"}
+        await (loop := reconciler(api, http)).round()
+        await loop.close()
+        assert server.objects["poddisruptionbudgets", "shop", "demo"]["spec"]["minAvailable"] == 2
+
+
 async def test_a_key_that_the_policy_names_is_not_replaced_if_it_is_lost() -> None:
     async with serving() as (server, api), open_session() as http:
         await apply(server, reconciler(api, http), SITE)
