@@ -347,7 +347,9 @@ class Reconciler:
         if self._is_drainable:
             return BUSY_S
         if self._failed_rounds:
-            return float(min(BUSY_S * 2 ** min(self._failed_rounds, 6), RESYNC_S))
+            # A site would miss its turns, and the answers of distant members would be too old.
+            delay_s_max = RESYNC_S if self._genesis.standing is None else IDLE_S
+            return float(min(BUSY_S * 2 ** min(self._failed_rounds, 6), delay_s_max))
         if self._unconfirmed:
             return CONFIRM_S
         if self._quorum_since is not None and self._check.result is None:

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from dwcp._net.http import open_session
-from dwcp_operator.cluster.reconciler import Reconciler
+from dwcp_operator.cluster.reconciler import IDLE_S, Reconciler
 from dwcp_operator.kube import sites
 from dwcp_operator.kube.objects.site import Exposure, service
 from dwcp_operator.kube.snapshot import Snapshot
@@ -80,6 +80,14 @@ async def test_a_new_operator_closes_the_budget_of_a_paused_site() -> None:
         await (loop := reconciler(api, http)).round()
         await loop.close()
         assert server.objects["poddisruptionbudgets", "shop", "demo"]["spec"]["minAvailable"] == 2
+
+
+async def test_a_step_that_keeps_failing_does_not_make_a_site_miss_its_turns() -> None:
+    async with serving() as (server, api), open_session() as http:
+        server.fail = lambda method, path: method == "PATCH" and path.endswith("/demo-site")
+        await apply(server, loop := reconciler(api, http), SITE)
+        assert await loop.round() == IDLE_S
+        await loop.close()
 
 
 async def test_a_key_that_the_policy_names_is_not_replaced_if_it_is_lost() -> None:
