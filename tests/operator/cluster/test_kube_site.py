@@ -127,3 +127,12 @@ def test_members_see_source_addresses_once_there_are_other_sites(
     spec = service(own, own.cluster.spec.site, ())["spec"]
     assert spec.get("externalTrafficPolicy") == traffic
     assert spec["ports"][0].get("nodePort") == (7000 if kind == "NodePort" else None)
+
+
+def test_a_site_can_move_from_a_load_balancer_to_node_ports() -> None:
+    own = subject(site=SITE | {"address": "192.0.2.7:30000", "service": {"type": "NodePort"}})
+    assert own.cluster.spec.site is not None
+    body = service(own, own.cluster.spec.site, ("https://old:7000", "https://old:31000"))
+    node_ports = {one["port"]: one.get("nodePort") for one in body["spec"]["ports"]}
+    kept = (*range(30000, 30020), 31000, 31001)
+    assert node_ports == {7000: None, 7001: None} | {port: port for port in kept}

@@ -24,6 +24,7 @@ from dwcp_runtime.addresses import join_address, split_address
 
 URL_ANNOTATION: Final = "dwcp.dev/url"
 KEY_ANNOTATION: Final = "dwcp.dev/site-key"
+_USUAL_NODE_PORTS: Final = range(30000, 32767)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,10 +82,14 @@ def is_local(subject: Subject) -> bool:
 
 def service(subject: Subject, site: OwnSite, urls: Iterable[str]) -> Object:
     """The Service for the site's ports, and for those of `urls`, which may be older."""
-    asked, firsts = site.service, {*slot_ports(site.address), *map(port_of, urls)}
+    asked, own = site.service, slot_ports(site.address)
+    firsts = {*own, *map(port_of, urls)}
+    # The port of a former load balancer is no valid node port, and would get the Service refused.
+    pinned = {*own, *(first for first in firsts if first in _USUAL_NODE_PORTS)}
+    pinned |= {first + 1 for first in pinned}
     ports = [
         {"name": _name(port), "port": port, "targetPort": _name(port)}
-        | ({"nodePort": port} if asked.type == "NodePort" else {})
+        | ({"nodePort": port} if asked.type == "NodePort" and port in pinned else {})
         for port in sorted(firsts | {first + 1 for first in firsts})
     ]
     spec: Object = {"type": asked.type, **ALL_FAMILIES, "selector": subject.selector}
