@@ -322,7 +322,7 @@ def _warn_of_read_only_data(data_dir: Path, policy: Policy) -> None:
     """If this is the first policy of an existing cluster, name the data outside its prefixes."""
     from dwcp.client import Client
     from dwcp.errors import BadCluster
-    from dwcp_operator.diagnostics.prefixes import read_only_warning
+    from dwcp_operator.cluster.prefixes import read_only_warning
 
     async def check() -> str | None:
         client = Client.from_directory(data_dir, documents=False, short_lived=True)

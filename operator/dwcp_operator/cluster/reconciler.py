@@ -11,19 +11,24 @@ import logging
 import math
 import time
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
 import aiohttp
 
+from dwcp.errors import BadCluster
 from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.sites import Policy
 from dwcp_operator.cluster.certificates import certificate_concerns, certificate_status
 from dwcp_operator.cluster.document_settings import AgreedSettings
 from dwcp_operator.cluster.executor import Executor
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer, utc_now
+from dwcp_operator.cluster.polls import Polls
+from dwcp_operator.cluster.prefixes import read_only_warning
 from dwcp_operator.cluster.request_check import RequestCheck
 from dwcp_operator.cluster.site import SiteAgent
 from dwcp_operator.errors import RefusedError, StoreError, UndecidedError, UnreadableError
@@ -108,6 +113,7 @@ class Reconciler:
         self._check = RequestCheck(
             lambda: platform.state.cluster.spec.clients, self._executor.clients.connect, check_s
         )
+        self._first_policy: Polls[Policy, None] = Polls(math.inf, 0)
         self._certificates: dict[tuple[str, ...], Validity] = {}
         self._labels: tuple[str, str] | None = None
         self._read_at = self._keys_checked_at = 0.0
@@ -141,6 +147,7 @@ class Reconciler:
     async def _disconnect(self) -> None:
         await self._agreed.close()
         await self._check.close()
+        await self._first_policy.close()
         await self._site.close()
         await self._observer.close()
 
@@ -212,6 +219,9 @@ class Reconciler:
         ready = self._genesis.published and has_quorum(before)
         if documents is not None and ready and not paused and self._genesis.is_admin:
             self._agreed.want(documents.settings())
+        if ready and self._genesis.is_admin and (asked := state.cluster.spec.policy):
+            policy = asked.encoded()
+            await self._first_policy.ask({policy: partial(self._warn_of_read_only, policy)})
         seen = self._with_waits(seen)
         self._settled = not seen.steps and not self._losses(seen)
         trouble = self._lasting_trouble(seen)
@@ -224,6 +234,12 @@ class Reconciler:
             self._metrics.votes_needed.labels(*self._labels).set(votes_needed(stored))
             self._metrics.votes.labels(*self._labels).set(stored.ready_replicas)
         return self._delay_s(seen.steps)
+
+    async def _warn_of_read_only(self, policy: Policy) -> None:
+        with suppress(BadCluster):  # the status reports a missing key
+            client = self._executor.clients.connect(self._platform.state.cluster.spec.clients[0])
+            if warning := await read_only_warning(client, policy):
+                await self._platform.report(EventReason.READ_ONLY_DATA, warning, kind="Warning")
 
     def _losses(self, seen: Situation) -> tuple[Concern, ...]:
         """Problems that the user may solve without causing an event, as by restoring a Secret."""

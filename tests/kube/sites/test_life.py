@@ -31,6 +31,7 @@ def test_a_cluster_grows_to_four_sites(
     paris.wait_ready()
     paris.start_client(image)
     paris.put("paris/old", "kept")
+    paris.put("stray", "outside all prefixes")
     with Load(paris, "steady") as load:
         paris.spec["site"] = own
         for site in sites:
@@ -43,6 +44,7 @@ def test_a_cluster_grows_to_four_sites(
     assert load.result.lost == 0
     reliability.note("a cluster on Kubernetes grows to four sites", load.result, "")
     tell(f"growth on Kubernetes: {load.result.writes} writes, pause {load.result.pause_ms} ms")
+    assert "'stray'" in dict(paris.history())["ReadOnlyData"]
     assert "adminKey" not in paris.status()
     assert [site["ready"] for site in paris.status()["sites"]] == [1, 1, 1, 1]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp_operator.diagnostics.prefixes import gaps
+from dwcp_operator.cluster.prefixes import gaps
 
 
 def test_the_gaps_are_all_keys_without_a_prefix() -> None:
