@@ -99,7 +99,7 @@ class Admission:
         """Check a Pod that writes or serves a backup, and the claim with the backups."""
         await self._template(self._spec.job_pod_template, _JOB)
         if claim is not None:
-            await self._claim(claim, "the claim for backups")
+            await self._claim(claim, "the backup claim")
 
     def _image(self, image: str | None, place: str) -> None:
         allowed = self._settings.allowed_images

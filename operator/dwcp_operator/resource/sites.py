@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from ipaddress import ip_address
+from itertools import combinations
 from typing import Annotated, Final, Literal, Self
 
 from pydantic import Field, model_validator
@@ -195,9 +196,13 @@ class SharedPolicy(Model):
             refuse(f"is refused: {problem}")
         if self.version == 1 and self.founder is not None and policy.site(self.founder) is None:
             refuse(".founder is not one of the sites: name the site that has the cluster")
-        urls = [url for site in self.sites for url in slot_urls(site.address)]
-        if len(set(urls)) < len(urls):
-            refuse(f".sites share ports: on one host, keep their addresses {2 * SLOTS} ports apart")
+        for one, other in combinations(self.sites, 2):
+            (host, port), (other_host, other_port) = map(
+                split_address, (one.address, other.address)
+            )
+            if host == other_host and abs(port - other_port) < 2 * SLOTS:
+                both = f"{one.name} and {other.name}"
+                refuse(f".sites {both} share ports: keep their addresses {2 * SLOTS} ports apart")
         return self
 
 

@@ -24,6 +24,7 @@ from dwcp_operator.plan.quorum import faulty_max, quorum
 from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
 from dwcp_operator.resource.cluster import Condition, ConditionType
 from dwcp_operator.resource.rules import CRASH_TRUST_SIZES
+from dwcp_operator.resource.sites import HOW_TO
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
 from dwcp_operator.status.grouping import grouped
 from dwcp_operator.status.mode_reason import mode_reason
@@ -340,7 +341,9 @@ def _progressing(seen: Situation) -> Verdict:
     if any(isinstance(s, steps.ReportRollFailed) for s in seen.steps):
         return "False", Reason.NEEDS_ATTENTION, "the change has stopped: see Degraded"
     if waits:
-        return "True", *(_causes(seen) or (waits[0].reason, waiting(waits)))
+        is_blocked = seen.desired.has_policy and waits[0].reason is WaitReason.QUORUM
+        advice = f". To force a restart, see {HOW_TO}#manage-your-own-site" if is_blocked else ""
+        return "True", *(_causes(seen) or (waits[0].reason, waiting(waits) + advice))
     if seen.steps:
         return "False", Reason.NEEDS_ATTENTION, "nothing can be done without help: see Degraded"
     settled, reason, why = _mode_settled(seen)
