@@ -230,7 +230,9 @@ def _term(status: Object) -> str:
 
 
 def _is_settled(raw: Object) -> bool:
-    return bool(condition(raw, "Progressing")["status"] == "False")
+    """A policy can wait for other sites for days. That reason is shown only if no other is left."""
+    progressing = condition(raw, "Progressing")
+    return bool(progressing["status"] == "False" or progressing["reason"] == "WaitingForSites")
 
 
 def _require_unpaused(cluster: KubeCluster) -> None:

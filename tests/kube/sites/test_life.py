@@ -11,6 +11,7 @@ import pytest
 from support.cli.sites import NAMES, policy_of
 from support.kube import backups, reliability
 from support.kube.load import Load
+from support.kube.plugin import User
 from support.kube.sites import KubeSite, kube_sites
 from support.sandbox.cluster import Sandbox
 
@@ -47,6 +48,14 @@ def test_a_cluster_grows_to_four_sites(
     assert "'stray'" in dict(paris.history())["ReadOnlyData"]
     assert "adminKey" not in paris.status()
     assert [site["ready"] for site in paris.status()["sites"]] == [1, 1, 1, 1]
+
+
+def test_a_restart_ends_while_a_policy_waits(
+    sites: list[KubeSite], sandbox: Sandbox, tmp_path: Path
+) -> None:
+    sites[1].apply(policy=policy_of(sites, 2, keepHistory="2h"))
+    assert "restarted" in User(sites[1], sandbox.kubeconfig, tmp_path).run("restart ledger")
+    assert sites[2].status()["policy"]["pending"].startswith("version 2: ")
 
 
 def start_anew(site: KubeSite, **fields: object) -> None:
