@@ -40,6 +40,7 @@ class EventReason(StrEnum):
     ADMIN_KEY_CHANGED = "AdminKeyChanged"
     ADMIN_KEY_LOST = "AdminKeyLost"
     ADMIN_KEY_MISUSED = "AdminKeyMisused"
+    POLICY_AGREED = "PolicyAgreed"
     READ_ONLY_DATA = "ReadOnlyData"
     SECRET_MISSING = "SecretMissing"  # noqa: S105 - a reason
     SECRET_RESTORED = "SecretRestored"  # noqa: S105 - a reason

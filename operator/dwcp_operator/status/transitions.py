@@ -44,6 +44,7 @@ def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[
         note = f"{after.leader} leads in epoch {after.epoch}, term {after.term}"
         yield Transition(EventReason.LEADER_CHANGED, note)
     yield from _modes(before, after)
+    yield from _policy(before, after)
     yield from _upgrade(before, after)
     old = {c.type: c for c in before.conditions} if before is not None else {}
     for condition in after.conditions:
@@ -61,6 +62,13 @@ def _modes(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Trans
         yield Transition(
             EventReason.MODE_SWITCHED, f"{after.mode} runs now, in epoch {after.epoch}"
         )
+
+
+def _policy(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
+    version = after.policy and after.policy.version
+    if version and version != (before and before.policy and before.policy.version):
+        names = ", ".join(site.name for site in after.sites or () if site.joined)
+        yield Transition(EventReason.POLICY_AGREED, f"policy version {version} applies to {names}")
 
 
 def _upgrade(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:

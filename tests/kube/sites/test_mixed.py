@@ -78,6 +78,7 @@ def test_every_site_serves_the_same_data(
     assert host.line["address"] in user.run("status ledger")
     assert "not a member of this site" in user.run("replace ledger ledger-ohio-0", 2)
     assert paris.condition("SitesIndependent")["status"] == "True"
+    assert "ohio, paris, perth, tokyo" in dict(paris.history())["PolicyAgreed"]
     assert paris.answers("ledger-paris-0", "http", 7422, "metrics")
     assert not paris.answers("ledger-paris-0", "https", 7420, "metrics")
     assert backups.last_of(sandbox, tokyo.namespace, "now")["revision"] > 1
