@@ -49,7 +49,8 @@ async def session_of(backend: Backend) -> Session:
             roles = accounts.user(name).roles
             rights = rights_of(one for role in roles for one in accounts.role(role))
             admin = False
-    cluster = f"{record.namespace}/{record.cluster}"
+    # Each site has its own namespace.
+    cluster = record.cluster if record.extension else f"{record.namespace}/{record.cluster}"
     return Session(cluster, name or "", client, user is not None, admin, rights)
 
 

@@ -22,6 +22,9 @@ export function health(seen: Overview, conditions: Condition[]): Omit<Banner, "n
   const spare = having("voting").filter((member) => !liars.includes(member.name)).length - seen.quorum;
   const votes = `${voting} of ${plural(total, "member")} ${voting === 1 ? "votes" : "vote"}`;
   const reason = conditions.find((one) => one.type === "Available" && one.status === "False")?.reason;
+  if (conditions.some((one) => one.reason === "SiteEvicted")) {
+    return { tone: "bad", title: "No access", message: "The other sites run the cluster without this one." };
+  }
   if (having("down").length === total) {
     if (reason === "Hibernated") return { tone: "calm", title: "Hibernated", message: "The members are stopped on purpose." };
     return { tone: "bad", title: "No member answers", message: "They are down, or the console cannot reach them." };
@@ -145,7 +148,7 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
   "QuorumAtRisk True": {
     tone: "warn",
     title: "No other member may fail",
-    next: "Don’t restart or update members until all of them vote again.",
+    next: "Don’t restart or update members until more of them vote.",
   },
   "ByzantineFault True": {
     tone: "bad",
@@ -161,6 +164,11 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     tone: "info",
     title: "The cluster is changing its protocol",
     next: "Nothing to do. This usually takes a few seconds.",
+  },
+  "Progressing True WaitingForQuorum": {
+    tone: "warn",
+    title: "A change is waiting",
+    next: "It goes on when more members vote.",
   },
   "Progressing True": {
     tone: "info",
