@@ -247,7 +247,8 @@ class Reconciler:
         if self._platform.state.refusals:  # a refused policy is set aside, and would seem absent
             standing = standing and replace(standing, wanted=standing.wanted or standing.agreed)
         of_site = site_concerns(standing, was_listed=self._site.was_listed) if standing else ()
-        return (*of_site, *self._platform.concerns(seen), *self._executor.clients.concerns())
+        others = (*self._platform.concerns(seen), *self._executor.clients.concerns())
+        return (*of_site, *others, *self._site.concerns())
 
     def _with_waits(self, seen: Situation) -> Situation:
         return replace(seen, steps=(*seen.steps, *self._platform.waits(seen)))

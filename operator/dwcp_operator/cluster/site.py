@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.members.notices import Notice, sign_notice
 from dwcp.wire.members.site_rules import approvals_missing, order_problem
-from dwcp.wire.records import NO_ADMIN, AdminChange, SignedGenesis, check_genesis
+from dwcp.wire.records import NO_ADMIN, AdminChange, Member, SignedGenesis, check_genesis
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH
 from dwcp.wire.sites import (
     VALID_MS,
@@ -39,7 +39,7 @@ from dwcp_operator.cluster.genesis import Genesis, member_of
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.other_sites import OtherSites
 from dwcp_operator.cluster.polls import Polls
-from dwcp_operator.cluster.probe import Probe, ProbeError
+from dwcp_operator.cluster.probe import Probe, ProbeError, remote_probe
 from dwcp_operator.errors import StoreError
 from dwcp_operator.plan.agreement import cluster_clock_ms, verified_reports
 from dwcp_operator.plan.change import next_own_members
@@ -48,6 +48,8 @@ from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.plan.steps import WaitFor, WaitReason
 from dwcp_operator.platform import Platform
+from dwcp_operator.status.concerns import Concern
+from dwcp_operator.status.conditions import Reason
 from dwcp_operator.status.event_reasons import EventReason
 from dwcp_operator.status.grouping import plain
 from dwcp_operator.status.sites import pending_text
@@ -55,6 +57,8 @@ from dwcp_operator.status.sites import pending_text
 RENEW_MS: Final = 5000
 """How often a notice is renewed if nothing has changed."""
 SEND_EVERY_S: Final = 0.5
+CHECK_EVERY_S: Final = 3.0
+CHECKS_FAILED_SHOWN: Final = 5
 _UNSIGNED: Final = bytes(SIGNATURE_BYTES)
 STALE_REPORT_S: Final = 20.0
 """For this long, other sites may still report an obstacle that is gone."""
@@ -71,6 +75,9 @@ class SiteAgent:
         self._observer = observer
         self._others = OtherSites(http)
         self._sending: Polls[str, None] = Polls(SEND_EVERY_S, 0)
+        self._http = http
+        self._checks: Polls[Member, int] = Polls(CHECK_EVERY_S, 0)
+        self._failed_checks: dict[Member, int] = {}
         self._orders: list[SitesOrder] = []
         self._unreported_s = time.monotonic()
         self.notices: Notices | None = None
@@ -79,6 +86,7 @@ class SiteAgent:
     async def close(self) -> None:
         """Cancel the background work."""
         await self._others.close()
+        await self._checks.close()
         await self._sending.close()
 
     @property
@@ -94,6 +102,28 @@ class SiteAgent:
             for heard in self.notices.heard.values():
                 self._genesis.chain.extend(heard.records)
 
+    async def _check_addresses(self, standing: Standing, observed: Observed) -> None:
+        """We ask our members from inside, so they would look healthy behind a closed port."""
+
+        async def failures(member: Member) -> int:
+            try:
+                await remote_probe(self._http, member).notice()
+            except ProbeError:
+                return self._failed_checks.get(member, 0) + 1
+            return 0
+
+        own = (one.member for one in standing.listed.members) if standing.listed else ()
+        asked = {one: partial(failures, one) for one in own if observed.member(one.name).report}
+        self._failed_checks = {one: n for one, (n, _) in (await self._checks.ask(asked)).items()}
+
+    def concerns(self) -> Iterator[Concern]:
+        """This site's members that run, and cannot be reached at their addresses."""
+        for member, count in self._failed_checks.items():
+            if count >= CHECKS_FAILED_SHOWN:
+                advice = "check the site's DNS name, load balancer and firewall"
+                message = f"{member.name} runs, but does not answer at {member.client}: {advice}"
+                yield Concern(Reason.SITE_UNREACHABLE, "Unreachable", message)
+
     # --- deciding --------------------------------------------------------------------------------
 
     async def observe(self, desired: Desired, observed: Observed) -> tuple[WaitFor, ...]:
@@ -102,6 +132,7 @@ class SiteAgent:
         if standing is None:
             return ()
         heard = await self._others.hear(standing)
+        await self._check_addresses(standing, observed)
         clock_ms = cluster_clock_ms(verified_reports(observed), len(observed.members))
         notices = Notices(standing, heard, time.time_ns() // 10**6, clock_ms, Ed25519Verifier())
         names, is_learning = next_own_members(desired, observed)

@@ -94,6 +94,7 @@ class Reason(StrEnum):
     DOMINANT_SITE = "SiteHoldsTooMany"
     VACANT_PLACES = "VacantPlaces"
     NO_LOAD_BALANCER = "NoLoadBalancer"
+    SITE_UNREACHABLE = "SiteUnreachable"
     NO_POLICY = "NoPolicy"
     SITE_EVICTED = "SiteEvicted"
     POLICY_DIFFERS = "PolicyDiffers"

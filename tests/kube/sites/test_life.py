@@ -58,6 +58,14 @@ def test_a_restart_ends_while_a_policy_waits(
     assert sites[2].status()["policy"]["pending"].startswith("version 2: ")
 
 
+def test_a_site_notices_that_its_ports_are_closed(sites: list[KubeSite]) -> None:
+    tokyo = sites[2]
+    tokyo.patch(site={"service": {"type": "ClusterIP"}})
+    tokyo.wait_condition("Degraded", "SiteUnreachable")
+    tokyo.apply()
+    tokyo.wait_ready()
+
+
 def start_anew(site: KubeSite, **fields: object) -> None:
     """Delete the resource, and create the site again with a new key."""
     site.sandbox.kubectl("delete", "dwcpcluster/ledger", site.where, "--cascade=foreground")
