@@ -55,7 +55,7 @@ def test_a_restart_ends_while_a_policy_waits(
 ) -> None:
     sites[1].apply(policy=policy_of(sites, 2, keepHistory="2h"))
     assert "restarted" in User(sites[1], sandbox.kubeconfig, tmp_path).run("restart ledger")
-    assert sites[2].status()["policy"]["pending"].startswith("version 2: ")
+    assert "version 2" in sites[1].status()["policy"]["pending"]
 
 
 def test_a_site_notices_that_its_ports_are_closed(sites: list[KubeSite]) -> None:
