@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Callable
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -23,9 +24,15 @@ Trust = Callable[[Member], "aiohttp.Fingerprint | ssl.SSLContext"]
 
 def pinned(member: Member) -> aiohttp.Fingerprint:
     """The certificate that the member's record names."""
+    return fingerprint(member.certificate)
+
+
+@lru_cache(maxsize=4096)
+def fingerprint(certificate: bytes) -> aiohttp.Fingerprint:
+    """Accept only the certificate with this hash. Only the same object reuses a connection."""
     import aiohttp
 
-    return aiohttp.Fingerprint(member.certificate)
+    return aiohttp.Fingerprint(certificate)
 
 
 def file_stamp(path: Path) -> FileStamp:

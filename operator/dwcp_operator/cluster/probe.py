@@ -21,6 +21,7 @@ import aiohttp
 import msgspec
 
 from dwcp._net.http_body import read_body
+from dwcp._net.tls import fingerprint
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import decoder_of, json_decoder_of
 from dwcp.wire.epochs import CertifiedRecord, Records
@@ -82,7 +83,7 @@ class Probe:
         self._http = http
         self.name = name
         self.url = url
-        self._pin = aiohttp.Fingerprint(certificate) if certificate else None
+        self._pin = fingerprint(certificate) if certificate else None
         self._timeout = aiohttp.ClientTimeout(total=timeout_s) if timeout_s else TIMEOUT
 
     async def report(

@@ -18,6 +18,7 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
+from dwcp._net.http import open_session
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.members.notices import Notice, sign_notice
 from dwcp.wire.members.site_rules import approvals_missing, order_problem
@@ -75,7 +76,6 @@ class SiteAgent:
         self._observer = observer
         self._others = OtherSites(http)
         self._sending: Polls[str, None] = Polls(SEND_EVERY_S, 0)
-        self._http = http
         self._checks: Polls[Member, int] = Polls(CHECK_EVERY_S, 0)
         self._failed_checks: dict[Member, int] = {}
         self._orders: list[SitesOrder] = []
@@ -107,7 +107,8 @@ class SiteAgent:
 
         async def failures(member: Member) -> int:
             try:
-                await remote_probe(self._http, member).notice()
+                async with open_session() as http:  # old connections can outlast a closed port
+                    await remote_probe(http, member).notice()
             except ProbeError:
                 return self._failed_checks.get(member, 0) + 1
             return 0

@@ -9,12 +9,12 @@ import psutil
 import pytest
 from msgspec.structs import replace
 
-from dwcp._net.http import open_session
+from dwcp._net.http import Connector, open_session
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.members import notices
 from dwcp_operator.cluster.other_sites import OtherSites
 from dwcp_operator.cluster.polls import Polls
-from dwcp_operator.cluster.probe import Probe, ProbeError
+from dwcp_operator.cluster.probe import Probe, ProbeError, remote_probe
 from dwcp_operator.local.layout import Layout, read_supervisor
 from dwcp_operator.plan.site import Standing
 from support.cli.sites import NAMES, free_address, local_sites, policy_of
@@ -46,6 +46,10 @@ async def test_notices_cannot_be_replayed_and_closed_ports_are_named(tmp_path: P
                 cluster="ledger", name="ohio", address="", key=b"", wanted=notice.policy
             )
             (one,) = notice.listed.members
+            async with open_session(connector := Connector()) as polling:
+                for _ in range(5):
+                    await remote_probe(polling, one.member).notice()
+                assert len(connector.connected) == 1, "polls share a connection"
             for fields, words in (
                 ({}, "fine"),
                 ({"peer": free_address()}, "its peer port"),
