@@ -115,7 +115,6 @@ class ClientConnection(Connection):
     def abort(self) -> None:
         """Close at once. TLS would wait for the server to close its side."""
         if self._is_connected:
-            self.close()
             self.transport.abort()
 
     @property
@@ -190,6 +189,7 @@ class Channel:
     async def close(self) -> None:
         """Close the connection."""
         if self._connection is not None:
+            self._connection.close()
             self._connection.abort()
 
     async def call(
