@@ -260,8 +260,16 @@ class Http:
         return decode_answer(body)
 
     async def post_all(self, places: Iterable[Place], envelope: Envelope) -> list[Reply]:
-        """Send to every replica; every answer must be a reply."""
-        answers = await asyncio.gather(*(self.post(place, envelope) for place in places))
+        """Send to every replica; each must reply. As a client does, ask again while one is busy."""
+
+        async def ask(place: Place) -> Answer:
+            deadline = time.monotonic() + 20
+            while isinstance(answer := await self.post(place, envelope), Busy):
+                assert time.monotonic() < deadline, f"{place.name} stays busy"
+                await asyncio.sleep(answer.retry_after_ms / 1000)
+            return answer
+
+        answers = await asyncio.gather(*map(ask, places))
         unwrapped = [a.reply if isinstance(a, Committed) else a for a in answers]
         replies = [answer for answer in unwrapped if isinstance(answer, Reply)]
         assert len(replies) == len(answers), answers

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from dwcp.wire import operations as wire
-from dwcp.wire.envelope import Reply
+from dwcp.wire.envelope import Busy, Reply
 from dwcp.wire.members.volume import MIB, Shares
 from dwcp.wire.records import Parameters
 from dwcp_replica.durable import space
@@ -195,3 +195,24 @@ async def test_full_disks_refuse_writes_and_recover_by_themselves(
             filler.unlink()
         await alarms_are()
         assert await put(b"k", 100) == wire.PutResponse()
+
+
+async def test_a_member_whose_log_hits_a_full_disk_is_busy_until_it_has_room(
+    tmp_path: Path,
+) -> None:
+    cluster = Tasks(tmp_path)
+    leader, full = cluster.places[:2]
+    with own_volumes([full]):
+        async with cluster:
+            client = await cluster.bootstrap(SMALL)
+            await until((full.data / "spare").exists, what="the spare file")
+            os.link(full.data / "spare", full.data / "held")  # so that deleting it frees nothing
+            filler = fill(full.data)
+            large = client.put(b"k", os.urandom(1_000_000))
+            assert isinstance(await cluster.http.post(leader, large), Reply)
+            await until(lambda: members(cluster)[1].engine.disk_full, what="a write fails")
+            envelope = client.put(b"k")
+            assert isinstance(await cluster.http.post(full, envelope), Busy)
+            filler.unlink()
+            replies = await cluster.http.post_all(cluster.places, envelope)
+            assert list(client.agreed(replies)) == [wire.PutResponse()]
