@@ -263,7 +263,7 @@ class Replica:
 
     def is_waiting(self, digest: bytes) -> bool:
         """True if this request waits to become final."""
-        return digest in self._core.pool
+        return self._core.pool.is_waiting(digest)
 
     def unordered(self) -> list[Envelope]:
         """The waiting requests that are not in the log."""

@@ -47,7 +47,7 @@ class Wait:
 class SiteWaits:
     """The requests that a backup has forwarded to one leader, in one epoch.
 
-    `me` is the backup's key. `is_waiting(digest)` says whether a request is still in its pool.
+    `me` is the backup's key. `is_waiting(digest)` says whether a request must still be ordered.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class SiteWaits:
         for place, (digest, wait) in enumerate(list(waits.items())):
             if digest in done or wait.since_ms < too_old_ms:
                 del waits[digest]
-                # The pool drops the requests that a leader rightly ignores.
+                # A leader rightly ignores a settled request.
                 if not place and (digest in useful or self._is_waiting(digest)):
                     ended.append(wait)
         return ended

@@ -106,8 +106,13 @@ class RequestPool:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def __contains__(self, digest: bytes) -> bool:
-        return digest in self._waiting
+    def is_waiting(self, digest: bytes) -> bool:
+        """True if this request waits and is not settled.
+
+        A settled one is dropped only once it is its signer's oldest, which the signer can delay.
+        """
+        request = self._waiting.get(digest)
+        return request is not None and not self.is_settled(request.envelope)
 
     def enter_epoch(self, record: EpochRecord) -> None:
         """Accept requests of an epoch's clients, and of its members, which send network reports."""

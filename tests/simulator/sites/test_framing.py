@@ -1,0 +1,71 @@
+"""A hostile site makes the backups wait for requests that an honest leader rightly ignores."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import count
+
+import msgspec
+
+from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp.wire.members.peer import Forward
+from dwcp.wire.operations import PutRequest
+from dwcp_replica.consensus.rules.peers import FORWARD_AGAIN_MAX
+from dwcp_sim.bugs.site_bugs import contest
+from dwcp_sim.sites.contest import Contest
+from dwcp_sim.sites.hostile import ORDERS_ONLY
+from dwcp_sim.world.network import Link
+
+NO_SESSION = 10**6
+
+
+class Attack:
+    """Four sites with idle clients. The last site is hostile."""
+
+    def __init__(self) -> None:
+        self.run = Contest(replace(contest(ORDERS_ONLY, 3), clients=4).scenario(1))
+        self.leader, *self.backups, self.hostile = self.run.hosts
+        self.run.world.link = Link(20, 20)
+        self._values = count()
+        for client in self.run.clients:
+            client._left = 0
+        self.wait(500)
+
+    def wait(self, time_ms: int) -> None:
+        self.run.world.run(self.run.world.now_ms + time_ms, lambda: False)
+
+    def open_session(self) -> None:
+        """Open session 1, and use its first sequence number."""
+        self.run.clients[-1]._left = 1
+        self.run.clients[-1].release()
+        self.wait(1000)
+
+    def request(self, session: int, sequence: int = 1) -> Envelope:
+        signer, put = (
+            self.run.clients[-1].session._signer,
+            PutRequest(b"k", b"%d" % next(self._values)),
+        )
+        body = msgspec.msgpack.encode(EnvelopeBody(session, sequence, sequence - 1, (put,)))
+        sig = signer.sign(envelope_signing_bytes(self.run.genesis.hash(), body))
+        request = Envelope(signer.public_key, body, sig)
+        self.run.checker.submitted.add(request.digest())
+        return request
+
+
+def test_a_settled_request_that_stays_in_the_backups_pools_does_not_count() -> None:
+    """Requests with one sequence number are all settled as soon as one of them is executed."""
+    attack = Attack()
+    attack.open_session()
+    for sequence in range(2, 26):
+        attack.leader.envelope(attack.request(1, sequence))
+        # Each of these groups keeps the later requests in the pool for another heartbeat.
+        for _ in range((800 - attack.backups[0].core.pending) // FORWARD_AGAIN_MAX):
+            rivals = (attack.request(1, sequence) for _ in range(FORWARD_AGAIN_MAX))
+            group = Forward((attack.request(NO_SESSION), *rivals))
+            for backup in attack.backups:
+                backup.receive(attack.hostile.identity, group)
+        late = attack.request(1, sequence)
+        for backup in attack.backups:
+            attack.run.world.after(50, backup.envelope, late)
+        attack.wait(600)
+    assert attack.run.checker.views == 1
