@@ -265,6 +265,10 @@ class Replica:
         """True if this request waits to become final."""
         return self._core.pool.is_waiting(digest)
 
+    def was_executed(self, digest: bytes) -> bool:
+        """True if this request was executed so recently that no leader orders it again."""
+        return self._core.pool.was_executed(digest)
+
     def unordered(self) -> list[Envelope]:
         """The waiting requests that are not in the log."""
         return self._core.pool.waiting(len(self._core.pool))

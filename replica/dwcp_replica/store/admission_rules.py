@@ -89,17 +89,28 @@ class AdmissionRules:
         return Verdict.BUSY if self._is_busy(envelope, pending, now_s) else body
 
     def take(
-        self, envelope: Envelope, body: EnvelopeBody, now_s: float, *, forwards: bool = False
+        self,
+        envelope: Envelope,
+        body: EnvelopeBody,
+        now_s: float,
+        *,
+        forwards: bool = False,
+        was_executed: bool = False,
     ) -> Outcome | Refusal | Verdict:
         """Return the known answer to an envelope with a valid signature, or whether to submit.
 
-        `forwards` says that the engine would pass it on to the leader.
+        `forwards` says that the engine would pass it on to the leader, and `was_executed` that the
+        engine remembers it from the log.
         """
         known = self._store.lookup(envelope, body)
         if isinstance(known, Outcome) and not self._store.failed.is_certain(known.index):
             return Verdict.SUBMITTED  # its answer waits for the members' failure reports
         if known is not None:
             return known
+        # The store forgets a refusal first. The leader still ignores the request, so a backup that
+        # timed it would blame an honest leader.
+        if was_executed:
+            return Verdict.WAIT
         request = envelope.digest()
         if request not in self._in_flight:
             self._in_flight[request] = (self._owner(envelope), now_s)

@@ -378,7 +378,10 @@ class Host:
         decision: Outcome | Refusal | Verdict
         if isinstance(checked, EnvelopeBody):
             forwards = self.core.followed is not None
-            decision = self._admission.take(envelope, checked, now_s, forwards=forwards)
+            was_executed = self.core.was_executed(envelope.digest())
+            decision = self._admission.take(
+                envelope, checked, now_s, forwards=forwards, was_executed=was_executed
+            )
         else:
             decision = checked
         if decision in (Verdict.SUBMIT, Verdict.SUBMITTED):

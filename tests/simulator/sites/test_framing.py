@@ -6,11 +6,14 @@ from dataclasses import replace
 from itertools import count
 
 import msgspec
+import pytest
 
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.members.peer import Forward
 from dwcp.wire.operations import PutRequest
+from dwcp_replica.consensus.log import request_pool
 from dwcp_replica.consensus.rules.peers import FORWARD_AGAIN_MAX
+from dwcp_replica.store import store
 from dwcp_sim.bugs.site_bugs import contest
 from dwcp_sim.sites.contest import Contest
 from dwcp_sim.sites.hostile import ORDERS_ONLY
@@ -69,3 +72,31 @@ def test_a_settled_request_that_stays_in_the_backups_pools_does_not_count() -> N
             attack.run.world.after(50, backup.envelope, late)
         attack.wait(600)
     assert attack.run.checker.views == 1
+
+
+def test_a_refused_request_that_the_leader_still_remembers_does_not_count(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The store forgets a refusal before the pool does. Later requests push it out of there."""
+    monkeypatch.setattr(store, "REFUSED_REMEMBERED_MAX", 4)
+    monkeypatch.setattr(request_pool, "EXECUTED_REMEMBERED_MAX", 64)
+    attack = Attack()
+
+    def order(*requests: Envelope, refused: int = 0) -> None:
+        for request in (*requests, *(attack.request(NO_SESSION) for _ in range(refused))):
+            attack.leader.envelope(request)
+        attack.wait(300)
+
+    too_early = [attack.request(1, sequence) for sequence in range(2, 6)]
+    for request in too_early:
+        order(request, refused=14)
+    attack.open_session()
+    revision = attack.leader.store.revision
+    for request in too_early:
+        for backup in attack.backups:
+            backup.envelope(request)
+        attack.wait(2500)
+        order(refused=14)
+        order(request)
+    assert attack.run.checker.views == 1
+    assert attack.leader.store.revision == revision + len(too_early)

@@ -136,6 +136,10 @@ class RequestPool:
         """True if this request waits, is in the log, or was executed recently."""
         return digest in self._waiting or digest in self._executed or digest in self._in_log
 
+    def was_executed(self, digest: bytes) -> bool:
+        """True if this request was executed recently, even if the store refused it."""
+        return digest in self._executed
+
     def add(self, envelope: Envelope, now_ms: int, *, is_overdue: bool = False) -> bool:
         """Add a request. Returns False if it is already known or its signer's share is used up.
 

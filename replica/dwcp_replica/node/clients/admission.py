@@ -284,8 +284,9 @@ class Admission:
         sender: bytes | None,
     ) -> None:
         engine = self._engine
-        forwards = engine.followed is not None
-        match self._rules.take(envelope, body, time.monotonic(), forwards=forwards):
+        forwards, now_s = engine.followed is not None, time.monotonic()
+        was_executed = engine.was_executed(envelope.digest())
+        match self._rules.take(envelope, body, now_s, forwards=forwards, was_executed=was_executed):
             case Outcome() as known:
                 reply = self._reply(known)
                 if reply is not None:

@@ -250,6 +250,10 @@ class Engine:
         """True if this request waits to become final (Replica.is_waiting)."""
         return self._core.is_waiting(digest)
 
+    def was_executed(self, digest: bytes) -> bool:
+        """True if no leader orders this request again now (Replica.was_executed)."""
+        return self._core.was_executed(digest)
+
     @property
     def checkpoint_index(self) -> int:
         """The newest checkpoint that was made here, stable or not."""
