@@ -112,9 +112,18 @@ class Witness(Struct, frozen=True, array_like=True):
 
 
 class BackupWitnesses(Struct, frozen=True, array_like=True, tag="backup-witnesses"):
-    """The start of the documents: the members whose edits are all in the backup."""
+    """The start of the documents: the members whose edits are all in the backup.
+
+    The first `others` of them belong to other sites. They were asked earlier, and sent no edits.
+    """
 
     witnesses: tuple[Witness, ...]
+    others: Count = 0
+
+    @property
+    def sources(self) -> tuple[Witness, ...]:
+        """The witnesses that the documents came from."""
+        return self.witnesses[self.others :]
 
 
 class HeldVersion(Struct, frozen=True, array_like=True):

@@ -143,7 +143,7 @@ def joined_parts(
     documents = replay.importer.documents
     store = union({key: partial(_holdings, file) for key, file in files.items()}, replay)
     witnessed: dict[Witness, Versions] = {}
-    for key, file in sorted({**files, **(other_sites or {})}.items()):
+    for key, file in (*sorted((other_sites or {}).items()), *sorted(files.items())):
         with suppress(BackupDamagedError, BackupFaultError):
             witness, versions = _witness(file), Versions()
             for holding in _holdings(file):
@@ -158,7 +158,8 @@ def joined_parts(
         _without(holding, documents.store.find(holding.name), witnessed.values())
         for holding in holdings_of(store)
     )
-    return list(document_parts(list(witnessed), lacking))
+    others = sum(witness.key not in files for witness in witnessed)
+    return list(document_parts(list(witnessed), lacking, others))
 
 
 def _witness(file: Path) -> Witness:

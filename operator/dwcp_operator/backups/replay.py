@@ -222,7 +222,7 @@ class Replay:
 
     def _is_too_late(self, part: BackupWitnesses) -> bool:
         """True if these documents may have edits after `at_ms`."""
-        if self._at_ms is None or not (self._reached or time_of(part.witnesses) > self._at_ms):
+        if self._at_ms is None or not (self._reached or time_of(part.sources) > self._at_ms):
             return False
         if self.document_lists > 1:
             return True

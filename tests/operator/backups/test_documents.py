@@ -89,16 +89,27 @@ def replayed(*parts: BackupPart) -> Replay:
 
 
 def join(
-    folder: Path, before: Sequence[BackupPart], *held: list[Holding] | None, at_ms: int = 5000
+    folder: Path,
+    before: Sequence[BackupPart],
+    *held: list[Holding] | None,
+    at_ms: int = 5000,
+    others_ms: int | None = None,
 ) -> list[BackupPart]:
-    """Add what the members send to a backup. None stands for a member that does not answer."""
-    files = {}
+    """Add what the members send to a backup. None stands for a member that does not answer.
+
+    With `others_ms`, all but the first member belong to other sites, and sign that time.
+    """
+    files, others = {}, {}
     for signer, holdings in zip(KEYS.signers, held, strict=True):
         if holdings is not None:
-            parts = document_parts([witness_of(holdings, GENESIS, signer, at_ms)], holdings)
-            file = files[signer.public_key] = folder / signer.public_key.hex()
+            is_own = others_ms is None or signer is KEYS.signers[0]
+            witness = witness_of(holdings, GENESIS, signer, at_ms if is_own else others_ms)
+            parts = document_parts([witness], holdings)
+            file = (files if is_own else others)[signer.public_key] = (
+                folder / signer.public_key.hex()
+            )
             file.write_bytes(b"".join(map(framed, (*parts, END))))
-    return [*before, *joined_parts(files, replayed(*before))]
+    return [*before, *joined_parts(files, replayed(*before), others)]
 
 
 def has(*documents: Document) -> list[Holding]:
@@ -291,3 +302,20 @@ def test_a_document_with_many_heads_is_restored(tmp_path: Path) -> None:
         notes.receive(*copy(letter).operations())
     texts, _ = restore(join(tmp_path, state(), *[has(notes)] * 4))
     assert texts == {"notes": notes.get("body", "text")}
+
+
+@pytest.mark.parametrize("others_ms", [1000, 2**47])
+def test_other_sites_do_not_decide_the_time_of_the_documents(
+    tmp_path: Path, others_ms: int
+) -> None:
+    parts = join(tmp_path, state(), has(copy("ab")), *[has(copy("a"))] * 3, others_ms=others_ms)
+    texts, verified = restore(parts, 5000)
+    assert (texts, verified.documents_ms, verified.warning) == ({"notes": "ab"}, 5000, "")
+    with pytest.raises(BackupError, match="begins after that time"):
+        restore(parts, 4999)
+
+
+def test_an_empty_list_of_another_site_does_not_make_a_backup_valid(tmp_path: Path) -> None:
+    unproven = has(copy("abc", compacted=2))
+    with pytest.raises(BackupError, match="no member has signed"):
+        restore(join(tmp_path, state(), unproven, [], None, None, others_ms=1000))

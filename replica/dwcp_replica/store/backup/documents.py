@@ -91,10 +91,10 @@ def witness_of(holdings: Sequence[Holding], genesis: bytes, signer: Signer, at_m
 
 
 def document_parts(
-    witnesses: Sequence[Witness], holdings: Iterable[Holding]
+    witnesses: Sequence[Witness], holdings: Iterable[Holding], others: int = 0
 ) -> Iterator[BackupPart]:
-    """Generate the parts of a backup's documents."""
-    yield BackupWitnesses(tuple(witnesses))
+    """Generate the parts of a backup's documents. For `others`, see BackupWitnesses."""
+    yield BackupWitnesses(tuple(witnesses), others)
     for holding in holdings:
         yield BackupDocument(holding.name, holding.versions)
         image = holding.image or b""
@@ -201,7 +201,7 @@ class DocumentImporter:
     def check(self, frontiers: Mapping[str, Frontier]) -> None:
         """Verify and merge the parts that were taken. Raises BackupFaultError."""
         (first, *parts), self._parts = self._parts, []
-        if not isinstance(first, BackupWitnesses) or not first.witnesses:
+        if not isinstance(first, BackupWitnesses) or not first.sources:
             raise BackupFaultError("no member has signed the list of documents")
         witnesses = first.witnesses
         holdings = list(holdings_in(parts, len(witnesses)))
@@ -218,7 +218,7 @@ class DocumentImporter:
             if self._merge(holding, witnesses, frontiers.get(holding.name)):
                 lost.discard(holding.name)
         self.merge_log()
-        self.at_ms = time_of(witnesses)
+        self.at_ms = time_of(first.sources)
         self.warning = self._warning({one.key for one in witnesses}, sorted(lost))
 
     def _merge(
