@@ -48,6 +48,8 @@ FORMAT: Final = 2
 PART_BYTES_MAX: Final = 32 * 1024 * 1024
 PERMIT_MS_MAX: Final = 3_600_000
 """The longest time for which a permit is valid: one hour."""
+WITNESSES_MAX: Final = 1024
+"""Far more than a cluster has members."""
 _LENGTH_BYTES: Final = 4
 
 
@@ -141,7 +143,7 @@ class BackupDocument(Struct, frozen=True, array_like=True, tag="backup-document"
     """The start of one document, and its version at each witness, or None if it lacks it."""
 
     name: DocumentName
-    versions: tuple[HeldVersion | None, ...]
+    versions: Annotated[tuple[HeldVersion | None, ...], Meta(max_length=WITNESSES_MAX)]
 
 
 class BackupImage(Struct, frozen=True, array_like=True, tag="backup-image"):

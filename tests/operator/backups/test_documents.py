@@ -16,6 +16,7 @@ from dwcp.crdt.columns import Column
 from dwcp.crdt.image import Image, ObjectImage
 from dwcp.wire.backup import (
     FORMAT,
+    BackupDamagedError,
     BackupDocument,
     BackupEnd,
     BackupHead,
@@ -26,6 +27,7 @@ from dwcp.wire.backup import (
     BackupWitnesses,
     DocumentPart,
     framed,
+    parts_of,
 )
 from dwcp.wire.chain import Certificate, Header, VoteSig, vote_signing_bytes
 from dwcp.wire.documents.frontiers import Frontier, compress_image, decompress_image, image_digest
@@ -319,3 +321,8 @@ def test_an_empty_list_of_another_site_does_not_make_a_backup_valid(tmp_path: Pa
     unproven = has(copy("abc", compacted=2))
     with pytest.raises(BackupError, match="no member has signed"):
         restore(join(tmp_path, state(), unproven, [], None, None, others_ms=1000))
+
+
+def test_a_list_of_countless_versions_is_not_decoded() -> None:
+    with pytest.raises(BackupDamagedError, match="length"):
+        next(parts_of([framed(BackupDocument("notes", (None,) * 10_000))]))
