@@ -45,6 +45,10 @@ from dwcp_runtime.http_server import take_turn, trust
 
 PERMIT_HEADER: Final = "DWCP-Permit"
 OCTETS: Final = "application/octet-stream"
+WITNESS_S_MAX: Final = 10.0
+"""Twice as long as a backup waits for a witness."""
+_LIST_DOCUMENT_S: Final = 0.00001
+"""About what the documents' thread takes to list one document."""
 _PERMIT_CHARACTERS_MAX: Final = 1024
 
 _decode: Callable[[bytes], Permit] = decoder_of(Permit)
@@ -120,10 +124,17 @@ class BackupHandler:
             return self._problems.json(503, "busy", "another backup of this site is in progress")
         self._asking_sites.add(site)
         try:
-            holdings, witness = await documents.holdings(site)
-            versions = (Holding(one.name, one.versions, None, ()) for one in holdings)
-            parts = itertools.chain(document_parts((witness,), versions), (BackupEnd(None),))
-            return await _send(request, parts, takes_turns=True)
+            # A caller that replays a permit and never reads would keep that site out forever.
+            async with asyncio.timeout(WITNESS_S_MAX):
+                await take_turn(request, 0, documents.count() * _LIST_DOCUMENT_S)
+                holdings, witness = await documents.holdings(site)
+                versions = (Holding(one.name, one.versions, None, ()) for one in holdings)
+                parts = itertools.chain(document_parts((witness,), versions), (BackupEnd(None),))
+                return await _send(request, parts, takes_turns=True)
+        except TimeoutError:
+            if request.transport is not None:
+                request.transport.abort()  # the answer may have begun
+            return web.Response(status=503)
         except DocumentsBusyError:
             return self._problems.json(503, "busy", "this replica's documents are busy")
         finally:

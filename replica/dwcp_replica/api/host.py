@@ -157,6 +157,10 @@ class DocumentService(Protocol):
         """Apply operations. Returns receipts for the valid ones, once they are durable."""
         ...
 
+    def count(self) -> int:
+        """The number of documents."""
+        ...
+
     async def holdings(self, site: str | None = None) -> tuple[list[Holding], Witness]:
         """A copy of all documents for a backup, and this member's signature on their list.
 

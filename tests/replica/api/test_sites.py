@@ -23,7 +23,7 @@ from dwcp.wire.records import NO_ADMIN, AdminChange
 from dwcp.wire.signing import ZERO_HASH, Signer
 from dwcp.wire.sites import SITES_VERSION, VALID_MS, Approval, SiteMember, SitesOrder
 from dwcp_operator.backups.download import NotTakenError, download, download_witnesses, make_permit
-from dwcp_replica.api import connect, connection_limit, reply_routes
+from dwcp_replica.api import backup, connect, connection_limit, reply_routes
 from dwcp_replica.frames import encode_frames
 from support.client.members import signer
 from support.replica.harness import RawClient, Tasks
@@ -88,7 +88,9 @@ async def test_reads_need_no_vacant_place_and_other_sites_get_no_replays_or_metr
             assert response.status == 403
 
 
-async def test_any_site_may_ask_a_witness_but_gets_no_data(tmp_path: Path) -> None:
+async def test_any_site_may_ask_a_witness_but_gets_no_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with named(Tasks(tmp_path)) as cluster:
         chain, http = (await grow(cluster)).records, cluster.http.session
         paris = chain.current.members[0]
@@ -96,6 +98,9 @@ async def test_any_site_may_ask_a_witness_but_gets_no_data(tmp_path: Path) -> No
         own = msgspec.msgpack.decode(permits["paris"], type=Permit)
         expired = replace(own, expires_ms=1).signed(chain.genesis.hash(), signer("ohio"))
         permits["expired"] = msgspec.msgpack.encode(expired)
+        with monkeypatch.context() as patch:  # an answer that takes too long frees the site's place
+            patch.setattr(backup, "WITNESS_S_MAX", 0)
+            assert not await download_witnesses(http, [paris], permits["ohio"], tmp_path, pinned)
         for name, count in (("ohio", 1), ("perth", 0), ("expired", 0)):
             files = await download_witnesses(http, [paris], permits[name], tmp_path, pinned)
             assert len(files) == count, name

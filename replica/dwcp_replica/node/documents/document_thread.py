@@ -279,6 +279,10 @@ class DocumentThread:
         work = partial(self.member.submit, document, operations)
         return await self._run_in_turn(_STRANGERS, work, size_bytes)
 
+    def count(self) -> int:
+        """See DocumentService."""
+        return len(self.member.store)
+
     async def holdings(self, site: str | None = None) -> tuple[list[Holding], Witness]:
         """See DocumentService."""
 
