@@ -143,13 +143,15 @@ class LeaderJudge:
         useful = [owner(one.client) for one in of_clients if record.extension or _is_useful(one)]
         # Members' requests are few, unless the leader makes them up. They get no margin.
         share = len(useful) / len(of_clients) if of_clients else 1 / FACTOR
+        # An entry takes its round trips even if a client has filled it with refused requests.
+        network_ms *= max(share, 1 / FACTOR)
         load = _load(record)
         own_ms, served, index = self._own_ms(), set(useful), outcomes[0].index
         for client, timed in self._timed.items():
             is_new = index != timed.index
             timed.entries_ahead += is_new and client not in served
             if client in served or timed.entries_ahead <= ENTRIES_AHEAD_MAX:
-                timed.earned_ms += share * (load * (own_ms - timed.own_ms) + is_new * network_ms)
+                timed.earned_ms += share * load * (own_ms - timed.own_ms) + is_new * network_ms
             timed.own_ms, timed.index = own_ms, index
 
 

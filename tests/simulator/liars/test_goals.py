@@ -22,6 +22,16 @@ from dwcp_sim.world.network import Link, Machine
 both = pytest.mark.parametrize("protocol", ["pbft", "raft"])
 
 
+def refused(simulation: Simulation, number: int, size_bytes: int) -> Envelope:
+    """A request in a session that does not exist yet."""
+    signer, genesis = simulation.admin._signer, simulation.genesis.hash()
+    put = PutRequest(b"k", bytes(size_bytes))
+    body = msgspec.msgpack.encode(EnvelopeBody(10**6, number + 1, number, (put,)))
+    envelope = Envelope(signer.public_key, body, signer.sign(envelope_signing_bytes(genesis, body)))
+    simulation.checker.submitted.add(envelope.digest())
+    return envelope
+
+
 @pytest.mark.parametrize(
     ("goal", "protocol"),
     [
@@ -66,15 +76,9 @@ def test_a_client_cannot_make_backups_flood_the_leader(
     setting = replace(pursuing("frame", protocol), liars={}, clients=2, operations=160)
     scenario = replace(setting.scenario(1), timeout_ms=2000, interval=100, think_ms=100)
     simulation = Simulation(replace(scenario, machines=(Machine(),) * 4))
-    signer, genesis = simulation.admin._signer, simulation.genesis.hash()
 
     def send(number: int) -> None:
-        put = PutRequest(b"k", bytes(65_000))
-        body = msgspec.msgpack.encode(EnvelopeBody(10**6, number + 1, number, (put,)))
-        envelope = Envelope(
-            signer.public_key, body, signer.sign(envelope_signing_bytes(genesis, body))
-        )
-        simulation.checker.submitted.add(envelope.digest())
+        envelope = refused(simulation, number, 65_000)
         for host in simulation.hosts[1:]:
             host.envelope(envelope)
 
@@ -84,3 +88,16 @@ def test_a_client_cannot_make_backups_flood_the_leader(
     calls = simulation.clients[1].calls
     assert max((call.returned_ms or 6000) - call.invoked_ms for call in calls) < 500
     assert {host.core.status().primary for host in simulation.hosts} == {0}
+
+
+@pytest.mark.slow
+def test_a_flood_of_refused_requests_does_not_replace_a_distant_leader() -> None:
+    setting = replace(pursuing("frame"), liars={}, clients=2)
+    scenario = replace(setting.scenario(1), timeout_ms=2000, interval=100, think_ms=0)
+    simulation = Simulation(replace(scenario, machines=(Machine(),) * 4))
+    simulation.world.link = Link(50, 52)
+    for number in range(3000):
+        request = refused(simulation, number, 0)
+        simulation.world.at(500 + 3 * number, simulation.hosts[0].envelope, request)
+    simulation.world.run(10_000, lambda: False)
+    assert simulation.checker.views == 1
