@@ -381,7 +381,9 @@ class Core:
         certificates.mark_final(index)
         self.timers.note_progress(self.now_ms)
         for logged in self.log.after(before, index):
-            self.pool.executed(logged.requests, self.now_ms)
+            self.pool.executed(
+                logged.requests, (logged.header.epoch, logged.header.term), self.now_ms
+            )
         self.emit_final()
 
     def save_final(self) -> None:

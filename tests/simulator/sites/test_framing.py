@@ -100,3 +100,24 @@ def test_a_refused_request_that_the_leader_still_remembers_does_not_count(
         order(request)
     assert attack.run.checker.views == 1
     assert attack.leader.store.revision == revision + len(too_early)
+
+
+def test_refusals_that_restarted_members_have_forgotten_cost_only_one_view_change() -> None:
+    """The leader ignores what they wait for. Its successor orders it, and must get the votes."""
+    attack = Attack()
+    refused = [attack.request(NO_SESSION) for _ in range(3 * attack.run.scenario.interval)]
+    for request in refused:
+        attack.leader.envelope(request)
+        attack.wait(50)
+    for backup in attack.backups:
+        backup.crash()
+        backup.committed = backup.records.committed  # so that it does not replay the whole log
+        backup.start()
+        attack.wait(3000)
+        assert not backup.core.was_executed(refused[20].digest())
+    attack.hostile.crash()
+    for request in refused[:20]:
+        for backup in attack.backups:
+            backup.envelope(request)
+        attack.wait(1000)
+    assert attack.run.checker.views == 2

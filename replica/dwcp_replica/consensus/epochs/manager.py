@@ -123,7 +123,9 @@ class EpochManager:
         entries = self.past.history.after(self.emitted, self.past.final)
         core.out.execute(logged.entry for logged in entries)
         for logged in entries:
-            core.pool.executed(logged.requests, core.now_ms)
+            core.pool.executed(
+                logged.requests, (logged.header.epoch, logged.header.term), core.now_ms
+            )
         self.emitted = self.past.final
 
     def end(self, core: Core) -> None:

@@ -28,6 +28,8 @@ PENDING_BYTES_PER_CLIENT_MAX: Final = 64 * 1024 * 1024
 MEMBER_REQUEST_BYTES_MAX: Final = 64 * 1024
 EXECUTED_REMEMBERED_MAX: Final = 16_384
 
+Term = tuple[int, int]
+"""An epoch, and a term in it."""
 IsSettled = Callable[[Envelope], bool]
 """True if the state shows that a request was answered or will never be executed."""
 
@@ -102,6 +104,8 @@ class RequestPool:
         self._in_log: set[bytes] = set()
         self._executed: OrderedDict[bytes, int] = OrderedDict()
         self._executed_count = 0
+        self._term: Term = (0, 0)
+        self._executed_before_term = 0
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -222,8 +226,10 @@ class RequestPool:
             if request is not None:
                 self._enqueue(request)
 
-    def executed(self, digests: Iterable[bytes], now_ms: int) -> None:
-        """These requests were executed."""
+    def executed(self, digests: Iterable[bytes], term: Term, now_ms: int) -> None:
+        """These requests were executed, in an entry of `term`."""
+        if term != self._term:
+            self._term, self._executed_before_term = term, self._executed_count
         for digest in digests:
             self._in_log.discard(digest)
             request = self._waiting.get(digest)
@@ -231,6 +237,7 @@ class RequestPool:
                 self._remove(request, now_ms)
             self._executed_count += 1
             self._executed[digest] = self._executed_count
+            self._executed.move_to_end(digest)
         # Forgetting is safe. If an old request is ordered again, the store's sessions keep it from
         # being executed twice (engine.md, Exactly once).
         while len(self._executed) > EXECUTED_REMEMBERED_MAX:
@@ -272,15 +279,16 @@ class RequestPool:
         """True if one of them is not a member's own."""
         return not self.members.issuperset(self._queues)
 
-    def stale(self, digest: bytes) -> bool:
-        """True if a primary must not propose this request: it is in the log or recently executed.
+    def stale(self, digest: bytes, term: Term) -> bool:
+        """True if the leader of `term` must know that this request is in the log or executed.
 
         Only the newer half of the remembered requests counts. Otherwise, a backup would refuse a
-        request that the primary has just forgotten.
+        request that the leader has just forgotten. Earlier terms do not count either: the state
+        has no trace of a refused request, so a leader that has restarted since takes it for new.
         """
-        executed = self._executed.get(digest, 0)
-        recent = executed > self._executed_count - EXECUTED_REMEMBERED_MAX // 2
-        return digest in self._in_log or (executed > 0 and recent)
+        known = max(self._executed_before_term, self._executed_count - EXECUTED_REMEMBERED_MAX // 2)
+        is_recent = term == self._term and self._executed.get(digest, 0) > known
+        return is_recent or digest in self._in_log
 
     def oldest_ms(self) -> int | None:
         """When the timer began that has run longest, or None.

@@ -136,7 +136,8 @@ def acceptable(core: Core, entry: Entry) -> LogEntry | str:
     logged = LogEntry.decoded(entry, batch)
     # A client's signature stays valid. The store would not execute the request twice, but a lying
     # leader could fill its entries with old requests and seem to make progress.
-    if any(core.pool.stale(digest) for digest in logged.requests):
+    term = entry.header.epoch, entry.header.term
+    if any(core.pool.stale(digest, term) for digest in logged.requests):
         return "executed"
     # One empty entry in each interval may take the place of a SWITCH, see `_switch_batch`.
     is_checkpoint = entry.header.index % core.checkpoints.interval == 0

@@ -14,6 +14,8 @@ from dwcp_replica.consensus.log.request_pool import (
     RequestPool,
 )
 
+TERM = (0, 1)
+
 
 def envelope(client: int, number: int, size: int = 10) -> Envelope:
     return Envelope(bytes([client]) * 32, number.to_bytes(4, "big") + bytes(size), bytes(64))
@@ -39,7 +41,7 @@ def test_a_request_is_added_only_once_also_after_its_execution() -> None:
     pool.proposed([e.digest()])
     assert not pool.add(e, 2)
     assert len(pool) == 1, "it waits until it is executed"
-    pool.executed([e.digest()], 4)
+    pool.executed([e.digest()], TERM, 4)
     assert len(pool) == 0
     assert not pool.add(e, 3)
 
@@ -86,25 +88,35 @@ def test_the_timer_runs_for_one_request_at_a_time() -> None:
     for now_ms, e in ((10, first), (20, second), (30, third)):
         pool.add(e, now_ms)
     assert pool.oldest_ms() == 10
-    pool.executed([second.digest()], 500)
+    pool.executed([second.digest()], TERM, 500)
     assert pool.oldest_ms() == 10, "the first is passed over: its clock goes on"
-    pool.executed([first.digest()], 600)
+    pool.executed([first.digest()], TERM, 600)
     assert pool.oldest_ms() == 600, "now it runs for the third"
-    pool.executed([third.digest()], 700)
+    pool.executed([third.digest()], TERM, 700)
     assert pool.oldest_ms() is None
 
 
 def test_a_recently_executed_request_is_not_proposed_again() -> None:
     pool = RequestPool()
     e = envelope(1, 1)
-    assert not pool.stale(e.digest())
+    assert not pool.stale(e.digest(), TERM)
     pool.add(e, 0)
     pool.proposed([e.digest()])
-    assert pool.stale(e.digest())
-    pool.executed([e.digest()], 1)
-    assert pool.stale(e.digest())
-    pool.executed([envelope(2, i).digest() for i in range(EXECUTED_REMEMBERED_MAX // 2)], 2)
-    assert not pool.stale(e.digest()), "a backup that lags must not refuse what others forgot"
+    assert pool.stale(e.digest(), TERM)
+    pool.executed([e.digest()], TERM, 1)
+    assert pool.stale(e.digest(), TERM)
+    pool.executed([envelope(2, i).digest() for i in range(EXECUTED_REMEMBERED_MAX // 2)], TERM, 2)
+    assert not pool.stale(e.digest(), TERM), "a backup that lags must not refuse what others forgot"
+
+
+def test_each_new_leader_may_repeat_a_request_once() -> None:
+    pool, digest = RequestPool(), envelope(1, 1).digest()
+    for term in (TERM, (1, 1), (1, 2)):
+        assert not pool.stale(digest, term)
+        pool.executed([], term, 0)
+        assert not pool.stale(digest, term)
+        pool.executed([digest], term, 0)
+        assert pool.stale(digest, term)
 
 
 def test_a_full_pool_makes_room_for_another_client() -> None:
@@ -132,7 +144,7 @@ def test_another_signers_requests_do_not_restart_a_timer() -> None:
     for filler in fillers:
         pool.add(filler, 0)
     pool.add(envelope(2, 0), 10)
-    pool.executed([fillers[0].digest()], 1000)
+    pool.executed([fillers[0].digest()], TERM, 1000)
     assert pool.oldest_ms() == 10
 
 
