@@ -110,20 +110,22 @@ def pending_text(notices: Notices) -> str | None:
         return None
     parts = []
     if standing.is_founded and standing.agreed is not None:
-        names = [one.site for one in notices.approvals(policy)]
+        verb, names = "approved", [one.site for one in notices.approvals(policy)]
+        if not names:  # no site approves before it has checked the new sites
+            verb, names = "applied", [site.name for site in notices.supporters(policy)]
         missing = approvals_missing(standing.agreed, names)
         more = f", {'one' if missing == 1 else missing} more needed" if missing else ""
-        parts.append(f"approved by {listed(names) or 'no site'}{more}")
+        parts.append(f"{verb} by {listed(names) or 'no site'}{more}")
     founder = policy.site(policy.founder or "") if standing.record is None else None
     if founder and (notice := notices.of(founder)) and notice.configuration is None:
         # The other new sites start no member before that, so they cannot answer yet.
         problem = notices.problem(founder) or "is still moving its members to its address"
         return f"version {policy.version}: {founder.name} {plain(problem)}"
-    parts += [*notices.obstacles()] or _delays(notices)
+    parts += [*notices.obstacles()] or _delays(notices, policy)
     return f"version {policy.version}: {'; '.join(map(plain, parts)) or 'applied by all sites'}"
 
 
-def _delays(notices: Notices) -> Iterator[str]:
+def _delays(notices: Notices, policy: Policy) -> Iterator[str]:
     for obstacle, names in notices.reports().items():
         yield f"{listed(names)} {'reports' if len(names) == 1 else 'report'}: {obstacle}"
     for site in notices.standing.everybody:
@@ -132,6 +134,8 @@ def _delays(notices: Notices) -> Iterator[str]:
             yield f"{site.name} has not listed its members yet"
         elif notice and notice.listed and notice.listed.is_learning:
             yield f"{site.name} has yet to copy the data"
+        elif notice and (own := notice.policy) and own.version == policy.version and own != policy:
+            yield f"{site.name} has another policy with this version"
 
 
 def site_concerns(standing: Standing, *, was_listed: bool) -> Iterator[Concern]:

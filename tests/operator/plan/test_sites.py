@@ -97,6 +97,14 @@ def test_a_new_site_with_a_mistake_is_not_approved(talk: SitesConversation) -> N
         assert words in (pending_text(notices) or "")
 
 
+def test_the_status_says_who_has_applied_a_policy(talk: SitesConversation) -> None:
+    policy = talk.policy(2, (*HONEST, "lima"))
+    rival = {"policy": replace(policy, keep_ms=1000)}
+    text = pending_text(seen_by(talk, "paris", policy, {"paris": {}, "ohio": rival})) or ""
+    assert "applied by paris, 2 more needed" in text
+    assert "ohio has another policy with this version" in text
+
+
 def test_a_place_is_not_left_vacant_while_another_member_is_down(talk: SitesConversation) -> None:
     notices = seen_by(talk, "paris", talk.policy(2, HONEST, vacant=1), {})
     names = [member.name for member in talk.record.members]
