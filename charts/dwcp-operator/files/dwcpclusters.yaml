@@ -6686,7 +6686,7 @@ spec:
               reason: FieldValueInvalid
             - rule: '!has(self.policy) || (self.policy.sites.map(s, has(s.members) ? s.members : 1).sum()
                 + (has(self.policy.vacant) ? self.policy.vacant : 0)) in [4, 7, 10, 13]'
-              message: 'spec.policy needs 4, 7, 10 or 13 places: add a site, or set `vacant`'
+              message: 'spec.policy needs 4, 7, 10 or 13 places: change `sites` or `vacant`'
               reason: FieldValueInvalid
             - rule: '!has(self.policy) || (self.policy.sites.map(s, has(s.members) ? s.members : 1).sum()
                 + (has(self.policy.vacant) ? self.policy.vacant : 0)) < 4 || 3 * self.policy.sites.map(s,

@@ -421,7 +421,7 @@ def _site_rules() -> Iterator[Schema]:
     places = f"({counts}.sum() + (has(self.policy.vacant) ? self.policy.vacant : 0))"
     yield _rule(
         f"!has(self.policy) || {places} in [4, 7, 10, 13]",
-        "spec.policy needs 4, 7, 10 or 13 places: add a site, or set `vacant`",
+        "spec.policy needs 4, 7, 10 or 13 places: change `sites` or `vacant`",
     )
     yield _rule(
         f"!has(self.policy) || {places} < 4 || 3 * {counts}.max() < {places} || "

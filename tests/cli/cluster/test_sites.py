@@ -55,6 +55,7 @@ def test_mistakes_are_refused_before_anything_starts(sites: Sites) -> None:
     for spec, words in (
         ({"policy": policy | {"sites": [paris.line | {"members": 4}, *lines]}}, "paris has 4 of 7"),
         ({"policy": policy_of(four[:3])}, "has 3 places"),
+        ({"policy": policy | {"vacant": 1}}, "change `sites` or `vacant`"),
         ({"policy": policy | {"vacent": 1}}, "did you mean vacant"),
         ({"policy": policy, "mode": "Internet"}, "spec.mode cannot be set by one site"),
         ({"policy": policy, "storage": {"size": "256Mi"}}, "use 640Mi"),

@@ -52,7 +52,7 @@ def policy_problem(policy: Policy) -> str | None:
     if not len(sites) == len(names) == len({site.key for site in sites}):
         return "two sites share a name or a key: give each site its own"
     if n > SITES_MAX or members_problem(n, "Byzantine"):
-        return f"the policy has {n} places, but needs 4, 7, 10 or 13: add a site, or set `vacant`"
+        return f"the policy has {n} places, but needs 4, 7, 10 or 13: change `sites` or `vacant`"
     if policy.vacant > faults(n):
         return f"{policy.vacant} of {n} places are vacant, so there would be no quorum: add a site"
     if wrong := next((site for site in sites if not is_address(site.address)), None):
