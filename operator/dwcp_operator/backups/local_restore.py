@@ -19,6 +19,7 @@ from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Verified, assemble
 from dwcp_operator.plan.parameters import restore_problem
 from dwcp_operator.resource.cluster import API_VERSION, KIND, ClusterSpec, DWCPCluster
+from dwcp_operator.resource.sites import HOW_TO
 from dwcp_runtime.files import replace_file
 
 BACKUP_FILE: Final = "restored.dwcpbackup"
@@ -38,6 +39,11 @@ def prepare_restore(
 
     Without `wanted`, the manifest follows the backup. Raises BackupError, OSError.
     """
+    if wanted is not None and wanted.spec.policy is not None:
+        raise BackupError(
+            "one site cannot restore a cluster of several sites. Leave out -f to get a local copy, "
+            f"or see {HOW_TO}#recover-from-a-lost-quorum"
+        )
     new_dir = new_dir.absolute()
     with _claim(new_dir) as scratch:
         draft = scratch / BACKUP_FILE
