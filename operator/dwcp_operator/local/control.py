@@ -25,6 +25,7 @@ from dwcp_operator.local.errors import NotADataDirectoryError, RefusedChangeErro
 from dwcp_operator.local.files import last_lines
 from dwcp_operator.local.gateway import answers, find_gateway, running_port
 from dwcp_operator.local.layout import Layout, Lock, open_layout, read_supervisor
+from dwcp_operator.local.manifest_edits import unknown_client
 from dwcp_operator.local.member_processes import STOP_S_MAX, MemberProcesses
 from dwcp_operator.local.platform import LocalPlatform
 from dwcp_operator.local.processes import (
@@ -145,7 +146,7 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
     """
     names = open_layout(layout.root)[2].spec.clients
     if name not in own_clients(layout, newest_record(layout)).keys() & {*names}:
-        raise RefusedChangeError(f"{name} is not a client: the clients are {', '.join(names)}")
+        raise unknown_client(name, names)
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     if any((directory / file).exists() for file in (CLIENT_KEY_FILE, GENESIS_FILE)):
         raise RefusedChangeError(f"{directory} holds a client's files already: name another one")

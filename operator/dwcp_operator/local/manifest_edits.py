@@ -132,5 +132,12 @@ def rotate_client_key(name: str) -> Callable[[Tree], None]:
 
 def _check_client(spec: Tree, name: str) -> None:
     if name not in spec["clients"]:
-        known = ", ".join(spec["clients"])
-        raise RefusedChangeError(f"{name} is not a client: the clients are {known}")
+        raise unknown_client(name, spec["clients"])
+
+
+def unknown_client(name: str, names: Sequence[str]) -> RefusedChangeError:
+    """The error for a name that is not in spec.clients."""
+    known = ", ".join(names)
+    if "." in name:  # with sites, `dwcp admin client list` shows NAME.SITE
+        return RefusedChangeError(f"name one of your own clients, without a site: {known}")
+    return RefusedChangeError(f"{name} is not a client: the clients are {known}")

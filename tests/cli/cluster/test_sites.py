@@ -74,6 +74,7 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_p
     for command in (("put", "ohio/a", "b"), ("bench write",), ("doc edit", "a", "--set", "b=1")):
         assert "spec.policy.prefixes" in paris.refused(*command)
     assert "no client may administer" in paris.refused("compact", "1")
+    assert "without a site: default" in paris.refused("admin client revoke", "default.paris")
     backup = json.loads(perth.here("backup create", "--to", str(tmp_path), "-o", "json"))
     perth.here("admin client export", "default", str(tmp_path / "evicted"))
     member = psutil.Process(perth.pids()["ledger-perth-0"])
