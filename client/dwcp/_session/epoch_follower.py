@@ -34,9 +34,11 @@ def revoked(chain: RecordChain, key: bytes) -> errors.Refused | None:
     record = chain.current
     if record.has_client(key):
         return None
+    # An evicted site gives its clients new keys, which no record names.
+    site = "its site was evicted or has not joined, " if sites_of(record) else ""
     why = _eviction(chain, key) or (
-        "it was revoked, it belongs to another cluster, or epochs.msgpack in its directory is "
-        "outdated. Use the files that were created with this client"
+        f"{site}it was revoked, it belongs to another cluster, or epochs.msgpack in its directory "
+        "is outdated. Use the files that were created with this client"
     )
     return errors.Refused(
         Code.PERMISSION_DENIED,

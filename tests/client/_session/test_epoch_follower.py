@@ -11,10 +11,14 @@ import pytest
 from dwcp._net.ask import as_answered
 from dwcp._session import epoch_follower
 from dwcp._session.epoch_follower import EpochFollower
+from dwcp.identity import Ed25519Verifier
 from dwcp.wire.envelope import Reply
+from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import Member
+from support.client.members import Members
 from support.client.watching import Watching
+from support.crdt.sites import with_sites
 from support.replica.wait import until
 
 
@@ -110,3 +114,8 @@ async def test_a_false_epoch_causes_few_requests_and_does_not_delay_a_real_one(
     finally:
         running.cancel()
         await asyncio.wait([running])
+
+
+def test_an_unknown_key_may_belong_to_an_evicted_site() -> None:
+    chain = RecordChain(with_sites(Members().genesis), Ed25519Verifier())
+    assert "its site was evicted" in str(epoch_follower.revoked(chain, bytes(32)))
