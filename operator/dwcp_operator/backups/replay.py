@@ -65,7 +65,6 @@ class Verified:
     origin: Origin
     record: EpochRecord
     revision: int
-    records: int
     wall_ms: int
     documents: int
     documents_ms: int
@@ -80,7 +79,6 @@ class Verified:
             "index": self.origin.index,
             "revision": self.revision,
             "time": time_text(self.wall_ms / 1000),
-            "records": self.records,
             "documents": self.documents,
             "documentsTime": time_text(self.documents_ms / 1000),
             "bytes": size_bytes,
@@ -180,7 +178,6 @@ class Replay:
             importer.origin,
             importer.record(importer.origin.epoch),
             importer.revision,
-            importer.count,
             importer.wall_ms,
             len(importer.images),
             importer.documents.at_ms or 0,
