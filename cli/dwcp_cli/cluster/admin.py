@@ -11,7 +11,7 @@ import click
 import msgspec
 
 from dwcp.wire.epoch_chain import STOLEN_KEYS, sign_anchor
-from dwcp.wire.records import EpochRecord
+from dwcp.wire.records import NO_ADMIN, EpochRecord
 from dwcp_cli.cluster import clients, members
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on_admin_errors, fail
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted
@@ -122,7 +122,7 @@ def _row(record: EpochRecord) -> dict[str, object]:
         "members": ",".join(member.name for member in record.members),
         "clients": ",".join(client.name for client in record.clients),
         "barred": ",".join(record.members[m].name for m in record.barred) or "-",
-        "admin": record.admin.hex()[:16],
+        "admin": "-" if record.admin == NO_ADMIN else record.admin.hex()[:16],
         "record": record.hash().hex(),
     }
 

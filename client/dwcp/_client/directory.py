@@ -46,7 +46,12 @@ def data_flag(directory: Path) -> str:
 def no_cluster(directory: Path) -> str:
     """The error message for a directory that lacks a cluster's files, with advice that fits it."""
     names = {path.name for path in directory.iterdir()} if directory.is_dir() else set()
-    if "cluster.json" in names:
+    if "site.key" in names:
+        advice = (
+            "this site has not founded or joined one yet. All sites must apply the same "
+            f"spec.policy, here with `dwcp up -f FILE {data_flag(directory)}`"
+        )
+    elif "cluster.json" in names:
         advice = f"it has never started. Start it with `dwcp up {data_flag(directory)}`"
     elif GENESIS_FILE in names:
         advice = "these are a client's files. This command needs the cluster's own directory"

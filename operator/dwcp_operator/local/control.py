@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import psutil
 
-from dwcp._client.directory import CLIENT_KEY_FILE, GENESIS_FILE, read_directory
+from dwcp._client.directory import CLIENT_KEY_FILE, GENESIS_FILE, no_cluster, read_directory
 from dwcp._net.http import open_session
 from dwcp.errors import BadCluster
 from dwcp.wire.records import EpochRecord
@@ -87,15 +87,16 @@ def printable(layout: Layout, status: ClusterStatus) -> dict[str, Any]:
 
 def _without_supervisor(status: ClusterStatus, layout: Layout) -> ClusterStatus:
     """Report that no supervisor is running, instead of the steps that it would take."""
+    is_new_site = layout.site_key.exists() and not layout.genesis.exists()
+    waiting = no_cluster(layout.root) if is_new_site else None
     idle = {
         "status": "False",
         "reason": "NotSupervised",
-        "message": f"no supervisor runs: start it with `dwcp up {layout.flag}`",
+        "message": waiting or f"no supervisor runs: start it with `dwcp up {layout.flag}`",
     }
     updates = {"Progressing": idle, "Ready": idle}
-    if (
-        status.replicas == 0 and status.policy is None
-    ):  # the advice for lost members would alarm after `dwcp down`
+    # The advice for lost members would alarm after `dwcp down`.
+    if status.replicas == 0 and status.policy is None:
         updates["Available"] = {"message": f"no member runs: run `dwcp up {layout.flag}`"}
     shown = (c for c in status.conditions if c.type != "Stalled")
     conditions = tuple(c.model_copy(update=updates.get(c.type, {})) for c in shown)

@@ -46,6 +46,7 @@ async def under_load(site: Site, change: Callable[[], object]) -> str:
 def test_mistakes_are_refused_before_anything_starts(sites: Sites) -> None:
     paris, *others = four = [sites.add(name) for name in NAMES]
     policy, lines = policy_of(four), [site.line for site in others]
+    assert "apply the same spec.policy" in paris.refused("put", "a", "b", code=3)
     for fields, words in (
         ({"sites": [paris.line | {"key": "ab" * 32}, *lines]}, "another key for paris"),
         ({"sites": [paris.line | {"address": "a:1"}, *lines]}, "another address for paris"),
@@ -74,6 +75,7 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_p
     for command in (("put", "ohio/a", "b"), ("bench write",), ("doc edit", "a", "--set", "b=1")):
         assert "spec.policy.prefixes" in paris.refused(*command)
     assert "no client may administer" in paris.refused("compact", "1")
+    assert json.loads(paris.here("admin verify-chain", "-o", "json"))[-1]["admin"] == "-"
     assert "without a site: default" in paris.refused("admin client revoke", "default.paris")
     backup = json.loads(perth.here("backup create", "--to", str(tmp_path), "-o", "json"))
     perth.here("admin client export", "default", str(tmp_path / "evicted"))
