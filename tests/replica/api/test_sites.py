@@ -15,13 +15,16 @@ from dwcp import Client
 from dwcp._client.calls import driver_of
 from dwcp._net.http import Connector
 from dwcp._net.tls import pinned
+from dwcp.crdt import Document, Rules
+from dwcp.crdt.authors import EpochAuthors
+from dwcp.identity import Ed25519Verifier
 from dwcp.wire.backup import Permit
 from dwcp.wire.envelope import Rejected
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.records import NO_ADMIN, AdminChange
 from dwcp.wire.signing import ZERO_HASH, Signer
-from dwcp.wire.sites import SITES_VERSION, VALID_MS, Approval, SiteMember, SitesOrder
+from dwcp.wire.sites import SITES_VERSION, VALID_MS, Approval, Prefix, SiteMember, SitesOrder
 from dwcp_operator.backups.download import NotTakenError, download, download_witnesses, make_permit
 from dwcp_replica.api import backup, connect, connection_limit, reply_routes
 from dwcp_replica.frames import encode_frames
@@ -36,7 +39,7 @@ def named(cluster: Tasks) -> Tasks:
     return cluster
 
 
-async def grow(cluster: Tasks) -> RawClient:
+async def grow(cluster: Tasks, *prefixes: Prefix) -> RawClient:
     operator, places, http = cluster.operator, cluster.places, cluster.http
     await http.all_up(places)
     record = replace((await operator.make_genesis(places)).record, version=SITES_VERSION)
@@ -45,6 +48,7 @@ async def grow(cluster: Tasks) -> RawClient:
         await operator.offer(place, signed)
     await http.all_ready(places)
     policy, genesis, lists = policy_of(NAMES[:3]), record.hash(), []
+    policy = replace(policy, prefixes=(*prefixes, *policy.prefixes))
     for site, place, member in zip(NAMES[:3], places, record.members, strict=False):
         listed = SiteMember(member, (await operator.identity(place)).proof)
         lists.append(list_of(policy, site, listed).signed(genesis, signer(site)))
@@ -88,9 +92,7 @@ async def test_reads_need_no_vacant_place_and_other_sites_get_no_replays_or_metr
             assert response.status == 403
 
 
-async def test_any_site_may_ask_a_witness_but_gets_no_data(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_any_site_may_ask_a_witness_but_gets_no_data(tmp_path: Path) -> None:
     async with named(Tasks(tmp_path)) as cluster:
         chain, http = (await grow(cluster)).records, cluster.http.session
         paris = chain.current.members[0]
@@ -98,9 +100,6 @@ async def test_any_site_may_ask_a_witness_but_gets_no_data(
         own = msgspec.msgpack.decode(permits["paris"], type=Permit)
         expired = replace(own, expires_ms=1).signed(chain.genesis.hash(), signer("ohio"))
         permits["expired"] = msgspec.msgpack.encode(expired)
-        with monkeypatch.context() as patch:  # an answer that takes too long frees the site's place
-            patch.setattr(backup, "WITNESS_S_MAX", 0)
-            assert not await download_witnesses(http, [paris], permits["ohio"], tmp_path, pinned)
         for name, count in (("ohio", 1), ("perth", 0), ("expired", 0)):
             files = await download_witnesses(http, [paris], permits[name], tmp_path, pinned)
             assert len(files) == count, name
@@ -108,6 +107,33 @@ async def test_any_site_may_ask_a_witness_but_gets_no_data(
         for permit in (permits["ohio"], replayed):
             with pytest.raises(NotTakenError, match="answers 403"):
                 await download(http, paris, permit, tmp_path / "backup", pinned)
+
+
+async def test_an_unfinished_list_is_charged_and_frees_the_sites_place(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with named(Tasks(tmp_path)) as cluster:
+        raw = await grow(cluster, Prefix("documents/", 2**20, ("paris",)))
+        chain, replica = raw.records, cluster.running["test-paris-0"]
+        rules = Rules(chain.genesis.hash(), Ed25519Verifier(), EpochAuthors(chain.records))
+        for name in "ab":
+            document = Document(name, rules)
+            with document.edit(raw.signer, chain.current.epoch) as edit:
+                edit.increment("count")
+            submit = partial(replica.documents().submit, name, list(document.operations()))
+            await cluster.http.eventually(submit, what="a receipt")
+        paris, permit = chain.current.members[0], make_permit(chain.genesis, signer("ohio"))
+        ask = partial(download_witnesses, cluster.http.session, [paris], permit, tmp_path, pinned)
+        # A member remembers what an address has used only while it has a connection.
+        async with cluster.http.session.ws_connect(f"{paris.client}/dwcp/v1/connect", ssl=False):
+            address = replica._api._port.listener.strangers.addresses["127.0.0.1"]
+            with monkeypatch.context() as patch:
+                # No timer is involved: asyncio cancels the handler when it first waits.
+                patch.setattr(backup, "WITNESS_S_MAX", 0)
+                patch.setattr(backup, "_LIST_DOCUMENT_S", 1000)
+                assert not await ask()
+        assert address.used_s >= 2 * 1000
+        assert await ask()
 
 
 @pytest.mark.slow
