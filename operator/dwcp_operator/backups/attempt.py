@@ -249,6 +249,9 @@ class Attempt:
             self._other_sites = await download.download_witnesses(
                 http, others, self._permit, folder, self._trust
             )
+            # A site that answers late must not delay the state once we have the documents. It could
+            # have one compacted meanwhile, and our members alone cannot vouch for the older image.
+            early = await download.members_of(http, records, self._trust) if others else None
             asked = replace(record, members=tuple(sources.values()))
             try:
                 files = await download.download_documents(
@@ -256,7 +259,7 @@ class Attempt:
                 )
             except NotTakenError as error:
                 raise NotTakenError(f"{error}. {_USE_VOLUMES}") from None
-            members, index_min = await download.members_of(http, records, self._trust)
+            members, index_min = early or await download.members_of(http, records, self._trust)
             return record, files, [sources[m] for m in members if m in sources], index_min
 
     def _sources(self, record: EpochRecord) -> dict[Member, Member]:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from contextlib import AsyncExitStack
+import asyncio
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
 
 import aiohttp
 import msgspec
 import pytest
+from aiohttp import web
 from msgspec.structs import replace
 
 from dwcp import Client
@@ -25,9 +27,13 @@ from dwcp.wire.operations import RangeRequest
 from dwcp.wire.records import NO_ADMIN, AdminChange
 from dwcp.wire.signing import ZERO_HASH, Signer
 from dwcp.wire.sites import SITES_VERSION, VALID_MS, Approval, Prefix, SiteMember, SitesOrder
+from dwcp_operator.backups.attempt import Attempt, Policy
+from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.download import NotTakenError, download, download_witnesses, make_permit
+from dwcp_operator.backups.storage import Directory
 from dwcp_replica.api import backup, connect, connection_limit, reply_routes
 from dwcp_replica.frames import encode_frames
+from dwcp_replica.net.tls import server_context
 from support.client.members import signer
 from support.replica.harness import RawClient, Tasks
 from support.replica.site_keys import NAMES, clients_of, list_of, policy_of
@@ -134,6 +140,33 @@ async def test_an_unfinished_list_is_charged_and_frees_the_sites_place(
                 assert not await ask()
         assert address.used_s >= 2 * 1000
         assert await ask()
+
+
+@pytest.mark.slow
+async def test_a_backup_waits_for_no_other_site_once_it_has_the_documents(tmp_path: Path) -> None:
+    """The site could have them compacted meanwhile, and the state would not prove their images."""
+    had_documents = set()
+
+    async def answer(_request: web.BaseRequest) -> web.Response:
+        had_documents.add((tmp_path / "documents-test-paris-0").exists())
+        return web.Response(status=503)
+
+    async with named(Tasks(tmp_path)) as cluster, AsyncExitStack() as stack:
+        chain, tokyo = (await grow(cluster)).records, cluster.places[2]
+        genesis, permit = cluster.running[tokyo.name].genesis(), tmp_path / "permit"
+        (tmp_path / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
+        permit.write_bytes(make_permit(chain.genesis, signer("paris")))
+        await cluster.stop(tokyo)
+        hostile = web.ServerRunner(web.Server(answer))
+        await hostile.setup()
+        stack.push_async_callback(hostile.cleanup)
+        tls = server_context(tokyo.data / "tls.crt", tokyo.data / "tls.key")
+        await web.TCPSite(hostile, "127.0.0.1", tokyo.client_port, ssl_context=tls).start()
+        attempt = Attempt(tmp_path, permit, Catalog(Directory(tmp_path), None), tmp_path, "", print)
+        with suppress(NotTakenError):  # without tokyo, the newest entries may have no proof yet
+            await asyncio.to_thread(attempt.run, Policy(0, None, 0), timeout_s=0)
+    assert (tmp_path / "documents-test-paris-0").exists()
+    assert had_documents == {False}
 
 
 @pytest.mark.slow
