@@ -399,7 +399,12 @@ def test_actions_are_previewed_and_change_the_manifest(
     members = overview.get_by_role("region", name="Members")
     expect(members.get_by_role("row", name=new)).to_contain_text("Votes", timeout=90_000)
     expect(members).not_to_contain_text("quickstart-1")
-    expect(overview.get_by_role("region", name="Timeline")).to_contain_text("Epoch")
+    timeline = overview.get_by_role("region", name="Timeline")
+    joined, more = timeline.get_by_text(f"{new} joined"), timeline.get_by_text("Show all")
+    expect(joined.or_(more).first).to_be_visible()
+    if not joined.is_visible():  # members that pause for the switch can fill the short list
+        more.click()
+        expect(joined).to_be_visible()
 
     apply(preview(page, "Back up"), "The backup is verified")
     assert any((cluster.root / "backups").iterdir())

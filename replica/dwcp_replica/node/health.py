@@ -29,13 +29,25 @@ class HealthMonitor:
         self._engine = engine
         self._able = False
         self._unable_since_ms: int | None = _now_ms()
+        self._epoch, self._epoch_since_ms = engine.record.epoch, _now_ms()
 
     async def watch(self) -> None:
-        """Record when this member starts or stops taking part in a view, until cancelled."""
+        """Record when epochs begin, and when this member takes part in a view, until cancelled."""
+        engine = self._engine
         while True:
-            await self._engine.watch(lambda: self._engine.takes_part is not self._able)
-            self._able = not self._able
-            self._unable_since_ms = None if self._able else _now_ms()
+            await engine.watch(
+                lambda: (engine.takes_part, engine.record.epoch) != (self._able, self._epoch)
+            )
+            if engine.takes_part != self._able:
+                self._able = not self._able
+                self._unable_since_ms = None if self._able else _now_ms()
+            if engine.record.epoch != self._epoch:
+                self._epoch, self._epoch_since_ms = engine.record.epoch, _now_ms()
+
+    @property
+    def epoch_age_ms(self) -> int:
+        """Milliseconds since this process entered its epoch."""
+        return _now_ms() - self._epoch_since_ms if self._engine.record.epoch == self._epoch else 0
 
     @property
     def commit_age_ms(self) -> int | None:
@@ -81,15 +93,17 @@ class Contact:
     lied: bool = False
 
 
-def suspicion(mine: EngineStatus, other: Contact) -> Suspicion | None:
+def suspicion(mine: EngineStatus, other: Contact, epoch_age_ms: int) -> Suspicion | None:
     """Why another member is suspected; None if it is not."""
     status = other.status
     if other.lied:
         return "lied"
-    if other.silence_ms is None or status is None:
+    if other.silence_ms is None or (status is None and epoch_age_ms > SILENT_MS_MAX):
         return "unheard"
     if other.silence_ms > SILENT_MS_MAX:
         return "silent"
+    if status is None:
+        return None  # each epoch begins without statuses
     if status.mute:
         return "mute"
     if status.epoch < mine.epoch:

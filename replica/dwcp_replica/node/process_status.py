@@ -269,6 +269,7 @@ def _summary(record: EpochRecord, proof: EvidenceFound) -> EvidenceSummary:
 def _peers(running: RunningReplica) -> tuple[PeerView, ...]:
     status, roster = running.engine.status, running.mesh.roster
     proven = {proof.member for proof in status.evidence}
+    age_ms = running.health.epoch_age_ms
     peers = []
     others = [number for number in roster.others() if not roster.is_alias(number)]
     former = list(filter(roster.is_former, others))
@@ -294,7 +295,7 @@ def _peers(running: RunningReplica) -> tuple[PeerView, ...]:
                 epoch=None if last is None else last.epoch,
                 role=_role(roster, number),
                 lag=None if last is None else max(0, status.final - last.final),
-                suspicion=suspicion(status, contact) if roster.is_member(number) else None,
+                suspicion=suspicion(status, contact, age_ms) if roster.is_member(number) else None,
             )
         )
     return tuple(peers)

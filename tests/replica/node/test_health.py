@@ -76,16 +76,22 @@ def test_a_member_is_healthy_if_it_commits_or_is_idle_in_a_working_view(
     ],
 )
 def test_a_silent_mute_or_lying_member_is_suspected(other: Contact, expected: str | None) -> None:
-    assert suspicion(status(), other) == expected
+    assert suspicion(status(), other, SILENT_MS_MAX + 1) == expected
 
 
 def test_a_member_of_an_old_epoch_and_one_that_lags_are_suspected() -> None:
     mine = status()
     later = msgspec.structs.replace(mine.record, epoch=2)
     assert (
-        suspicion(msgspec.structs.replace(mine, epoch=2, record=later), Contact(STATUS, 10))
+        suspicion(msgspec.structs.replace(mine, epoch=2, record=later), Contact(STATUS, 10), 0)
         == "old-epoch"
     )
     ahead = msgspec.structs.replace(mine, final=102)
-    assert suspicion(ahead, Contact(STATUS, 10)) == "lagging"
-    assert suspicion(msgspec.structs.replace(mine, final=101), Contact(STATUS, 10)) is None
+    assert suspicion(ahead, Contact(STATUS, 10), 0) == "lagging"
+    assert suspicion(msgspec.structs.replace(mine, final=101), Contact(STATUS, 10), 0) is None
+
+
+def test_a_member_has_time_for_its_first_status_of_an_epoch_unless_it_is_silent() -> None:
+    assert suspicion(status(), Contact(None, 10), 0) is None
+    assert suspicion(status(), Contact(None, SILENT_MS_MAX + 1), 0) == "silent"
+    assert suspicion(status(), Contact(None, None), 0) == "unheard"
