@@ -266,7 +266,7 @@ class Replica:
         return self._core.pool.is_waiting(digest)
 
     def was_executed(self, digest: bytes) -> bool:
-        """True if this request was executed so recently that no leader orders it again."""
+        """True if this request was executed so recently that this replica ignores it."""
         return self._core.pool.was_executed(digest)
 
     def unordered(self) -> list[Envelope]:

@@ -251,7 +251,7 @@ class Engine:
         return self._core.is_waiting(digest)
 
     def was_executed(self, digest: bytes) -> bool:
-        """True if no leader orders this request again now (Replica.was_executed)."""
+        """True if this request was executed recently (Replica.was_executed)."""
         return self._core.was_executed(digest)
 
     @property
