@@ -39,7 +39,8 @@ def kubeconform(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], str
     """Return kubeconform's findings. Schemas come from our CRDs and from Kubernetes' source."""
     folder = tmp_path_factory.mktemp("schemas")
     go = binaries.find_go(default_cache())
-    module = run(go, "-C", binaries.SOURCE, "mod", "download", "-json", "k8s.io/kubernetes")
+    kubernetes = f"k8s.io/kubernetes@v{binaries.KUBERNETES}"
+    module = run(go, "-C", folder, "mod", "download", "-json", kubernetes)
     source = Path(json.loads(module)["Dir"]) / "api/openapi-spec/swagger.json"
     definitions = json.loads(source.read_bytes(), object_hook=strict)["definitions"]
     (folder / "all.json").write_text(json.dumps({"definitions": definitions}))

@@ -201,23 +201,12 @@ def test_cache_key_changes_with_any_file() -> None:
 
 def test_cache_key_changes_with_a_version(monkeypatch: pytest.MonkeyPatch) -> None:
     before = binaries.current_key()
-    monkeypatch.setattr(binaries, "HELM", "4.0.99")
+    monkeypatch.setitem(binaries.PACKAGES, "kubernetes-helm=4.0.99", ("helm",))
     assert binaries.current_key() != before
 
 
-def test_versions_are_those_of_the_module() -> None:
+def test_the_oldest_accepted_go_can_build_the_module() -> None:
     module = (binaries.SOURCE / "go.mod").read_text()
-    for package, version in (
-        ("k8s.io/kubernetes", binaries.KUBERNETES),
-        ("github.com/coredns/coredns", binaries.COREDNS),
-        ("helm.sh/helm/v4", binaries.HELM),
-        ("github.com/yannh/kubeconform", binaries.KUBECONFORM),
-    ):
-        assert f"\t{package} v{version}" in module
-    staging = binaries.KUBERNETES.removeprefix("1.")
-    pinned = [line for line in module.splitlines() if line.startswith("\tk8s.io/") and "=>" in line]
-    assert pinned
-    assert all(line.endswith(f" v0.{staging}") for line in pinned)
     assert "go {}.{}.0\n".format(*binaries.GO_MINIMUM) in module
 
 

@@ -6,9 +6,9 @@ import hashlib
 import platform
 from pathlib import Path
 
-from support.sandbox.binaries import find_go
+from support.sandbox.binaries import find_go, go_build
 from support.sandbox.layout import default_cache
-from support.sandbox.shell import CommandError, SandboxError, draft_directory, exclusive, run, step
+from support.sandbox.shell import draft_directory, exclusive, step
 
 MODULES = Path(__file__).parent / "modules"
 TARGETS = {
@@ -26,7 +26,6 @@ TARGETS = {
     "h2spec": ("github.com/summerwind/h2spec/cmd/h2spec",),
 }
 """Module -> what is built of it. etcd's server is called `server`."""
-BUILD_TIMEOUT_S = 1800.0
 
 
 def cache_key(module: str) -> str:
@@ -50,16 +49,5 @@ def ensure(module: str, cache: Path | None = None) -> Path:
         if not finished.exists():
             go = find_go(cache)
             with step(f"{module} from source"), draft_directory(finished) as draft:
-                _build(go, module, draft)
+                go_build(go, MODULES / module, TARGETS[module], draft)
     return finished
-
-
-def _build(go: Path, module: str, output: Path) -> None:
-    flags = ["-p", "2", "-trimpath", "-buildvcs=false", "-mod=readonly", "-ldflags", "-s -w"]
-    command: list[str | Path] = [go, "build", *flags, "-o", f"{output}/", *TARGETS[module]]
-    env = {"CGO_ENABLED": "0", "GOTOOLCHAIN": "local", "GOFLAGS": "", "GOWORK": "off"}
-    try:
-        run(command, cwd=MODULES / module, env=env, timeout_s=BUILD_TIMEOUT_S)
-    except CommandError as error:
-        hint = "if the module proxy is out of reach, set GOPROXY to one that is not"
-        raise SandboxError(f"{module} does not build: {error}\n{hint}") from error

@@ -13,9 +13,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 from support.peers.build import cache_key
+from support.sandbox.binaries import conda_install
 from support.sandbox.host.packages import install
 from support.sandbox.layout import default_cache
-from support.sandbox.shell import SandboxError, exclusive, run, step
+from support.sandbox.shell import exclusive, run, step
 
 HERE = Path(__file__).parent
 INSTALL_TIMEOUT_S = 600.0
@@ -81,10 +82,7 @@ def conda_with(package: str) -> Path:
     """
 
     def fill(place: Path) -> None:
-        if shutil.which("micromamba") is None:
-            raise SandboxError(f"install micromamba: {package} comes from conda-forge")
-        options = ("--yes", "--quiet", "--prefix", place / "env", "--channel", "conda-forge")
-        run(["micromamba", "create", *options, package], timeout_s=INSTALL_TIMEOUT_S)
+        conda_install([package], place / "env")
 
     return _ensure(f"conda-{package.partition('=')[0]}", package, fill) / "env" / "bin"
 

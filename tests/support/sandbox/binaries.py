@@ -1,7 +1,7 @@
-"""The programs of a sandbox, built from source: one Go module pins every version.
+"""The programs of a sandbox: installed from conda-forge if it has them, and built otherwise.
 
-The result is kept in the cache under a digest of the module, so a second run builds nothing and
-needs no Go. Go itself is taken from PATH when it is new enough. Otherwise a newer one comes
+The result is kept in the cache under a digest of all versions, so a second run needs neither
+micromamba nor Go. Go itself is taken from PATH when it is new enough. Otherwise a newer one comes
 through the module mechanism, which checks it against Go's checksum database: any Go can download
 a toolchain as a module, and Debian's can too, although it is too old to use it by itself.
 """
@@ -13,7 +13,8 @@ import json
 import platform
 import re
 import shutil
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from itertools import chain
 from pathlib import Path
 
 from support.sandbox.host.packages import install
@@ -27,56 +28,37 @@ from support.sandbox.shell import (
     step,
 )
 
-SOURCE = Path(__file__).parent / "hyperkube"
-KUBERNETES = "1.34.4"
-HELM = "4.0.5"
-KUBECONFORM = "0.7.0"
-COREDNS = "1.13.1"
+SOURCE = Path(__file__).parent / "go"
+KUBERNETES = "1.34.3"
+COREDNS = "1.8.4"
 GO_MINIMUM = (1, 24)
 GO_TOOLCHAIN = "1.24.13"
 
+PACKAGES = {
+    f"kubernetes-server={KUBERNETES}": (
+        "kube-apiserver",
+        "kube-controller-manager",
+        "kube-scheduler",
+    ),
+    f"kubernetes-node={KUBERNETES}": ("kubelet", "kube-proxy"),
+    f"kubernetes-client={KUBERNETES}": ("kubectl",),
+    "kubernetes-helm=4.2.0": ("helm",),
+    f"coredns={COREDNS}": ("coredns",),
+}
+"""Package of conda-forge -> the programs that the sandbox takes from it."""
 TARGETS = (
-    ".",
-    "./coredns",
     "./pause",
     "./probe",
-    "helm.sh/helm/v4/cmd/helm",
+    "go.etcd.io/etcd/server/v3",  # conda-forge has only etcd 3.4
     "github.com/yannh/kubeconform/cmd/kubeconform",
 )
-COMPONENTS = (
-    "etcd",
-    "kube-apiserver",
-    "kube-controller-manager",
-    "kube-scheduler",
-    "kubelet",
-    "kube-proxy",
-    "kubectl",
-)
-BUILD_TIMEOUT_S = 7200.0
+TIMEOUT_S = 1800.0
 KEPT_BUILDS = 2
 
 
-def linker_flags() -> str:
-    """Strip the programs, and tell each its version, which its own release build would do."""
-    major, minor, _ = KUBERNETES.split(".")
-    values = {
-        "k8s.io/component-base/version.gitVersion": f"v{KUBERNETES}",
-        "k8s.io/component-base/version.gitMajor": major,
-        "k8s.io/component-base/version.gitMinor": minor,
-        "k8s.io/client-go/pkg/version.gitVersion": f"v{KUBERNETES}",
-        "helm.sh/helm/v4/internal/version.version": f"v{HELM}",
-        "helm.sh/helm/v4/internal/version.kubeClientVersionMajor": major,
-        "helm.sh/helm/v4/internal/version.kubeClientVersionMinor": minor,
-        "helm.sh/helm/v4/pkg/chart/common.k8sVersionMajor": major,
-        "helm.sh/helm/v4/pkg/chart/common.k8sVersionMinor": minor,
-        "main.version": f"v{KUBECONFORM}",
-    }
-    return " ".join(["-s -w", *(f"-X {name}={value}" for name, value in values.items())])
-
-
 def cache_key(files: Iterable[tuple[str, bytes]]) -> str:
-    """12 hexadecimal digits that change with any file of the module or any build flag."""
-    digest = hashlib.sha256(f"{linker_flags()}\n{TARGETS}\n{platform.machine()}".encode())
+    """12 hexadecimal digits that change with any file of the module and any package."""
+    digest = hashlib.sha256(f"{PACKAGES}\n{TARGETS}\n{platform.machine()}".encode())
     for name, content in sorted(files):
         digest.update(f"\n{name} {len(content)}\n".encode())
         digest.update(content)
@@ -101,33 +83,49 @@ def ensure(cache: Path) -> Path:
         if finished.exists():
             finished.touch()
         else:
-            _make(finished, find_go(cache))
+            _make(finished, cache)
             _forget_old_builds(cache)
     return finished
 
 
-def _make(finished: Path, go: Path) -> None:
-    say(f"building Kubernetes {KUBERNETES} from source: about 5 minutes on two cores, once")
-    with step("Go programs"), draft_directory(finished) as draft:
-        _build(go, draft)
-        for component in COMPONENTS:
-            (draft / component).symlink_to("hyperkube")
+def _make(finished: Path, cache: Path) -> None:
+    with draft_directory(finished) as draft:
+        with step(f"Kubernetes {KUBERNETES} from conda-forge"):
+            conda_install(PACKAGES, draft / "conda")
+        for program in chain.from_iterable(PACKAGES.values()):
+            (draft / "conda" / "bin" / program).rename(draft / program)
+        shutil.rmtree(draft / "conda")
+        go = find_go(cache)
+        say("building etcd: about a minute on two cores, once")
+        with step("Go programs"):
+            go_build(go, SOURCE, TARGETS, draft)
+        (draft / "server").rename(draft / "etcd")
 
 
-def _build(go: Path, output: Path) -> None:
-    flags = ["-p", "2", "-trimpath", "-buildvcs=false", "-mod=readonly"]
-    command: list[str | Path] = [go, "build", *flags]
-    command += ["-ldflags", linker_flags(), "-o", f"{output}/", *TARGETS]
+def conda_install(packages: Collection[str], prefix: Path) -> None:
+    """Install packages of conda-forge (NAME=VERSION) into a new directory. Raises SandboxError."""
+    if shutil.which("micromamba") is None:
+        raise SandboxError(
+            f"install micromamba (https://mamba.readthedocs.io): it fetches {', '.join(packages)}"
+        )
+    options = ("--yes", "--quiet", "--override-channels", "--channel", "conda-forge")
+    run(["micromamba", "create", *options, "--prefix", prefix, *packages], timeout_s=TIMEOUT_S)
+
+
+def go_build(go: Path, module: Path, targets: Iterable[str], output: Path) -> None:
+    """Build static programs of a Go module into the directory `output`. Raises SandboxError."""
+    flags = ["-trimpath", "-buildvcs=false", "-mod=readonly", "-ldflags", "-s -w"]
+    command: list[str | Path] = [go, "build", *flags, "-o", f"{output}/", *targets]
     env = {"CGO_ENABLED": "0", "GOTOOLCHAIN": "local", "GOFLAGS": "", "GOWORK": "off"}
     try:
-        run(command, cwd=SOURCE, env=env, timeout_s=BUILD_TIMEOUT_S)
+        run(command, cwd=module, env=env, timeout_s=TIMEOUT_S)
     except CommandError as error:
         hint = "if the module proxy is out of reach, set GOPROXY to one that is not"
-        raise SandboxError(f"the Go programs do not build: {error}\n{hint}") from error
+        raise SandboxError(f"{module} does not build: {error}\n{hint}") from error
 
 
 def _forget_old_builds(cache: Path) -> None:
-    """Keep the builds used last; each takes 280 MB."""
+    """Keep the builds used last; each takes 600 MB."""
     builds = sorted(cache.glob("bin-*"), key=lambda path: path.stat().st_mtime, reverse=True)
     for old in builds[KEPT_BUILDS:]:
         shutil.rmtree(old)
