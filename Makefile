@@ -66,10 +66,19 @@ check: setup-dev ## the tests of `make test` that start no cluster of processes
 test: setup-dev ## every feature once, also on real processes; needs no root
 	@$(OFFLINE) $(PYTEST) -m "$(PLAIN) and not slow"
 
+planted: setup-dev ## plant known bugs, and check that each one is caught
+	@$(OFFLINE) $(PYTEST) -m planted
+
+ci: lint planted ## lint, planted, and the main paths on real Kubernetes (Debian, as root)
+	@$(BIN)/pytest -q --durations=10 -m main_path tests/kube
+
+nightly: ## test-all and test-kube, with the limits on speed checked (an idle Debian, as root)
+	@DWCP_ASSERT_SPEED=1 $(MAKE) --no-print-directory --keep-going -j 1 WORKERS=logical test-all test-kube
+
 test-all: test ## test and lint, plus planted bugs, simulated campaigns and wide variations
 	@$(MAKE) --no-print-directory -j 2 test-waiting test-computing
 
-.PHONY: test-waiting test-computing
+.PHONY: planted ci nightly test-waiting test-computing
 test-waiting: setup-dev
 	@$(OFFLINE) $(PYTEST) -m "$(PLAIN) and slow" $(addprefix --ignore=,$(COMPUTING))
 
@@ -84,7 +93,7 @@ test-kube: setup-dev ## the tests with etcd, other programs and Kubernetes, whic
 	@$(BIN)/pytest -q --durations=15 -m "kube and not e2e"
 
 e2e-all: setup-dev ## every test on real Kubernetes, as root, and longer ones on processes; writes docs/reference/reliability.md
-	@DWCP_RELIABILITY=write DWCP_UPDATES=20 PYTHONPATH=tests $(BIN)/pytest -q --durations=15 -m "kube or e2e"
+	@DWCP_ASSERT_SPEED=1 DWCP_RELIABILITY=write DWCP_UPDATES=20 PYTHONPATH=tests $(BIN)/pytest -q --durations=15 -m "kube or e2e"
 
 long: lint ## larger counts: mutated frames, document histories, the fuzzer, simulated runs (about two hours)
 	@$(BIN)/pytest -q -n $(WORKERS) --timeout 600 -m long

@@ -28,6 +28,7 @@ def named(*numbers: int) -> list[str]:
     return [f"moving-{number}" for number in numbers]
 
 
+@pytest.mark.main_path
 def test_a_cluster_scales_to_seven_and_back_under_load(cluster: Cluster) -> None:
     with Load(cluster) as load:
         cluster.scale(7)
@@ -46,6 +47,7 @@ def test_a_cluster_scales_to_seven_and_back_under_load(cluster: Cluster) -> None
     assert (membership["epoch"], len(membership["used"])) == (2, 7)
 
 
+@pytest.mark.main_path
 def test_a_lost_member_is_replaced_under_another_name(cluster: Cluster, sandbox: Sandbox) -> None:
     claim = f"moving-2-{cluster.status()['clusterId'][:8]}"
     with Load(cluster) as load:

@@ -19,51 +19,26 @@ from dwcp_sim.page import between, marks
 from dwcp_sim.run import simulate
 
 ASSURANCE = Path(__file__).resolve().parents[3] / "docs" / "design" / "assurance.md"
-QUICK = (
-    "quorum-2f",
-    "votes-without-digest",
-    "skipped-fsync",
-    "new-view-drops-prepared",
-    "view-change-not-durable",
-    "unverified-clients",
-    "stale-checkpoint-accepted",
-    "retries-executed-twice",
-)
-SLOW_S_MAX = 1.0
 
 
-def recorded(name: str) -> tuple[int, float]:
-    """The seed that exposed a bug in the last recorded search, and that search's seconds."""
-    row = re.search(rf"\| {re.escape(name)} \| yes \| (\d+) \| ([\d.]+) ", ASSURANCE.read_text())
-    return (1, 0.0) if row is None else (int(row[1]), float(row[2]))
+def recorded_seed(name: str) -> int:
+    """The seed that exposed a bug in the last recorded search."""
+    row = re.search(rf"\| {re.escape(name)} \| yes \| (\d+) \|", ASSURANCE.read_text())
+    return 1 if row is None else int(row[1])
 
 
-def caught(name: str) -> HuntResult:
+@pytest.mark.slow
+@pytest.mark.planted
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("name", PLANTED)
+def test_a_planted_bug_is_caught(name: str) -> None:
     """Search all of the bug's seeds, but begin with the one that exposed it last time."""
-    first_seed = recorded(name)[0]
+    first_seed = recorded_seed(name)
     result = hunt(PLANTED[name], first_seed=first_seed)
     if first_seed > 1 and not result.failure:
         result = hunt(replace(PLANTED[name], seeds_max=first_seed - 1))
     print(f"replay: dwcp sim planted --only {name}")
     assert result.caught, f"{name} ({PLANTED[name].description}): {result.failure or 'not caught'}"
-    return result
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", QUICK)
-def test_a_planted_bug_is_caught(name: str) -> None:
-    caught(name)
-
-
-def by_duration(name: str) -> object:
-    """Leave a bug to `make long` if its last recorded search took long."""
-    is_long = recorded(name)[1] > SLOW_S_MAX
-    return pytest.param(name, marks=pytest.mark.long if is_long else pytest.mark.slow)
-
-
-@pytest.mark.parametrize("name", [by_duration(name) for name in PLANTED if name not in QUICK])
-def test_every_other_planted_bug_is_caught(name: str) -> None:
-    caught(name)
 
 
 @pytest.mark.lint
