@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from dwcp_runtime.certificates import TlsFiles
@@ -13,14 +15,21 @@ from dwcp_runtime.self_signed import make_certificate_pem, make_key_pem
 def temporary_context(name: str) -> ssl.SSLContext:
     """For the client port of a member whose directory is refused: probes must reach it.
 
-    The ssl module reads only files, and the container's file system is read-only, so the key is
-    kept in an in-memory file.
+    The ssl module reads only files, and the container's file system is read-only, so the key
+    goes through a pipe.
     """
     key = make_key_pem()
-    place = os.memfd_create("certificate")
+    with _piped(make_certificate_pem(key, name)) as certificate_path, _piped(key) as key_path:
+        return TlsFiles(certificate_path, key_path).context()
+
+
+@contextmanager
+def _piped(data: bytes) -> Iterator[Path]:
+    """A path from which `data` can be read once. It must fit into a pipe's buffer."""
+    reading, writing = os.pipe()
     try:
-        os.write(place, key + make_certificate_pem(key, name))
-        path = Path(f"/proc/self/fd/{place}")
-        return TlsFiles(path, path).context()
+        with os.fdopen(writing, "wb") as pipe:
+            pipe.write(data)
+        yield Path(f"/dev/fd/{reading}")
     finally:
-        os.close(place)
+        os.close(reading)
