@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
+from dwcp import system
 from dwcp_runtime.garbage_collection import collect_rarely
 from support.faults import FaultHandler, faults_in
 from support.peers.build import ensure
@@ -20,6 +21,8 @@ from support.sandbox.shell import SandboxError
 CONFORMANCE = Path(__file__).resolve().parents[2] / "shared" / "conformance"
 
 os.environ.setdefault("DWCP_GATEWAY", "off")  # test clusters would share one port
+
+system.raise_file_limit(10_000)  # macOS starts with 256
 
 # A background job ignores SIGINT, and so would the commands that tests interrupt.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -86,6 +89,13 @@ def no_leaks_from_closed_servers() -> Iterator[None]:
 @pytest.fixture
 def rewrite(request: pytest.FixtureRequest) -> bool:
     return bool(request.config.getoption("--rewrite"))
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leave out the tests that need Linux on other systems. A skip would fail in CI."""
+    if not system.IS_LINUX:
+        config.hook.pytest_deselected(items=[i for i in items if i.get_closest_marker("linux")])
+        items[:] = [item for item in items if not item.get_closest_marker("linux")]
 
 
 def lacks_conformance_cases(report: pytest.TestReport) -> bool:

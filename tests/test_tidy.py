@@ -182,6 +182,14 @@ def test_child_processes_do_not_import_from_the_current_directory() -> None:
     assert not [path for path in MODULES if unsafe.search(path.read_text())], "add -P"
 
 
+def test_only_the_system_module_reads_files_of_the_linux_kernel() -> None:
+    """ruff checks the calls that other systems lack. The faults of `dwcp torture` need Linux."""
+    kernel = re.compile(r'"/(proc|sys|dev/shm)\b')
+    readers = {str(path.relative_to(ROOT)) for path in MODULES if kernel.search(path.read_text())}
+    faults = {"torture/dwcp_torture/kube.py", "torture/dwcp_torture/processes.py"}
+    assert readers - faults == {"client/dwcp/system.py"}
+
+
 def test_http_sessions_follow_no_redirects() -> None:
     """A lying member could send a plain session to any address."""
     plain = re.compile(r"\bClientSession\(|\baiohttp\.request\(")

@@ -14,10 +14,10 @@ from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import CancelledError, Future
 from contextlib import contextmanager
 from functools import partial, wraps
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
 from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
-from dwcp import errors
+from dwcp import errors, system
 
 JOIN_S_MAX: Final = 10.0
 
@@ -27,7 +27,13 @@ _Jobs = SimpleQueue[Callable[[], None] | None]
 
 
 def _work_off(jobs: _Jobs) -> None:
-    for job in iter(jobs.get, None):
+    while True:
+        try:
+            job = jobs.get(timeout=system.BLOCK_S_MAX)
+        except Empty:
+            continue
+        if job is None:
+            return
         job()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import OrderedDict
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -12,6 +13,7 @@ from nacl.bindings import crypto_sign, crypto_sign_open
 from nacl.exceptions import BadSignatureError
 from nacl.signing import SigningKey
 
+from dwcp import system
 from dwcp._arguments import checked
 from dwcp.wire.signing import PUBLIC_KEY_BYTES, SIGNATURE_BYTES
 
@@ -84,6 +86,8 @@ class Ed25519Signer:
     def save(self, path: Path | str) -> None:
         """Write the private key to a new file that only its owner can read, and sync it to disk.
 
+        On Windows, the file gets the permissions of its folder.
+
         Args:
             path: The file to create.
 
@@ -93,17 +97,11 @@ class Ed25519Signer:
         Example:
             >>> dwcp.Ed25519Signer.generate().save("new.key")
         """
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, KEY_FILE_MODE)
-        try:
-            os.write(fd, bytes(self._key).hex().encode("ascii") + b"\n")
-            os.fsync(fd)
-        finally:
-            os.close(fd)
-        directory = os.open(Path(path).parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        with open(path, "xb", opener=partial(os.open, mode=KEY_FILE_MODE)) as file:
+            file.write(bytes(self._key).hex().encode("ascii") + b"\n")
+            file.flush()
+            system.sync_file(file.fileno())
+        system.sync_names(Path(path).parent)
 
     @property
     def seed(self) -> bytes:

@@ -15,6 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from dwcp import system
+
 PRIVATE: Final = 0o600
 PUBLIC: Final = 0o644
 DRAFTS: Final = "*.????????.tmp"
@@ -32,11 +34,7 @@ class DirectorySyncError(OSError):
 def sync_directory(path: Path) -> None:
     """Make changes to the names in a directory durable. Raises DirectorySyncError."""
     try:
-        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        system.sync_names(path)
     except OSError as error:
         raise DirectorySyncError(f"cannot sync the directory {path}: {error}") from error
 
@@ -52,7 +50,7 @@ def replacing(path: Path, *, mode: int = PRIVATE, sync: bool = True) -> Iterator
         yield file
         file.flush()
         if sync:
-            os.fsync(file.fileno())
+            system.sync_file(file.fileno())
         draft.replace(path)
     if sync:
         sync_directory(path.parent)
@@ -69,7 +67,7 @@ def write_once(path: Path, data: bytes, *, mode: int = PRIVATE) -> bool:
     with _draft(path, mode) as (draft, file):
         file.write(data)
         file.flush()
-        os.fsync(file.fileno())
+        system.sync_file(file.fileno())
         try:
             os.link(draft, path)  # unlike a rename, this fails if another writer was faster
             is_new = True

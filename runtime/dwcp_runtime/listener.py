@@ -19,7 +19,6 @@ import heapq
 import itertools
 import logging
 import os
-import resource
 import socket
 import ssl
 from collections import deque
@@ -28,6 +27,7 @@ from dataclasses import dataclass
 from time import monotonic, thread_time
 from typing import Any, Final, Generic, TypeVar, cast
 
+from dwcp import system
 from dwcp_runtime.addresses import source_of
 from dwcp_runtime.certificates import RenewingContext
 
@@ -615,7 +615,8 @@ class Listener:
     ) -> None:
         self.protocol = protocol
         self.context = context
-        files = _raise_file_limit()  # callers must not take those that the disk and peers need
+        # Callers must not take the files that the disk and peers need.
+        files = system.raise_file_limit(_FILES_MAX)
         self.strangers = Pool(STRANGERS, files // 8, on_evict)
         self.trusted = Pool(TRUSTED, files // 2, on_evict)
         self._sockets: list[socket.socket] = []
@@ -653,7 +654,10 @@ class Listener:
                 self._loop.remove_reader(listening.fileno())
                 self._loop.call_later(1.0, self._watch, listening)
                 return
-            Accepted(self, accepted, peer[0])
+            if peer is None:  # on macOS, if the caller has reset the connection already
+                accepted.close()
+            else:
+                Accepted(self, accepted, peer[0])
 
     def stop(self) -> None:
         """Accept no more connections."""
@@ -667,16 +671,3 @@ class Listener:
         for address in list(self.strangers.addresses.values()):
             for connection in list(address.connections):
                 connection.abort()
-
-
-def _raise_file_limit() -> int:
-    """Allow as many open files as the system does, as Go programs do. Returns the limit."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, _FILES_MAX)
-    if soft == resource.RLIM_INFINITY or soft >= wanted:
-        return wanted
-    try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-    except (OSError, ValueError):
-        return soft
-    return wanted

@@ -79,6 +79,7 @@ async def test_put_get_range_and_delete_return_etcds_results(
     assert not client._driver.refused
 
 
+@pytest.mark.linux
 async def test_a_member_is_reached_after_its_dns_name_gets_a_new_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

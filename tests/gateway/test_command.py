@@ -50,6 +50,7 @@ async def test_two_gateways_serve_the_same_keys_after_a_replica_is_killed(tmp_pa
         assert (status, answer["message"]) == (400, "etcdserver: key is not provided")
 
 
+@pytest.mark.linux
 async def test_workers_share_a_port_and_exit_together(directory: Path) -> None:
     async with gateway_process(directory, "--workers", "2") as gateway:
         workers = psutil.Process(gateway.process.pid).children()
@@ -68,6 +69,7 @@ async def test_workers_share_a_port_and_exit_together(directory: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("how", "code"), [(signal.SIGTERM, 0), (signal.SIGKILL, -signal.SIGKILL)])
+@pytest.mark.linux
 async def test_workers_do_not_outlive_their_parent(directory: Path, how: int, code: int) -> None:
     async with gateway_process(directory, "--workers", "2") as gateway:
         gateway.process.send_signal(how)

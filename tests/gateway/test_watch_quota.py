@@ -46,6 +46,7 @@ async def test_the_watch_quota_covers_all_streams_of_a_caller() -> None:
 
 
 @pytest.mark.usefixtures("room_for_four")
+@pytest.mark.linux
 async def test_a_caller_with_all_watches_loses_half_of_them_to_another() -> None:
     async with (
         running(accounts=True) as gateway,

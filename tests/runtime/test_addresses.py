@@ -87,7 +87,8 @@ def disable_ipv6_in_this_thread() -> None:
 
 
 @both_loops
-@pytest.mark.skipif(platform.system() != "Linux" or not SOCKET_CALL, reason="needs seccomp")
+@pytest.mark.linux
+@pytest.mark.skipif(not SOCKET_CALL, reason="needs seccomp")
 def test_a_port_without_a_host_works_on_a_kernel_without_ipv6(loop: Loop) -> None:
     with ThreadPoolExecutor(1) as thread:
         thread.submit(disable_ipv6_in_this_thread).result()

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from dwcp import system
 from dwcp_runtime.files import (
     DRAFTS,
     PUBLIC,
@@ -62,7 +63,7 @@ def test_the_content_is_synced_before_the_rename_and_the_directory_after_it(
             ("directory" if stat.S_ISDIR(status.st_mode) else status.st_size, path.exists())
         )
 
-    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr(system, "sync_file", fsync)
     for write in (replace_file, write_once):
         write(path, b"12345")
         path.unlink()
@@ -76,7 +77,7 @@ def test_a_failed_directory_sync_does_not_look_like_a_full_disk(
         if stat.S_ISDIR(os.fstat(fd).st_mode):
             raise OSError(errno.ENOSPC, "planted")
 
-    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr(system, "sync_file", fsync)
     with pytest.raises(DirectorySyncError) as caught:
         replace_file(tmp_path / "file", b"")
     assert caught.value.errno is None

@@ -118,6 +118,7 @@ def test_all_data_arrives_in_order(
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_a_flood_is_limited_to_its_share_and_other_addresses_go_first(
     run: Run, context: ssl.SSLContext | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -146,6 +147,7 @@ def test_a_flood_is_limited_to_its_share_and_other_addresses_go_first(
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_a_crowd_of_real_clients_is_admitted_one_after_another(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -170,6 +172,7 @@ def test_a_crowd_of_real_clients_is_admitted_one_after_another(
     run(scenario())
 
 
+@pytest.mark.linux
 def test_idle_connections_evict_only_those_of_their_own_address(
     run: Run, context: ssl.SSLContext | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -189,6 +192,7 @@ def test_idle_connections_evict_only_those_of_their_own_address(
     run(scenario())
 
 
+@pytest.mark.linux
 def test_the_address_that_holds_the_most_memory_loses_connections(
     run: Run, context: ssl.SSLContext | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -214,6 +218,7 @@ def test_the_address_that_holds_the_most_memory_loses_connections(
     run(scenario())
 
 
+@pytest.mark.linux
 def test_broken_handshakes_leave_nothing_behind(run: Run, tmp_path: Path) -> None:
     async def scenario() -> None:
         context = Authority(tmp_path).issue("port").context()
@@ -229,6 +234,7 @@ def test_broken_handshakes_leave_nothing_behind(run: Run, tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 def test_pipelined_requests_wait_for_their_turn(
     run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -16,6 +16,8 @@ from support.sandbox import layout, record, shell
 from support.sandbox.__main__ import parser
 from support.sandbox.host import cgroups, mounts, processes
 
+pytestmark = pytest.mark.linux
+
 
 @pytest.fixture
 def short() -> Iterator[layout.Layout]:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dwcp import system
 from dwcp_cli.common.options import (
     EXISTING_FILE,
     TLS_CLIENT_AUTHORITY,
@@ -118,6 +119,8 @@ def gateway(
 
     Every answer is checked: enough members have signed it.
     """
+    if workers > 1 and not system.IS_LINUX:  # macOS would give all connections to one of them
+        raise click.UsageError("--workers needs Linux: leave it out, or start several gateways")
     files = tls_files(tls_certificate, tls_key, tls_client_authority)
     from dwcp_gateway.process import Options
     from dwcp_operator.local.gateway_process import run

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from dwcp import system
 from dwcp_cli.common.interrupt import EXIT_INTERRUPTED
 from dwcp_cli.common.options import Duration
 from dwcp_cli.common.output import RESULT, show, table
@@ -62,6 +63,8 @@ def torture(
     """
     from dwcp_torture.launch import run_torture
 
+    if not kube and not system.IS_LINUX:
+        raise click.UsageError("local faults need Linux: use a Linux machine, or add --kube")
     if kube and shutil.which("kubectl") is None:
         raise click.UsageError("--kube needs kubectl: install it, or add its folder to PATH")
     seed = secrets.randbelow(2**32) if seed is None else seed

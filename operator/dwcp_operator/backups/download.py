@@ -17,6 +17,7 @@ from typing import Final
 import aiohttp
 import msgspec
 
+from dwcp import system
 from dwcp._net.ask import as_answered
 from dwcp._net.http_body import read_body
 from dwcp._net.tls import Trust, pinned
@@ -140,7 +141,7 @@ async def _save(
                     if file.tell() > bytes_max:
                         raise NotTakenError(f"{member.name} sends more than a member can hold")
                 file.flush()
-                os.fsync(file.fileno())
+                system.sync_file(file.fileno())
     except (aiohttp.ClientError, ssl.SSLError, TimeoutError) as error:
         what = str(error) or type(error).__name__
         raise NotTakenError(f"{member.name} does not answer: {what}") from None

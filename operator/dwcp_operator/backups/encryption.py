@@ -18,6 +18,7 @@ from typing import Final
 from nacl import bindings as sodium
 from nacl.exceptions import CryptoError
 
+from dwcp import system
 from dwcp_operator.backups.errors import BackupError
 
 MAGIC: Final = b"DWCPENC\x01"
@@ -34,7 +35,7 @@ def write_key(path: Path) -> None:
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
         file.write(secrets.token_hex(KEY_BYTES) + "\n")
         file.flush()
-        os.fsync(file.fileno())
+        system.sync_file(file.fileno())
 
 
 def read_key(path: Path | None) -> bytes | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 from collections.abc import Iterator
@@ -13,6 +12,7 @@ from typing import Any, Final
 
 import yaml
 
+from dwcp import system
 from dwcp._client.directory import data_flag
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.backups.errors import BackupError
@@ -83,7 +83,7 @@ def _claim(new_dir: Path) -> Iterator[Path]:
         descriptor = os.open(new_dir, os.O_RDONLY)
         stack.callback(os.close, descriptor)
         try:  # a second restore would replace the files of the first one's running cluster
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            system.lock(descriptor)
         except BlockingIOError:
             raise BackupError(f"another restore writes to {new_dir}: wait for it") from None
         if is_new:

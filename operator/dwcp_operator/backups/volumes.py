@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from dwcp import system
 from dwcp.crdt import Rules
 from dwcp.wire.backup import BackupEntries, BackupLinks, BackupPart
 from dwcp.wire.records import EpochRecord
@@ -68,7 +69,7 @@ class Volumes:
                 with draft.open("wb") as out:
                     verified = self._read(volume, genesis, out)
                     out.flush()
-                    os.fsync(out.fileno())
+                    system.sync_file(out.fileno())
                 self.used.append(volume.name)
                 if best is None or verified.origin.index > best.origin.index:
                     best = verified

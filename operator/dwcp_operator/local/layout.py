@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import secrets
@@ -17,6 +16,7 @@ import yaml
 from msgspec import Struct
 from pydantic import ValidationError
 
+from dwcp import system
 from dwcp._client.directory import data_flag, no_cluster, stored_records
 from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp.wire.records import CLUSTER_ID_BYTES, OLDER_FORMAT, STATE_FORMAT, Origin, decode_genesis
@@ -197,7 +197,7 @@ class Lock:
         # Two supervisors would both start members and overwrite each other's cluster.json.
         file = layout.lock.open("ab")
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            system.lock(file.fileno())
         except BlockingIOError:
             file.close()
             raise AlreadyRunningError(
@@ -335,7 +335,7 @@ def _make(layout: Layout, wanted: DWCPCluster) -> None:
 def changing(layout: Layout) -> Iterator[None]:
     """Let one command at a time change the stored manifest."""
     with (layout.root / "change.lock").open("ab") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        system.lock(lock.fileno(), wait=True)
         yield
 
 

@@ -5,25 +5,16 @@ from __future__ import annotations
 import random
 import socket
 from collections.abc import Collection
-from pathlib import Path
 from typing import Final
+
+from dwcp.system import ephemeral_start
 
 LOOPBACK: Final = "127.0.0.1"
 PORT_MIN: Final = 20_000
-EPHEMERAL_DEFAULT: Final = 32_768
-_RANGE_FILE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 class NoFreePortsError(OSError):
     """Too few ports are free."""
-
-
-def ephemeral_start() -> int:
-    """The first port that the kernel hands to outgoing connections."""
-    try:
-        return int(_RANGE_FILE.read_text(encoding="ascii").split()[0])
-    except (OSError, ValueError, IndexError):
-        return EPHEMERAL_DEFAULT
 
 
 def is_free(port: int) -> bool:

@@ -18,6 +18,7 @@ from typing import Final
 
 import psutil
 
+from dwcp.system import boot_start
 from dwcp_operator.local.layout import ClusterFile, Layout, MemberPorts, SupervisorFile
 from dwcp_operator.resource.sites import listen_host
 from dwcp_runtime.addresses import join_address
@@ -64,16 +65,6 @@ def find_members(layout: Layout, names: Iterable[str]) -> dict[str, psutil.Proce
             if runs_on(command_line, volume):
                 processes[name] = process
     return processes
-
-
-def boot_start(pid: int) -> str:
-    """The id of this boot, and the ticks from it to the process's start. Empty if unknown."""
-    try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-        after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    except OSError:
-        return ""
-    return f"{boot}/{int(after_name[19])}"  # starttime, see proc_pid_stat(5)
 
 
 def file_of(process: psutil.Process) -> SupervisorFile:

@@ -19,7 +19,6 @@ a new name.
 
 from __future__ import annotations
 
-import fcntl
 import os
 from pathlib import Path
 from typing import Final
@@ -27,6 +26,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from dwcp import system
 from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp.wire.records import OlderFormatError, SignedGenesis, decode_genesis, version_problem
 from dwcp_replica.durable import rekey
@@ -287,7 +287,7 @@ def _lock(path: Path) -> int:
     try:
         # Two processes with one key would each miss the other's votes, and could sign contradicting
         # ones.
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        system.lock(fd)
     except BlockingIOError:
         text = os.pread(fd, 32, 0).strip()
         os.close(fd)

@@ -7,6 +7,7 @@ import os
 from pathlib import Path
 from typing import Final
 
+from dwcp import system
 from dwcp_runtime.files import sync_directory
 
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -32,7 +33,7 @@ def erase_file(path: Path) -> None:
         return
     try:
         write_all(fd, bytes(os.fstat(fd).st_size))
-        os.fsync(fd)
+        system.sync_file(fd)
     finally:
         os.close(fd)
     path.unlink()

@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from dwcp import system
 from dwcp_replica.durable.segment import (
     HeaderError,
     Scan,
@@ -246,7 +247,7 @@ def _truncate(path: Path, length: int) -> None:
     fd = os.open(path, os.O_WRONLY)
     try:
         os.ftruncate(fd, length)
-        os.fsync(fd)
+        system.sync_file(fd)
     finally:
         os.close(fd)
     sync_directory(path.parent)

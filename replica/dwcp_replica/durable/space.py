@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from dwcp import system
+
 SPARE: Final = "spare"
 _BLOCK_BYTES: Final = 512
 _UNKNOWN_BYTES: Final = 1024**4
@@ -45,7 +47,7 @@ def set_aside(directory: Path, size_bytes: int) -> None:
     """Create the spare file, if there is room."""
     try:
         with (directory / SPARE).open("wb") as file:
-            os.posix_fallocate(file.fileno(), 0, size_bytes)
+            system.allocate(file, size_bytes)
     except OSError:
         release(directory)
 

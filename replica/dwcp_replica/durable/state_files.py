@@ -51,6 +51,7 @@ from typing import Final
 
 import lmdb
 
+from dwcp import system
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
 from dwcp_replica.durable.files import NO_SPACE
 from dwcp_replica.durable.lmdb_records import DATA, MAP_BYTES, LmdbRecords
@@ -205,7 +206,7 @@ class StateDirectory:
 
     def _sync(self) -> None:
         with (self.path / _LIVE / DATA).open("rb") as file:
-            os.fsync(file.fileno())
+            system.sync_file(file.fileno())
             pages = file.read(2 * self.records.page_bytes)
             size_bytes = min(file.seek(0, os.SEEK_END), self.records.used_bytes)
         saved = size_bytes.to_bytes(_SIZE_BYTES, "big") + pages
@@ -219,7 +220,7 @@ class StateDirectory:
             with (self.path / _HEADER).open("r+b") as file:
                 file.write(data)
                 file.flush()
-                os.fsync(file.fileno())
+                system.sync_file(file.fileno())
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
@@ -242,7 +243,7 @@ class StateDirectory:
             (self.path / _COPY).mkdir()
             self.records.copy_to(self.path / _COPY)
             with (self.path / _COPY / DATA).open("rb") as file:
-                os.fsync(file.fileno())
+                system.sync_file(file.fileno())
             with self._syncing:
                 if self.is_copying:
                     # Both files are synced. Neither may get the other's header after a crash.
@@ -306,7 +307,7 @@ def _open_live(path: Path, map_bytes: int) -> LmdbRecords:
     except lmdb.Error as error:
         raise DiskFull(f"cannot create the state in {path}: {error}") from error
     with (path / _LIVE / DATA).open("rb") as file:
-        os.fsync(file.fileno())
+        system.sync_file(file.fileno())
     replace_file(path / _HEADER, bytes(_HASH_BYTES + _SIZE_BYTES + 2 * records.page_bytes))
     return records
 

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from dwcp import system
 from dwcp_runtime.files import PRIVATE
 
 SYNC_MARK: Final = "synced"
@@ -46,7 +47,7 @@ class SyncMark:
         """Sync the file."""
         if self._fd is not None:
             with suppress(OSError):
-                os.fsync(self._fd)
+                system.sync_file(self._fd)
 
     def close(self) -> None:
         """Sync and close the file."""

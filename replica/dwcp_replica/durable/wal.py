@@ -54,6 +54,7 @@ from typing import Final
 
 import msgspec
 
+from dwcp import system
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import Record
 from dwcp_replica.durable.faults import DiskFailure, DiskFull, ForeignDirectory, LogDamaged
@@ -77,18 +78,13 @@ from dwcp_replica.durable.segment import (
 from dwcp_replica.durable.sync_mark import SyncMark
 from dwcp_runtime.files import replace_file, sync_directory
 
-__all__ = ["SEGMENT_BYTES", "Damage", "DamageKind", "Wal", "boot_id", "wal_binding"]
+__all__ = ["SEGMENT_BYTES", "Damage", "DamageKind", "Wal", "wal_binding"]
 
 SEGMENT_BYTES: Final = 64 * 1024 * 1024
 DROPPED_FILES_MAX: Final = 2
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(Record)
-
-
-def boot_id() -> str:
-    """The kernel's identifier for the current boot of the machine."""
-    return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
 
 
 def wal_binding(cluster_id: bytes, identity: bytes) -> bytes:
@@ -139,7 +135,7 @@ class Wal:
             if not directory.is_dir():
                 directory.mkdir()
                 sync_directory(directory.parent)
-            recovered = recover(directory, binding, boot_id())
+            recovered = recover(directory, binding, system.boot_id())
             records = _decode(recovered)
             wal = cls(directory, binding, recovered, segment_bytes)
             if recovered.is_writable:
@@ -183,7 +179,7 @@ class Wal:
             return
         assert self._tail is not None, "there was something to append to"
         try:
-            os.fdatasync(self._tail.fd)
+            system.sync_data(self._tail.fd)
         except OSError as error:
             # Never retry: the kernel may have dropped the pages, and report success next time.
             self._note_failed_sync()

@@ -10,6 +10,7 @@ import socket
 import struct
 from typing import Final, Protocol
 
+from dwcp.system import TCP_INFO
 from dwcp_replica.consensus.modes.meter import TcpSample
 
 _BYTES_MIN: Final = 192
@@ -40,11 +41,10 @@ def sample(connection: HasOptions) -> TcpSample | None:
     A connection may close at any time. Its socket then raises OSError in asyncio and ValueError in
     uvloop, so we check first.
     """
-    option = getattr(socket, "TCP_INFO", None)
-    if option is None or connection.fileno() < 0:
+    if TCP_INFO is None or connection.fileno() < 0:
         return None
     try:
-        return parse(connection.getsockopt(socket.IPPROTO_TCP, option, 256))
+        return parse(connection.getsockopt(socket.IPPROTO_TCP, TCP_INFO, 256))
     except OSError:
         return None
 

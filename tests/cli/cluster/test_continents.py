@@ -17,6 +17,7 @@ from support.cli.internet import Internet, internet
 from support.cli.sites import NAMES, Site, Tree, agree, local_sites, policy_of
 
 pytestmark = [
+    pytest.mark.linux,
     pytest.mark.e2e,
     pytest.mark.processes,
     pytest.mark.timeout(600),

@@ -79,6 +79,7 @@ def links(cluster: Local) -> Iterator[Links]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cut_s", [CUT_S, pytest.param(20.0, marks=pytest.mark.e2e)])
+@pytest.mark.linux
 def test_two_sessions_edit_one_text_while_two_replicas_are_cut_off(
     cluster: Local, links: Links, tmp_path: Path, cut_s: float
 ) -> None:

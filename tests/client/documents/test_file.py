@@ -39,6 +39,11 @@ def test_closing_waits_for_a_write_on_another_thread(tmp_path: Path) -> None:
     file.close()
 
 
+def test_sqlite_is_told_to_flush_the_drives_cache_on_macos(tmp_path: Path) -> None:
+    with contextlib.closing(DocumentFile(tmp_path / "documents.db")) as file:
+        assert file._db.execute("PRAGMA fullfsync").fetchone() == (1,)
+
+
 def test_appended_operations_are_loaded_after_reopening(tmp_path: Path) -> None:
     notes, list_ = document("notes"), document("list")
     file = DocumentFile(tmp_path / "documents.db")

@@ -334,6 +334,7 @@ async def test_rights_are_checked_again_when_the_body_has_arrived(tmp_path: Path
         assert (await (await slow).json()).get("code") == Code.INVALID_ARGUMENT
 
 
+@pytest.mark.linux
 async def test_a_flood_of_logins_locks_out_only_its_own_address(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         gateway = await members.gateway(file=True)

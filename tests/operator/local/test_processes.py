@@ -88,7 +88,6 @@ def test_a_process_id_with_another_start_time_is_not_the_supervisor() -> None:
     assert find_supervisor(SupervisorFile(child.pid, started, "1.0")) is None
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux moves start times with the clock")
 def test_the_supervisor_is_recognized_after_the_clock_was_set() -> None:
     file = file_of(psutil.Process())
     assert find_supervisor(msgspec.structs.replace(file, started=file.started - 86_400))

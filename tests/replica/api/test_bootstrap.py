@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from dwcp import system
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.records import (
     STATE_FORMAT,
@@ -205,7 +205,7 @@ async def test_a_disk_error_while_storing_the_genesis_ends_the_process(
         def failing(_fd: int) -> None:
             raise OSError(errno.EIO, "planted")
 
-        monkeypatch.setattr(os, "fsync", failing)
+        monkeypatch.setattr(system, "sync_file", failing)
         code, body = await operator.offer(place, genesis)
         assert (code, msgspec.json.decode(body)["error"]) == (500, "disk")
         with pytest.raises(BaseExceptionGroup) as caught:

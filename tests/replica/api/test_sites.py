@@ -73,6 +73,7 @@ async def grow(cluster: Tasks, *prefixes: Prefix) -> RawClient:
     return raw
 
 
+@pytest.mark.linux
 async def test_reads_need_no_vacant_place_and_other_sites_get_no_replays_or_metrics(
     tmp_path: Path,
 ) -> None:

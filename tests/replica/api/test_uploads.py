@@ -23,6 +23,7 @@ from support.replica.wait import until
 PIECE = bytes(400_000)
 
 
+@pytest.mark.linux
 async def test_unfinished_uploads_are_bounded_and_keep_nobody_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

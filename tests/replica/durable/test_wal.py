@@ -14,12 +14,13 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from dwcp import system
+from dwcp.system import boot_id
 from dwcp_replica.consensus.effects import EnteredRecord, Record
 from dwcp_replica.durable import DamageKind, DiskFailure, DiskFull, LogDamaged, Wal
 from dwcp_replica.durable.recovery import STATE, SYNC_FAILED, LogState, store_state
 from dwcp_replica.durable.segment import FRAME_BYTES, HEADER_BYTES
 from dwcp_replica.durable.sync_mark import SYNC_MARK
-from dwcp_replica.durable.wal import boot_id
 from support.durable.logs import (
     BINDING,
     ENTERED,
@@ -76,8 +77,8 @@ def test_a_sync_calls_fdatasync_once_for_all_new_records(
 ) -> None:
     wal, _, _ = open_wal(tmp_path)
     calls: list[int] = []
-    real = os.fdatasync
-    monkeypatch.setattr(os, "fdatasync", lambda fd: (calls.append(fd), real(fd)))
+    real = system.sync_data
+    monkeypatch.setattr(system, "sync_data", lambda fd: (calls.append(fd), real(fd)))
     wal.append(records(5))
     wal.append([entry_record(6)])
     assert not calls
@@ -124,14 +125,14 @@ def test_a_healed_log_is_not_condemned_again_after_a_power_failure(
     write(tmp_path / "log", records(4))
     path, mark = segment(tmp_path / "log"), tmp_path / "log" / SYNC_MARK
     os.truncate(path, path.stat().st_size - 1)
-    on_disk, real = [mark.read_bytes()], os.fsync
+    on_disk, real = [mark.read_bytes()], system.sync_file
 
     def fsync(fd: int) -> None:
         real(fd)
         if os.path.samestat(os.fstat(fd), mark.stat()):
             on_disk.append(mark.read_bytes())
 
-    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr(system, "sync_file", fsync)
     wal, _, _ = open_wal(tmp_path / "log")
     wal.clear_damage()
     copy = shutil.copytree(tmp_path / "log", tmp_path / "copy")
@@ -332,7 +333,7 @@ def test_a_failed_sync_is_never_retried_and_the_next_start_rewrites_the_segment(
         calls += 1
         raise OSError(errno.EIO, "planted")
 
-    monkeypatch.setattr(os, "fdatasync", fail)
+    monkeypatch.setattr(system, "sync_data", fail)
     for _ in range(2):
         with pytest.raises(DiskFailure, match="fdatasync"):
             wal.sync()
@@ -355,8 +356,10 @@ def test_opening_a_log_syncs_its_records(tmp_path: Path, monkeypatch: pytest.Mon
     wal, _, _ = open_wal(tmp_path)
     wal.append(records(3))
     synced: list[int] = []
-    real = os.fdatasync
-    monkeypatch.setattr(os, "fdatasync", lambda fd: (synced.append(os.fstat(fd).st_ino), real(fd)))
+    real = system.sync_data
+    monkeypatch.setattr(
+        system, "sync_data", lambda fd: (synced.append(os.fstat(fd).st_ino), real(fd))
+    )
     again, recovered, _ = open_wal(tmp_path)
     assert recovered == records(3)
     assert segment(tmp_path).stat().st_ino in synced

@@ -41,6 +41,7 @@ async def test_strangers_do_not_keep_a_member_out(
             await until(lambda: listener.server.connected(1), what="the member")
 
 
+@pytest.mark.linux
 async def test_strangers_do_not_evict_a_members_handshake(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,6 +14,7 @@ from dwcp_replica.net.tcp_info import parse, sample
 from support.replica.wait import until
 
 
+@pytest.mark.linux
 def test_a_loopback_connection_has_a_round_trip_and_counts_what_it_sends() -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as server,
@@ -51,6 +52,7 @@ def test_an_older_kernels_shorter_struct_gives_no_sample() -> None:
 
 
 @pytest.mark.parametrize("loop_factory", [uvloop.new_event_loop, asyncio.new_event_loop])
+@pytest.mark.linux
 def test_a_connection_that_has_just_closed_gives_no_sample(
     loop_factory: Callable[[], asyncio.AbstractEventLoop],
 ) -> None:

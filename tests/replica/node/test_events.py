@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from dwcp import system
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import Member
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -17,6 +17,7 @@ from dwcp_replica.durable import DataDirectory
 from dwcp_replica.node.engine import pace
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
+from support.durable.descriptors import is_below
 from support.replica.harness import Tasks
 from support.replica.stalled import GENESIS
 from support.replica.wait import until
@@ -47,16 +48,16 @@ async def test_a_status_names_the_primary_of_an_epoch_that_waits_for_the_disk(
         records = (await cluster.bootstrap()).records
         _, member = await cluster.invite(records)
         members = (*records.current.members[1:], member)
-        place, release, sync = cluster.places[3], threading.Event(), os.fdatasync
+        place, release, sync = cluster.places[3], threading.Event(), system.sync_data
         running = cluster.running[place.name].running
         assert running is not None
 
         def held(fd: int) -> None:
-            if Path(f"/proc/self/fd/{fd}").readlink().is_relative_to(place.data / "wal"):
+            if is_below(fd, place.data / "wal"):
                 assert release.wait(60)
             sync(fd)
 
-        monkeypatch.setattr(os, "fdatasync", held)
+        monkeypatch.setattr(system, "sync_data", held)
         try:
             order = cluster.operator.order(records, members)
             await cluster.operator.post(cluster.places, "orders", order)

@@ -272,6 +272,7 @@ async def test_an_unfinished_write_is_harmless(cluster: Processes) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.linux
 async def test_a_full_disk_recovers_without_a_restart(cluster: Processes) -> None:
     async with Http() as http:
         client = await _bootstrap(http, cluster)

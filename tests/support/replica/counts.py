@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from dwcp import system
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp_replica.api import connect, reply_routes
 from dwcp_replica.consensus.effects import Tick
@@ -25,7 +25,7 @@ class Counts:
         self.now: Counter[str] = Counter()
         self._patches = patches
         self._count(Ed25519Signer, "sign", "signed")
-        self._count(os, "fdatasync", "syncs")
+        self._count(system, "sync_data", "syncs")
         self._count(ThreadPoolExecutor, "submit", "threads")
         self._count(FrameSocket, "data_received", "woken")
         self._count(dialer, "encode_message", "encoded")

@@ -14,7 +14,6 @@ each document which is still from another cluster.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import sqlite3
 import threading
@@ -27,6 +26,7 @@ from typing import Final
 
 import msgspec
 
+from dwcp import system
 from dwcp.crdt import Document, Operation, Rules, Store
 from dwcp.crdt.document import Dump
 from dwcp.documents.errors import DocumentFileBusy, DocumentFileError, DocumentFileFull
@@ -71,6 +71,7 @@ class DocumentFile:
         try:
             with _as_file_errors(path):
                 self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+                self._db.execute("PRAGMA fullfsync=ON")  # for macOS, see system.sync_file
                 # Deleted rows give their space back, and the log shrinks after a large image.
                 self._db.execute("PRAGMA auto_vacuum=FULL")
                 self._db.execute("PRAGMA journal_mode=WAL")
@@ -240,7 +241,7 @@ def _locked(path: Path) -> int:
     except OSError as error:
         raise DocumentFileError(f"cannot open {path}: {error}") from error
     try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        system.lock(fd)
     except BlockingIOError:
         os.close(fd)
         raise DocumentFileBusy(

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.system import thread_ms
 from dwcp.wire.codes import Code
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
@@ -48,7 +49,6 @@ from dwcp_replica.consensus.effects import Submit
 from dwcp_replica.consensus.log.shares import Shares, shares_of
 from dwcp_replica.node.clients.pending_pulls import PendingPulls
 from dwcp_replica.node.clients.read_queue import ReadQueue, read_query
-from dwcp_replica.node.clients.thread_time import thread_ms
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.engine.signatures import SignatureFinder, SignatureGate
 from dwcp_replica.node.hooks import ReplyHook

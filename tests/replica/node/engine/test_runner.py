@@ -15,20 +15,22 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from dwcp import system
 from dwcp.wire.envelope import Reply
 from dwcp_replica.durable import DiskFailure
 from dwcp_replica.node.engine import log_compactor, pace, runner
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.running_replica import StateDivergedError
+from support.durable.descriptors import is_below
 from support.replica.harness import PATIENT, Place, Tasks
 from support.replica.wait import until
 
-SYNC = os.fdatasync
+SYNC = system.sync_data
 WRITE = os.write
 
 
 def _on(fd: int, place: Place) -> bool:
-    return Path(f"/proc/self/fd/{fd}").readlink().is_relative_to(place.data)
+    return is_below(fd, place.data)
 
 
 def _leaves(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
@@ -53,7 +55,7 @@ async def test_nothing_is_sent_before_it_is_durable(
                 assert release.wait(20)
             SYNC(fd)
 
-        monkeypatch.setattr(os, "fdatasync", slow)
+        monkeypatch.setattr(system, "sync_data", slow)
         before = await cluster.http.status(cluster.places[1])
         posts = [
             asyncio.create_task(cluster.http.post(primary, client.put(b"k%d" % n)))
@@ -90,7 +92,7 @@ async def test_concurrent_writes_share_a_sync(
             SYNC(fd)
 
         before = await cluster.http.metric(primary, "dwcp_executed_requests_total")
-        monkeypatch.setattr(os, "fdatasync", counted)
+        monkeypatch.setattr(system, "sync_data", counted)
         posts = [
             asyncio.create_task(cluster.http.post(primary, client.put(b"k%d" % n)))
             for n in range(64)
@@ -117,7 +119,7 @@ async def test_a_failed_sync_ends_the_process(
                 raise OSError(errno.EIO, "planted")
             SYNC(fd)
 
-        monkeypatch.setattr(os, "fdatasync", failing)
+        monkeypatch.setattr(system, "sync_data", failing)
         assert isinstance(await cluster.http.post(cluster.places[0], client.put(b"k")), Reply)
         with pytest.raises(BaseExceptionGroup) as caught:
             await asyncio.wait_for(cluster.ended(backup), 10)
@@ -203,7 +205,7 @@ async def test_the_loop_leaves_the_log_alone_while_old_segments_are_removed(
             threads.add(threading.current_thread().name.partition("_")[0])
             SYNC(fd)
 
-        monkeypatch.setattr(os, "fdatasync", noted)
+        monkeypatch.setattr(system, "sync_data", noted)
         for n in range(5):
             await cluster.http.post(cluster.places[0], client.put(b"k%d" % n))
         assert threads == {"dwcp-disk" if is_busy else threading.current_thread().name}

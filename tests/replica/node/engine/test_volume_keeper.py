@@ -136,6 +136,7 @@ def fill(directory: Path) -> Path:
     return filler
 
 
+@pytest.mark.linux
 async def test_full_disks_refuse_writes_and_recover_by_themselves(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -197,6 +198,7 @@ async def test_full_disks_refuse_writes_and_recover_by_themselves(
         assert await put(b"k", 100) == wire.PutResponse()
 
 
+@pytest.mark.linux
 async def test_a_member_whose_log_hits_a_full_disk_is_busy_until_it_has_room(
     tmp_path: Path,
 ) -> None:

@@ -1,0 +1,175 @@
+"""Everything that differs between Linux, macOS and Windows. It is not meant for applications.
+
+This module is in the client's package because all other packages may import that one. Windows runs
+only the client, so it needs only the syncs and the lock. See docs/reference/platforms.md.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import BinaryIO, Final
+
+if sys.platform == "win32":
+    import msvcrt
+with suppress(ImportError):  # Windows has neither
+    import fcntl
+    import resource
+
+IS_LINUX: Final = sys.platform == "linux"
+TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None) if IS_LINUX else None
+"""The socket option that returns Linux's statistics of a connection."""
+BLOCK_S_MAX: Final = 0.2 if sys.platform == "win32" else None
+"""How long to wait on a queue at a time. On Windows, Ctrl-C does not interrupt such a wait."""
+
+_EPHEMERAL_DEFAULT: Final = 32_768  # macOS begins higher
+_MACOS_OPEN_MAX: Final = 10_240
+_SCHEDULER: Final = Path("/proc/thread-self/schedstat")
+
+
+# --- files ---------------------------------------------------------------------------------------
+
+
+def sync_file(fd: int) -> None:
+    """Make a file's content and metadata survive a power failure. Raises OSError."""
+    if sys.platform == "darwin":
+        try:
+            fcntl.fcntl(fd, fcntl.F_FULLFSYNC)  # fsync leaves the data in the drive's cache
+        except OSError as error:
+            # Network shares may have only fsync. After any other error, a second sync could
+            # succeed without the data.
+            if error.errno != errno.ENOTSUP:
+                raise
+            os.fsync(fd)
+    else:
+        os.fsync(fd)
+
+
+def sync_data(fd: int) -> None:
+    """Like `sync_file`, but the file's times may be lost. Raises OSError."""
+    if sys.platform == "linux":
+        os.fdatasync(fd)
+    else:
+        sync_file(fd)
+
+
+def sync_names(directory: Path) -> None:
+    """Make changes to the names in a directory durable. Raises OSError.
+
+    Does nothing on Windows, where Python cannot open a directory.
+    """
+    if sys.platform != "win32":
+        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            sync_file(fd)
+        finally:
+            os.close(fd)
+
+
+def lock(fd: int, *, wait: bool = False) -> None:
+    """Lock a file until it is closed, or the process ends.
+
+    Without `wait`, raises BlockingIOError if the file is locked already, even by this process.
+    """
+    if sys.platform == "win32":
+        assert not wait, "only servers wait for a lock"
+        try:
+            msvcrt.locking(fd, msvcrt.LK_NBLCK, 1)
+        except PermissionError:
+            raise BlockingIOError(errno.EAGAIN, "the file is locked") from None
+    else:
+        fcntl.flock(fd, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def allocate(file: BinaryIO, size_bytes: int) -> None:
+    """Let an empty file take this much space on the disk. Raises OSError."""
+    if sys.platform == "linux":
+        os.posix_fallocate(file.fileno(), 0, size_bytes)
+    else:
+        file.write(bytes(size_bytes))
+
+
+if sys.platform != "win32":
+
+    def raise_file_limit(wanted: int) -> int:
+        """Try to allow this many open files. Returns how many of them are allowed."""
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if hard != resource.RLIM_INFINITY:
+            wanted = min(wanted, hard)
+        if soft == resource.RLIM_INFINITY or soft >= wanted:
+            return wanted
+        for limit in (wanted, _MACOS_OPEN_MAX):  # macOS reports no hard limit, but can have one
+            if soft < limit <= wanted:
+                with suppress(OSError, ValueError):
+                    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+                    return limit
+        return soft
+
+
+# --- the machine and its processes ---------------------------------------------------------------
+
+
+def boot_id() -> str:
+    """The kernel's identifier for the current boot of the machine. Raises OSError.
+
+    The log uses it to tell an unfinished write from a lost one, so it must be exact. The time of
+    the boot would not do: it changes when the clock is set.
+    """
+    if IS_LINUX:
+        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    return _sysctl("kern.bootsessionuuid").rstrip(b"\0").decode("ascii")
+
+
+def boot_start(pid: int) -> str:
+    """The id of this boot, and when the process started. Empty if unknown.
+
+    Unlike psutil's start time, it stays the same when the clock is set.
+    """
+    try:
+        if IS_LINUX:
+            after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+            start = int(after_name[19])  # starttime, see proc_pid_stat(5)
+        else:  # struct kinfo_proc begins with the seconds and microseconds of p_starttime
+            start = int.from_bytes(_sysctl("kern.proc.pid", pid)[:12], sys.byteorder)
+        return f"{boot_id()}/{start}"
+    except OSError:
+        return ""
+
+
+def ephemeral_start() -> int:
+    """A port below which the kernel hands none to outgoing connections."""
+    try:
+        return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_bytes().split()[0])
+    except (OSError, ValueError, IndexError):
+        return _EPHEMERAL_DEFAULT
+
+
+def thread_ms() -> float:
+    """The time that this thread has run so far, and on Linux also waited for a processor."""
+    try:
+        waited_ns = int(_SCHEDULER.read_bytes().split()[1])
+    except OSError:
+        waited_ns = 0
+    return (time.thread_time_ns() + waited_ns) / 1e6
+
+
+def _sysctl(name: str, *arguments: int) -> bytes:
+    """Read a value of macOS's kernel, see sysctl(3). Raises OSError, also if it is empty."""
+    from ctypes import CDLL, c_int, c_size_t, create_string_buffer, pointer
+
+    libc = CDLL(None)
+    numbers, count = (c_int * 12)(), c_size_t(12)  # CTL_MAXNAME
+    if libc.sysctlnametomib(name.encode(), numbers, pointer(count)):
+        raise OSError(f"the kernel has no {name}: use Linux or macOS")
+    length = count.value + len(arguments)
+    numbers[count.value : length] = list(arguments)
+    value, size = create_string_buffer(4096), c_size_t(4096)
+    failed = libc.sysctl(numbers, length, value, pointer(size), None, c_size_t(0))
+    if failed or not any(value.raw):
+        raise OSError(f"cannot read {name} from the kernel")
+    return value.raw[: size.value]
