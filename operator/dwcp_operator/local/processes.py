@@ -49,7 +49,17 @@ def member_command(layout: Layout, cluster: ClusterFile, member: MemberPorts) ->
 def runs_on(command_line: list[str], volume: Path) -> bool:
     """True when this command line runs a replica on this volume."""
     pairs = list(itertools.pairwise(command_line))
-    return ("-m", REPLICA_MODULE) in pairs and ("--data", str(volume)) in pairs
+    return ("-m", REPLICA_MODULE) in pairs and any(
+        flag == "--data" and _is_same(Path(value), volume) for flag, value in pairs
+    )
+
+
+def _is_same(named: Path, volume: Path) -> bool:
+    """A directory can have several names: on macOS, /tmp is a link, and case does not matter."""
+    try:
+        return named == volume or (named.is_absolute() and named.samefile(volume))
+    except OSError:
+        return False
 
 
 def find_members(layout: Layout, names: Iterable[str]) -> dict[str, psutil.Process]:

@@ -40,6 +40,15 @@ def test_a_member_is_identified_by_its_command_line(
     assert runs_on(command_line, VOLUME) is expected
 
 
+def test_a_member_is_found_under_another_name_of_its_volume(tmp_path: Path) -> None:
+    (tmp_path / "volume").mkdir()
+    (tmp_path / "link").symlink_to("volume")
+    command = ["python", "-m", "dwcp_replica", "--data"]
+    assert runs_on([*command, str(tmp_path / "link")], tmp_path / "volume")
+    assert runs_on([*command, str(tmp_path / "volume")], tmp_path / "link")
+    assert not runs_on([*command, "."], Path.cwd()), "its working directory may be another one"
+
+
 def start(tmp_path: Path, code: str) -> MemberProcess:
     command = [sys.executable, "-c", code]
     return MemberProcess.start(command, tmp_path / "logs" / "m.log", allow_strategies=False)
