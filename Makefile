@@ -1,6 +1,8 @@
 # `make` alone lists the targets.
 SHELL := /bin/bash
-PYTHON ?= python3
+# The first Python that is new enough. On a Mac, python3 is often too old.
+IS_NEW_ENOUGH := -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
+PYTHON ?= $(shell for p in python3 python3.{14,13,12,11} python3; do $$p $(IS_NEW_ENOUGH) && break; done; echo $$p)
 BIN := .venv/bin
 PIP := $(BIN)/pip --quiet --disable-pip-version-check
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header --upgrade
@@ -24,21 +26,26 @@ help: ## list the targets
 setup: .venv/.installed ## create .venv and install DWCP into it
 setup-dev: .venv/.installed-dev ## like setup, plus the test tools
 
-.venv/bin/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "DWCP needs Python 3.11 or newer: make PYTHON=python3.12 setup")'
-	@$(PYTHON) -m venv .venv || { echo "python3-venv is missing: apt-get install python3-venv"; exit 1; }
+# The target is pip, because an attempt that fails leaves .venv/bin/python behind.
+.venv/bin/pip:
+	@$(PYTHON) $(IS_NEW_ENOUGH) || { echo "DWCP needs Python 3.11 or newer. Install it, or name it: make PYTHON=/path/to/python3 setup"; exit 1; }
+	@$(PYTHON) -m venv --clear .venv || { echo "cannot create .venv. On Debian and Ubuntu, run: apt-get install python3-venv"; exit 1; }
 
-.venv/.installed: .venv/bin/python requirements.txt requirements-build.txt pyproject.toml simulator/pyproject.toml
+# site-packages is listed to bring back the locked versions after `uv run` has installed others.
+INSTALL_INPUTS := .venv/bin/pip requirements-build.txt pyproject.toml simulator/pyproject.toml
+INSTALL_INPUTS += $(if $(wildcard .venv/bin/pip),$(wildcard .venv/lib/*/site-packages))
+
+.venv/.installed: $(INSTALL_INPUTS) requirements.txt
 	@echo "installing DWCP into .venv"
 	@tools/install.sh -r requirements.txt -r requirements-build.txt
 	@touch $@
 
-.venv/.installed-dev: .venv/bin/python requirements-dev.txt requirements-build.txt pyproject.toml simulator/pyproject.toml
+.venv/.installed-dev: $(INSTALL_INPUTS) requirements-dev.txt
 	@echo "installing DWCP and the test tools into .venv"
 	@tools/install.sh -r requirements-dev.txt -r requirements-build.txt
 	@touch .venv/.installed $@
 
-lock: .venv/bin/python ## update the locked requirements
+lock: .venv/bin/pip ## update the locked requirements
 	@$(PIP) install --require-hashes -r requirements-install.txt
 	@$(LOCK) pyproject.toml -o requirements.txt
 	@$(LOCK) pyproject.toml --group dev -o requirements-dev.txt

@@ -5,6 +5,8 @@
 # if that configuration names an index or a proxy, or if uv fails. Both check the same hashes.
 set -euo pipefail
 pip=(.venv/bin/pip --quiet --disable-pip-version-check install)
+uv=(.venv/bin/uv --quiet pip install --python .venv/bin/python)
+ours=(--no-build-isolation --no-deps --editable . --editable ./simulator)
 
 with_uv() {
     local config cert
@@ -12,11 +14,13 @@ with_uv() {
     ! grep -qE '^[^=]*(index|proxy)' <<<"$config" || return
     cert=$(sed -nE "s/^[^=]*\.cert='(.*)'$/\1/p" <<<"$config" | head -n 1)
     "${pip[@]}" --require-hashes --only-binary :all: -r requirements-install.txt || return
-    .venv/bin/uv --quiet pip install --python .venv/bin/python --system-certs \
-        ${cert:+--cert "$cert"} --require-hashes "$@"
+    "${uv[@]}" --system-certs ${cert:+--cert "$cert"} --require-hashes "$@" || return
+    "${uv[@]}" "${ours[@]}"
 }
 
-with_uv "$@" || "${pip[@]}" --require-hashes --no-compile "$@"
-"${pip[@]}" --no-build-isolation --no-deps --editable . --editable simulator
+if ! with_uv "$@"; then
+    "${pip[@]}" --require-hashes --no-compile "$@"
+    "${pip[@]}" "${ours[@]}"
+fi
 # Compile only the modules that a cluster imports. Python compiles the others at their first use.
 .venv/bin/python -c 'import dwcp_gateway.http.server, dwcp_operator.local.control, dwcp_replica.__main__'
