@@ -18,7 +18,9 @@ from support.faults import FaultHandler, faults_in
 from support.peers.build import ensure
 from support.sandbox.shell import SandboxError
 
-CONFORMANCE = Path(__file__).resolve().parents[2] / "shared" / "conformance"
+TESTS = Path(__file__).resolve().parent
+CONFORMANCE = TESTS.parents[1] / "shared" / "conformance"
+DEFAULT_SELECTION = "not (programs or kube or e2e or long or lint or slow)"
 
 os.environ.setdefault("DWCP_GATEWAY", "off")  # test clusters would share one port
 
@@ -34,6 +36,13 @@ settings.load_profile("dwcp")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="rewrite the expected traces")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Run the tests of `make test`, unless the command names markers or a part of the tests."""
+    named = {Path(argument).resolve() for argument in config.args}
+    if not config.option.markexpr and named <= {TESTS, TESTS.parent}:
+        config.option.markexpr = DEFAULT_SELECTION
 
 
 @pytest.hookimpl(wrapper=True)

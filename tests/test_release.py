@@ -45,7 +45,8 @@ def test_the_bill_of_materials_lists_what_users_run() -> None:
     materials = release.bill_of_materials("1", [("tar", "1.35+dfsg")])
     urls = {c["name"]: c["purl"] for c in materials["components"]}
     assert urls["tar"] == "pkg:deb/debian/tar@1.35%2Bdfsg"
-    assert urls["click"] == f"pkg:pypi/click@{version('click')}"
+    locked = (release.ROOT / "requirements.txt").read_text().partition("\nclick==")[2].split()[0]
+    assert urls["click"] == f"pkg:pypi/click@{locked}"
     assert urls["preact"].startswith("pkg:npm/preact@")
     assert not {"pytest", "esbuild"} & urls.keys()
 
