@@ -40,7 +40,7 @@ NOT_RUN = {
         "kubectl apply -f dwcp-operator",  # kube/install/test_one_command.py applies this file
     ],
     "tutorial/kubernetes.md": ["alias kubectl", "kubectl delete dwcp/"],  # after `make kube-demo`
-    "how-to/kubectl-plugin.md": ["pipx install"],  # needs a release
+    "how-to/kubectl-plugin.md": ["pipx install"],  # it changes the home directory
     "how-to/backup.md": ["export AWS_ACCESS", "export AWS_ENDPOINT"],  # the test sets its own
     "how-to/systemd.md": ["python3 -m venv", "ln", "useradd", "cp"],  # they change the machine
     "how-to/gateway.md": [

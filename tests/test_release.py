@@ -72,8 +72,9 @@ def files_of(wheel: Path) -> set[str]:
 @pytest.mark.lint
 def test_the_wheel_contains_every_package_except_the_simulator(tmp_path: Path) -> None:
     files = files_of(release.build_wheel(tmp_path))
-    assert files == packaged_files(*SHIPPED)
-    assert {"dwcp/py.typed", "dwcp_console/static/index.html"} <= files
+    client = {f"dwcp_bundled/{name}" for name in packaged_files("client")}
+    assert files == {*packaged_files(*SHIPPED - {"client"}), *client, "dwcp_bundled.pth"}
+    assert {"dwcp_bundled/dwcp/py.typed", "dwcp_console/static/index.html"} <= files
 
 
 @pytest.mark.lint
@@ -88,12 +89,39 @@ def run_in(folder: Path, *command: str | Path) -> str:
     return subprocess.check_output(command, cwd=folder, env=environment, text=True)
 
 
+def pip(venv: Path, *arguments: str | Path) -> None:
+    run_in(venv.parent, sys.executable, "-m", "pip", "--python", venv / "bin/python", *arguments)
+
+
 def install(venv: Path, *requirements: str | Path) -> Path:
     """Create an empty environment, install into it, and return the folder of its programs."""
     run_in(venv.parent, sys.executable, "-m", "venv", "--without-pip", venv)
-    pip = (sys.executable, "-m", "pip", "--python", venv / "bin" / "python")
-    run_in(venv.parent, *pip, "install", "--no-compile", *requirements)
+    pip(venv, "install", "--no-compile", *requirements)
     return venv / "bin"
+
+
+@pytest.fixture(scope="module")
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    build = partial(release.build_wheel, tmp_path_factory.mktemp("wheels"))
+    return {"dwcp": build(), "dwcp-client": build(release.CLIENT)}
+
+
+@pytest.mark.slow
+def test_either_wheel_can_be_uninstalled(wheels: dict[str, Path], tmp_path: Path) -> None:
+    venv = install(tmp_path / "venv", "--no-deps", *wheels.values()).parent
+    for name, wheel in wheels.items():
+        pip(venv, "uninstall", "--yes", name)
+        run_in(tmp_path, venv / "bin/python", "-c", "import dwcp; assert 'Client' in dir(dwcp)")
+        pip(venv, "install", "--no-compile", "--no-deps", wheel)
+
+
+@pytest.mark.slow
+def test_a_client_of_another_version_is_refused(wheels: dict[str, Path], tmp_path: Path) -> None:
+    dwcp = install(tmp_path / "venv", "--no-deps", *wheels.values()) / "dwcp"
+    (metadata,) = tmp_path.glob("venv/lib/*/site-packages/dwcp_client-*/METADATA")
+    metadata.write_text("Metadata-Version: 2.1\nName: dwcp-client\nVersion: 0.0.1\n")
+    done = subprocess.run([dwcp, "status"], capture_output=True, text=True, check=False)
+    assert "dwcp-client 0.0.1. Run `pip uninstall dwcp-client`" in done.stderr
 
 
 class Installed(NamedTuple):

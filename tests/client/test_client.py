@@ -377,7 +377,7 @@ async def test_without_opentelemetry_a_traced_client_works_and_names_the_extra(
     monkeypatch.delitem(sys.modules, "dwcp._tracing.client_spans", raising=False)
     async with client_of(loopback) as client:
         assert (await client.put("a", "1")).revision == 2
-    assert "pip install 'dwcp-client[tracing]'" in caplog.text
+    assert "pip install opentelemetry-exporter-otlp-proto-http" in caplog.text
 
 
 def test_a_binary_key_file_is_reported_as_not_a_key(tmp_path: Path) -> None:

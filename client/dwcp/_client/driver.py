@@ -120,7 +120,9 @@ class Driver:
         try:
             from dwcp._tracing.client_spans import ClientSpans
         except ImportError as error:  # the program can run without traces
-            _log.warning("tracing is off (%s): pip install 'dwcp-client[tracing]'", error)
+            _log.warning(
+                "tracing is off (%s): pip install opentelemetry-exporter-otlp-proto-http", error
+            )
             return None
         return ClientSpans(self._core, self._connections)
 

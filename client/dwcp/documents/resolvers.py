@@ -51,7 +51,7 @@ def cel_resolver(name: str, expression: str, steps_max: int = STEPS_MAX) -> Cust
 
         from dwcp.documents._metered_cel import Expression
     except ImportError:
-        raise ResolverError("CEL is not installed: pip install 'dwcp-client[cel]'") from None
+        raise ResolverError("CEL is not installed: pip install cel-python") from None
     if len(expression.encode()) > EXPRESSION_BYTES_MAX:
         raise ResolverError(f"a CEL expression has at most {EXPRESSION_BYTES_MAX} bytes")
     try:

@@ -166,5 +166,5 @@ def test_without_the_package_the_message_says_what_to_install(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(__import__("sys").modules, "celpy", None)
-    with pytest.raises(ResolverError, match=r"pip install 'dwcp-client\[cel\]'"):
+    with pytest.raises(ResolverError, match="pip install cel-python"):
         cel_resolver("any", "values[0]")
