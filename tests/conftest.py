@@ -4,6 +4,8 @@ import gc
 import logging
 import os
 import signal
+import sys
+import warnings
 from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
@@ -54,6 +56,19 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         collect_rarely()
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Free what a failed test left open, or the ResourceWarnings would fail some later test."""
+    failures = item.session.testsfailed
+    result = yield
+    if item.session.testsfailed > failures:
+        with warnings.catch_warnings(action="ignore"):
+            for name in ("last_exc", "last_value", "last_traceback"):  # kept for debuggers
+                vars(sys).pop(name, None)
+            gc.collect()
+    return result
 
 
 @pytest.fixture(autouse=True)
