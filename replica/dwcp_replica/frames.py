@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from struct import pack
 from typing import Final
 
@@ -209,9 +208,7 @@ class FrameSocket(asyncio.Protocol):
         if not self._transport.is_closing():
             self._send_close(code.to_bytes(2, "big") + reason)
             self._begin(_drop)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await asyncio.wait((self._ended,))
+            await asyncio.wait((self._ended,), timeout=timeout_s)
         self._transport.close()
 
     def abort(self) -> None:

@@ -10,8 +10,10 @@ from weakref import WeakSet
 import aiohttp
 from aiohttp.abc import AbstractResolver
 from aiohttp.client_proto import ResponseHandler
+from aiohttp.http import HttpProcessingError
 
 from dwcp._net.resolve import resolve
+from dwcp._net.transports import abort_transport
 
 SLICE_BYTES: Final = 8192
 WEBSOCKET_BYTES_MAX: Final = 1024
@@ -56,7 +58,7 @@ class Connector(aiohttp.TCPConnector):
     async def close(self, **options: Any) -> None:
         """Abort all connections, including those that are closing."""
         while self.connected:
-            self.connected.pop().abort_transport()
+            abort_transport(self.connected.pop().kept_transport)
         await super().close(**options)
 
 
@@ -69,7 +71,7 @@ class _Handler(ResponseHandler):
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
-        self.abort_transport = transport.abort  # `close` resets `self.transport`
+        self.kept_transport = transport  # `close` resets `self.transport`
         self._connector.connected.add(self)
         if self._connector.closed:
             transport.abort()
@@ -100,6 +102,10 @@ class _LimitedHandler(_Handler):
                     self._end()
             if not self._is_ended:
                 super().data_received(part)
+                # aiohttp has closed the transport if it could not parse this, and would close it
+                # again. After that, asyncio can no longer abort TLS.
+                if isinstance(self.exception(), HttpProcessingError):
+                    self._end()
 
     def set_response_params(self, **options: Any) -> None:
         self._is_asked = True
@@ -116,7 +122,7 @@ class _LimitedHandler(_Handler):
         self._is_ended = True
         self.force_close()
         if self.transport is not None:
-            self.transport.abort()
+            abort_transport(self.transport)
 
 
 def open_session(connector: Connector | None = None, **options: Any) -> aiohttp.ClientSession:

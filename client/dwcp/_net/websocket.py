@@ -23,6 +23,7 @@ from websockets.protocol import State
 from websockets.uri import parse_uri
 
 from dwcp._net.resolve import resolve
+from dwcp._net.transports import abort_transport
 
 CONNECT_S_MAX: Final = 10.0
 CLOSE_S_MAX: Final = 1.0
@@ -117,7 +118,7 @@ class WebSocket(asyncio.Protocol):
             await loop.create_connection(lambda: self, *address, ssl=tls, server_hostname=name)
         except BaseException:
             if self._transport is not None:
-                self._transport.abort()  # TLS would wait for the replica to close its side
+                abort_transport(self._transport)  # TLS would wait for the replica to close its side
             self._transport = None  # uvloop won't call `connection_lost`
             raise
 
@@ -192,7 +193,7 @@ class WebSocket(asyncio.Protocol):
                         await self._lost.wait()
         finally:  # also if the client is closed during this wait
             if self._transport is not None:
-                self._transport.abort()
+                abort_transport(self._transport)
                 await self._lost.wait()
 
     def _send_heartbeat(self) -> None:

@@ -18,6 +18,7 @@ from urllib.parse import unquote, urlsplit
 from google.protobuf.message import Message
 
 from dwcp import errors
+from dwcp._net.transports import abort_transport
 from dwcp.wire.codes import Code
 from dwcp_gateway.grpc import http2
 from dwcp_gateway.grpc.http2 import Connection, Stream, frame
@@ -115,7 +116,7 @@ class ClientConnection(Connection):
     def abort(self) -> None:
         """Close at once. TLS would wait for the server to close its side."""
         if self._is_connected:
-            self.transport.abort()
+            abort_transport(self.transport)
 
     @property
     def usable(self) -> bool:

@@ -14,7 +14,7 @@ import aiohttp
 import psutil
 import pytest
 
-from dwcp._net.http import open_session
+from dwcp._net.http import SLICE_BYTES, open_session
 from dwcp._net.websocket import WebSocket
 from dwcp_gateway.migrate.channel import Channel
 from dwcp_runtime import self_signed
@@ -65,6 +65,13 @@ async def session_closed_while_connecting(url: str) -> None:
         await request
 
 
+async def malformed_answer(url: str) -> None:
+    """aiohttp closes the transport for each slice that it cannot parse."""
+    async with open_session() as http:
+        with pytest.raises(aiohttp.ClientError):
+            await http.get(url, ssl=False)
+
+
 async def cancelled_websocket(url: str) -> None:
     await WebSocket.connect(url, 1, certificate=b"", authority=cancelling())
 
@@ -87,6 +94,7 @@ async def closed_channel(url: str) -> None:
         cancelled_handshake,
         wrong_certificate,
         session_closed_while_connecting,
+        malformed_answer,
         cancelled_websocket,
         cancelled_channel,
         closed_channel,
@@ -107,6 +115,9 @@ def test_no_socket_stays_open(
         peer = tls.wrap_socket(server.accept()[0], server_side=True, do_handshake_on_connect=False)
         with suppress(OSError):
             peer.do_handshake()
+            if case is malformed_answer:
+                peer.recv(SLICE_BYTES)
+                peer.sendall(b"?\r\n" * SLICE_BYTES)
         return peer
 
     async def connect() -> None:
