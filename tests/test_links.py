@@ -5,27 +5,19 @@ from __future__ import annotations
 import ast
 import io
 import re
-import subprocess
 import tokenize
 from functools import cache
 from pathlib import Path
 
 import pytest
 
+from support.repository import tracked
+
 pytestmark = pytest.mark.lint
 
 ROOT = Path(__file__).resolve().parent.parent
-TRACKED = [
-    ROOT / line
-    for line in subprocess.run(
-        ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=True,
-    ).stdout.splitlines()
-    if (ROOT / line).is_file()
-]
+# `make test` imports this file too, also in a copy without .git.
+TRACKED = tracked() if (ROOT / ".git").exists() else []
 PAGES = [path for path in TRACKED if path.suffix == ".md"]
 MODULES = [path for path in TRACKED if path.suffix == ".py" and ".md" in path.read_text()]
 
@@ -80,6 +72,10 @@ def defined_in(module: Path) -> frozenset[str]:
             names.add(node.name)
             names |= {f"{node.name}.{one.name}" for one in node.body if isinstance(one, kinds)}
     return frozenset(names)
+
+
+def test_git_lists_the_files() -> None:
+    assert TRACKED, "these checks need a git checkout"
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda p: str(p.relative_to(ROOT)))

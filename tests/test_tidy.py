@@ -15,6 +15,8 @@ from pathlib import Path
 import grimp
 import pytest
 
+from support.repository import tracked
+
 pytestmark = pytest.mark.lint
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -30,18 +32,6 @@ FOLDER_MODULES_MAX = 20
 def functions(path: Path) -> list[ast.FunctionDef | ast.AsyncFunctionDef]:
     tree = ast.parse(path.read_text())
     return [n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef)]
-
-
-def tracked() -> list[Path]:
-    listed = subprocess.run(
-        ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    paths = (ROOT / line for line in listed.stdout.splitlines())
-    return [path for path in paths if path.is_file()]
 
 
 def test_no_module_is_too_long() -> None:
