@@ -110,6 +110,15 @@ def no_leaks_from_closed_servers() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session")
+def tmp_path_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[pytest.TempPathFactory]:
+    """Put a space and an accent into the name of every temporary folder, as users do."""
+    mktemp = tmp_path_factory.mktemp
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tmp_path_factory, "mktemp", lambda name, **how: mktemp(f"{name} é", **how))
+        yield tmp_path_factory
+
+
 @pytest.fixture
 def rewrite(request: pytest.FixtureRequest) -> bool:
     return bool(request.config.getoption("--rewrite"))

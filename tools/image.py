@@ -92,7 +92,10 @@ def _unpack_wheels(machine: str, wheel: Path, venv: Path) -> None:
     next(library.glob("dwcp-*/direct_url.json")).unlink()  # names a folder on this machine
     (library / "bin").rename(venv / "bin")
     for script in (venv / "bin").iterdir():
-        script.write_text("#!/opt/dwcp/bin/python\n" + script.read_text().partition("\n")[2])
+        # If the path of our Python has a space, pip starts it with three lines of shell.
+        text = script.read_text()
+        code = text.split("\n", 3 if text.startswith("#!/bin/sh") else 1)[-1]
+        script.write_text(f"#!/opt/dwcp/bin/python\n{code}")
     run(*install, "--require-hashes", "--requirement=requirements.txt")
     shutil.rmtree(library / "bin")
     for name in ("python", "python3"):

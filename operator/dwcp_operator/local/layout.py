@@ -310,7 +310,7 @@ def _make(layout: Layout, wanted: DWCPCluster) -> None:
     source = wanted.spec.restore
     if source is not None:
         path, origin = check_backup(source, wanted.spec)
-        replace_file(layout.backup, str(path).encode())
+        replace_file(layout.backup, bytes(path))
         replace_file(layout.origin, msgspec.msgpack.encode(origin))
     else:  # an interrupted start with another manifest may have left them
         layout.backup.unlink(missing_ok=True)

@@ -321,7 +321,7 @@ class LocalPlatform:
         if self._layout.token(name).exists():
             command += ["--token-file", str(self._layout.token(name))]
         if self._layout.backup.exists() and name not in self._joining:
-            command += ["--restore", self._layout.backup.read_text()]
+            command += ["--restore", os.fsdecode(self._layout.backup.read_bytes())]
         strategy = self._strategy(name)
         command += [] if strategy is None else ["--test-strategy", strategy]
         lies = strategy is not None

@@ -15,6 +15,7 @@ from pydantic import (
     ConfigDict,
     Field,
     ValidationInfo,
+    field_validator,
     model_validator,
 )
 
@@ -150,7 +151,6 @@ class BackupSource(BackupStore):
         Annotated[
             str,
             Field(min_length=1, max_length=512, json_schema_extra={"pattern": rules.FILE_PATTERN}),
-            checked(rules.file_problem),
         ]
         | None
     ) = None
@@ -165,6 +165,14 @@ class BackupSource(BackupStore):
     accepted_loss: Annotated[str, Field(max_length=1024)] = ""
     """If the old cluster has permanently lost its quorum, describe the data loss that you accept.
     The new cluster's genesis records this text."""
+
+    @field_validator("file")
+    @classmethod
+    def _stays_in_its_store(cls, file: str | None, info: ValidationInfo) -> str | None:
+        # Without a store, this is a file on the user's own machine, which can have any name.
+        if file is not None and (info.data.get("claim") or info.data.get("s3")):
+            refuse(rules.file_problem(file))
+        return file
 
     @model_validator(mode="after")
     def _names_a_backup(self) -> Self:

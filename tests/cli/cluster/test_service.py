@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -20,7 +22,9 @@ UNIT = QUICKSTART.with_name("dwcp.service")
 
 
 def unit_in(home: Path) -> str:
-    return UNIT.read_text().replace("/opt/dwcp", sys.prefix).replace("/var/lib/dwcp", str(home))
+    own = {"/opt/dwcp": sys.prefix, "/var/lib/dwcp": home}
+    paths = rf"({'|'.join(own)})(\S*)"
+    return re.sub(paths, lambda path: f'"{own[path[1]]}{path[2]}"', UNIT.read_text())
 
 
 @pytest.mark.e2e
@@ -39,7 +43,7 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
 def test_an_upgrade_lets_the_service_start_the_new_supervisor(tmp_path: Path) -> None:
     unit, local = ConfigParser(), Local(tmp_path / ".dwcp")
     unit.read_string(unit_in(tmp_path))
-    command = ["env", unit["Service"]["Environment"], *unit["Service"]["ExecStart"].split()]
+    command = ["env", unit["Service"]["Environment"], *shlex.split(unit["Service"]["ExecStart"])]
     started = [subprocess.Popen([*command, "--create"])]
     try:
         local.wait("it is founded", (local.root / "genesis.msgpack").exists, 90)

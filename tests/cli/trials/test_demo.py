@@ -88,5 +88,5 @@ def test_a_failing_demo_says_how_to_repeat_it_and_ends_with_the_reason(tmp_path:
     done = run_demo(temporary, "--file", str(manifest))
     assert done.returncode == 1
     assert "spec.replicas=5 is not 3f+1: use 4 or 7" in done.stderr.splitlines()[-1]
-    assert f"Repeat it: dwcp demo --file {manifest}" in done.stderr
+    assert f"Repeat it: dwcp demo --file '{manifest}'" in done.stderr
     assert list(temporary.iterdir()) == []

@@ -164,7 +164,7 @@ def test_top_shows_the_speed_and_events(admin: User, cluster: Cluster) -> None:
 
 
 def test_a_report_contains_no_secret(admin: User, cluster: Cluster, tmp_path: Path) -> None:
-    admin.run(f"report demo --to {tmp_path}/r.tar.gz")
+    admin.run(f"report demo --to '{tmp_path}/r.tar.gz'")
     with tarfile.open(tmp_path / "r.tar.gz") as archive:
         files = {Path(one.name).name: archive.extractfile(one).read() for one in archive}
     for name in ("resource.json", "objects.txt", "pods.json", "members.log"):

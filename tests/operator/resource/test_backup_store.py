@@ -10,6 +10,7 @@ from pydantic import ValidationError
 
 from dwcp_operator.resource import crds
 from dwcp_operator.resource.backups import BackupSpec
+from dwcp_operator.resource.cluster import BackupSource
 from support.kube.subjects import subject
 
 S3 = {"s3": {"url": "s3://backups/demo", "secretName": "s3"}}
@@ -37,6 +38,15 @@ def test_exactly_one_store_is_named() -> None:
         else:
             with pytest.raises(ValidationError, match="either claim"):
                 BackupSpec.model_validate(spec)
+
+
+@pytest.mark.parametrize("file", ["/My Projects/café #1/100%?[a]", "../a", "$(SECRET)"])
+def test_only_a_local_backup_can_have_any_path(file: str) -> None:
+    source = {"file": file, "genesisHash": "0" * 64}
+    assert BackupSource.model_validate(source).file == file
+    for store in (S3, CLAIM):
+        with pytest.raises(ValidationError, match="is not a path"):
+            BackupSource.model_validate(source | store)
 
 
 def test_log_retention_restarts_members_with_the_option() -> None:
