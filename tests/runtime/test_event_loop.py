@@ -35,6 +35,7 @@ def test_a_reset_before_the_handshake_leaves_nothing_to_close() -> None:
     assert not keeps_a_closed_descriptor(EventLoop)
 
 
+@pytest.mark.lint  # about the locked version: `uv run` may install a newer one
 def test_uvloop_still_needs_the_workaround() -> None:
     assert keeps_a_closed_descriptor(uvloop.new_event_loop), "remove create_connection"
 

@@ -34,6 +34,13 @@ def test_a_program_name_with_brackets_is_parsed_from_stat() -> None:
     assert processes.parse_stat(f"12 (a) R (b) {' '.join(fields)}") == ("S", 98765)
 
 
+needs_recent_libc = pytest.mark.skipif(
+    not hasattr(os, "pidfd_open"),
+    reason="this Python was built for an old C library, and cannot run the sandbox",
+)
+
+
+@needs_recent_libc
 def test_process_is_known_by_its_start_time() -> None:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as child:
         ticks = processes.start_time(child.pid)
@@ -59,6 +66,7 @@ def test_this_process_has_a_start_time_and_an_ended_one_has_none() -> None:
     assert processes.start_time(child.pid) is None
 
 
+@needs_recent_libc
 def test_a_background_process_inherits_no_open_file(tmp_path: Path) -> None:
     log = tmp_path / "log"
     with (tmp_path / "lock").open("w") as lock:

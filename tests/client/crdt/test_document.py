@@ -166,7 +166,12 @@ class TestRefused:
         assert_refused(replica, bad, "edit")
 
     def test_a_value_nested_too_deeply_is_refused(self) -> None:
-        for depth, reason in ((40, "edit"), (5000, "malformed")):
+        try:  # newer Pythons can decode this depth
+            msgspec.msgpack.decode(b"\x91" * 5000 + b"\x4d")
+            deep_reason = "edit"
+        except RecursionError:
+            deep_reason = "malformed"
+        for depth, reason in ((40, "edit"), (5000, deep_reason)):
             data = msgspec.msgpack.encode(
                 OperationBody("notes", 0, 1, 1, 0, (), (), 0, 0, b"", (Assign(("a",), "lww", 77),))
             )

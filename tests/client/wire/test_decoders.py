@@ -19,7 +19,7 @@ def test_garbage_raises_only_decode_error(decode, data: bytes) -> None:  # type:
 
 def test_deep_nesting_in_an_unknown_field_raises_decode_error() -> None:
     """Unknown trailing fields are skipped, to a depth that must not matter."""
-    deep = b"\x91" * 100_000 + b"\xc0"
+    deep = b"\x91" * 10_000_000 + b"\xc0"  # Python 3.14 goes on until the stack is full
     body = b"\x95\x01\x01\x00\x90" + deep
     with pytest.raises(msgspec.DecodeError):
         decode_body(body)
