@@ -71,7 +71,7 @@ check: setup-dev ## the tests of `make test` that start no cluster of processes
 	@$(OFFLINE) $(PYTEST) -m "$(PLAIN) and not slow and not processes"
 
 test: setup-dev ## every feature once, also on real processes; needs no root
-	@$(OFFLINE) $(PYTEST) -m "$(PLAIN) and not slow"
+	@$(OFFLINE) $(PYTEST)
 
 planted: setup-dev ## plant known bugs, and check that each one is caught
 	@$(OFFLINE) $(PYTEST) -m planted
