@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
@@ -23,6 +24,25 @@ def decoder_of(shape: Any) -> Callable[[bytes], Any]:
     for text that isn't UTF-8. Callers can treat both like any other malformed message.
     """
     return _guarded(lambda: msgspec.msgpack.Decoder(shape).decode, "MessagePack")
+
+
+def canonical_decoder_of(shape: Any) -> Callable[[bytes], Any]:
+    """Like `decoder_of`, but accept only the bytes that encoding the value would produce.
+
+    Use it for bytes on which members must agree. Other decoders skip unknown fields, as deeply
+    nested as the stack allows. That depends on the caller and on the version of Python, so one
+    member could accept what another refuses. Unknown fields could also hide megabytes of padding.
+    """
+    decode = decoder_of(shape)
+
+    def decode_canonical(data: bytes) -> Any:
+        value = decode(data)
+        with suppress(RecursionError):
+            if msgspec.msgpack.encode(value) == data:
+                return value
+        raise msgspec.DecodeError("not canonical: write exactly its fields, in their shortest form")
+
+    return decode_canonical
 
 
 def json_decoder_of(shape: Any) -> Callable[[bytes], Any]:

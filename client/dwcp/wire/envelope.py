@@ -14,7 +14,7 @@ from typing import Annotated, Final, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.members.switch import Switch
 from dwcp.wire.operations import Operation, Result
 from dwcp.wire.signing import (
@@ -144,9 +144,9 @@ class Rejected(Struct, frozen=True, array_like=True, tag="rejected"):
 
 
 _Refusal = TypeVar("_Refusal", Busy, Rejected)
-_decode_batch: Callable[[bytes], Batch] = decoder_of(Batch)
+_decode_batch: Callable[[bytes], Batch] = canonical_decoder_of(Batch)
 _decode_batch_cached = lru_cache(maxsize=8)(_decode_batch)
-_decode_body: Callable[[bytes], EnvelopeBody] = decoder_of(EnvelopeBody)
+_decode_body: Callable[[bytes], EnvelopeBody] = canonical_decoder_of(EnvelopeBody)
 _decode_results: Callable[[bytes], tuple[Result, ...]] = decoder_of(tuple[Result, ...])
 
 

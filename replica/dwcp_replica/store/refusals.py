@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-import msgspec
 from msgspec import Struct
 
 from dwcp.wire.codes import ANSWER_DROPPED, Code
-from dwcp.wire.envelope import Envelope, EnvelopeBody
+from dwcp.wire.envelope import EnvelopeBody
 from dwcp.wire.operations import (
     MEMBER_KINDS,
     CloseSession,
@@ -61,12 +60,8 @@ def executed_too_large(size: int) -> Failure:
     )
 
 
-def check_shape(envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
+def check_shape(body: EnvelopeBody) -> Refusal | None:
     """Check the session, the sequence number and the combination of operations."""
-    # Decoders skip unknown fields, up to a depth that differs between Python versions. One member
-    # could otherwise execute an envelope that another refuses.
-    if msgspec.msgpack.encode(body) != envelope.body:
-        return malformed()
     kinds = set(map(type, body.operations))
     opens = OpenSession in kinds
     if body.session == 0:

@@ -313,7 +313,7 @@ class Store:
         """
         if not self._keys.access.knows(envelope.client):
             return self.members.check(envelope, body)
-        return self._check_size(envelope, body) or check_shape(envelope, body)
+        return self._check_size(envelope, body) or check_shape(body)
 
     def digest(self) -> bytes:
         """The digest of the replicated state.

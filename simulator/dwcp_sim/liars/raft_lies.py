@@ -276,7 +276,7 @@ class UnelectedLeader(Liar):
             stamp_ms = decode_batch(self._top.body).stamp_ms
         except msgspec.DecodeError:
             return  # another liar sent this entry
-        batch = decode_batch(msgspec.msgpack.encode((stamp_ms, ())))
+        batch = Batch(stamp_ms, ())
         like = msgspec.structs.replace(below, term=term)
         first = self.entry(like, batch, below.index + 1, below.hash())
         votes = tuple(VoteSig(m, self.random_bytes(64)) for m in range(self.n))

@@ -2,11 +2,19 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Callable
 
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import decode_batch, decode_body, decode_results
+from dwcp.wire.envelope import (
+    Batch,
+    Envelope,
+    EnvelopeBody,
+    decode_batch,
+    decode_body,
+    decode_results,
+)
 from dwcp.wire.members.peer import decode_message
 
 
@@ -17,12 +25,22 @@ def test_garbage_raises_only_decode_error(decode, data: bytes) -> None:  # type:
         decode(data)
 
 
-def test_deep_nesting_in_an_unknown_field_raises_decode_error() -> None:
-    """Unknown trailing fields are skipped, to a depth that must not matter."""
-    deep = b"\x91" * 10_000_000 + b"\xc0"  # Python 3.14 goes on until the stack is full
-    body = b"\x95\x01\x01\x00\x90" + deep
+@pytest.mark.parametrize("depth", [0, 900, 2000, 100_000])
+@pytest.mark.parametrize(
+    ("decode", "value"),
+    [
+        (decode_body, EnvelopeBody(1, 1, 0, ())),
+        (decode_batch, Batch(0, (Envelope(bytes(32), b"request", bytes(64)),))),
+    ],
+)
+def test_agreed_bytes_with_an_unknown_field_are_refused_at_any_depth(
+    decode: Callable[[bytes], object], value: object, depth: int
+) -> None:
+    """Each version of Python can skip another depth, and members would disagree."""
+    data = msgspec.msgpack.encode(value)
+    assert decode(data) == value
     with pytest.raises(msgspec.DecodeError):
-        decode_body(body)
+        decode(bytes([data[0] + 1]) + data[1:] + b"\x91" * depth + b"\xc0")
 
 
 FIRST_USE = """

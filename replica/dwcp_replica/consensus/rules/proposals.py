@@ -124,8 +124,6 @@ def acceptable(core: Core, entry: Entry) -> LogEntry | str:
         batch = decode_batch(entry.body)
     except msgspec.DecodeError:
         return "body"
-    if is_padded(batch, entry.body):
-        return "body"
     # Sessions expire by the agreed time. A lying leader must not turn it back, nor move it far
     # ahead and end them all. So each backup compares it with its own clock (Castro and Liskov 1999,
     # §4.6).
@@ -209,17 +207,7 @@ def first_entry(tip: Point, first: Entry) -> LogEntry | str:
     # This entry does not pass through `acceptable`, so requests in it would go unchecked.
     if batch.envelopes or batch.switch is not None:
         return "not-empty"
-    return "body" if is_padded(batch, first.body) else LogEntry.decoded(first, batch)
-
-
-def is_padded(batch: Batch, body: bytes) -> bool:
-    """True if the body of an entry without requests contains more than its batch.
-
-    Decoders ignore additional fields. Each SEAL contains the SWITCH that ended the epoch, and a
-    proposal for the next record contains a quorum of SEALs. With megabytes of padding in each, the
-    proposal would not fit into a message, and the epoch would never end.
-    """
-    return not batch.envelopes and msgspec.msgpack.encode(batch) != body
+    return LogEntry.decoded(first, batch)
 
 
 def stamp_follows(core: Core, before_ms: int, first: LogEntry) -> bool:
@@ -244,8 +232,6 @@ def checked(core: Core, entry: Entry, stamp_ms: int) -> LogEntry | None:
     try:
         batch = decode_batch(entry.body)
     except msgspec.DecodeError:
-        return None
-    if is_padded(batch, entry.body):
         return None
     # There is no check against an old time, because the entry may be old and final.
     latest_ms = core.clock.ms + INHERITED_MS
