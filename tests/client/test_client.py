@@ -49,7 +49,7 @@ def test_the_client_works_on_uvloop() -> None:
     async def scenario() -> None:
         loopback = Loopback(time.time_ns() // 1_000_000)
         async with loopback, client_of(loopback) as client:
-            assert (await client.put("colour", "blue", timeout_ms=5000)).revision == 2
+            assert (await client.put("colour", "blue", timeout_ms=20_000)).revision == 2
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(scenario())

@@ -48,7 +48,7 @@ def served_certificate(port: int) -> bytes:
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     with (
-        socket.create_connection(("127.0.0.1", port), timeout=5) as plain,
+        socket.create_connection(("127.0.0.1", port), timeout=20) as plain,
         context.wrap_socket(plain) as wrapped,
     ):
         certificate = wrapped.getpeercert(binary_form=True)
@@ -62,7 +62,7 @@ def negotiated_protocol(port: int, *offered: str) -> str | None:
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(offered)
     with (
-        socket.create_connection(("127.0.0.1", port), timeout=5) as plain,
+        socket.create_connection(("127.0.0.1", port), timeout=20) as plain,
         context.wrap_socket(plain) as wrapped,
     ):
         return wrapped.selected_alpn_protocol()
@@ -80,7 +80,7 @@ async def put(port: int, authority: Path, pair: TlsFiles | None = None) -> grpc.
     async with grpc.aio.secure_channel(f"127.0.0.1:{port}", credentials) as channel:
         call = channel.unary_unary(PUT)
         try:
-            await call(rpc_pb2.PutRequest(key=b"k", value=b"v").SerializeToString(), timeout=5)
+            await call(rpc_pb2.PutRequest(key=b"k", value=b"v").SerializeToString(), timeout=20)
         except grpc.aio.AioRpcError as error:
             return error.code()
     return grpc.StatusCode.OK

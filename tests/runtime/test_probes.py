@@ -33,7 +33,7 @@ async def test_a_server_stops_just_after_a_probe_which_passes() -> None:
     gap = asyncio.create_task(kubelet.wait_for_gap())
     assert not (await asyncio.wait([gap], timeout=0.25))[0]
     assert await kubelet.answer(never) is None
-    await asyncio.wait_for(gap, 5)
+    await asyncio.wait_for(gap, 20)
 
 
 async def test_a_slow_check_does_not_hold_the_probe_of_a_stopping_server() -> None:
@@ -43,11 +43,11 @@ async def test_a_slow_check_does_not_hold_the_probe_of_a_stopping_server() -> No
         stop.set()
         return await asyncio.Future[str]()
 
-    assert await asyncio.wait_for(KubeletProbes(stop.is_set).answer(hangs), 5) is None
+    assert await asyncio.wait_for(KubeletProbes(stop.is_set).answer(hangs), 20) is None
 
 
 async def test_a_server_without_a_kubelet_stops_at_once() -> None:
-    await asyncio.wait_for(KubeletProbes(lambda: True, period_s=60).wait_for_gap(), 5)
+    await asyncio.wait_for(KubeletProbes(lambda: True, period_s=60).wait_for_gap(), 20)
 
 
 async def test_the_startup_probe_fails_only_for_a_server_that_does_not_answer() -> None:

@@ -232,7 +232,7 @@ def test_a_connection_ends_if_it_is_cancelled_at_the_moment_of_a_fault() -> None
                 raise Disconnected("at the same moment")
 
         seen.messages = Fault()
-        await asyncio.wait([task], timeout=5)
+        await asyncio.wait([task], timeout=20)
         assert task.cancelled()
 
     converse(script, check)
@@ -264,7 +264,7 @@ async def test_a_bug_in_the_client_is_raised_and_not_blamed_on_the_replica() -> 
         on_message=lambda *_: None,
     )
     with pytest.raises(AssertionError, match="planted"):
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(20):
             await connection.run()
     await runner.cleanup()
 

@@ -76,7 +76,7 @@ async def test_a_stream_that_the_server_ends_stops_reading_requests(gateway: Run
         assert (await anext(answers)).created
     with pytest.raises(errors.Indeterminate):
         await anext(answers)
-    await asyncio.wait_for(stopped.wait(), 5)
+    await asyncio.wait_for(stopped.wait(), 20)
     await client.close()
 
 

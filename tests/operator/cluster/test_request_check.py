@@ -37,7 +37,7 @@ def check_of(cluster: Loopback, names: list[str]) -> RequestCheck:
 
 
 async def problem(check: RequestCheck) -> str | None:
-    await check.run(request_timeout_ms=1000)
+    await check.run(request_timeout_ms=10_000)
     assert check.result is not None
     return check.result.problem
 

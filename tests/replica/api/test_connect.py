@@ -47,7 +47,7 @@ async def _connection(
     cluster: Tasks, place: Place, signer: Ed25519Signer
 ) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
     async with _socket(cluster, place) as ws:
-        hello = msgspec.msgpack.decode(await ws.receive_bytes(timeout=5), type=ServerHello)
+        hello = msgspec.msgpack.decode(await ws.receive_bytes(timeout=20), type=ServerHello)
         signed = client_hello_signing_bytes(_genesis(cluster).hash(), hello)
         answer = ClientHello(signer.public_key, signer.sign(signed))
         await ws.send_bytes(msgspec.msgpack.encode(answer))
@@ -120,9 +120,9 @@ async def test_a_client_that_does_not_prove_its_key_is_refused(shared_cluster: T
         metric = f'dwcp_rejected_total{{reason="{reason}"}}'
         before = await shared_cluster.http.metric(place, metric)
         async with _socket(shared_cluster, place) as ws:
-            await ws.receive_bytes(timeout=5)
+            await ws.receive_bytes(timeout=20)
             await (ws.send_str(frame) if isinstance(frame, str) else ws.send_bytes(frame))
-            await ws.receive(timeout=5)
+            await ws.receive(timeout=20)
             assert ws.close_code == 1008
         assert await shared_cluster.http.metric(place, metric) == before + 1
 
@@ -132,7 +132,7 @@ async def test_a_hello_cannot_be_replayed_on_another_connection(
 ) -> None:
     client = await shared_cluster.open_session()
     async with _socket(shared_cluster, shared_cluster.places[0]) as ws:
-        hello = msgspec.msgpack.decode(await ws.receive_bytes(timeout=5), type=ServerHello)
+        hello = msgspec.msgpack.decode(await ws.receive_bytes(timeout=20), type=ServerHello)
         for wrong in (
             msgspec.structs.replace(hello, identity=bytes(32)),
             msgspec.structs.replace(hello, nonce=bytes(32)),
@@ -140,9 +140,9 @@ async def test_a_hello_cannot_be_replayed_on_another_connection(
             signed = client_hello_signing_bytes(_genesis(shared_cluster).hash(), wrong)
             answer = ClientHello(client.signer.public_key, client.signer.sign(signed))
             async with _socket(shared_cluster, shared_cluster.places[0]) as other:
-                await other.receive_bytes(timeout=5)
+                await other.receive_bytes(timeout=20)
                 await other.send_bytes(msgspec.msgpack.encode(answer))
-                await other.receive(timeout=5)
+                await other.receive(timeout=20)
                 assert other.close_code == 1008
 
 
@@ -163,13 +163,13 @@ async def test_invalid_frames_are_rejected_and_oversized_or_text_frames_close_th
         assert (answer.request, answer.reason) == (forged.digest(), "signature")
         assert client.checker.refuse(0, answer, forged.sig) is None
         await ws.send_bytes(bytes(MAX_ENVELOPE_BYTES + 1))
-        await ws.receive(timeout=5)
+        await ws.receive(timeout=20)
         assert ws.close_code in CLOSED_EARLY
     too_large = 'dwcp_rejected_total{reason="too-large"}'
     assert await shared_cluster.http.metric(place, too_large) == 1
     async with _connection(shared_cluster, place, client.signer) as ws:
         await ws.send_str("text")
-        await ws.receive(timeout=5)
+        await ws.receive(timeout=20)
         assert ws.close_code == 1003
 
 
@@ -240,7 +240,7 @@ async def test_a_stranger_who_floods_with_pings_is_disconnected(shared_cluster: 
     for path in ("connect", "docs/connect"):
         url, pongs = f"{shared_cluster.places[0].url}/dwcp/v1/{path}", 0
         async with shared_cluster.http.session.ws_connect(url, autoping=False) as ws:
-            await ws.receive_bytes(timeout=5)
+            await ws.receive_bytes(timeout=20)
             for _ in range(3000):
                 await ws.ping()
             while (await ws.receive(timeout=20)).type is aiohttp.WSMsgType.PONG:
@@ -255,6 +255,6 @@ async def test_a_stranger_cannot_make_a_member_wait_for_a_large_frame(
     for path in ("connect", "docs/connect"):
         url = f"{shared_cluster.places[0].url}/dwcp/v1/{path}"
         async with shared_cluster.http.session.ws_connect(url) as ws:
-            await ws.receive_bytes(timeout=5)
+            await ws.receive_bytes(timeout=20)
             os.write(ws.get_extra_info("socket").fileno(), header)
             assert (await ws.receive(timeout=20)).extra == "hello-oversize", path

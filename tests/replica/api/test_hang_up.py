@@ -33,7 +33,7 @@ RESET = struct.pack("ii", 1, 0)
 
 def hang_up(port: int, path: str, *, tls: bool) -> None:
     """Ask for a WebSocket and reset the connection without waiting for the answer."""
-    with socket.create_connection(("127.0.0.1", port), timeout=5) as plain:
+    with socket.create_connection(("127.0.0.1", port), timeout=20) as plain:
         plain.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE

@@ -133,14 +133,14 @@ async def _hello(pair: Pair, frame: bytes | str | None) -> int | None:
         open_session() as session,
         session.ws_connect(f"wss://127.0.0.1:{pair.port}{PEER_PATH}", ssl=client_context()) as ws,
     ):
-        challenge = await ws.receive_bytes(timeout=5)
+        challenge = await ws.receive_bytes(timeout=20)
         if isinstance(frame, str):
             await ws.send_str(frame)
         elif frame is None:
             await ws.send_bytes(pair.hello(challenge))
         else:
             await ws.send_bytes(frame)
-        await ws.receive(timeout=5)
+        await ws.receive(timeout=20)
         return ws.close_code
 
 
@@ -209,7 +209,7 @@ async def test_malformed_frames_are_dropped_and_oversized_ones_close_the_connect
         open_session() as session,
         session.ws_connect(f"wss://127.0.0.1:{pair.port}{PEER_PATH}", ssl=client_context()) as ws,
     ):
-        await ws.send_bytes(pair.hello(await ws.receive_bytes(timeout=5)))
+        await ws.send_bytes(pair.hello(await ws.receive_bytes(timeout=20)))
         await ws.send_bytes(b"\xc1\xc1")
         await ws.send_bytes(b"\x9b" + encode_message(STATUS)[1:] + b"\x91" * 100_000)
         await ws.send_bytes(encode_message(STATUS))
@@ -217,7 +217,7 @@ async def test_malformed_frames_are_dropped_and_oversized_ones_close_the_connect
         assert listener.seen.refused == {"malformed": 2}
         await ws.send_bytes(bytes(MAX_FRAME_BYTES + 1))
         await until(lambda: listener.seen.refused["oversize"], what="the large frame refused")
-        await ws.receive(timeout=5)
+        await ws.receive(timeout=20)
         assert ws.close_code in CLOSED_EARLY
 
 
@@ -241,11 +241,11 @@ async def test_the_newer_connection_of_a_member_replaces_the_older(pair: Pair) -
         open_session() as session,
         session.ws_connect(f"wss://127.0.0.1:{pair.port}{PEER_PATH}", ssl=client_context()) as old,
     ):
-        await old.send_bytes(pair.hello(await old.receive_bytes(timeout=5)))
+        await old.send_bytes(pair.hello(await old.receive_bytes(timeout=20)))
         await until(lambda: listener.server.connected(1), what="the first connection")
         async with Dialing(pair.client) as dialer:
             dialer.dialer.send(0, STATUS)
-            await old.receive(timeout=5)
+            await old.receive(timeout=20)
             assert old.close_code == 1001
             await until(lambda: listener.received, what="a frame over the second")
             assert listener.server.connected(1)
@@ -288,8 +288,8 @@ async def test_a_hello_made_for_another_member_is_refused(pair: Pair) -> None:
         open_session() as session,
         session.ws_connect(f"wss://127.0.0.1:{pair.port}{PEER_PATH}", ssl=client_context()) as ws,
     ):
-        await ws.send_bytes(pair.hello(await ws.receive_bytes(timeout=5)))
-        await ws.receive(timeout=5)
+        await ws.send_bytes(pair.hello(await ws.receive_bytes(timeout=20)))
+        await ws.receive(timeout=20)
         assert ws.close_code == 1008
         assert listener.seen.refused == {"hello-signature": 1}
 

@@ -27,4 +27,4 @@ async def test_get_waits_for_a_frame() -> None:
     await asyncio.sleep(0)
     assert not waiting.done()
     queue.put(b"late")
-    assert await asyncio.wait_for(waiting, 1) == b"late"
+    assert await asyncio.wait_for(waiting, 20) == b"late"

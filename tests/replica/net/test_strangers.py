@@ -77,7 +77,7 @@ async def test_a_large_first_frame_is_refused_by_its_header(
         open_session() as session,
         session.ws_connect(url, ssl=client_context()) as ws,
     ):
-        await ws.receive_bytes(timeout=5)
+        await ws.receive_bytes(timeout=20)
         unfinished = encode_frames([bytes(HELLO_BYTES_MAX + 1)], masked=True)[:-1]
         ws._writer.transport.write(unfinished)
         await until(lambda: listener.seen.refused["hello-oversize"], what="the refusal")

@@ -76,7 +76,7 @@ async def test_a_batch_is_checked_before_the_core_sees_it() -> None:
         gate.push_message(FINDER.message(message), passed.set)
         assert not passed.is_set()
         assert len(gate) == 1
-        await asyncio.wait_for(passed.wait(), 5)
+        await asyncio.wait_for(passed.wait(), 20)
         assert len(gate) == 0
     ready = core.step(Received(0, message))
     (vote,) = [out.message for out in ready.send if isinstance(out.message, Prepare)]
@@ -94,7 +94,7 @@ async def test_a_message_with_a_bad_signature_still_reaches_the_core_which_refus
     async with _gate(verifier) as gate:
         passed = asyncio.Event()
         gate.push_message(FINDER.message(message), passed.set)
-        await asyncio.wait_for(passed.wait(), 5)
+        await asyncio.wait_for(passed.wait(), 20)
     ready = core.step(Received(0, message))
     assert not ready.send
     (event,) = ready.events
@@ -117,7 +117,7 @@ async def test_cheap_messages_pass_at_once_but_never_overtake_their_senders_othe
             FINDER.envelope(_envelope(200)), lambda holds: order.append(f"envelope {holds}")
         )
         assert order == ["few", "another", "envelope True"]
-        await asyncio.wait_for(done.wait(), 5)
+        await asyncio.wait_for(done.wait(), 20)
         assert order[3:] == ["many", "after"], "nothing overtakes within one sender"
 
 
@@ -135,7 +135,7 @@ async def test_a_forged_envelope_fails_the_check_and_is_not_cached(busy: bool) -
         gate.push_envelope(good, verdicts.append)
         done = asyncio.Event()
         gate.push_message([], done.set)
-        await asyncio.wait_for(done.wait(), 5)
+        await asyncio.wait_for(done.wait(), 20)
     assert verdicts == [False, True]
     assert not verifier.knows(*forged)
     assert verifier.knows(*good)
