@@ -32,6 +32,7 @@ from dwcp.wire.operations import (
 from support.client.loopback import Loopback, altered
 from support.client.members import Members, results, signer
 from support.replica.wait import until
+from support.speed import assert_fast
 
 QUICK_RETRIES = Limits(retry_ms=200)
 
@@ -98,8 +99,9 @@ async def test_a_member_is_reached_after_its_dns_name_gets_a_new_address(
     async with loopback, client_of(loopback) as client:
         await until(lambda: asked, what="a look at the old address")
         place[0] = "127.0.0.1"
-        async with asyncio.timeout(5.0):
-            await client.put("colour", "blue")
+        moved_s = time.monotonic()
+        await client.put("colour", "blue")
+        assert_fast(time.monotonic() - moved_s, 5, "seconds until the new address is used")
 
 
 async def test_a_refused_call_raises_but_execute_returns_failures(client: Client) -> None:
@@ -157,7 +159,9 @@ async def test_a_primary_that_ignores_a_request_delays_it_by_one_retry(
     loopback.nodes[0].deaf = True
     started = time.monotonic()
     await client.put("a", "2")
-    assert 0.15 < time.monotonic() - started < 5
+    took_s = time.monotonic() - started
+    assert took_s > 0.15
+    assert_fast(took_s, 5, "seconds for a write with one retry")
 
 
 @pytest.mark.slow

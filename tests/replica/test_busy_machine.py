@@ -14,6 +14,7 @@ from dwcp.client import Client
 from dwcp.wire.records import ModePolicy, Parameters, Protocol
 from support.cli.full_load import FullLoad, busy_processors
 from support.replica.harness import Http, Operator, Processes
+from support.speed import assert_fast
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -67,4 +68,4 @@ async def test_a_busy_leader_stays_and_a_dead_one_is_replaced(
             assert await http.metric(follower, name) == status["leaderChanges"][reason] > 0
             assert '"leader-changed"' in processes.log(follower).read_text()
         tell(f"busy machine, {protocol}: {pause_s:.1f} s without a primary")
-        assert pause_s < PAUSE_S_MAX
+        assert_fast(pause_s, PAUSE_S_MAX, "seconds without a primary")

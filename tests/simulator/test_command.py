@@ -10,6 +10,7 @@ from click.testing import CliRunner, Result
 from dwcp_sim.bugs.bug_hunt import planted
 from dwcp_sim.bugs.planted_bugs import PLANTED
 from dwcp_sim.command import sim
+from support.speed import assert_fast
 
 
 def run(*words: str) -> Result:
@@ -94,7 +95,8 @@ def test_a_campaign_stops_at_its_time_limit() -> None:
     summary = json.loads(result.stdout)
     assert summary["violations"] == 0
     assert summary["runs"] >= 1
-    assert 1 <= summary["seconds"] < 10
+    assert summary["seconds"] >= 1
+    assert_fast(summary["seconds"], 10, "seconds for a campaign of one second")
     assert summary["first_seed"] == 50
 
 

@@ -13,6 +13,7 @@ from dwcp.client import Client
 from support.cli.local import MANIFEST, Local
 from support.cli.steady import REST_S, Steady
 from support.replica.wait import until
+from support.speed import assert_fast
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(120)]
 
@@ -46,7 +47,8 @@ async def under_load(cluster: Local) -> None:
         await load.end()
         assert not load.errors
         assert await load.lost_and_repeated() == (0, 0)
-        assert load.pause_s(load.answers[0], load.answers[-1]) < PAUSE_S_MAX
+        pause_s = load.pause_s(load.answers[0], load.answers[-1])
+        assert_fast(pause_s, PAUSE_S_MAX, "seconds without an answer")
 
 
 @pytest.mark.parametrize("number", [0, 2], ids=["follower", "next leader"])
@@ -80,6 +82,6 @@ async def one_hung(cluster: Local) -> None:
             pause_s = load.pause_s(began_s, time.monotonic())
             print(f"to {mode}: {pause_s:.2f} s without an answer")
             assert client.record.epoch > epoch
-            assert pause_s < HUNG_PAUSE_S_MAX
+            assert_fast(pause_s, HUNG_PAUSE_S_MAX, "seconds without an answer")
         await load.end()
         assert await load.lost_and_repeated() == (0, 0)

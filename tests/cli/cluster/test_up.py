@@ -30,6 +30,7 @@ from dwcp_operator.local.layout import open_layout, prepare
 from dwcp_operator.local.ports import is_free
 from support.cli.local import MANIFEST, Local, left_running
 from support.replica.ports import free_port
+from support.speed import assert_fast
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -94,7 +95,7 @@ def test_down_and_up_again_keeps_the_data(shared: Local, tmp_path: Path) -> None
     began = time.monotonic()
     try:
         stopped = shared.here("down")
-        assert time.monotonic() - began < 30, "bounded, on a busy machine too"
+        assert_fast(time.monotonic() - began, 30, "seconds for `dwcp down`")
         assert len(pids) == 4
         assert all(f"(pid {pid}) stopped" in stopped for pid in pids)
         assert not any(alive(pid) for pid in pids)

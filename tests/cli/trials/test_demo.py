@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from support.cli.local import left_running
+from support.speed import assert_fast
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
 
@@ -62,8 +63,7 @@ def test_the_demo_passes_its_checks_and_leaves_nothing_behind(tmp_path: Path, pr
     began = time.monotonic()
     done = run_demo(tmp_path, program=program)
     assert done.returncode == 0, done.stdout + done.stderr
-    if program == SLOW_TO_RECONNECT:  # `make test` must pass on a busy machine
-        assert time.monotonic() - began < 60
+    assert_fast(time.monotonic() - began, 60, "seconds for the demo")
     for shown in (
         "leader killed",
         "leader change",
