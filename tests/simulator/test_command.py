@@ -12,6 +12,9 @@ from dwcp_sim.bugs.planted_bugs import PLANTED
 from dwcp_sim.command import sim
 from support.speed import assert_fast
 
+ONE_RUN = ("--seconds", "0")
+ALL_SEEDS = ("--seconds", "1h")
+
 
 def run(*words: str) -> Result:
     return CliRunner().invoke(sim, list(words))
@@ -103,7 +106,7 @@ def test_a_campaign_stops_at_its_time_limit() -> None:
 @pytest.mark.slow
 def test_a_failing_campaign_prints_the_replay_command() -> None:
     with planted(PLANTED["commit-without-prepared"]):
-        result = run("campaign", "--seconds", "0.1", "--seed", "5", "-o", "json")  # fails at once
+        result = run("campaign", *ONE_RUN, "--seed", "5", "-o", "json")
         again = run(*replay_line(result))
     assert result.exit_code == again.exit_code == 1
     summary = json.loads(result.stdout)
@@ -112,7 +115,7 @@ def test_a_failing_campaign_prints_the_replay_command() -> None:
 
 @pytest.mark.slow
 def test_short_runs_have_one_fault_and_can_be_replayed() -> None:
-    result = run("campaign", "--seconds", "0.1", "--seed", "20", "--short", "-o", "json")
+    result = run("campaign", *ONE_RUN, "--seed", "20", "--short", "-o", "json")
     summary = json.loads(result.stdout)
     assert result.exit_code == 0
     assert (
@@ -120,7 +123,7 @@ def test_short_runs_have_one_fault_and_can_be_replayed() -> None:
     )
     assert summary["by_liar"] == {}
     with planted(PLANTED["skipped-fsync"]):
-        result = run("campaign", "--seconds", "1", "--seed", "20", "--short", "-o", "json")
+        result = run("campaign", *ONE_RUN, "--seed", "20", "--short", "-o", "json")
         assert result.exit_code == 1
         assert "--replicas 4 --protocol pbft --faults 0 --liars none" in result.stderr
         assert run(*replay_line(result)).exit_code == 1
@@ -130,7 +133,9 @@ def test_short_runs_have_one_fault_and_can_be_replayed() -> None:
 
 
 def test_planted_bugs_are_listed_with_how_they_were_caught() -> None:
-    result = run("planted", "--only", "quorum-2f", "--only", "skipped-fsync", "-o", "json")
+    result = run(
+        "planted", *ALL_SEEDS, "--only", "quorum-2f", "--only", "skipped-fsync", "-o", "json"
+    )
     assert result.exit_code == 0
     bugs = json.loads(result.stdout)
     assert [bug["name"] for bug in bugs] == ["quorum-2f", "skipped-fsync"]
@@ -149,7 +154,7 @@ def test_a_bug_that_is_not_caught_fails_the_command(monkeypatch: pytest.MonkeyPa
         "quorum-2f",
         type(harmless)(harmless.name, harmless.description, lambda _: None, harmless.setting, 2),
     )
-    result = run("planted", "--only", "quorum-2f")
+    result = run("planted", *ALL_SEEDS, "--only", "quorum-2f")
     assert result.exit_code == 1
     assert "NOT CAUGHT" in result.stdout
 

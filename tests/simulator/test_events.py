@@ -44,7 +44,7 @@ def test_a_long_campaign_fails_when_an_event_never_happened(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(events, "RUNS_MIN", 1)
-    result = CliRunner().invoke(sim, ["campaign", "--seconds", "0.1", "--seed", "50"])
+    result = CliRunner().invoke(sim, ["campaign", "--seconds", "0", "--seed", "50"])
     assert result.exit_code == 1
     assert "never happened in 1 runs: " in result.stderr
 
