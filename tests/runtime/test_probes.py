@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer as Server
 
-from dwcp_runtime import startup_probe
+from dwcp_runtime import readiness, startup_probe
 from dwcp_runtime.readiness import KubeletProbes
 
 
@@ -21,13 +22,16 @@ async def test_a_probe_waits_for_a_server_that_is_about_to_be_ready() -> None:
     async def soon() -> str | None:
         return reasons.pop()
 
-    assert await KubeletProbes(lambda: False).answer(soon) is None
+    assert await KubeletProbes(lambda: False, patience_s=3600).answer(soon) is None
     assert await KubeletProbes(lambda: False, patience_s=0).answer(never) == "no quorum"
 
 
-async def test_a_server_stops_just_after_a_probe_which_passes() -> None:
+async def test_a_server_stops_just_after_a_probe_which_passes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(readiness, "FRESH_SHARE", 0)  # the first probe is too old at once
     stop = asyncio.Event()
-    kubelet = KubeletProbes(stop.is_set, period_s=1, patience_s=0.3)
+    kubelet = KubeletProbes(stop.is_set, period_s=3600, patience_s=0)
     await kubelet.answer(never)
     stop.set()
     gap = asyncio.create_task(kubelet.wait_for_gap())

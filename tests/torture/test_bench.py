@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import time
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -60,6 +61,8 @@ async def test_errors_after_the_end_of_the_run_are_counted(monkeypatch: pytest.M
         async with Client.connect(members.genesis, members.client, limits=limits) as client:
             await client.put("warm", "up")
             load = Benchmark("write", 4, 8, 0.1, 0.0, 5, serializable=False)
+            # The time is up at the first error, however late the clients start.
+            monkeypatch.setattr(bench, "time", SimpleNamespace(perf_counter=load.errors.total))
             for node in loopback.nodes:
                 node.alter = partial(last_reply, node)
             await load.run(client)

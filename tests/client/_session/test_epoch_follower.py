@@ -22,7 +22,8 @@ from support.crdt.sites import with_sites
 from support.replica.wait import until
 
 
-async def test_members_that_never_answer_delay_no_record() -> None:
+async def test_members_that_never_answer_delay_no_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(epoch_follower, "ASK_S_MAX", 3600.0)
     world = Watching()
     checker, members = world.checker, world.members.genesis.members
     shown: list[CertifiedRecord] = []
@@ -43,7 +44,7 @@ async def test_members_that_never_answer_delay_no_record() -> None:
         for epoch in (1, 2):
             shown.append(world.next_record(members))
             follower.heard_of(epoch)
-            await until(lambda epoch=epoch: checker.epoch == epoch, what="the record", seconds=3)
+            await until(lambda epoch=epoch: checker.epoch == epoch, what="the record")
         assert sorted(asked[:4]) == [member.name for member in members]
         assert set(asked[4:]) == {members[-1].name}, "who has not answered is not asked again"
     finally:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from functools import partial
 
 import pytest
 
 from dwcp import Client, errors
+from dwcp.wire.envelope import Reply
 from support.client.loopback import Loopback, altered
 
 
@@ -48,19 +51,24 @@ async def test_an_update_deletes_creates_and_keeps_leases(client: Client) -> Non
 
 
 async def test_a_write_without_an_answer_is_not_repeated(
-    client: Client, loopback: Loopback
+    client: Client, loopback: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    calls = []
+    calls, loop = [], asyncio.get_running_loop()
+
+    def lose(member: int, reply: Reply) -> Reply:
+        # The time runs out only now, so a slow machine cannot fail the read before this write.
+        monkeypatch.setattr(loop, "time", lambda: time.monotonic() + 20)
+        return altered(results=b"%d" % member)(reply)
 
     def lose_the_answers(old: dict[str, bytes]) -> dict[str, str]:
         calls.append(old)
         for node in loopback.nodes:
-            node.alter = lambda reply, me=node.me: altered(results=b"%d" % me)(reply)
+            node.alter = partial(lose, node.me)
         return count(old)
 
     await client.put("n", "0")
     with pytest.raises(errors.Indeterminate):
-        await client.update("n", lose_the_answers, timeout_ms=900)
+        await client.update("n", lose_the_answers, timeout_ms=20_000)
     assert len(calls) == 1
 
 

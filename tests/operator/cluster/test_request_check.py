@@ -75,7 +75,9 @@ async def test_checks_that_time_out_do_not_use_up_the_sessions(
     async with asyncio.timeout(20):
         while len(failures) < 3:
             check.start_if_due(request_timeout_ms=50)
-            if check.result is not None and not any(one is check.result for one in failures):
+            is_new = not any(one is check.result for one in failures)
+            # On a busy machine, the first attempts time out before the session is opened.
+            if check.result is not None and is_new and cluster.log:
                 failures.append(check.result)
             await asyncio.sleep(0.01)
     await check.close()

@@ -125,7 +125,7 @@ async def test_a_failed_attempt_is_reported_and_retried(phase: str, message: str
     async with serving() as (server, api):
         begun(server)
         server.put("dwcpbackups", backup(every="3600s"))
-        work = loop(api)
+        work, began_s = loop(api), int(time.time())  # the status has whole seconds
         await work.round()
         end(server, phase, message)
         await work.round()
@@ -135,7 +135,7 @@ async def test_a_failed_attempt_is_reported_and_retried(phase: str, message: str
         assert status(server)["failures"] == 1
         delay_s = await work.round()
         assert delay_s is not None
-        assert 5 < delay_s <= 10
+        assert began_s + 10 - time.time() <= delay_s <= 10
         status(server)["triedAt"] = "2026-01-01T00:00:00Z"
         await work.round()
         assert len(server.names("pods")) == 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import ssl
+import time
 from pathlib import Path
 
 import aiohttp
@@ -39,6 +40,7 @@ def pair(tmp_path: Path) -> Pair:
 
 async def test_messages_arrive_in_order(pair: Pair) -> None:
     async with pair.listener() as listener, Dialing(pair.client) as dialer:
+        began_s = time.monotonic()
         sent = [msgspec.structs.replace(STATUS, last=i) for i in range(500)]
         for message in sent:
             dialer.dialer.send(0, message)
@@ -46,7 +48,7 @@ async def test_messages_arrive_in_order(pair: Pair) -> None:
         assert listener.received == [(1, message) for message in sent]
         assert listener.server.connected(1)
         assert dialer.dialer.connected(0)
-        assert (listener.server.silence_ms(1) or 0) < 5000
+        assert (listener.server.silence_ms(1) or 0) <= (time.monotonic() - began_s) * 1000
         assert listener.server.silence_ms(2) is None
         assert not listener.seen.refused
 

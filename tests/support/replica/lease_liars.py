@@ -17,6 +17,7 @@ from dwcp import Client
 from dwcp.wire.envelope import Envelope, decode_body
 from dwcp.wire.members.leases import LeaseVote
 from dwcp.wire.members.peer import Forward
+from dwcp.wire.operations import LeaseGrantRequest, PutRequest
 from dwcp.wire.records import Parameters, Protocol
 from dwcp_replica.consensus.effects import Ready, Received, Submit
 from dwcp_replica.node.running_replica import RunningReplica
@@ -85,6 +86,21 @@ def _make_it_lie(liar: RunningReplica, lie: str) -> None:
         vars(liar._lease_voter)["poll"] = vote_for_all
 
 
+async def _hold_the_lock(client: Client, ttl_s: int) -> float:
+    """Attach a key to a new lease, and renew it. Return the time at which the renewal was sent."""
+    for lease_id in range(1, 6):
+        granted_s = time.monotonic()
+        await client.execute(
+            LeaseGrantRequest(ttl_s, id=lease_id), PutRequest(b"lock", b"held", lease=lease_id)
+        )
+        renewed_s = time.monotonic()
+        if (await client.lease_keep_alive(lease_id)).ttl_s == ttl_s:
+            return renewed_s
+        # A busy machine can delay the renewal until the lease has expired.
+        assert time.monotonic() - granted_s >= ttl_s, "the lease ended early"
+    raise AssertionError("every lease expired before its renewal")
+
+
 async def measure(directory: Path, protocol: Protocol, lie: str, ttl_s: int) -> Ended:
     """Renew a lease once under a lying leader, and write another key until it ends."""
     async with Tasks(directory) as cluster:
@@ -95,11 +111,8 @@ async def measure(directory: Path, protocol: Protocol, lie: str, ttl_s: int) -> 
         assert liar is not None
         assert honest is not None
         async with Client.connect(cluster.genesis.record, cluster.client) as client:
-            lease = await client.lease_grant(ttl_s)
-            await client.put("lock", "held", lease=lease.id)
+            began_s = await _hold_the_lock(client, ttl_s)
             assert liar.engine.status.primary == 0, "the liar leads"
-            began_s = time.monotonic()
-            assert (await client.lease_keep_alive(lease.id)).ttl_s == ttl_s
             if lie != "honest":
                 _make_it_lie(liar, lie)
             async with asyncio.timeout(ttl_s + 30):
