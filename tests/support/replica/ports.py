@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
 import itertools
-import os
 import secrets
 import socket
 from contextlib import suppress
@@ -13,9 +13,22 @@ FIRST: Final = 12_000
 LAST: Final = 32_000
 """Below the kernel's ephemeral port range, so that no outgoing connection takes a port between
 choosing it and binding it."""
-WORKERS: Final = 10
-SHARE: Final = (LAST - FIRST) // WORKERS
+SHARE: Final = 1000
 
+
+def _claim_range() -> int:
+    """The first port of a range for this process. The UDP port of that number serves as a lock."""
+    lock = socket.socket(type=socket.SOCK_DGRAM)
+    atexit.register(lock.close)
+    starts = range(FIRST, LAST, SHARE)
+    for start in starts:
+        with suppress(OSError):
+            lock.bind(("127.0.0.1", start))
+            return start
+    return secrets.choice(starts)  # all are taken, so share one
+
+
+_start = _claim_range()
 _next = itertools.count(secrets.randbelow(SHARE))
 
 
@@ -23,11 +36,10 @@ def free_port() -> int:
     """A port that is free right now and was not handed out recently.
 
     A test chooses all its ports before it binds the first, so random ports sometimes collided. Test
-    processes that run in parallel each have their own range.
+    processes that run in parallel each have their own range, even if they belong to different runs.
     """
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % WORKERS
     while True:
-        port = FIRST + worker * SHARE + next(_next) % SHARE
+        port = _start + next(_next) % SHARE
         with socket.socket() as s, suppress(OSError):
             s.bind(("127.0.0.1", port))
             return port
