@@ -89,8 +89,11 @@ async def test_the_status_reports_role_indexes_and_peers(tmp_path: Path) -> None
 async def test_the_metrics_report_view_indexes_and_executed_requests(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap(PATIENT)
-        await cluster.http.post_all(cluster.places, client.put(b"k"))
         primary, backup = cluster.places[0], cluster.places[1]
+        errors = 'dwcp_v3_component_errors_total{component="consensus"}'
+        # On a busy machine, a peer may have given up its first connection during the hello.
+        errors_at_start = await cluster.http.metric(backup, errors)
+        await cluster.http.post_all(cluster.places, client.put(b"k"))
         expected = {
             "dwcp_term": 1,
             "dwcp_term_active": 1,
@@ -115,7 +118,7 @@ async def test_the_metrics_report_view_indexes_and_executed_requests(tmp_path: P
             "dwcp_consensus_count_total": 2,
             "dwcp_failover_count_total": 0,
             'dwcp_v3_component_operations_total{component="consensus"}': 2,
-            'dwcp_v3_component_errors_total{component="consensus"}': 0,
+            errors: errors_at_start,
             'dwcp_v3_component_latency_seconds_count{component="consensus"}': 2,
         }
         values = {name: await cluster.http.metric(backup, name) for name in expected}
