@@ -39,6 +39,7 @@ WRITERS: Final = 4
 PACE_S: Final = 0.005
 START_S_MAX: Final = 120.0
 STEP_S_MAX: Final = 60.0
+HAND_OVERS_MAX: Final = 8
 
 T = TypeVar("T")
 
@@ -244,7 +245,7 @@ class Steps:
         async def once() -> ClusterStatus | None:
             now = await self.cluster.status()
             moved = now.term is not None and now.term > (old.term or 0)
-            return now if moved and now.leader != old.leader else None
+            return now if moved and now.leader not in (None, old.leader) else None
 
         status = await wait_for("a new term with another leader", once)
         await self._wait_for_writes(50, killed_at)
@@ -252,7 +253,7 @@ class Steps:
 
     async def kill_the_leader(self) -> str:
         """Kill the leader. Check that another member leads, and that no write is lost."""
-        old = await self.cluster.status()
+        old = await self._wait_for_leader()
         killed, at = str(old.leader), time.monotonic()
         pid = self.cluster.stop_member(killed, signal.SIGKILL)
         new = await self._wait_for_new_term(old, at)
@@ -288,24 +289,19 @@ class Steps:
 
     async def let_the_next_leader_lie(self) -> str:
         """Let the next leader lie. Check that it is convicted, and that no read is wrong."""
-        status = await self.cluster.status()
+        status = await self._wait_for_leader()
         names = [m.name for m in status.members]
-        leader = str(status.leader)
-        liar = names[(names.index(leader) + 1) % len(names)]
+        liar = names[(names.index(str(status.leader)) + 1) % len(names)]
+        reads = self.load.reads
         self.cluster.lie(liar)
-        await self._wait_for_restart(liar, self.cluster.stop_member(liar, signal.SIGTERM))
+        self.cluster.stop_member(liar, signal.SIGTERM)
         # Once it leads, the liar is replaced within seconds, maybe before the client reconnects.
         await wait_for(f"the client names {liar}", lambda: self._seen_by_client(liar))
-        before = await self.cluster.status()
-        reads, at = self.load.reads, time.monotonic()
-        pid = self.cluster.stop_member(str(before.leader), signal.SIGTERM)
-        await self._wait_for_writes(50, at)
-        pause_ms = self.load.longest_pause_ms(at)
-        self.report("hand-over", f"{before.leader} (SIGTERM) to {liar}; pause {pause_ms} ms")
+        await wait_for(f"{liar} is ready, or already replaced", self._all_ready)
+        await self._hand_over_until_convicted(liar)
         evidence = await wait_for(f"{liar} is convicted and replaced", lambda: self._evidence(liar))
-        after = await wait_for(f"{liar} no longer leads", lambda: self._led_by_another(liar))
+        after = await self._wait_for_leader(other_than=liar)
         await self._wait_for_writes(50, time.monotonic())
-        await self._wait_for_restart(str(before.leader), pid)
         checked = await self.load.check_all()
         self.report("liar leads, lies", f"{liar} is replaced; proof: {evidence}")
         where = f"epoch {after.epoch}, term {after.term}"
@@ -318,6 +314,20 @@ class Steps:
         )
         return liar
 
+    async def _hand_over_until_convicted(self, liar: str) -> None:
+        # One hand-over is usual. On a busy machine the members also replace slow leaders, so the
+        # liar may have led already, or may miss its turn.
+        for _ in range(HAND_OVERS_MAX):
+            leader = str((await self._wait_for_leader(other_than=liar)).leader)
+            if await self.cluster.proofs():
+                return
+            at = time.monotonic()
+            pid = self.cluster.stop_member(leader, signal.SIGTERM)
+            await self._wait_for_writes(50, at)
+            pause_ms = self.load.longest_pause_ms(at)
+            self.report("hand-over", f"{leader} (SIGTERM) steps down; pause {pause_ms} ms")
+            await self._wait_for_restart(leader, pid)
+
     async def _evidence(self, liar: str) -> str | None:
         """Describe the proof against the liar, once the operator has replaced it."""
         if any(member.name == liar for member in (await self.cluster.status()).members):
@@ -327,12 +337,18 @@ class Steps:
                 return f"{proof['kind']} (term {proof['term']}, index {proof['index']})"
         return None
 
+    async def _all_ready(self) -> bool | None:
+        return all(member.ready for member in (await self.cluster.status()).members) or None
+
     async def _seen_by_client(self, liar: str) -> bool | None:
         return liar in self.load.client.liars or None
 
-    async def _led_by_another(self, liar: str) -> ClusterStatus | None:
-        status = await self.cluster.status()
-        return status if status.leader not in (None, liar) else None
+    async def _wait_for_leader(self, other_than: str | None = None) -> ClusterStatus:
+        async def once() -> ClusterStatus | None:
+            status = await self.cluster.status()
+            return status if status.leader not in (None, other_than) else None
+
+        return await wait_for("an honest member leads", once)
 
 
 def run_demo(cluster: DemoCluster, file: Path, report: Callable[[str, str], None]) -> None:

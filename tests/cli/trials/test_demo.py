@@ -12,7 +12,7 @@ import pytest
 from support.cli.local import left_running
 from support.speed import assert_fast
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(330)]
 
 ROOT = Path(__file__).parents[3]
 MAIN = "from dwcp_cli import main; main()"
@@ -45,7 +45,7 @@ def run_demo(
         [sys.executable, "-c", program, "demo", *arguments],
         capture_output=True,
         text=True,
-        timeout=150,
+        timeout=300,
         check=False,
         cwd=ROOT,
         env={"TMPDIR": str(temporary), "PATH": "/usr/bin:/bin", "PYTHONUTF8": "1"},
