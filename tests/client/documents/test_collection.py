@@ -11,6 +11,7 @@ import pytest
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.crdt import Document
+from dwcp.documents._sync import synchronizer
 from dwcp.wire.documents.frontiers import Frontier, FrontierGetRequest, FrontierResponse
 from dwcp.wire.documents.strategies import DocumentSettings
 from dwcp_replica.documents import compaction
@@ -81,6 +82,36 @@ async def test_members_agree_on_a_frontier_and_new_clients_download_the_image(
             assert ann.doc("notes").view() == {"body": f"{expected['body']}later"}
 
 
+@pytest.fixture
+def patient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the log does not answer in time, a client counts as synced without the newest image."""
+    monkeypatch.setattr(synchronizer, "FOLLOW_MS", 60_000)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("patient_clients")
+async def test_a_client_is_not_synced_after_a_failed_download_of_the_image(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A download fails if the members have not computed the image yet, or have a newer one."""
+    failures = []
+
+    async def fail(*arguments: object) -> None:
+        failures.append(arguments)
+
+    async with cluster(tmp_path) as here, here.client(0) as ann:
+        mine = ann.doc("notes")
+        typed(mine, "text")
+        await mine.safe()
+        with monkeypatch.context() as patch:
+            patch.setattr(mine._owner.frontiers.fetcher, "obtain", fail)
+            await ann.set_document_settings(DocumentSettings((), 1))
+            await until(lambda: failures and not mine._is_synced(), what="it waits for the image")
+        await mine.synced()
+        assert mine.document.compactions
+
+
+@pytest.mark.usefixtures("patient_clients")
 async def test_offline_edits_below_the_frontier_merge_once(tmp_path: Path) -> None:
     """Bob edits an old version offline, and reconnects after that version was deleted."""
     (tmp_path / "replicas").mkdir()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Protocol
 
 from dwcp import errors
@@ -38,6 +39,14 @@ class Owner(Protocol):
         ...
 
 
+class Followed(Enum):
+    """How an attempt to catch up with a frontier ended."""
+
+    DONE = auto()
+    NO_LOG = auto()
+    NO_IMAGE = auto()
+
+
 @dataclass(slots=True)
 class FrontierFollower:
     """Follows frontiers for one client."""
@@ -46,12 +55,12 @@ class FrontierFollower:
     hooks: Hooks
     fetcher: ImageFetcher
 
-    async def follow(self, name: str, timeout_ms: int) -> bool:
-        """Catch up with the agreed frontier. False if it is unavailable now."""
+    async def follow(self, name: str, timeout_ms: int) -> Followed:
+        """Try to catch up with the agreed frontier."""
         try:
             _, agreed = await self.hooks.ask(FrontierGetRequest(name), FrontierResponse, timeout_ms)
         except errors.DWCPError:
-            return False
+            return Followed.NO_LOG
         frontier, document = agreed.frontier, self.owner.store.find(name)
         image = None
         if frontier is not None and image_digest(document.image or b"") == frontier.image:
@@ -59,7 +68,7 @@ class FrontierFollower:
         elif frontier is not None:
             image = await self.fetcher.obtain(self.owner.connected_members(), document, frontier)
             if image is None:
-                return False
+                return Followed.NO_IMAGE
         if image is not document.image or name in self.owner.foreign:
             self.owner.adopt(name, image)
-        return True
+        return Followed.DONE

@@ -30,7 +30,7 @@ from dwcp.crdt.resign import resign
 from dwcp.documents._sync.failures import log_failure
 from dwcp.documents._sync.fetch_image import ImageFetcher
 from dwcp.documents._sync.file import DocumentFile
-from dwcp.documents._sync.frontiers import FrontierFollower
+from dwcp.documents._sync.frontiers import Followed, FrontierFollower
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents._sync.log_route import LogRoute
 from dwcp.documents._sync.strategies import StrategyFollower
@@ -104,8 +104,8 @@ class Documents:
         self._open: set[str] = set()
         self._behind: set[str] = set()
         """The documents that may have a newer image."""
-        self._cut_off: set[str] = set()
-        """The documents whose image could not be fetched at the last try."""
+        self._cut_off: dict[str, Followed] = {}
+        """The documents whose image could not be fetched at the last try, and why."""
         self._unsaved: list[tuple[str, Operation]] = []
         self._saving: list[tuple[str, Operation]] = []
         self._waiting_for_log: Counter[str] = Counter()
@@ -219,7 +219,7 @@ class Documents:
             exchange = self.exchanges.find(member, name)
             if exchange is not None and sync.is_equal(document, exchange.state):
                 has_image = exchange.state.their_compactions <= document.compactions
-                count += has_image or name in self._cut_off
+                count += has_image or self._cut_off.get(name) is Followed.NO_LOG
         return count
 
     def is_forbidden(self, name: str) -> bool:
@@ -332,11 +332,12 @@ class Documents:
             await self.strategies.follow(FOLLOW_MS)
             for name in sorted(self._behind):
                 self._behind.discard(name)
-                if await self.frontiers.follow(name, FOLLOW_MS):
-                    self._cut_off.discard(name)
+                followed = await self.frontiers.follow(name, FOLLOW_MS)
+                if followed is Followed.DONE:
+                    self._cut_off.pop(name, None)
                 else:
                     self._behind.add(name)
-                    self._cut_off.add(name)
+                    self._cut_off[name] = followed
                     self._changed(name)
             with suppress(TimeoutError):
                 async with asyncio.timeout(FOLLOW_S):
