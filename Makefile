@@ -6,10 +6,10 @@ PYTHON ?= $(shell for p in python3 python3.{14,13,12,11} python3; do $$p $(IS_NE
 BIN := .venv/bin
 PIP := $(BIN)/pip --quiet --disable-pip-version-check
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header --upgrade
-# Each worker imports all tests, so more workers than cores take longer.
-WORKERS := logical
+# Many tests wait for timers, so one extra worker keeps the cores busy. Each imports all tests.
+WORKERS = $(shell expr $$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN) + 1)
 PLAIN := not programs and not kube and not e2e and not long and not lint
-PYTEST := $(BIN)/pytest -q -n $(WORKERS) --dist worksteal --durations=10
+PYTEST = $(BIN)/pytest -q -n $(WORKERS) --maxprocesses 8 --dist worksteal --durations=10
 # Importing aiohttp parses the system's CA file twice, in every process. Most tests don't need it.
 OFFLINE := SSL_CERT_FILE=/dev/null
 # The tests in these folders only compute: they never wait, and no result depends on the clock.
@@ -83,7 +83,7 @@ nightly: ## test-all and test-kube, with the limits on speed checked (an idle De
 	@DWCP_ASSERT_SPEED=1 $(MAKE) --no-print-directory --keep-going -j 1 WORKERS=logical test-all test-kube
 
 test-all: test ## test and lint, plus planted bugs, simulated campaigns and wide variations
-	@$(MAKE) --no-print-directory -j 2 test-waiting test-computing
+	@$(MAKE) --no-print-directory -j 2 WORKERS=logical test-waiting test-computing
 
 .PHONY: planted ci nightly test-waiting test-computing
 test-waiting: setup-dev
