@@ -61,6 +61,13 @@ kube-demo: setup ## the same on real Kubernetes, on this machine, as root (Debia
 kube-down: setup ## remove everything that kube-demo started
 	@PYTHONPATH=tests $(BIN)/python -m support.kube.demo down
 
+.PHONY: deploy undeploy
+deploy: ## install the operator in kubectl's current context; a remote cluster needs IMAGE=registry.example/dwcp
+	@$(PYTHON) -m tools.deploy deploy
+
+undeploy: ## remove the operator, and keep all clusters and their data
+	@$(PYTHON) -m tools.deploy undeploy
+
 lint: setup-dev ## check the repository: format, types, imports, links and generated files
 	@$(BIN)/ruff format --check --quiet . || { echo "not formatted: run  $(BIN)/ruff format ."; exit 1; }
 	@$(BIN)/ruff check --quiet .

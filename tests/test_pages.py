@@ -35,11 +35,15 @@ NOT_RUN = {
     ],
     "how-to/docker.md": ["cd examples", *["docker"] * 5],  # test_containers.py uses runc instead
     "how-to/install.md": [
+        *("make deploy", "make deploy IMAGE", "make undeploy"),  # kube/install/test_deploy.py
         "docker build",  # needs Docker and a registry; the sandbox builds the same Dockerfile
         "skopeo copy",  # needs a registry
         "kubectl apply -f dwcp-operator",  # kube/install/test_one_command.py applies this file
     ],
-    "tutorial/kubernetes.md": ["alias kubectl", "kubectl delete dwcp/"],  # after `make kube-demo`
+    "tutorial/kubernetes.md": [
+        "make deploy",  # kube/install/test_deploy.py
+        *("alias kubectl", "kubectl delete dwcp/"),  # after `make kube-demo`
+    ],
     "how-to/kubectl-plugin.md": ["pipx install"],  # it changes the home directory
     "how-to/backup.md": ["export AWS_ACCESS", "export AWS_ENDPOINT"],  # the test sets its own
     "how-to/systemd.md": ["python3 -m venv", "ln", "useradd", "cp"],  # they change the machine

@@ -25,6 +25,12 @@ def test_the_readme_shows_the_columns_of_kubectl_get() -> None:
         assert len(row.split()) == len(columns)
 
 
+def test_the_first_screen_leads_from_a_clone_to_a_ready_cluster() -> None:
+    screen = README.read_text().splitlines()[:20]
+    commands = [" ".join(line.split()[1:3]) for line in screen if line.startswith("$ ")]
+    assert commands[:3] == ["make deploy", "kubectl apply", "kubectl wait"]
+
+
 def test_the_front_page_has_only_commands_of_the_tutorials() -> None:
     tested = {
         step.command for page in pages.DOCS.glob("tutorial/*.md") for step in pages.steps(page)

@@ -1,1 +1,1 @@
-"""Programs for maintainers. The Makefile runs them; they are not part of the wheel."""
+"""Programs that the Makefile runs. They are not part of the wheel."""

@@ -1,4 +1,4 @@
-"""Run other programs for a release."""
+"""Run other programs."""
 
 from __future__ import annotations
 

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 import time
 from collections.abc import Callable, Iterator
 from functools import cache
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -17,8 +15,10 @@ from support.sandbox.cluster import Sandbox
 from support.sandbox.host import packages
 from support.sandbox.images import Images, file_name
 from support.sandbox.shell import SandboxError, step
+from tools.deploy import source_tag
 
 ROOT = Path(__file__).resolve().parents[3]
+REQUIREMENTS = (ROOT / "requirements.txt", ROOT / "requirements-build.txt")
 SYSTEM = "dwcp-system"
 RELEASE = "dwcp-operator"
 VOLUMES = 24
@@ -40,20 +40,7 @@ HEALTHY = {
 @cache
 def image_tag() -> str:
     """Name the image after its inputs, so that a stale image is never used."""
-    digest = hashlib.sha256()
-    for path in sorted(_files()):
-        digest.update(f"{path.relative_to(ROOT)}\0".encode())
-        digest.update(hashlib.sha256(path.read_bytes()).digest())
-    return f"localhost/dwcp:{digest.hexdigest()[:12]}"
-
-
-def _files() -> Iterator[Path]:
-    """The Dockerfile, and the build context that .dockerignore allows."""
-    lines = (ROOT / ".dockerignore").read_text().splitlines()
-    patterns = ["Dockerfile", *(line[1:] for line in lines if line.startswith("!"))]
-    for path in chain.from_iterable(map(ROOT.glob, patterns)):
-        paths = path.rglob("*") if path.is_dir() else [path]
-        yield from (f for f in paths if f.is_file() and "__pycache__" not in f.parts)
+    return f"localhost/dwcp:{source_tag(ROOT)}"
 
 
 def build(sandbox: Sandbox) -> tuple[str, Path]:
@@ -65,8 +52,7 @@ def build(sandbox: Sandbox) -> tuple[str, Path]:
     if not archive.exists():
         for old in archive.parent.glob("localhost-dwcp-*.tar"):
             old.unlink()
-        requirements = [ROOT / "requirements.txt", ROOT / "requirements-build.txt"]
-        built = Images(sandbox.cache).build(tag, ROOT / "Dockerfile", ROOT, requirements, {})
+        built = Images(sandbox.cache).build(tag, ROOT / "Dockerfile", ROOT, REQUIREMENTS, {})
         assert built == archive, f"{built} is not where it is looked for"
     return tag, archive
 

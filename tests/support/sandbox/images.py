@@ -53,10 +53,14 @@ class Images:
         self._cache = cache
         self._store = cache / "buildah"
 
-    def _buildah(self, *words: str | Path) -> str:
+    @property
+    def store_options(self) -> list[str]:
+        """The options with which buildah uses the store in the cache."""
         runtime = Path("/run") / f"dwcp-sandbox-buildah-{_digest(str(self._store))}"
-        store: list[str | Path] = ["--root", self._store, "--runroot", runtime]
-        command: list[str | Path] = ["unshare", "--net", "--", "buildah", *store, *words]
+        return [f"--root={self._store}", f"--runroot={runtime}"]
+
+    def _buildah(self, *words: str | Path) -> str:
+        command = ["unshare", "--net", "--", "buildah", *self.store_options, *words]
         return run(command, timeout_s=BUILD_TIMEOUT_S)
 
     def components(self, programs: Path) -> list[Path]:
@@ -128,23 +132,30 @@ class Images:
         The wheels for `requirements` are the build context `wheels`; the Dockerfile mounts it.
         `arguments` are build arguments beside BASE_IMAGE, PIP_NO_INDEX and PIP_FIND_LINKS.
         """
+        options = self.offline_options(requirements, arguments)
+        archive = self._cache / "images" / f"{file_name(tag)}.tar"
+        with step(f"image {tag}"):
+            self._bud(tag, dockerfile, context, *options)
+            self._archive(tag, archive)
+        return archive
+
+    def offline_options(
+        self, requirements: Sequence[Path], arguments: Mapping[str, str]
+    ) -> list[str]:
+        """Prepare the base image and the wheels, and return the build options that use them."""
         values = {
             "BASE_IMAGE": self.base(),
             "PIP_NO_INDEX": "1",
             "PIP_FIND_LINKS": wheels.MOUNT_POINT,
             **arguments,
         }
-        options: list[str | Path] = []
+        options: list[str] = []
         for name, value in values.items():
             options += ["--build-arg", f"{name}={value}"]
         if requirements:
             directory = wheels.ensure(self._cache / "wheels", requirements)
             options += ["--build-context", f"wheels={directory}"]
-        archive = self._cache / "images" / f"{file_name(tag)}.tar"
-        with step(f"image {tag}"):
-            self._bud(tag, dockerfile, context, *options)
-            self._archive(tag, archive)
-        return archive
+        return options
 
     @contextmanager
     def mounted(self, tag: str) -> Iterator[tuple[Path, dict[str, Any]]]:
