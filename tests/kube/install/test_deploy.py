@@ -80,6 +80,7 @@ def operators(sandbox: Sandbox) -> set[str]:
     return {pod["name"] for pod in pods if "deletionTimestamp" not in pod}
 
 
+@pytest.mark.main_path
 def test_nothing_is_built_or_installed_until_all_checks_pass(
     sandbox: Sandbox, readme: Page
 ) -> None:
@@ -97,6 +98,7 @@ def test_nothing_is_built_or_installed_until_all_checks_pass(
     assert not operators(sandbox)
 
 
+@pytest.mark.main_path
 def test_the_readme_leads_to_a_cluster_and_undeploy_keeps_its_data(
     sandbox: Sandbox, namespace: str, readme: Page
 ) -> None:
@@ -118,32 +120,27 @@ def test_the_readme_leads_to_a_cluster_and_undeploy_keeps_its_data(
     assert readme.sh(listing) == before
 
 
-@pytest.mark.e2e
 def test_a_failed_pull_is_explained_and_can_be_fixed(readme: Page, private: Registry) -> None:
     assert "A node cannot pull the image" in readme.sh(f"{DEPLOY} HELM_FLAGS=", code=FAILED)
     assert "mine" in private.tags
     readme.sh(DEPLOY)
 
 
-@pytest.mark.e2e
 def test_the_new_operator_manages_the_cluster(
     sandbox: Sandbox, namespace: str, readme: Page
 ) -> None:
-    readme.sh("kubectl apply -f examples/quickstart.yaml")  # in case only `e2e` tests are selected
     cluster = Cluster(sandbox, namespace, "quickstart")
     cluster.patch(mode="Datacenter")
     cluster.wait_mode("Datacenter", 120)
     cluster.wait_ready()
 
 
-@pytest.mark.e2e
 def test_an_unchanged_deploy_keeps_the_settings_and_the_pod(sandbox: Sandbox, readme: Page) -> None:
     before = operators(sandbox)
     readme.sh(f"{DEPLOY} HELM_FLAGS=")
     assert operators(sandbox) == before
 
 
-@pytest.mark.e2e
 def test_changed_code_is_rolled_out(sandbox: Sandbox, readme: Page, tmp_path: Path) -> None:
     unused = shutil.ignore_patterns(".venv", ".git", "node_modules", "__pycache__", ".*_cache")
     clone = shutil.copytree(ROOT, tmp_path / "a clone", ignore=unused)
