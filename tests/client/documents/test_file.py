@@ -13,6 +13,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 from dwcp.crdt.document import Dump
@@ -98,6 +99,14 @@ def test_a_damaged_row_is_skipped_and_later_operations_wait_for_it(tmp_path: Pat
     again.receive(operations[2])  # as if delivered by anti-entropy
     assert again.view() == notes.view()
     file.close()
+
+
+def test_a_refused_file_is_not_left_open(tmp_path: Path) -> None:
+    (tmp_path / "documents.db").write_text("not a database")
+    with pytest.raises(DocumentFileError) as refused:
+        DocumentFile(tmp_path / "documents.db")
+    opened = [file.path for file in psutil.Process().open_files()]
+    assert not [path for path in opened if path.startswith(str(tmp_path))], refused
 
 
 def test_a_file_cannot_be_opened_twice(tmp_path: Path) -> None:

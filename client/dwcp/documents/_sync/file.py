@@ -19,7 +19,7 @@ import sqlite3
 import threading
 import zlib
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -68,20 +68,19 @@ class DocumentFile:
         self.path = path
         self._write_lock = threading.Lock()
         self._lock = _locked(path.with_name(path.name + ".lock"))
-        try:
-            with _as_file_errors(path):
-                self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
-                self._db.execute("PRAGMA fullfsync=ON")  # for macOS, see system.sync_file
-                # Deleted rows give their space back, and the log shrinks after a large image.
-                self._db.execute("PRAGMA auto_vacuum=FULL")
-                self._db.execute("PRAGMA journal_mode=WAL")
-                self._db.execute(f"PRAGMA journal_size_limit={_WAL_BYTES}")
-                self._db.execute(f"PRAGMA wal_autocheckpoint={_WAL_BYTES // 4096}")
-                self._db.execute("PRAGMA synchronous=FULL")
-                self._db.executescript(_SCHEMA)
-        except BaseException:
-            os.close(self._lock)
-            raise
+        with ExitStack() as on_failure, _as_file_errors(path):
+            on_failure.callback(os.close, self._lock)
+            self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+            on_failure.callback(self._db.close)
+            self._db.execute("PRAGMA fullfsync=ON")  # for macOS, see system.sync_file
+            # Deleted rows give their space back, and the log shrinks after a large image.
+            self._db.execute("PRAGMA auto_vacuum=FULL")
+            self._db.execute("PRAGMA journal_mode=WAL")
+            self._db.execute(f"PRAGMA journal_size_limit={_WAL_BYTES}")
+            self._db.execute(f"PRAGMA wal_autocheckpoint={_WAL_BYTES // 4096}")
+            self._db.execute("PRAGMA synchronous=FULL")
+            self._db.executescript(_SCHEMA)
+            on_failure.pop_all()
 
     def load(self, rules: Rules) -> Loaded:
         """All documents. Raises DocumentFileError."""
