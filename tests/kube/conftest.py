@@ -8,6 +8,7 @@ DWCP_KUBE_KEEP=1 leaves it running for the next run. A sandbox that was already 
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,6 +19,7 @@ from support.kube.exits import Exit, ExitWatch
 from support.kube.product import Cluster, Make
 from support.sandbox.cluster import Sandbox
 from support.sandbox.shell import SandboxError
+from support.speed import assert_fast
 
 RECOVERED_S_MAX = 10.0
 
@@ -63,13 +65,15 @@ def no_member_crashes(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def conditions_recover(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Fail a test that leaves a cluster with a condition that is not healthy within 10 s."""
+    """Fail a test that leaves a cluster with a condition that does not become healthy."""
     if "namespace" not in request.fixturenames:
         yield
         return
     sandbox, name = request.getfixturevalue("sandbox"), request.getfixturevalue("namespace")
     yield
-    sandbox.wait_until(lambda: "; ".join(product.unhealthy(sandbox, name)), RECOVERED_S_MAX)
+    began = time.monotonic()
+    sandbox.wait_until(lambda: "; ".join(product.unhealthy(sandbox, name)), 60)
+    assert_fast(time.monotonic() - began, RECOVERED_S_MAX, "seconds until all are healthy")
 
 
 def _fail_for(unplanned: list[Exit]) -> None:
