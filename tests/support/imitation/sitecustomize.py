@@ -51,6 +51,8 @@ def refuse(owner: object, name: str, number: int, when: Any) -> None:
 def hide_linux() -> None:
     hide(os, "fdatasync posix_fallocate posix_fadvise memfd_create pidfd_open eventfd pipe2")
     hide(os, "sched_getaffinity sched_setaffinity O_DIRECT O_TMPFILE")
+    if hasattr(os, "process_cpu_count"):  # on Linux, it calls sched_getaffinity
+        os.process_cpu_count = os.cpu_count
     hide(resource, "prlimit")
     hide(socket, "TCP_INFO TCP_CORK TCP_QUICKACK TCP_USER_TIMEOUT")
     kernel = ("/proc", "/sys/", "/dev/shm")
