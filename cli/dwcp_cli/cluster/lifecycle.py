@@ -111,7 +111,7 @@ WATCH: Final = click.option(
     envvar="DWCP_GATEWAY",
     metavar="PORT|off",
     help="The port on localhost for etcd's clients and the console. You can change it "
-    "while the cluster runs.",
+    "while the cluster runs. Later starts keep it.",
 )
 @click.option("--allow-test-strategies", is_flag=True, hidden=True)
 @RESULT
@@ -159,12 +159,12 @@ def up(
         if file is not None:
             _apply(file, data_dir, timeout_s)
         return
+    gateway_port = _keep_gateway_port(layout, gateway_port)
     if not layout.genesis.exists() and _print_policy_lines(layout):
         lock.release()
         return
     if is_default:
         say(f"Creating a cluster with four members in {data_dir}.")
-    layout.gateway_port.unlink(missing_ok=True)
     if detach:
         _detach(layout, lock, timeout_s, gateway_port, allow_strategies=allow_test_strategies)
         return
@@ -183,6 +183,19 @@ def up(
         fail(EXIT_REFUSED, error)
     finally:
         lock.release()
+
+
+def _keep_gateway_port(layout: Layout, port: int | None) -> int | None:
+    """Store and return the port that the user named, or else that of the last start."""
+    from dwcp_operator.local.gateway import request_port, requested_port
+
+    # Otherwise a restored copy could take the original's port, and with it the original's clients.
+    source = click.get_current_context().get_parameter_source("gateway_port")
+    if source is click.core.ParameterSource.DEFAULT:
+        with suppress(OSError, ValueError):
+            return requested_port(layout)
+    request_port(layout, port)
+    return port
 
 
 def _prepare(file: Path | None, data_dir: Path) -> tuple[Layout, Lock]:

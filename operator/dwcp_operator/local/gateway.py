@@ -71,8 +71,7 @@ class LocalGateway:
             written_ns = self._layout.gateway_port.stat().st_mtime_ns
             if written_ns == self._requested_ns:
                 return
-            text = self._layout.gateway_port.read_text()
-            self._port = None if text == "off" else int(text)
+            self._port = requested_port(self._layout)
         except (OSError, ValueError):
             return
         self._requested_ns = written_ns
@@ -141,8 +140,14 @@ def running_port(layout: Layout) -> int | None:
 
 
 def request_port(layout: Layout, port: int | None) -> None:
-    """Ask the running supervisor to move its gateway to this port. None stops the gateway."""
+    """Set the gateway's port, also for a supervisor that is running. None stops the gateway."""
     replace_file(layout.gateway_port, str(port or "off").encode())
+
+
+def requested_port(layout: Layout) -> int | None:
+    """The port of the last `request_port`. Raises OSError or ValueError if there was none."""
+    text = layout.gateway_port.read_text()
+    return None if text == "off" else int(text)
 
 
 def port_in_use(layout: Layout, port: int) -> str:

@@ -134,6 +134,9 @@ def test_up_needs_no_manifest_and_keeps_a_gateway_running(cluster: Local, tmp_pa
     cluster.wait("the gateway is started again", answers)
     cluster.here("down")
     assert is_free(port)
+    again = ["env", "-u", "DWCP_GATEWAY", *cluster.command, "up", "--detach"]
+    out = subprocess.check_output(again, cwd=tmp_path, text=True, timeout=90)
+    assert f"http://127.0.0.1:{port}" in out, "the next start keeps the port"
 
 
 @pytest.mark.slow
