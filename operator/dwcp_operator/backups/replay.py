@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 import os
+import shlex
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
@@ -295,7 +296,7 @@ def assemble(
     """Write one verified, unencrypted backup to `path`. Raises BackupError, OSError."""
     catalog, chains, is_named = Catalog.find(source, key)
     if at is None and not is_named:
-        newest = catalog.storage.url(chains[-1].last.name)
+        newest = shlex.quote(catalog.storage.url(chains[-1].last.name))
         raise BackupError(f"give a time with --at, or name one backup, such as {newest}")
     at_ms = None if at is None else round(at.timestamp() * 1_000_000) // 1000
     problems = [] if at is None else [f"no backup covers {time_text(at.timestamp())}"]
