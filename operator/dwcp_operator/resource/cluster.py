@@ -170,7 +170,7 @@ class BackupSource(BackupStore):
     @classmethod
     def _stays_in_its_store(cls, file: str | None, info: ValidationInfo) -> str | None:
         # Without a store, this is a file on the user's own machine, which can have any name.
-        if file is not None and (info.data.get("claim") or info.data.get("s3")):
+        if file is not None and (info.data.get("claim") or info.data.get("s3") or "\0" in file):
             refuse(rules.file_problem(file))
         return file
 

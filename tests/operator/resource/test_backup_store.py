@@ -49,6 +49,11 @@ def test_only_a_local_backup_can_have_any_path(file: str) -> None:
             BackupSource.model_validate(source | store)
 
 
+def test_no_path_may_contain_a_null_character() -> None:
+    with pytest.raises(ValidationError, match="is not a path"):
+        BackupSource.model_validate({"file": "a\0b", "genesisHash": "0" * 64})
+
+
 def test_log_retention_restarts_members_with_the_option() -> None:
     without, retaining = subject().cluster.template, subject(logRetention="1Mi").cluster.template
     assert without.arguments(0, 4) == []
