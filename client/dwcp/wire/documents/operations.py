@@ -93,7 +93,7 @@ class Discard(Struct, frozen=True, array_like=True, tag="discard"):
     over: tuple[Reference, ...] = ()
 
 
-class Insert(Struct, frozen=True, array_like=True, tag="ins", omit_defaults=True):
+class Insert(Struct, frozen=True, array_like=True, tag="ins"):
     """Insert a run of elements to the left or right of `parent`, as its children.
 
     See Weidner and Kleppmann 2023, "The Art of the Fugue", algorithm 1. Each further element is the

@@ -21,7 +21,7 @@ CLIENTS_MAX = 256
 Hold = Literal["as-is", "force", "release"]
 
 
-class SwitchRequest(Struct, frozen=True, array_like=True, tag="switch-request", omit_defaults=True):
+class SwitchRequest(Struct, frozen=True, array_like=True, tag="switch-request"):
     """A member asks to end `epoch` and to continue with `protocol` and the same members.
 
     With `frees_evidence`, it asks because the epoch's evidence takes too much disk space.
