@@ -21,15 +21,23 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 
 help: ## list the targets
-	@grep -hE '^[a-z-]+:.*?## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  \1\t/' | expand -t 16
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  %-14s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: .venv/.installed ## create .venv and install DWCP into it
 setup-dev: .venv/.installed-dev ## like setup, plus the test tools
 
-# The target is pip, because an attempt that fails leaves .venv/bin/python behind.
-.venv/bin/pip:
+# The target is pip, because a .venv from `uv venv` lacks it.
+.venv/bin/pip: | venv-is-ours
 	@$(PYTHON) $(IS_NEW_ENOUGH) || { echo "DWCP needs Python 3.11 or newer. Install it, or name it: make PYTHON=/path/to/python3 setup"; exit 1; }
-	@$(PYTHON) -m venv --clear .venv || { echo "cannot create .venv. On Debian and Ubuntu, run: apt-get install python3-venv"; exit 1; }
+	@if [ -e .venv/bin/python ]; then .venv/bin/python -m ensurepip --default-pip >/dev/null; \
+		else $(PYTHON) -m venv .venv || { rm -f .venv/bin/python*; false; }; fi || \
+		{ echo "cannot set up .venv. On Debian and Ubuntu, run: apt-get install python3-venv"; exit 1; }
+
+# A .venv has absolute paths. In a copy of the checkout, it would run the original's code.
+.PHONY: venv-is-ours
+venv-is-ours:
+	@[ ! -e .venv/.checkout ] || [ "$$(cat .venv/.checkout)" -ef . ] || \
+		{ echo ".venv was set up for another folder. Run: rm -r .venv"; exit 1; }
 
 # site-packages is listed to bring back the locked versions after `uv run` has installed others.
 INSTALL_INPUTS := .venv/bin/pip requirements-build.txt pyproject.toml simulator/pyproject.toml

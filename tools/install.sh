@@ -18,6 +18,7 @@ with_uv() {
     "${uv[@]}" "${ours[@]}"
 }
 
+pwd >.venv/.checkout
 if ! with_uv "$@"; then
     "${pip[@]}" --require-hashes --no-compile "$@"
     "${pip[@]}" "${ours[@]}"
