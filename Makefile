@@ -70,8 +70,9 @@ kube-down: setup ## remove everything that kube-demo started
 	@PYTHONPATH=tests $(BIN)/python -m support.kube.demo down
 
 .PHONY: deploy undeploy
+# IMAGE counts only as an argument. In the environment, it may name another project's image.
 deploy: ## install the operator in kubectl's current context; a remote cluster needs IMAGE=registry.example/dwcp
-	@$(PYTHON) -m tools.deploy deploy
+	@$(if $(filter environment,$(origin IMAGE)),IMAGE=) $(PYTHON) -m tools.deploy deploy
 
 undeploy: ## remove the operator, and keep all clusters and their data
 	@$(PYTHON) -m tools.deploy undeploy

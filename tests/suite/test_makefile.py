@@ -46,3 +46,9 @@ def test_the_environment_of_another_checkout_is_refused(tmp_path: Path) -> None:
 def test_every_described_target_is_listed(tmp_path: Path) -> None:
     described = re.findall(r"^(\S+):.* ## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
     assert re.findall(r"^  (\S+)", make(tmp_path), re.MULTILINE) == described
+
+
+def test_deploy_ignores_an_image_in_the_environment(tmp_path: Path) -> None:
+    show = "PYTHON=sh -c 'printenv IMAGE' --"
+    assert "shop/web" not in make(tmp_path, "deploy", show, IMAGE="shop/web")
+    assert "mine/dwcp" in make(tmp_path, "deploy", show, "IMAGE=mine/dwcp", IMAGE="shop/web")

@@ -61,7 +61,7 @@ def readme(
         "REGISTRY_AUTH_FILE": str(home / "auth.json"),
         "BUILDAH_ISOLATION": "chroot",
         "PYTHON": shlex.quote(sys.executable),
-        "MAKEFLAGS": "--no-print-directory",
+        "MAKEFLAGS": f"--no-print-directory IMAGE={private.host}/dwcp",
         "CONTAINER_TOOL": "buildah",
         "IMAGE": f"{private.host}/dwcp",
         "HELM_FLAGS": "--set imagePullSecrets[0].name=registry",
