@@ -12,6 +12,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -170,6 +171,7 @@ def deploy() -> None:
     install = _install_command(context, repository, tag)
     if not is_local:
         _confirm(context, "Install the operator")
+    _check_no_unfinished_change(context)
     run(*install, "--dry-run=server")  # finds wrong flags, and an operator installed in another way
 
     images = [f"{repository}:{one}" for one in (tag, own_tag) if one]
@@ -182,7 +184,7 @@ def deploy() -> None:
     print(f"Installing the operator in the namespace {NAMESPACE}, and waiting for it.", flush=True)
     # After a failed pull, a Pod waits for minutes before it tries again. A new one does not.
     run(*context.kubectl, "delete", "pods", OPERATORS, "--field-selector=status.phase=Pending")
-    run(*install)
+    _run_helm(install)
     _wait_until_ready(context)
     _print_next_steps(context)
 
@@ -257,6 +259,23 @@ def _install_command(context: Context, repository: str, tag: str) -> list[str]:
         *("--create-namespace", "--reset-then-reuse-values", f"--set-string={values}"),
         *shlex.split(os.environ.get("HELM_FLAGS", "")),
     ]
+
+
+def _check_no_unfinished_change(context: Context) -> None:
+    pending = "pending-install,pending-upgrade,pending-rollback"
+    records = ("secrets", f"--selector=owner=helm,name={RELEASE},status in ({pending})")
+    if context.get(*records):
+        forget = shlex.join([*context.kubectl, "delete", *records])
+        sys.exit(f"Helm has not finished an earlier change. If it no longer runs, run: {forget}")
+
+
+def _run_helm(command: Sequence[str]) -> None:
+    """Leave Ctrl-C to Helm. If we killed it, the release would stay locked."""
+    previous = signal.signal(signal.SIGINT, lambda *_: None)
+    try:
+        run(*command)
+    finally:
+        signal.signal(signal.SIGINT, previous)
 
 
 def _build(builder: str, images: Sequence[str], flags: Sequence[str]) -> None:

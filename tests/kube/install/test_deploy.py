@@ -141,6 +141,18 @@ def test_an_unchanged_deploy_keeps_the_settings_and_the_pod(sandbox: Sandbox, re
     assert operators(sandbox) == before
 
 
+def test_a_release_that_helm_left_locked_is_explained(sandbox: Sandbox, readme: Page) -> None:
+    readme.sh(
+        f"helm upgrade {RELEASE} charts/{RELEASE} -n {SYSTEM} --reuse-values --wait "
+        "--set image.tag=absent >/dev/null 2>&1 & "
+        f"until kubectl get secrets -n {SYSTEM} -l status=pending-upgrade -o name | grep -q .; "
+        "do :; done; kill -KILL $!"
+    )
+    printed = readme.sh(DEPLOY, code=FAILED)
+    readme.sh(printed.partition("no longer runs, run: ")[2].splitlines()[0])
+    readme.sh(DEPLOY)
+
+
 def test_changed_code_is_rolled_out(sandbox: Sandbox, readme: Page, tmp_path: Path) -> None:
     unused = shutil.ignore_patterns(".venv", ".git", "node_modules", "__pycache__", ".*_cache")
     clone = shutil.copytree(ROOT, tmp_path / "a clone", ignore=unused)
