@@ -226,7 +226,7 @@ def _connect() -> tuple[Context, Any]:
     _require("kubectl")
     config = _ask("kubectl", "config", "view", "--minify", "--raw", "--output=json")
     if config is None:
-        sys.exit("kubectl has no current context: choose one, or run `kind create cluster`.")
+        sys.exit("kubectl has no current context: run `kubectl config use-context NAME`.")
     parsed = json.loads(config)
     cluster = parsed["clusters"][0]["cluster"]
     authority = cluster.get("certificate-authority-data", "")
@@ -236,6 +236,12 @@ def _connect() -> tuple[Context, Any]:
     if "--reset-then-reuse-values" not in run("helm", "upgrade", "--help"):
         sys.exit("helm is too old: install version 3.14 or newer.")
     os.environ.pop("HELM_KUBEAPISERVER", None)  # it would override the context
+    version = [*context.kubectl, "version", "--request-timeout=20s"]
+    if _ask(*version) is None:
+        sys.exit(
+            f"Cannot use {context.name}: start it, log in, or choose another context. "
+            f"To see why: {shlex.join(version)}"
+        )
     return context, context.get("nodes")
 
 
@@ -255,9 +261,10 @@ def _install_command(context: Context, repository: str, tag: str) -> list[str]:
     if repository == LOCAL_REPOSITORY:
         values += ",image.pullPolicy=IfNotPresent"
     return [
-        *(*context.helm, "upgrade", "--install", RELEASE, f"charts/{RELEASE}"),
+        *("helm", "upgrade", "--install", RELEASE, f"charts/{RELEASE}"),
         *("--create-namespace", "--reset-then-reuse-values", f"--set-string={values}"),
         *shlex.split(os.environ.get("HELM_FLAGS", "")),
+        *context.helm[1:],  # last, so that no flag replaces the context that the user confirmed
     ]
 
 
