@@ -111,8 +111,14 @@ test-computing: setup-dev
 		nice $(PYTEST) -m "$(PLAIN) and slow" --timeout 600 $(COMPUTING) 2>&1); \
 		code=$$?; printf '\n%s\n' "$$output"; exit $$code
 
-test-kube: setup-dev ## the tests with etcd, other programs and Kubernetes, which it installs (Debian, as root)
+test-kube: ## the tests with etcd, other programs and Kubernetes, which it installs (Debian, as root)
+	@$(MAKE) --no-print-directory -j 1 test-programs test-sandbox
+
+.PHONY: test-programs test-sandbox
+test-programs: setup-dev
 	@$(BIN)/pytest -q --durations=15 -m "programs and not kube and not e2e and not long"
+
+test-sandbox: setup-dev
 	@$(BIN)/pytest -q --durations=15 -m "kube and not e2e"
 
 e2e-all: setup-dev ## every test on real Kubernetes, as root, and longer ones on processes; writes docs/reference/reliability.md
