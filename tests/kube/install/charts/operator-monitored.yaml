@@ -110,6 +110,7 @@ subjects:
   - kind: ServiceAccount
     name: trial
     namespace: somewhere
+
 ---
 # Source: dwcp-operator/templates/rbac.yaml
 # In the operator's own namespace: the Lease for leader election, and the pull secrets that it copies.
@@ -176,6 +177,7 @@ spec:
     - name: https
       port: 443
       targetPort: https
+
 ---
 # Source: dwcp-operator/templates/service.yaml
 apiVersion: v1
@@ -200,6 +202,7 @@ spec:
     - name: http
       port: 8080
       targetPort: http
+
 ---
 # Source: dwcp-operator/templates/console.yaml
 # The console has no ServiceAccount token and no Role. It acts with each user's own token.
@@ -368,6 +371,7 @@ spec:
                   matchLabels:
                     app.kubernetes.io/name: dwcp-operator
                     app.kubernetes.io/instance: trial
+
 ---
 # Source: dwcp-operator/templates/podmonitor.yaml
 apiVersion: monitoring.coreos.com/v1

@@ -260,6 +260,7 @@ subjects:
   - kind: ServiceAccount
     name: trial
     namespace: somewhere
+
 ---
 # Source: dwcp-operator/templates/service.yaml
 apiVersion: v1
@@ -284,6 +285,7 @@ spec:
     - name: http
       port: 8080
       targetPort: http
+
 ---
 # Source: dwcp-operator/templates/deployment.yaml
 apiVersion: apps/v1

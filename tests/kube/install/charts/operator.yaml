@@ -110,6 +110,7 @@ subjects:
   - kind: ServiceAccount
     name: trial
     namespace: somewhere
+
 ---
 # Source: dwcp-operator/templates/rbac.yaml
 # In the operator's own namespace: the Lease for leader election, and the pull secrets that it copies.
@@ -181,6 +182,7 @@ spec:
     - name: http
       port: 8080
       targetPort: http
+
 ---
 # Source: dwcp-operator/templates/deployment.yaml
 apiVersion: apps/v1
