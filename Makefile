@@ -92,8 +92,8 @@ test: setup-dev ## every feature once, also on real processes; needs no root
 planted: setup-dev ## plant known bugs, and check that each one is caught
 	@$(OFFLINE) $(PYTEST) -m planted
 
-ci: lint planted ## lint, planted, and the main paths on real Kubernetes (Debian, as root)
-	@$(BIN)/pytest -q --durations=10 -m main_path tests/kube
+ci: lint planted ## lint, planted, and the main paths on processes and real Kubernetes (Debian, as root)
+	@$(BIN)/pytest -q --durations=10 -m main_path
 
 nightly: ## test-all and test-kube, with the limits on speed checked (an idle Debian, as root)
 	@DWCP_ASSERT_SPEED=1 $(MAKE) --no-print-directory --keep-going -j 1 WORKERS=logical test-all test-kube

@@ -67,6 +67,8 @@ def test_mistakes_are_refused_before_anything_starts(sites: Sites) -> None:
     assert not (paris.root / "members").exists()
 
 
+@pytest.mark.slow
+@pytest.mark.main_path
 def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_path: Path) -> None:
     paris, ohio, tokyo, perth = sites.found()
     paris.here("put", "shared/a", "hello")

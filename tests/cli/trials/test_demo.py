@@ -52,13 +52,8 @@ def run_demo(
     )
 
 
-@pytest.mark.parametrize(
-    "program",
-    [
-        pytest.param(MAIN, id="plain"),
-        pytest.param(SLOW_TO_RECONNECT, id="slow client", marks=pytest.mark.slow),
-    ],
-)
+@pytest.mark.slow  # CI runs `make demo` itself
+@pytest.mark.parametrize("program", [MAIN, SLOW_TO_RECONNECT], ids=["plain", "slow client"])
 def test_the_demo_passes_its_checks_and_leaves_nothing_behind(tmp_path: Path, program: str) -> None:
     began = time.monotonic()
     done = run_demo(tmp_path, program=program)

@@ -123,6 +123,8 @@ async def test_a_replica_without_peers_exits_in_time_and_refuses_another_members
         assert (code, json.loads(stderr)["reason"]) == (78, "foreign")
 
 
+@pytest.mark.slow
+@pytest.mark.main_path
 async def test_a_killed_primary_is_replaced_and_catches_up(cluster: Processes) -> None:
     async with Http() as http:
         client = await _bootstrap(http, cluster, Parameters(10, 300))
