@@ -10,6 +10,7 @@ import pytest
 
 from dwcp.wire.operations import RangeRequest, RangeResponse
 from dwcp_replica.durable.archive import read_archive
+from dwcp_replica.net import dialer
 from support.replica.harness import Place, RawClient, Tasks
 
 LOG_BYTES = 60_000
@@ -93,7 +94,11 @@ async def test_a_member_repairs_a_value_that_its_disk_has_changed(tmp_path: Path
         assert await cluster.http.metric(place, lost) == 1
 
 
-async def test_a_member_that_was_away_fetches_the_state(tmp_path: Path) -> None:
+async def test_a_member_that_was_away_fetches_the_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # If its peers still have every message in their queues, it may catch up without a transfer.
+    monkeypatch.setattr(dialer, "QUEUE_FRAMES_MAX", 16)
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
         away, others = cluster.places[3], cluster.places[:3]
