@@ -195,10 +195,10 @@ def undeploy() -> None:
     local = guess_local(context, nodes)
     if local is None or not local.is_confirmed():
         _confirm(context, "Remove the operator")
-    run(*context.helm, "uninstall", RELEASE, "--ignore-not-found", "--cascade=foreground", "--wait")
+    run(*context.helm, "uninstall", RELEASE, "--ignore-not-found", "--cascade=foreground")
     left = [one["metadata"] for one in context.get("deployments", "--all-namespaces", OPERATORS)]
     others = [one for one in left if "deletionTimestamp" not in one]
-    if others != left:  # Helm 4 can return while the Pod is still stopping
+    if others != left:  # Helm 4's own --wait sometimes returns early, or fails
         run(*context.kubectl, "wait", "--for=delete", f"deployment/{RELEASE}", "--timeout=2m")
     for other in others:
         name = f"{other['namespace']}/{other['name']}"

@@ -32,7 +32,7 @@ def private(sandbox: Sandbox, image: str) -> Iterator[Registry]:
     """An empty registry, and no operator. Afterwards, the sandbox gets its own operator back."""
     with registry.serving(sandbox) as server:
         registry.store_password(sandbox, server, SYSTEM, "registry")
-        sandbox.helm("uninstall", RELEASE, f"-n={SYSTEM}", "--cascade=foreground", "--wait")
+        sandbox.helm("uninstall", RELEASE, f"-n={SYSTEM}", "--cascade=foreground")
         sandbox.wait("--for=delete", f"deployment/{RELEASE}", f"-n={SYSTEM}")
         yield server
         product.install(sandbox, image)
