@@ -264,7 +264,7 @@ def same(cluster: Cluster, member: str, before: dict[str, str]) -> str:
 
 def test_uninstalling_the_chart_keeps_the_volumes(cluster: Cluster, sandbox: Sandbox) -> None:
     """This must be the last test in the module, because it removes the cluster."""
-    sandbox.helm("uninstall", cluster.name, cluster.where, "--wait")
+    sandbox.helm("uninstall", cluster.name, cluster.where)
     sandbox.wait_until(lambda: ", ".join(cluster.pods()), 60)
     assert not sandbox.get("dwcpclusters", cluster.where)["items"]
     claims = sandbox.get("pvc", cluster.where, "--selector=dwcp.dev/cluster=changing")["items"]

@@ -164,5 +164,5 @@ def test_a_creation_that_is_stuck_names_its_cause_and_warns(
 @pytest.mark.usefixtures("no_warning")
 def test_deletion_causes_no_warning(cluster: Cluster) -> None:
     sandbox = cluster.sandbox
-    sandbox.helm("uninstall", cluster.name, cluster.where, "--wait")
+    sandbox.helm("uninstall", cluster.name, cluster.where)
     sandbox.wait_until(lambda: "no Pods" if sandbox.get("pods", cluster.where)["items"] else "", 60)

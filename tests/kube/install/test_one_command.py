@@ -52,7 +52,8 @@ def test_helm_uninstall_keeps_clusters_and_the_release_file_installs_everything(
     sandbox: Sandbox, make: Make, image: str, reinstalled: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kept = make("kept", trust="Crash", replicas=1)
-    sandbox.helm("uninstall", RELEASE, f"--namespace={SYSTEM}", "--cascade=foreground", "--wait")
+    sandbox.helm("uninstall", RELEASE, f"--namespace={SYSTEM}", "--cascade=foreground")
+    sandbox.wait("--for=delete", f"deployment/{RELEASE}", f"--namespace={SYSTEM}")
     assert "deletionTimestamp" not in kept.raw()["metadata"]
     assert not any("deletionTimestamp" in c["metadata"] for c in sandbox.get(*CRDS)["items"])
     sandbox.kubectl("delete", *CRDS)
