@@ -1,0 +1,12 @@
+"""The mechanisms with which all parts of DWCP share what is scarce (docs/design/limits.md).
+
+They do no I/O and read no clock, so the engine and the simulator can use them too. Applications
+don't need this package.
+"""
+
+from dwcp.limits.allowance import Allowance
+from dwcp.limits.backoff import Backoff
+from dwcp.limits.fair_queue import FairQueue
+from dwcp.limits.owner import Owner
+
+__all__ = ["Allowance", "Backoff", "FairQueue", "Owner"]

@@ -1,0 +1,62 @@
+"""How much each owner may use over time: a token bucket that allows debt."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Hashable
+from math import inf
+from typing import Generic, TypeVar
+
+K = TypeVar("K", bound=Hashable)
+
+
+class Allowance(Generic[K]):
+    """Each owner may use `burst` at once, and `per_s` in each second after that.
+
+    The caller chooses the unit, such as bytes or seconds of processor time, and passes a monotonic
+    time. An owner without debt may do one more thing of any size, so nothing is too large to ever
+    pass, and a cost can be charged after it was measured.
+
+    With `is_shared`, the owners that were recently charged get equal parts of `per_s` and `burst`.
+    Debt beyond `wait_ms_max` is forgiven. An idle owner takes no memory.
+    """
+
+    def __init__(
+        self, per_s: float, burst: float, *, is_shared: bool = False, wait_ms_max: float = inf
+    ) -> None:
+        self._unit_ms = 1000 / per_s
+        self._burst_ms = burst * self._unit_ms
+        self._is_shared = is_shared
+        self._wait_ms_max = wait_ms_max
+        self._paid_ms: OrderedDict[K, float] = OrderedDict()
+        """When each owner will have earned all that it has used."""
+
+    def __len__(self) -> int:
+        """The number of owners that were recently charged."""
+        return len(self._paid_ms)
+
+    def wait_ms(self, owner: K, now_ms: float) -> float:
+        """The time until this owner has no debt; usually 0."""
+        return max(0.0, self._paid_ms.get(owner, -inf) - self._burst_ms - now_ms)
+
+    def charge(self, owner: K, cost: float, now_ms: float) -> None:
+        """Count what an owner has used."""
+        paid_ms = max(self._paid_ms.pop(owner, now_ms), now_ms)
+        self._forget_idle(now_ms)
+        parts = len(self._paid_ms) + 1 if self._is_shared else 1
+        latest_ms = now_ms + self._burst_ms + self._wait_ms_max
+        self._paid_ms[owner] = min(paid_ms + cost * parts * self._unit_ms, latest_ms)
+
+    def take(self, owner: K, cost: float, now_ms: float) -> bool:
+        """Charge an owner that has something left. Returns False, and charges nothing, if not."""
+        has_room = self._paid_ms.get(owner, -inf) - self._burst_ms < now_ms
+        if has_room:
+            self.charge(owner, cost, now_ms)
+        return has_room
+
+    def _forget_idle(self, now_ms: float) -> None:
+        while self._paid_ms:
+            owner, paid_ms = self._paid_ms.popitem(last=False)
+            if paid_ms > now_ms - self._burst_ms:
+                self._paid_ms[owner] = paid_ms  # at the end, so that it hides no idle owner
+                return

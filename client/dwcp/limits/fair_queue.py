@@ -1,0 +1,82 @@
+"""A queue in which owners take turns (start-time fair queueing: Goyal, Vin and Cheng 1996)."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Hashable
+from heapq import heappop, heappush, heapreplace
+from typing import Generic, TypeVar
+
+K = TypeVar("K", bound=Hashable)
+V = TypeVar("V")
+
+
+class FairQueue(Generic[K, V]):
+    """Items in order for each owner. The next one belongs to the owner that has used the least.
+
+    The caller chooses the unit of use: turns by default, or else bytes or processor time. An idle
+    owner saves up nothing, and all use is forgotten when an item finds the queue empty. The caller
+    limits the size, because only it knows how to refuse.
+    """
+
+    def __init__(self) -> None:
+        self.lines: dict[K, deque[V]] = {}
+        """The items of each owner that has any. Only this class changes them."""
+        self._used: dict[K, float] = {}
+        self._heap: list[tuple[float, int, K]] = []
+        """Each owner of `_used` once, with what it had used then. `charge` makes that outdated."""
+        self._level = 0.0
+        self._tickets = 0
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def put(self, owner: K, item: V, *, is_urgent: bool = False) -> None:
+        """Add an item after the owner's others, or before them if it is urgent."""
+        if not self._count:
+            self._used.clear()
+            self._heap.clear()
+        if owner not in self._used:
+            self._used[owner] = self._level
+            heappush(self._heap, self._place(owner))
+        line = self.lines.setdefault(owner, deque())
+        line.insert(0 if is_urgent else len(line), item)
+        self._count += 1
+
+    def peek(self) -> tuple[K, V]:
+        """The next item and its owner. Raises IndexError if the queue is empty."""
+        while True:
+            used, _, owner = self._heap[0]
+            if used != self._used[owner]:
+                heapreplace(self._heap, self._place(owner))
+            elif owner in self.lines:
+                self._level = used
+                return owner, self.lines[owner][0]
+            else:  # only now, or an owner could shed its use by having one item at a time
+                heappop(self._heap)
+                del self._used[owner]
+
+    def pop(self, cost: float = 1) -> tuple[K, V]:
+        """Remove what `peek` returns, and charge its owner."""
+        owner, item = self.peek()
+        self.remove(owner, item)
+        self.charge(owner, cost)
+        return owner, item
+
+    def charge(self, owner: K, cost: float) -> None:
+        """Count what an owner has used, for example when the cost of its last item is known."""
+        if owner in self._used:
+            self._used[owner] += cost
+
+    def remove(self, owner: K, item: V) -> None:
+        """Remove a waiting item. This takes longer the further back it is in the owner's line."""
+        line = self.lines[owner]
+        line.remove(item)
+        self._count -= 1
+        if not line:
+            del self.lines[owner]
+
+    def _place(self, owner: K) -> tuple[float, int, K]:
+        self._tickets += 1  # among equals, the first to come is served first
+        return self._used[owner], self._tickets, owner
