@@ -8,5 +8,6 @@ from dwcp.limits.allowance import Allowance
 from dwcp.limits.backoff import Backoff
 from dwcp.limits.fair_queue import FairQueue
 from dwcp.limits.owner import Owner
+from dwcp.limits.transfer import transfer_ms
 
-__all__ = ["Allowance", "Backoff", "FairQueue", "Owner"]
+__all__ = ["Allowance", "Backoff", "FairQueue", "Owner", "transfer_ms"]

@@ -1,0 +1,16 @@
+"""How much time a timeout allows for the bytes that are under way."""
+
+from __future__ import annotations
+
+SLOWEST_LINK_BYTES_PER_S = 25_000
+"""What one connection must carry. It is a fifth of 1 Mbit/s, since connections share a link."""
+
+
+def transfer_ms(size: int) -> int:
+    """The time in which the slowest supported connection carries `size` bytes.
+
+    Add it to a timeout for the bytes that we have sent, and for those that have really arrived.
+    Never count bytes that the other party only announces. A liar that trickles then runs out of
+    time, and one that sends at full speed runs into the limit on the size.
+    """
+    return size * 1000 // SLOWEST_LINK_BYTES_PER_S
