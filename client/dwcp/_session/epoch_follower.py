@@ -17,6 +17,7 @@ from typing import Final
 
 from dwcp import errors
 from dwcp._session.reply_checker import ReplyChecker
+from dwcp.limits import Backoff
 from dwcp.wire.codes import Code
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
@@ -24,9 +25,8 @@ from dwcp.wire.records import Member
 from dwcp.wire.sites import sites_of
 
 ASK_S_MAX: Final = 5.0
-AGAIN_S_MIN: Final = 0.1
-AGAIN_S_MAX: Final = 1.0
-"""The longest delay between two rounds of requests. It grows after each round without news."""
+AGAIN: Final = Backoff(100, 1000)
+"""The delay between two rounds of requests. It grows after each round without news."""
 
 
 def revoked(chain: RecordChain, key: bytes) -> errors.Refused | None:
@@ -163,7 +163,7 @@ class EpochFollower:
 
         The delay lets a member that is shutting down finish.
         """
-        asyncio.get_running_loop().call_later(AGAIN_S_MAX, self.check_now)
+        asyncio.get_running_loop().call_later(AGAIN.longest_ms / 1000, self.check_now)
 
     def check_now(self) -> None:
         """Check for a new record, the only way to learn of changed members or clients."""
@@ -173,7 +173,7 @@ class EpochFollower:
     async def run(self) -> None:
         """Fetch records as they are needed, until cancelled."""
         checker = self._checker
-        again_s, epoch, rounds = AGAIN_S_MIN, checker.epoch, 0
+        misses, epoch, rounds = 0, checker.epoch, 0
         async with asyncio.TaskGroup() as tasks:
             while True:
                 await self._wake.wait()
@@ -186,11 +186,11 @@ class EpochFollower:
                 asks_all = must_check or rounds.bit_count() == 1
                 for member in self._requests.pick(only_claimants=not asks_all):
                     tasks.create_task(self._ask_one(member))
-                again_s = min(2 * again_s, AGAIN_S_MAX) if checker.epoch == epoch else AGAIN_S_MIN
+                misses = misses + 1 if checker.epoch == epoch else 0
                 epoch = checker.epoch
-                await asyncio.sleep(AGAIN_S_MIN)
+                await asyncio.sleep(AGAIN.wait_s(0))
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(again_s - AGAIN_S_MIN):
+                    async with asyncio.timeout(AGAIN.wait_s(misses) - AGAIN.wait_s(0)):
                         await self._new_claim.wait()
                 self.fetch_if_behind()
 

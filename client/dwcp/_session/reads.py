@@ -55,6 +55,7 @@ from dwcp._session.reply_checker import (
     results_of,
 )
 from dwcp._session.request_pacer import FULL_QUERY, RequestPacer
+from dwcp.limits import Backoff
 from dwcp.wire.accounts import AccountsResponse
 from dwcp.wire.envelope import Busy, Rejected, Reply
 from dwcp.wire.operations import (
@@ -94,8 +95,7 @@ COPIES_BYTES_MAX: Final = 8 * 1024 * 1024
 """The limit for the results that repeat others in one query. A gateway encodes them all at once."""
 GRACE_MS_MIN: Final = 20
 """Once a quorum has replied, the others get as much time again, and at least this much."""
-PAUSE_MS_MIN: Final = 20
-PAUSE_MS_MAX: Final = 10_000
+PAUSE: Final = Backoff(20, 10_000)
 """How long reads use the log after asking all members has failed. Each failure doubles the time."""
 
 Content = tuple[int, bytes]
@@ -168,7 +168,7 @@ class Reads:
         self._genesis_hash = genesis.hash()
         self._is_crash_trust = genesis.trust == "Crash"
         self._needs_all = not (genesis.parameters.fast_reads or self._is_crash_trust)
-        self._pause_ms = self._resume_ms = self._now_ms = 0
+        self._failures = self._resume_ms = self._now_ms = 0
         self._signer = signer
         self._checker = checker
         self._limits = limits
@@ -456,7 +456,7 @@ class Reads:
         if len(asked.votes) >= self._replies_needed(fast=True) and len(
             newest
         ) >= self._replies_needed(fast=False):
-            self._pause_ms //= 2
+            self._failures = max(0, self._failures - 1)
             return self._settle(asked, newest)
         self._fall_back(asked, "different")
         return ()
@@ -519,8 +519,9 @@ class Reads:
     def _fall_back(self, asked: _PendingQuery, why: str) -> None:
         del self._asked[asked.request]
         if asked.fast and self._needs_all:
-            self._pause_ms = min(max(2 * self._pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
-            self._resume_ms = self._now_ms + self._pause_ms
+            pause_ms = PAUSE.wait_ms(self._failures)
+            self._resume_ms = self._now_ms + pause_ms
+            self._failures += pause_ms < PAUSE.longest_ms  # a few successes undo a long outage
         self._order((group for group in asked.groups if group.ticket not in asked.withdrawn), why)
 
     def _order(self, groups: Iterable[Group], why: str) -> None:

@@ -11,12 +11,12 @@ from typing import Any, Final
 from dwcp import errors
 from dwcp._client.calls import Calls
 from dwcp.keys import as_bytes
+from dwcp.limits import Backoff
 from dwcp.txn import Condition, Delete, Get, Key, Txn
 from dwcp.wire.operations import KeyValue, PutRequest, TxnResponse
 
 ATTEMPTS: Final = 50
-BACKOFF_S_MIN: Final = 0.01
-BACKOFF_S_MAX: Final = 1.0
+BACKOFF: Final = Backoff(10, 1000)
 
 Changes = Mapping[Any, str | bytes | None]
 """New values by key, which is a string or bytes. None deletes the key."""
@@ -38,11 +38,9 @@ async def update(
     guards = () if guard is None else (guard,)
     # If the write fails, this tells a lost lock from a conflict.
     check_guard = [Txn(guards)] if guards else []
-    backoff_s = BACKOFF_S_MIN
     for attempt in range(attempts):
         if attempt:
-            await asyncio.sleep(random.uniform(0, backoff_s))  # noqa: S311 - only spreads retries
-            backoff_s = min(2 * backoff_s, BACKOFF_S_MAX)
+            await asyncio.sleep(random.uniform(0, BACKOFF.wait_s(attempt - 1)))  # noqa: S311 jitter
         read = await calls.txn(then=[Get(key) for key in names.values()], timeout_ms=timeout_ms)
         old = {kv.key: kv for kv in read.kvs}
         changes = modify({name: old[key].value for name, key in names.items() if key in old})

@@ -24,7 +24,7 @@ from dwcp.wire.status import StatusView
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.polls import Polls
 from dwcp_operator.cluster.probe import TIMEOUT, Probe, ProbeError, checked_genesis, remote_probe
-from dwcp_operator.plan.backoff import restart
+from dwcp_operator.plan.backoff import restart_delay_ms
 from dwcp_operator.plan.observation import GenesisSeen, MemberObserved, Observed, Report, Volume
 from dwcp_operator.platform import Platform
 
@@ -371,7 +371,7 @@ def _backs_off(member: MemberObserved) -> bool:
     """True for a stopped replica that must not be restarted yet."""
     if member.running or member.attempts == 0:
         return False
-    delay_ms = restart(member.attempts, member.last_exit).delay_ms
+    delay_ms = restart_delay_ms(member.attempts, member.last_exit)
     return delay_ms is None or member.stopped_for_ms < delay_ms
 
 

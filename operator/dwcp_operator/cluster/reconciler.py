@@ -19,6 +19,7 @@ from typing import Final
 import aiohttp
 
 from dwcp.errors import BadCluster
+from dwcp.limits import Backoff
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.sites import Policy
 from dwcp_operator.cluster.certificates import certificate_concerns, certificate_status
@@ -68,6 +69,7 @@ KEYS_S: Final = 40.0
 """How often an idle cluster's Secrets are checked, which may not be watched."""
 IDLE_S: Final = 1.0
 BUSY_S: Final = 0.25
+AFTER_FAILURE: Final = Backoff(500, 16_000)
 PROGRESS_S: Final = 10.0
 """How often the status is written if only the members' progress has changed."""
 CHECK_S: Final = 30.0
@@ -366,7 +368,7 @@ class Reconciler:
         if self._failed_rounds:
             # A site would miss its turns, and the answers of distant members would be too old.
             delay_s_max = RESYNC_S if self._genesis.standing is None else IDLE_S
-            return float(min(BUSY_S * 2 ** min(self._failed_rounds, 6), delay_s_max))
+            return min(AFTER_FAILURE.wait_s(self._failed_rounds - 1), delay_s_max)
         if self._unconfirmed:
             return CONFIRM_S
         if self._quorum_since is not None and self._check.result is None:

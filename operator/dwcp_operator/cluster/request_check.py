@@ -14,11 +14,11 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.client import Client
+from dwcp.limits import Backoff
 from dwcp.wire.codes import Code
 from dwcp_operator.plan.observation import RequestResult
 
-RETRY_S_MIN: Final = 0.5
-RETRY_S_MAX: Final = 5.0
+RETRY: Final = Backoff(500, 5000)
 NEW_KEY_S_MAX: Final = 15.0
 """While the client's key is being replaced, no check can be made. The last result then stands."""
 TIMEOUT_MS_MIN: Final = 5_000
@@ -43,6 +43,7 @@ class RequestCheck:
         self._task: asyncio.Task[None] | None = None
         self._ended_s = 0.0
         self._pause_s = 0.0
+        self._retries = 0
         self.result: RequestResult | None = None
         """The result of the latest check. None if there is none yet."""
 
@@ -53,7 +54,7 @@ class RequestCheck:
                 return
             task, self._task = self._task, None
             task.result()  # a bug must not look like a passed check
-        pause_s = min(self._pause_s, RETRY_S_MIN) if is_urgent else self._pause_s
+        pause_s = min(self._pause_s, RETRY.wait_s(0)) if is_urgent else self._pause_s
         if time.monotonic() >= self._ended_s + pause_s:
             self._task = asyncio.create_task(self.run(request_timeout_ms, ATTEMPTS_MAX))
 
@@ -85,7 +86,7 @@ class RequestCheck:
                 failures.append(error)
         is_recent = time.monotonic() < self._ended_s + self._every_s + NEW_KEY_S_MAX
         if self.result == RequestResult() and is_recent and any(map(_is_about_key, failures)):
-            await asyncio.sleep(RETRY_S_MIN)
+            await asyncio.sleep(RETRY.wait_s(0))
         else:
             self._note(RequestResult(problem=str(failures[0]), was_sent=was_sent))
 
@@ -102,8 +103,8 @@ class RequestCheck:
 
     def _note(self, result: RequestResult) -> None:
         failed_before = self.result not in (None, RequestResult())
-        retry_s = min(2 * self._pause_s, RETRY_S_MAX) if failed_before else RETRY_S_MIN
-        self._pause_s = self._every_s if result == RequestResult() else retry_s
+        self._retries = self._retries + 1 if failed_before else 0
+        self._pause_s = self._every_s if result == RequestResult() else RETRY.wait_s(self._retries)
         self.result, self._ended_s = result, time.monotonic()
 
 

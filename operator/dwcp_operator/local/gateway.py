@@ -23,7 +23,7 @@ from dwcp_operator.local.processes import (
     find_supervisor,
     terminate,
 )
-from dwcp_operator.plan.backoff import restart
+from dwcp_operator.plan.backoff import restart_delay_ms
 from dwcp_runtime.files import replace_file
 
 NAME: Final = "gateway"
@@ -92,7 +92,7 @@ class LocalGateway:
         if left is not None:
             self._process = MemberProcess(left, None)
             return
-        if time.monotonic() - self._stopped_at < (restart(self._attempts, 1).delay_ms or 0) / 1000:
+        if time.monotonic() - self._stopped_at < (restart_delay_ms(self._attempts, 1) or 0) / 1000:
             return
         if not ports.is_free(port):
             self._emit(port_in_use(self._layout, port))

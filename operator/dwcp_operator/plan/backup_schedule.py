@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-RETRY_MS_MIN: Final = 10_000
-RETRY_MS_MAX: Final = 600_000
+from dwcp.limits import Backoff
+
+RETRY: Final = Backoff(10_000, 600_000)
 CLOCK_SKEW_MS_MAX: Final = 30_000
 
 
@@ -19,7 +20,7 @@ def due_in_ms(every_ms: int | None, taken: int, failures: int, since_ms: int | N
     if since_ms is None:
         return 0
     if failures:
-        wait_ms = min(RETRY_MS_MIN << min(failures - 1, 16), RETRY_MS_MAX)
+        wait_ms = RETRY.wait_ms(failures - 1)
         if every_ms is not None:
             wait_ms = min(wait_ms, every_ms)
     elif every_ms is not None:

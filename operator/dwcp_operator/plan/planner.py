@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from dwcp_operator.plan import steps
-from dwcp_operator.plan.backoff import restart
+from dwcp_operator.plan.backoff import restart_delay_ms
 from dwcp_operator.plan.change import change, is_under_way
 from dwcp_operator.plan.growth import grow
 from dwcp_operator.plan.observation import (
@@ -92,7 +92,7 @@ def _run(desired: Desired, genesis: GenesisHeld | None, member: MemberObserved) 
         return
     if member.running:
         return
-    delay_ms = restart(member.attempts, member.last_exit).delay_ms
+    delay_ms = restart_delay_ms(member.attempts, member.last_exit)
     if delay_ms is None:
         assert member.last_exit is not None, "only an exit code forbids a restart"
         yield steps.ReportStopped(member.name, member.last_exit)

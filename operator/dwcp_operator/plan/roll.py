@@ -23,7 +23,7 @@ from dwcp_operator.plan.agreement import (
     good_members,
     verified_reports,
 )
-from dwcp_operator.plan.backoff import restart
+from dwcp_operator.plan.backoff import restart_delay_ms
 from dwcp_operator.plan.departures import LAG_MAX
 from dwcp_operator.plan.observation import Desired, GenesisHeld, MemberObserved, Observed, Volume
 from dwcp_operator.plan.quorum import quorum
@@ -148,7 +148,7 @@ def _is_outdated(desired: Desired, member: MemberObserved) -> bool:
 def _is_returning(member: MemberObserved, agreed: Agreement) -> bool:
     """True for a member that is expected back and is not back yet."""
     if not member.running:
-        will_start = restart(member.attempts, member.last_exit).delay_ms is not None
+        will_start = restart_delay_ms(member.attempts, member.last_exit) is not None
         return member.volume is Volume.PRESENT and will_start
     report = member.report
     if report is None:

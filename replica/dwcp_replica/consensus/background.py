@@ -12,8 +12,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-PAUSE_S_FIRST: Final = 0.5
-PAUSE_S_MAX: Final = 60.0
+from dwcp.limits import Backoff
+
+PAUSE: Final = Backoff(500, 60_000)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +64,8 @@ class Restarts:
         `draw` is a random number from 0 to 1. It spreads the restarts of members that failed at the
         same time. A part that ran for longer than a minute starts with the first pause again.
         """
-        if ran_s > PAUSE_S_MAX:
+        if 1000 * ran_s > PAUSE.longest_ms:
             self._failures = 0
-        pause_s = min(PAUSE_S_FIRST * 2.0**self._failures, PAUSE_S_MAX)
-        self._failures = min(self._failures + 1, 10)
+        pause_s = PAUSE.wait_s(self._failures)
+        self._failures += 1
         return pause_s * (0.5 + draw / 2)

@@ -12,6 +12,7 @@ from dwcp._net.ask import as_answered
 from dwcp._session import epoch_follower
 from dwcp._session.epoch_follower import EpochFollower
 from dwcp.identity import Ed25519Verifier
+from dwcp.limits import Backoff
 from dwcp.wire.envelope import Reply
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
@@ -73,8 +74,7 @@ async def test_remaining_calls_are_cancelled_after_enough_answers() -> None:
 async def test_a_false_epoch_causes_few_requests_and_does_not_delay_a_real_one(
     monkeypatch: pytest.MonkeyPatch, *, in_reply: bool
 ) -> None:
-    monkeypatch.setattr(epoch_follower, "AGAIN_S_MIN", 0.001)
-    monkeypatch.setattr(epoch_follower, "AGAIN_S_MAX", 0.001)
+    monkeypatch.setattr(epoch_follower, "AGAIN", Backoff(1, 1))
     world = Watching()
     checker, members = world.checker, world.members.genesis.members
     shown: list[CertifiedRecord] = []

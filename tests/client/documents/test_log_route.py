@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp.documents._sync.log_route import AGAIN_MS_MAX, DEADLINE_MS_MAX, DEADLINE_MS_MIN, LogRoute
+from dwcp.documents._sync.log_route import AGAIN, DEADLINE_MS_MAX, DEADLINE_MS_MIN, LogRoute
 
 
 def test_the_deadline_follows_the_latency_of_the_log() -> None:
@@ -31,7 +31,7 @@ def test_after_a_miss_edits_go_by_gossip_until_the_log_is_tried_again() -> None:
             now_ms += 100
         pauses.append(now_ms - missed_ms)
     assert pauses[:4] == [1_000, 2_000, 4_000, 8_000]
-    assert pauses[-1] == AGAIN_MS_MAX
+    assert pauses[-1] == AGAIN.longest_ms
     route.sent(now_ms)
     assert not route.is_open(now_ms), "one edit tries it"
     route.confirmed(10)

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from dwcp import Client, Limits
+from dwcp.limits import Backoff
 from dwcp.wire.envelope import decode_body
 from dwcp_operator.cluster import request_check
 from dwcp_operator.cluster.request_check import RequestCheck
@@ -54,7 +55,7 @@ async def test_a_check_fails_only_if_every_client_is_refused(cluster: Loopback) 
 async def test_a_change_of_the_key_is_no_outage_unless_it_lasts(
     cluster: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(request_check, "RETRY_S_MIN", 0)
+    monkeypatch.setattr(request_check, "RETRY", Backoff(0, 0))
     names = ["web"]
     check = check_of(cluster, names)
     assert await problem(check) is None
@@ -68,7 +69,7 @@ async def test_checks_that_time_out_do_not_use_up_the_sessions(
     cluster: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(request_check, "TIMEOUT_MS_MIN", 0)
-    monkeypatch.setattr(request_check, "RETRY_S_MIN", 0)
+    monkeypatch.setattr(request_check, "RETRY", Backoff(0, 0))
     for node in cluster.nodes:
         node.alter = altered(request=bytes(32))  # requests are executed, but never answered
     check, failures = check_of(cluster, ["web"]), list[RequestResult]()

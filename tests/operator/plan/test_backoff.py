@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp_operator.plan.backoff import restart
+from dwcp_operator.plan.backoff import restart_delay_ms
 
 
 @pytest.mark.parametrize(
@@ -13,14 +13,14 @@ from dwcp_operator.plan.backoff import restart
 def test_the_restart_delay_doubles_from_one_second_to_sixty(
     attempts: int, delay_ms: int, last_exit: int | None
 ) -> None:
-    assert restart(attempts, last_exit).delay_ms == delay_ms
+    assert restart_delay_ms(attempts, last_exit) == delay_ms
 
 
 @pytest.mark.parametrize("attempts", [0, 1, 9])
 def test_exit_code_78_prevents_a_restart(attempts: int) -> None:
-    assert restart(attempts, 78).delay_ms is None
+    assert restart_delay_ms(attempts, 78) is None
 
 
 def test_negative_attempts_are_refused() -> None:
     with pytest.raises(AssertionError, match="count"):
-        restart(-1, None)
+        restart_delay_ms(-1, None)

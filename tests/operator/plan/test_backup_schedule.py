@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from dwcp_operator.plan.backup_schedule import RETRY_MS_MAX, due_in_ms
+from dwcp_operator.plan.backup_schedule import RETRY, due_in_ms
 from dwcp_operator.plan.observation import (
     Desired,
     GenesisHeld,
@@ -30,7 +30,7 @@ DESIRED = Desired(cluster="demo", members=NAMES, restore=True)
         (None, 1, 0, 5, None),  # taken once, and only one was asked for
         (None, 0, 1, 4_000, 6_000),  # failed: retry after 10 s
         (None, 0, 2, 4_000, 16_000),
-        (None, 0, 40, 0, RETRY_MS_MAX),
+        (None, 0, 40, 0, RETRY.longest_ms),
         (3_600_000, 1, 0, 600_000, 3_000_000),
         (3_600_000, 1, 0, 3_600_001, 0),
         (3_600_000, 1, 0, -86_400_000, 0),  # the clock was a day ahead at the last backup

@@ -9,7 +9,7 @@ import pytest
 from prometheus_client import CollectorRegistry, Counter
 
 from dwcp.wire.records import ModePolicy
-from dwcp_replica.consensus.background import PARTS, PAUSE_S_FIRST, PAUSE_S_MAX, Restarts
+from dwcp_replica.consensus.background import PARTS, Restarts
 from dwcp_replica.durable import DiskFailure
 from dwcp_replica.net.links import LinkMonitor
 from dwcp_replica.node import supervisor as supervising
@@ -100,7 +100,7 @@ def test_the_reference_lists_every_part_of_the_process() -> None:
 def test_restart_pauses_double_up_to_a_limit_and_have_jitter() -> None:
     restarts = Restarts()
     pauses_s = [restarts.pause_s(0.0, 1.0) for _ in range(12)]
-    assert pauses_s[:3] == [PAUSE_S_FIRST, 2 * PAUSE_S_FIRST, 4 * PAUSE_S_FIRST]
-    assert pauses_s[-1] == PAUSE_S_MAX
-    assert restarts.pause_s(0.0, 0.0) == PAUSE_S_MAX / 2
-    assert restarts.pause_s(PAUSE_S_MAX + 1, 1.0) == PAUSE_S_FIRST
+    assert pauses_s[:3] == [0.5, 1, 2]
+    assert pauses_s[-1] == 60
+    assert restarts.pause_s(0.0, 0.0) == 30
+    assert restarts.pause_s(61, 1.0) == 0.5

@@ -10,14 +10,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from dwcp.limits import Backoff
+
 DEADLINE_MS_MIN: Final = 100
 DEADLINE_MS_MAX: Final = 1_000
 DEADLINE_FACTOR: Final = 4
 """The deadline, as a multiple of the log's usual latency."""
 NEWEST_SHARE: Final = 8
 """The newest sample has a weight of 1/8, as in TCP's round-trip estimate (RFC 6298)."""
-AGAIN_MS_MIN: Final = 1_000
-AGAIN_MS_MAX: Final = 30_000
+AGAIN: Final = Backoff(1_000, 30_000)
 
 
 @dataclass(slots=True)
@@ -50,6 +51,5 @@ class LogRoute:
 
     def missed(self, now_ms: int) -> None:
         """The log did not confirm an edit in time: back off."""
-        pause_ms = min(AGAIN_MS_MAX, AGAIN_MS_MIN << min(self.missed_in_a_row, 5))
+        self._closed_until_ms = now_ms + AGAIN.wait_ms(self.missed_in_a_row)
         self.missed_in_a_row += 1
-        self._closed_until_ms = now_ms + pause_ms

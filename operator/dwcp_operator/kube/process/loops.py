@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
+from dwcp.limits import Backoff
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube.api import BACKUP, CLUSTER, ApiError
 from dwcp_operator.kube.process.elector import LeaseLostError
@@ -25,8 +26,7 @@ WAKE_EVERY_S: Final = 1.0
 our repairs could take all of the operator's time."""
 REFUSALS_SHOWN: Final = 4
 """The status shows the API server's refusal once this many rounds in a row have failed."""
-ERROR_S_MIN: Final = 0.5
-ERROR_S_MAX: Final = 10.0
+AFTER_ERROR: Final = Backoff(500, 10_000)
 IDLE_S_MIN: Final = 1.0
 """A loop that waits this long for its next round counts as idle."""
 IDLE_ROUNDS_PER_S: Final = 40
@@ -169,4 +169,4 @@ class Loops:
                 with suppress(ApiError):
                     await loop.report_failure(str(error))
             loop.touch()
-            return min(ERROR_S_MIN * 2 ** min(errors, 6), ERROR_S_MAX), errors + 1
+            return AFTER_ERROR.wait_s(errors), errors + 1

@@ -10,6 +10,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
+from dwcp.limits import Backoff
+
 NORMAL_MS: Final = 30_000
 FIRST_MS: Final = 60_000
 LONGEST_MS: Final = 24 * 3600 * 1000
@@ -29,7 +31,7 @@ class Cooldown:
             return NORMAL_MS
         # A lying leader can provoke a fail-over whenever Raft runs. With a fixed wait it could
         # interrupt the service every minute, forever (epochs.md, Liveness).
-        return int(min(FIRST_MS * 2 ** (self.failures - 1), LONGEST_MS))
+        return Backoff(FIRST_MS, LONGEST_MS).wait_ms(self.failures - 1)
 
     def allows(self, now_ms: int) -> bool:
         """True if the member may ask for a switch now."""

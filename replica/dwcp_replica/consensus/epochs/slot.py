@@ -23,6 +23,7 @@ from typing import Final
 
 import msgspec
 
+from dwcp.limits import Backoff
 from dwcp.wire.epochs import (
     CertifiedRecord,
     FetchValue,
@@ -42,8 +43,8 @@ from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import SlotChangeRecord, SlotPreparedRecord, SlotVoteRecord
 from dwcp_replica.consensus.epochs import values
 from dwcp_replica.consensus.log.certificates import Membership
+from dwcp_replica.consensus.state.timers import TIMEOUT_MS_MAX
 
-TIMEOUT_MS_MAX: Final = 60_000
 SLOT_PHASES: Final[tuple[SlotPhase, ...]] = ("slot-prepare", "slot-commit")
 VIEWS_MAX: Final = 10_000
 """No honest member is this many views ahead."""
@@ -63,7 +64,7 @@ def timeout_ms(core: Core) -> int:
     base = core.record.parameters.request_timeout_ms
     # With a fixed timeout, a network that is slower than it would end every view before it decides
     # (Castro and Liskov 1999, section 4.5.2).
-    whole = int(min(base * 2 ** min(core.ending.slot.view, 10), max(base, TIMEOUT_MS_MAX)))
+    whole = Backoff(base, TIMEOUT_MS_MAX).wait_ms(core.ending.slot.view)
     return whole if primary(core, core.ending.slot.view) in core.ending.seals else whole // 8
 
 

@@ -25,6 +25,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from dwcp.limits import Backoff
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.modes.predict import ranking
 
@@ -105,7 +106,7 @@ class HandOverTimer:
     @property
     def waits_ms(self) -> int:
         """The minimum time since the last change."""
-        return int(min(self.wait_ms * 2**self.returns, max(LONGEST_MS, self.wait_ms)))
+        return Backoff(self.wait_ms, LONGEST_MS).wait_ms(self.returns)
 
     def note_role(self, now_ms: int, *, leads: bool, rotates: bool) -> bool:
         """Note whether this member leads. Returns True if it may pass the lead on.

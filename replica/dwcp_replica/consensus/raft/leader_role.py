@@ -415,8 +415,7 @@ def back_up(core: RaftCore, progress: Progress, message: Appended) -> None:
 
 def quorum_answers(core: RaftCore) -> bool:
     """True if a quorum, including this member, has answered recently in this term."""
-    doublings = min(core.timers.attempts, role.DOUBLINGS_MAX)
-    closed_ms = QUORUM_ELECTIONS * role.election_ms(core) << doublings
+    closed_ms = QUORUM_ELECTIONS * role.next_election_ms(core)
     # A follower whose connection is open may only be busy, like a leader (`role.grace_ms`).
     open_ms = max(closed_ms, core.timers.timeout_ms())
     # Learners are left out: a leader that only they can reach cannot commit anything.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp.limits import Backoff
 from dwcp.wire.members.peer import AnyElection
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import (
@@ -20,12 +21,18 @@ from dwcp_replica.consensus.rules import election_store, peers
 ELECTIONS_PER_TIMEOUT: Final = 8
 ELECTION_MS_MIN: Final = 100
 HEARTBEATS_PER_ELECTION: Final = 5
-DOUBLINGS_MAX: Final = 6
+ELECTION_FACTOR_MAX: Final = 64
 
 
 def election_ms(core: RaftCore) -> int:
     """The minimum time without a leader before members vote for another one."""
     return max(ELECTION_MS_MIN, core.record.parameters.request_timeout_ms // ELECTIONS_PER_TIMEOUT)
+
+
+def next_election_ms(core: RaftCore) -> int:
+    """The same, doubled for each election that has failed."""
+    first_ms = election_ms(core)
+    return Backoff(first_ms, ELECTION_FACTOR_MAX * first_ms).wait_ms(core.timers.attempts)
 
 
 def grace_ms(core: RaftCore) -> int:
@@ -54,9 +61,7 @@ def rearm(core: RaftCore) -> None:
     # Randomness keeps members from running at the same moment and deposing each other (Ongaro 2014,
     # section 3.4). Doubling lets an election finish on a network that is slower than the timeout
     # (epochs.md, Liveness).
-    core.raft.timer.rearm(
-        core.now_ms, election_ms(core) << min(core.timers.attempts, DOUBLINGS_MAX)
-    )
+    core.raft.timer.rearm(core.now_ms, next_election_ms(core))
 
 
 def leads(core: RaftCore) -> bool:

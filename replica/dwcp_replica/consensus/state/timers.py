@@ -7,11 +7,14 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp.limits import Backoff
+
 HEARTBEATS_PER_TIMEOUT: Final = 4
 DELAYS_PER_REQUEST: Final = 8
 """A request can be delayed at each step: about this often, if it waits for an earlier entry."""
 EXTRA_TIMEOUTS_MAX: Final = 3
-READMIT_DOUBLINGS_MAX: Final = 10
+TIMEOUT_MS_MAX: Final = 60_000
+READMIT_FACTOR_MAX: Final = 1024
 FORGIVEN_AFTER_MS: Final = 24 * 3600 * 1000
 
 
@@ -45,10 +48,8 @@ class Timers:
 
     def timeout_ms(self) -> int:
         """The current request timeout."""
-        base = self._request_timeout_ms
-        if not self.attempts:
-            return base + self.extra_ms
-        return min(base << min(self.attempts, 10), max(base, 60_000)) + self.extra_ms
+        backoff = Backoff(self._request_timeout_ms, TIMEOUT_MS_MAX)
+        return backoff.wait_ms(self.attempts) + self.extra_ms
 
     @property
     def delay_ms(self) -> int:
@@ -143,7 +144,8 @@ class Readmission:
             self._since_ms = now_ms
         if now_ms - self._last_ms > FORGIVEN_AFTER_MS:
             self._count = 0
-        return now_ms - self._since_ms >= first_wait_ms << min(self._count, READMIT_DOUBLINGS_MAX)
+        backoff = Backoff(first_wait_ms, READMIT_FACTOR_MAX * first_wait_ms)
+        return now_ms - self._since_ms >= backoff.wait_ms(self._count)
 
     def end_wait(self) -> None:
         """Note that no member is waiting any more."""

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from dwcp.limits import Backoff
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube.api import CLUSTER, ApiError
 from dwcp_operator.kube.process import loops as pace
@@ -128,7 +129,7 @@ async def test_a_round_that_takes_too_long_is_cancelled(monkeypatch: pytest.Monk
 async def test_a_lasting_refusal_is_shown_but_an_outage_is_not(
     status: int, shown: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pace, "ERROR_S_MIN", 0)
+    monkeypatch.setattr(pace, "AFTER_ERROR", Backoff(0, 0))
     rounds = Rounds(*[ApiError("GET", status, "No", "no")] * pace.REFUSALS_SHOWN, None)
     await Loops(OperatorMetrics()).run(DEMO, rounds)
     assert rounds.problems == shown
