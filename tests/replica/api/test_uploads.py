@@ -59,6 +59,8 @@ async def test_unauthenticated_connections_do_not_count_towards_the_connection_l
         for path in ("connect", "docs/connect"):
             sockets = [await http.ws_connect(f"{place.url}/dwcp/v1/{path}") for _ in range(3)]
             assert all([await socket.receive_bytes(timeout=20) for socket in sockets])
+            for socket in sockets:
+                await socket.close()
 
 
 async def test_one_client_cannot_take_all_connections(
