@@ -10,13 +10,14 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final
 
-from prometheus_client import CollectorRegistry, Counter, Gauge
+from prometheus_client import CollectorRegistry, Gauge
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from dwcp._client.calls import driver_of
 from dwcp.client import Client
 from dwcp_runtime.certificates import TlsMonitor
+from dwcp_runtime.refusals import Refusals
 
 _SECONDS: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
 _BOUNDS: Final = (*map(str, _SECONDS), "+Inf")
@@ -85,16 +86,7 @@ class GatewayMetrics:
             ("ended",),
             registry=self.registry,
         )
-        self._evicted = Counter(
-            "dwcp_gateway_connections_evicted",
-            "Connections closed because all together reached a limit, by reason.",
-            ("reason",),
-            registry=self.registry,
-        )
-
-    def evicted(self, reason: str) -> None:
-        """Count a connection that the port has closed."""
-        self._evicted.labels(reason).inc()
+        self.refusals = Refusals(self.registry)
 
     def answered(self, path: str, code: str, began_s: float) -> None:
         """Count a request that arrived at `began_s` of the monotonic clock."""

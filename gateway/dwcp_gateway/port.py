@@ -80,7 +80,7 @@ async def open_port(
         await runner.setup()
         assert runner.server is not None, "it is set up"
         protocol = partial(_FirstBytes, runner.server, rpc.connection)
-        listener = Listener(protocol, context, rpc.metrics.evicted)
+        listener = Listener(protocol, context, rpc.metrics.refusals.count)
         stack.callback(listener.abort)
         stack.push_async_callback(runner.cleanup)
         stack.push_async_callback(rpc.stop)

@@ -148,7 +148,9 @@ async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None])
             open_port(runner, rpc, *options.listen, options.tls, shared=options.workers > 1)
         )
         if options.probes is not None:
-            probes = HttpServer(probes_runner(backends.own, metrics, kubelet), metrics.evicted)
+            probes = HttpServer(
+                probes_runner(backends.own, metrics, kubelet), metrics.refusals.count
+            )
             stack.push_async_callback(probes.close)
             await probes.start(*options.probes)
         url = url_of(options.listen[0], port, options.tls)

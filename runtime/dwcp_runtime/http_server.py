@@ -12,6 +12,7 @@ from typing import Any, Final
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
+from dwcp.limits import Limit
 from dwcp_runtime.listener import Accepted, Listener
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
@@ -52,7 +53,7 @@ class HttpServer:
     """A port that serves one runner from `runner_of`. For `on_evict`, see `Listener`."""
 
     def __init__(
-        self, runner: web.AppRunner, on_evict: Callable[[str], None] = lambda _reason: None
+        self, runner: web.AppRunner, on_evict: Callable[[Limit], None] = lambda _reason: None
     ) -> None:
         self._runner = runner
         self._on_evict = on_evict

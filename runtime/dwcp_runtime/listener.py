@@ -28,6 +28,7 @@ from time import monotonic, thread_time
 from typing import Any, Final, Generic, TypeVar, cast
 
 from dwcp import system
+from dwcp.limits import Limit
 from dwcp_runtime.addresses import source_of
 from dwcp_runtime.certificates import RenewingContext
 
@@ -138,7 +139,7 @@ class _Address(_Usage):
 class Pool:
     """Connections that share limits. `on_evict` gets the reason when a limit closes one."""
 
-    def __init__(self, limits: Limits, files: int, on_evict: Callable[[str], None]) -> None:
+    def __init__(self, limits: Limits, files: int, on_evict: Callable[[Limit], None]) -> None:
         self.limits = limits
         self.addresses: dict[str, _Address] = {}
         self.clock = monotonic if limits.share is None else thread_time
@@ -179,7 +180,7 @@ class Pool:
             if not address.waiting.items:
                 self._waiting.remove(address)
 
-    def _evict(self, connection: Accepted, reason: str) -> None:
+    def _evict(self, connection: Accepted, reason: Limit) -> None:
         self._on_evict(reason)
         connection.abort()
 
@@ -611,7 +612,7 @@ class Listener:
         self,
         protocol: Callable[[], asyncio.Protocol],
         context: ssl.SSLContext | None,
-        on_evict: Callable[[str], None],
+        on_evict: Callable[[Limit], None],
     ) -> None:
         self.protocol = protocol
         self.context = context

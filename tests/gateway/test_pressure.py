@@ -178,7 +178,7 @@ async def test_a_client_that_does_not_read_is_disconnected(
                 for number in range(1, 80, 2)
             ),
         )
-        name, reason = "dwcp_gateway_connections_evicted_total", {"reason": "too-much-memory"}
+        name, reason = "dwcp_refusals_total", {"limit": "too-much-memory", "owner": "other"}
         await until(
             lambda: gateway.metrics.registry.get_sample_value(name, reason), what="eviction"
         )
@@ -216,7 +216,7 @@ async def test_an_event_for_many_streams_is_not_kept_beyond_the_memory_limit(
     async with running() as gateway, raw_client(gateway) as client:
         await open_watches(client, 100, encoding)
         await gateway.client.put(b"k", bytes(500_000))
-        name, reason = "dwcp_gateway_connections_evicted_total", {"reason": "too-much-memory"}
+        name, reason = "dwcp_refusals_total", {"limit": "too-much-memory", "owner": "other"}
         await until(
             lambda: gateway.metrics.registry.get_sample_value(name, reason), what="eviction"
         )

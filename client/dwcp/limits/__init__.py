@@ -7,7 +7,8 @@ don't need this package.
 from dwcp.limits.allowance import Allowance
 from dwcp.limits.backoff import Backoff
 from dwcp.limits.fair_queue import FairQueue
+from dwcp.limits.names import Limit
 from dwcp.limits.owner import Owner
 from dwcp.limits.transfer import transfer_ms
 
-__all__ = ["Allowance", "Backoff", "FairQueue", "Owner", "transfer_ms"]
+__all__ = ["Allowance", "Backoff", "FairQueue", "Limit", "Owner", "transfer_ms"]

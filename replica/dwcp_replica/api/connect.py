@@ -104,14 +104,14 @@ async def serve_client(
             with limit.holding(client, service.shares), limit.buffering(socket, site):
                 await serve(client)
         else:
-            metrics.rejected.labels(TOO_MANY).inc()
+            metrics.refused(TOO_MANY, client)
             await socket.close(WSCloseCode.TRY_AGAIN_LATER, TOO_MANY.encode())
     except HelloError as refused:
-        metrics.rejected.labels(refused.reason).inc()
+        metrics.refused(refused.reason)
         await socket.close(WSCloseCode.POLICY_VIOLATION, refused.reason.encode())
     except FrameError as error:
         too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG
-        metrics.rejected.labels(TOO_LARGE[0] if too_large else error.reason).inc()
+        metrics.refused(TOO_LARGE[0] if too_large else error.reason)
         await socket.close(error.code, error.reason.encode())
     finally:
         socket.abort()
@@ -252,7 +252,7 @@ class ConnectHandler:
 
     def _drop(self, request: web.Request) -> None:
         """Abort a connection whose client does not read. A close frame would not reach it."""
-        self._metrics.rejected.labels("slow-reader").inc()
+        self._metrics.refused("slow-reader")
         _log.warning("client-too-slow", extra={"from": request.remote})
         if request.transport is not None:
             request.transport.abort()

@@ -187,7 +187,7 @@ class DocumentsHandler:
 
     def _drop(self, request: web.Request, reason: str) -> None:
         """Abort a connection that cannot keep up. Its client reconnects, and repeats everything."""
-        self._metrics.rejected.labels(reason).inc()
+        self._metrics.refused(reason)
         if request.transport is not None:
             request.transport.abort()
 
@@ -234,7 +234,7 @@ class DocumentsHandler:
         self, outlet: Outlet, document: str, reason: str, message: str
     ) -> ClientGossip | None:
         """Refuse a message: count the reason and send it to the client."""
-        self._metrics.rejected.labels(reason).inc()
+        self._metrics.refused(reason)
         outlet.put(encode_gossip(Denied(document, reason, message[:1000])))
         return None
 

@@ -6,15 +6,17 @@ Label values come from fixed lists. Never use keys, clients or other unbounded v
 from __future__ import annotations
 
 import time
-from typing import Final
+from typing import Final, cast, get_args
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
+from dwcp.limits import Limit, Owner
 from dwcp.wire.status import PeerView, StoreView
 from dwcp_replica.api.components import Component, ComponentCollector, ConsensusCollector
 from dwcp_replica.consensus.modes.reach import Link
 from dwcp_runtime.certificates import TlsMonitor
+from dwcp_runtime.refusals import Refusals
 
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
 _FSYNC_BUCKETS_S: Final = (
@@ -55,6 +57,9 @@ class ReplicaMetrics:
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
         self.tls = TlsMonitor(self.registry)
+        self.refusals = Refusals(self.registry)
+        self.owners: dict[bytes | None, Owner] = {}
+        """The owner of each client's key."""
         self.mode = "Internet"
         """The current mode."""
         self._make_progress()
@@ -268,7 +273,7 @@ class ReplicaMetrics:
         """Export the same counts by component."""
         self.registry.register(
             ComponentCollector(
-                Component("consensus", self.commit_seconds, (self.rejected, self.busy)),
+                Component("consensus", self.commit_seconds, (self._invalid, self.refusals.counter)),
                 Component("sync", self.sync_latency_seconds, (self.document_refused,)),
                 Component("log", self.fsync_seconds, (self.wal_damage,)),
             )
@@ -277,10 +282,7 @@ class ReplicaMetrics:
         self.registry.register(ConsensusCollector(self.commit_seconds, lambda: self._committed_s))
 
     def _make_clients(self) -> None:
-        self.rejected = self._counter(
-            "rejected", "Client requests refused, by reason; they changed nothing.", ("reason",)
-        )
-        self.busy = self._counter("busy", "Envelopes turned away because the queue was full.")
+        self._invalid = self._counter("rejected", "Invalid or forbidden requests.", ("reason",))
         self.queries = self._counter("queries", "Reads that bypass the log, by outcome.", ("got",))
         self.connections = self._gauge("client_connections", "Open client WebSockets.")
         self.commit_seconds = Histogram(
@@ -378,6 +380,13 @@ class ReplicaMetrics:
         )
         self._sync_seconds = 0.0
         self._syncs = 0
+
+    def refused(self, reason: str, client: bytes | None = None) -> None:
+        """Count a refusal, by a `Limit` or for another reason. `client` is an authenticated key."""
+        if reason in get_args(Limit):
+            self.refusals.count(cast("Limit", reason), self.owners.get(client))
+        else:
+            self._invalid.labels(reason).inc()
 
     def committed(self, latency_s: float) -> None:
         """Record the time from an envelope's arrival to its execution."""

@@ -52,7 +52,7 @@ class Problems:
 
     def json(self, status: int, reason: str, message: str) -> web.Response:
         """An error response; `reason` is a reason code."""
-        self._metrics.rejected.labels(reason).inc()
+        self._metrics.refused(reason)
         return web.json_response({"error": reason, "message": message}, status=status)
 
     def not_running(self, reason: str | None) -> web.Response:
@@ -82,7 +82,7 @@ class Problems:
 
     async def etcd_path(self, _request: web.Request) -> web.Response:
         """Refuse requests for etcd's API, because a replica accepts only signed envelopes."""
-        self._metrics.rejected.labels("etcd-path").inc()
+        self._metrics.refused("etcd-path")
         message = (
             "a replica accepts only signed envelopes. For etcd's API, connect to `dwcp "
             "gateway`, which verifies the replies. Or use `dwcp put`, `dwcp get`, `dwcp del` "

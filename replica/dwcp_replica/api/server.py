@@ -73,12 +73,8 @@ class ApiServer:
         app.router.add_route("*", "/v3/{path:.*}", problems.etcd_path)
         inside = web.Application()
         inside.router.add_get("/metrics", observe.metrics)
-
-        def count(reason: str) -> None:
-            metrics.rejected.labels(reason).inc()
-
-        self._port = HttpServer(runner_of(app, _SHUTDOWN_TIMEOUT_S), count)
-        self.metrics_port = HttpServer(runner_of(inside, _SHUTDOWN_TIMEOUT_S), count)
+        self._port = HttpServer(runner_of(app, _SHUTDOWN_TIMEOUT_S), metrics.refused)
+        self.metrics_port = HttpServer(runner_of(inside, _SHUTDOWN_TIMEOUT_S), metrics.refused)
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:

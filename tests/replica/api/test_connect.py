@@ -165,7 +165,7 @@ async def test_invalid_frames_are_rejected_and_oversized_or_text_frames_close_th
         await ws.send_bytes(bytes(MAX_ENVELOPE_BYTES + 1))
         await ws.receive(timeout=20)
         assert ws.close_code in CLOSED_EARLY
-    too_large = 'dwcp_rejected_total{reason="too-large"}'
+    too_large = 'dwcp_refusals_total{limit="too-large",owner="other"}'
     assert await shared_cluster.http.metric(place, too_large) == 1
     async with _connection(shared_cluster, place, client.signer) as ws:
         await ws.send_str("text")
@@ -182,7 +182,7 @@ async def test_a_client_that_does_not_read_is_dropped(
         client = await cluster.bootstrap()
         place = cluster.places[0]
         await cluster.http.post(place, client.put(b"k", bytes(1_000_000)))
-        dropped = 'dwcp_rejected_total{reason="slow-reader"}'
+        dropped = 'dwcp_refusals_total{limit="slow-reader",owner="other"}'
         # more answers than the sockets' buffers and the outlet can hold
         async with _connection(cluster, place, client.signer):
             for _ in range(50):

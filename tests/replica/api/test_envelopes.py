@@ -12,7 +12,7 @@ from dwcp.wire.codes import Code
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Envelope, EnvelopeBody, Rejected, Reply
 from dwcp.wire.operations import PutResponse, RangeRequest, RangeResponse
 from dwcp.wire.signing import ZERO_HASH
-from support.replica.harness import RawClient, Tasks
+from support.replica.harness import RawClient, Tasks, refusal_metric
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -80,7 +80,7 @@ async def _refused(
     cluster: Tasks, body: bytes, code: int, reason: str, envelope: Envelope | None
 ) -> Rejected:
     place = cluster.places[1]
-    metric = f'dwcp_rejected_total{{reason="{reason}"}}'
+    metric = refusal_metric(reason)
     before = await cluster.http.metric(place, metric)
     status_code, answer, _ = await cluster.http.call("POST", f"{place.url}/dwcp/v1/envelopes", body)
     rejected = msgspec.msgpack.decode(answer, type=Rejected)

@@ -14,7 +14,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import Busy, Rejected, Reply, decode_results
 from dwcp.wire.operations import Failure, RangeRequest, RangeResponse
 from dwcp.wire.query import MAX_QUERY_BYTES, QueryBody, QueryReply
-from support.replica.harness import QUICK, RawClient, Tasks
+from support.replica.harness import QUICK, RawClient, Tasks, refusal_metric
 from support.replica.wait import until
 
 READ = RangeRequest(b"k")
@@ -62,7 +62,7 @@ async def test_bad_queries_are_refused_with_a_signed_reason(tmp_path: Path) -> N
             # a write cannot be signed as a read
             (client.sign_query(client.put(b"k").body), "malformed"),
         ]:
-            metric = f'dwcp_rejected_total{{reason="{reason}"}}'
+            metric = refusal_metric(reason)
             before = await cluster.http.metric(place, metric)
             answer = await cluster.http.post(place, query)
             assert isinstance(answer, Rejected), reason

@@ -189,7 +189,7 @@ async def test_connections_of_a_site_that_do_not_read_share_one_limit(
             )
             for query in queries:
                 await ws.send_bytes(msgspec.msgpack.encode(query))
-            dropped = 'dwcp_rejected_total{reason="slow-reader"}'
+            dropped = 'dwcp_refusals_total{limit="slow-reader",owner="other"}'
             await http.eventually(lambda: http.metric(place, dropped), what="the drop")
 
 
@@ -213,7 +213,7 @@ async def test_unfinished_requests_of_a_site_share_one_limit(
             return ws
 
         async def has_dropped(count: int) -> bool:
-            metric = 'dwcp_rejected_total{reason="too-much-memory"}'
+            metric = 'dwcp_refusals_total{limit="too-much-memory",owner="other"}'
             return await http.metric(place, metric) == count
 
         for count, path in enumerate(("connect", "docs/connect"), 1):

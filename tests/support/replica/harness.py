@@ -22,7 +22,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Self, get_args
 
 import aiohttp
 import msgspec
@@ -30,6 +30,7 @@ import msgspec
 from dwcp._net.http import Connector
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.limits import Limit
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
     Busy,
@@ -672,3 +673,10 @@ class Tasks:
         client.agreed(replies)
         client.opened(replies[0])
         return client
+
+
+def refusal_metric(reason: str, owner: str = "other") -> str:
+    """The series that counts the refusals for this reason."""
+    if reason in get_args(Limit):
+        return f'dwcp_refusals_total{{limit="{reason}",owner="{owner}"}}'
+    return f'dwcp_rejected_total{{reason="{reason}"}}'

@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.limits import Owner
 from dwcp.system import thread_ms
 from dwcp.wire.codes import Code
 from dwcp.wire.committed_reply import Committed
@@ -41,6 +42,7 @@ from dwcp.wire.shared_replies import (
     sign_together,
 )
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH, Signer
+from dwcp.wire.sites import sites_of
 from dwcp.wire.watch import Page, Pull, page_signing_bytes
 from dwcp_replica.api.envelopes import SIGNATURE
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -88,11 +90,11 @@ class Admission:
         self._signatures = SignatureFinder(genesis, record)
         self.replies.announce(record.epoch)
         self.replies.note_time(store.stamp_ms)
+        self._metrics = metrics
         self.enter(record, me, signer)
         self._gate = gate
         self._engine = engine
         self._store = store
-        self._metrics = metrics
         self._reply_hook = reply_hook
         self._may_read = may_read
         self._supervisor = supervisor
@@ -115,6 +117,11 @@ class Admission:
         self.shares: Shares = shares_of(record)
         self._scope = scope_of(self.genesis, record)
         self._clients = frozenset(client.key for client in record.clients)
+        sites = dict(found.owners()) if (found := sites_of(record)) else {}
+        self._metrics.owners = {
+            one.key: Owner("site", sites[one.key]) if sites else Owner("client", one.name)
+            for one in record.clients
+        }
         # A key is checked when it connects, so a revoked client would keep its connections.
         self.replies.dismiss(self.is_client)
 
@@ -146,7 +153,7 @@ class Admission:
         # Only a client's own connection waits for its site's turn.
         is_early = sender != envelope.client and self._engine.site_time.pause_s(envelope.client)
         if isinstance(verdict, Verdict) or self._engine.disk_full or is_early:
-            self._metrics.busy.inc()
+            self._metrics.refused("disk-full" if self._engine.disk_full else "write-queue", sender)
             return answer(self._busy(envelope.digest(), envelope.sig))
         body = verdict
         # The cheap checks come first, so that a flood of invalid envelopes costs no signature
@@ -211,7 +218,7 @@ class Admission:
     def watch(self, client: bytes, pull: Pull, answer: Callable[[Answer], None]) -> None:
         """Accept a pull; see ClientService."""
         if not self.pulls.enter(client, pull, answer):
-            self._metrics.busy.inc()
+            self._metrics.refused("watches", client)
             answer(self._busy(pull.digest(), bytes(SIGNATURE_BYTES)))
 
     def unwatch(self, answer: Callable[[Answer], None]) -> None:
@@ -220,7 +227,7 @@ class Admission:
 
     def unreadable(self, reason: str, message: str) -> Rejected:
         """Reject a frame that contains no valid envelope; see ClientService."""
-        self._metrics.rejected.labels(reason).inc()
+        self._metrics.refused(reason)
         return self._rejected(ZERO_HASH, bytes(SIGNATURE_BYTES), reason, message)
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
@@ -313,7 +320,7 @@ class Admission:
     def _reject(
         self, asked: Envelope | Query, reason: str, message: str, answer: Callable[[Answer], None]
     ) -> None:
-        self._metrics.rejected.labels(reason).inc()
+        self._metrics.refused(reason)
         answer(self._rejected(asked.digest(), asked.sig, reason, message))
 
     def _rejected(self, request: bytes, envelope_sig: bytes, reason: str, message: str) -> Rejected:
@@ -326,7 +333,7 @@ class Admission:
 
     def _denied(self, request: bytes, failure: Failure) -> Rejected:
         reason = "internal" if failure.code == Code.INTERNAL else "permission"
-        self._metrics.rejected.labels(reason).inc()
+        self._metrics.refused(reason)
         return self._rejected(request, bytes(SIGNATURE_BYTES), reason, failure.message)
 
     def _page(self, request: bytes, seen: PulledEvents, events: bytes) -> Page | Busy:

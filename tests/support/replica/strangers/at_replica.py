@@ -122,7 +122,7 @@ class Requests:
         return "refused"
 
     def _refused(self) -> float:
-        (metric,) = self.replica.admission._metrics.rejected.collect()
+        (metric,) = self.replica.admission._metrics._invalid.collect()
         return sum(s.value for s in metric.samples if s.name.endswith("_total"))
 
 

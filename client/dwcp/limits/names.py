@@ -1,0 +1,14 @@
+"""The names under which refusals are counted. docs/reference/limits.md explains each one."""
+
+from typing import Literal
+
+Limit = Literal[
+    "write-queue",
+    "read-queue",
+    "watches",
+    "disk-full",
+    "too-large",
+    "too-many-connections",
+    "too-much-memory",
+    "slow-reader",
+]
