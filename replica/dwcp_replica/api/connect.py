@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, web
 
+from dwcp.limits import Owner
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope
 from dwcp.wire.hello import (
@@ -195,7 +196,7 @@ class ConnectHandler:
         self._problems = problems
         self._metrics = metrics
         self._sockets: set[FrameSocket] = set()
-        self._backlogs: dict[bytes, set[FrameSocket]] = {}
+        self._backlogs: dict[Owner, set[FrameSocket]] = {}
         self._limit = ConnectionLimit(CONNECTIONS_MAX)
 
     async def close(self) -> None:

@@ -9,6 +9,7 @@ from typing import Final
 
 from aiohttp import WSCloseCode
 
+from dwcp.limits import Owner
 from dwcp_replica.consensus.log.shares import Shares
 from dwcp_replica.frames import FrameError, FrameSocket
 
@@ -25,8 +26,8 @@ class ConnectionLimit:
     def __init__(self, count_max: int) -> None:
         self._count_max = count_max
         self._count = 0
-        self._held: Counter[bytes] = Counter()
-        self._unread_bytes: Counter[bytes] = Counter()
+        self._held: Counter[Owner] = Counter()
+        self._unread_bytes: Counter[Owner] = Counter()
 
     @property
     def is_full(self) -> bool:
@@ -35,29 +36,30 @@ class ConnectionLimit:
 
     def has_room(self, client: bytes, shares: Shares) -> bool:
         """True if this client may open another connection."""
+        held = self._held[shares.owner(client)]
         if shares.sites:
             share = min(SITE_CONNECTIONS_MAX, self._count_max // shares.sites)
-            return not self.is_full and self._held[shares.owner(client)] < share
+            return not self.is_full and held < share
         # Without a reserve, one client that leaks connections would lock all others out.
-        reserved = self._count_max // RESERVED_PART if self._held[client] >= FEW_CONNECTIONS else 0
+        reserved = self._count_max // RESERVED_PART if held >= FEW_CONNECTIONS else 0
         return self._count < self._count_max - reserved
 
     @contextmanager
     def holding(self, client: bytes, shares: Shares) -> Iterator[None]:
         """Count a connection while the block runs."""
-        client = shares.owner(client)
+        owner = shares.owner(client)
         self._count += 1
-        self._held[client] += 1
+        self._held[owner] += 1
         try:
             yield
         finally:
             self._count -= 1
-            self._held[client] -= 1
-            if not self._held[client]:
-                del self._held[client]
+            self._held[owner] -= 1
+            if not self._held[owner]:
+                del self._held[owner]
 
     @contextmanager
-    def buffering(self, socket: FrameSocket, site: bytes | None) -> Iterator[None]:
+    def buffering(self, socket: FrameSocket, site: Owner | None) -> Iterator[None]:
         """Count a socket's buffer while the block runs. End it if it exceeds its site's limit."""
         if site is None:
             yield

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
+from dwcp.limits import Owner
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.members.peer import Forward, PeerMessage
 from dwcp_replica.consensus.effects import Submit
@@ -24,7 +25,7 @@ class Favor(GoalLiar):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.timer_every_ms = self.timeout_ms // 6
-        self._held: defaultdict[bytes, dict[bytes, Envelope]] = defaultdict(dict)
+        self._held: defaultdict[Owner, dict[bytes, Envelope]] = defaultdict(dict)
 
     def accepts_request(self, envelope: Envelope) -> bool:
         """Hold the requests of other sites back."""

@@ -6,46 +6,53 @@ A site creates its own clients, so it could multiply any limit for one client.
 from __future__ import annotations
 
 from collections import Counter
-from functools import lru_cache
+from typing import Final
 
+from dwcp.limits import Owner
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import digest
 from dwcp.wire.sites import Sites
+
+RECORDS_REMEMBERED_MAX: Final = 64
 
 
 class Shares:
-    """The owners of one record's client keys. Without sites, each key is its own owner."""
+    """The owners of one record's keys."""
 
-    def __init__(self, extension: bytes) -> None:
-        lists = decoder_of(Sites)(extension).lists if extension else ()
+    def __init__(self, record: EpochRecord) -> None:
+        self.record = record
+        lists = decoder_of(Sites)(record.extension).lists if record.extension else ()
         self.sites = len(lists)
-        self.owners: dict[bytes, bytes] = {}
-        """The site of each client. It is a hash, so that it cannot equal a key."""
-        self.members: dict[bytes, bytes] = {}
+        self.owners = {c.key: Owner("site", one.site) for one in lists for c in one.clients}
+        """The site of each client. Empty without sites."""
+        self.members = {m.member.identity: Owner("site", s.site) for s in lists for m in s.members}
         """The site of each member. Their own requests do not count towards its share."""
-        self._clients: dict[bytes, tuple[bytes, ...]] = {}
-        for one in lists:
-            owner, keys = digest("share", one.site.encode()), tuple(c.key for c in one.clients)
-            self.owners |= dict.fromkeys(keys, owner)
-            self.members |= {listed.member.identity: owner for listed in one.members}
-            self._clients |= dict.fromkeys(keys, keys)
+        self._all = {one.identity: Owner("member", one.name) for one in record.members}
+        for one in record.clients:
+            self._all[one.key] = self.owners.get(one.key, Owner("client", one.name))
 
-    def owner(self, client: bytes) -> bytes:
-        """The owner of this key."""
-        return self.owners.get(client, client)
+    def owner(self, key: bytes) -> Owner:
+        """The site, client or member that owns a key. A revoked key is its own owner."""
+        return self._all.get(key) or Owner("client", key.hex())
 
     def room(self, held: Counter[bytes], client: bytes, client_max: int, total_max: int) -> int:
         """How much more a client may hold, within its own limit and its site's equal share."""
         room = client_max - held[client]
-        if (keys := self._clients.get(client)) is None:
+        if (site := self.owners.get(client)) is None:
             return room
-        return min(room, total_max // self.sites - sum(held.get(key, 0) for key in keys))
+        used = sum(count for key, count in held.items() if self.owners.get(key) == site)
+        return min(room, total_max // self.sites - used)
 
 
-_shares = lru_cache(maxsize=8)(Shares)
+_remembered: dict[int, Shares] = {}
 
 
 def shares_of(record: EpochRecord) -> Shares:
     """The shares under a verified record."""
-    return _shares(record.extension)
+    # By identity, because hashing a record takes too long for each request. The shares keep their
+    # record alive, so no other object gets its id.
+    if (shares := _remembered.get(id(record))) is None:
+        if len(_remembered) >= RECORDS_REMEMBERED_MAX:
+            _remembered.clear()
+        shares = _remembered[id(record)] = Shares(record)
+    return shares
