@@ -15,7 +15,6 @@ So a flood delays and disconnects only callers at the address that it comes from
 from __future__ import annotations
 
 import asyncio
-import heapq
 import itertools
 import logging
 import os
@@ -25,10 +24,10 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from time import monotonic, thread_time
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, Self, cast
 
 from dwcp import system
-from dwcp.limits import Limit
+from dwcp.limits import Allowance, FairQueue, Limit
 from dwcp_runtime.addresses import source_of
 from dwcp_runtime.certificates import RenewingContext
 
@@ -53,7 +52,7 @@ STRANGERS: Final = Limits(4096, 64 * MIB, slice_bytes=4096, turn_s=0.001, share=
 TRUSTED: Final = Limits(16_384, 256 * MIB, slice_bytes=8192, turn_s=0.01)
 ANSWER_BYTES_MAX: Final = 32 * MIB
 """A larger answer counts as this large, so that a client can still read a very large range."""
-PAUSE_S_MAX: Final = 0.5
+PAUSE_MS_MAX: Final = 500
 """The longest pause of a pool that has used its share. The kubelet waits 1 s for a probe."""
 _OPEN_S: Final = 0.0005
 """About what it takes to set up a connection's transport and protocol, or TLS, and to close it."""
@@ -70,70 +69,45 @@ _ACCEPTS_MAX: Final = 256
 """The connections that are accepted in one iteration of the event loop."""
 
 _log = logging.getLogger(__name__)
-_Item = TypeVar("_Item", bound="_Usage")
 
 
-class _Usage:
-    """The time that a connection or an address has used, for its place in a queue.
+class _Waiter:
+    """A connection or an address, which waits in one queue.
 
-    The first moments are free, and the oldest goes first. So a crowd of real clients gets through
-    one after another. If all handshakes advanced together, they could all time out.
+    Its first moments are free, and such newcomers share a line in which those that have begun go
+    first. So a crowd of real clients gets through one after another. If all handshakes advanced
+    together, they could all time out.
     """
 
-    _numbers = itertools.count()
+    _numbers = itertools.count(1)
 
     def __init__(self) -> None:
-        self.number = next(self._numbers)
         self.used_s = 0.0
-        self._free_s = _HANDSHAKE_S
+        self._settled_s = _HANDSHAKE_S
+        """The part of `used_s` that is free, or that a queue has charged."""
+        self._number = next(self._numbers)
+        self._line: int | None = None
 
-    def use(self, cost_s: float) -> None:
-        if self._free_s > cost_s:
-            self._free_s -= cost_s
-        else:
-            self.used_s, self._free_s = self.used_s + cost_s, 0.0
+    def join(self, queue: FairQueue[int, Self]) -> None:
+        if self._line is None:
+            self._line = 0 if self.used_s < _HANDSHAKE_S else self._number
+            queue.put(self._line, self, is_urgent=self.used_s > 0)
+            queue.charge(self._line, max(0.0, self.used_s - self._settled_s))
+            self._settled_s = max(self._settled_s, self.used_s)
 
-
-class _FairQueue(Generic[_Item]):
-    """Serves the item that has used the least time (start-time fair queueing, Goyal et al.)."""
-
-    def __init__(self) -> None:
-        self.items: dict[_Item, int] = {}
-        self._tickets: dict[int, _Item] = {}
-        self._heap: list[tuple[float, int, int]] = []
-        self._now_s = 0.0
-        self._count = itertools.count()
-
-    def push(self, item: _Item) -> None:
-        item.used_s = max(item.used_s, self._now_s)  # an idle item saves up nothing
-        ticket = self.items[item] = next(self._count)
-        self._tickets[ticket] = item
-        heapq.heappush(self._heap, (item.used_s, item.number, ticket))
-
-    def pop(self) -> _Item:
-        while True:
-            used_s, _, ticket = heapq.heappop(self._heap)
-            if (item := self._tickets.get(ticket)) is None:
-                continue
-            self.remove(item)
-            if item.used_s <= used_s:
-                self._now_s = used_s
-                return item
-            self.push(item)  # it was charged while it waited
-
-    def remove(self, item: _Item) -> None:
-        del self._tickets[self.items.pop(item)]
-        if not self.items:
-            self._heap.clear()
+    def quit(self, queue: FairQueue[int, Self]) -> None:
+        if self._line is not None:
+            queue.remove(self._line, self)
+            self._line = None
 
 
-class _Address(_Usage):
+class _Address(_Waiter):
     """The connections of a pool that come from one address (see `source_of`), the oldest first."""
 
     def __init__(self) -> None:
         super().__init__()
         self.connections: dict[Accepted, None] = {}
-        self.waiting: _FairQueue[Accepted] = _FairQueue()
+        self.waiting: FairQueue[int, Accepted] = FairQueue()
 
 
 class Pool:
@@ -150,9 +124,11 @@ class Pool:
         """Nobody waits, and there is time left."""
         self._on_evict = on_evict
         self._count_max = min(limits.connections, files)
-        self._waiting: _FairQueue[_Address] = _FairQueue()
+        self._waiting: FairQueue[int, _Address] = FairQueue()
         self._spent_s = 0.0
-        self._debt_s, self._debt_at_s = 0.0, monotonic()
+        self._allowance = Allowance[None](
+            limits.share or 1, limits.burst_s, wait_ms_max=PAUSE_MS_MAX
+        )
         self._loop = asyncio.get_running_loop()
 
     def add(self, connection: Accepted) -> _Address:
@@ -175,10 +151,9 @@ class Pool:
         self.held_bytes -= connection.held_bytes
         if not address.connections:
             del self.addresses[connection.host]
-        if connection in address.waiting.items:
-            address.waiting.remove(connection)
-            if not address.waiting.items:
-                self._waiting.remove(address)
+        connection.quit(address.waiting)
+        if not address.waiting:
+            address.quit(self._waiting)
 
     def _evict(self, connection: Accepted, reason: Limit) -> None:
         self._on_evict(reason)
@@ -194,7 +169,7 @@ class Pool:
     def spend(self, cost_s: float) -> None:
         """Count processor time. A negative amount is a refund."""
         if cost_s < 0:
-            self._debt_s += cost_s
+            self._allowance.charge(None, cost_s, 1000 * monotonic())
             return
         self._spent_s += cost_s
         if self.is_free and self._spent_s >= self.limits.turn_s:
@@ -203,46 +178,44 @@ class Pool:
 
     def queue(self, connection: Accepted) -> None:
         """Call the connection's `step` when it is its turn."""
-        if connection in connection.address.waiting.items:
-            return
-        if not connection.address.waiting.items:
-            self._waiting.push(connection.address)
-        connection.address.waiting.push(connection)
+        connection.join(connection.address.waiting)
+        connection.address.join(self._waiting)
         if self.is_free:
             self.is_free = False
             self._loop.call_soon(self._serve)
 
     def _pause_s(self) -> float:
         """Settle the time that was spent. Returns how long the pool must wait for more."""
-        share, burst_s, now_s = self.limits.share, self.limits.burst_s, monotonic()
         spent_s, self._spent_s = self._spent_s, 0.0
-        if share is None:  # a request takes ten iterations, so long ones must not follow each other
+        if self.limits.share is None:
+            # A request takes ten iterations, so long ones must not follow each other.
             return spent_s / 8 if spent_s > 2 * self.limits.turn_s else 0.0
-        debt_s = max(0.0, self._debt_s + spent_s - share * (now_s - self._debt_at_s))
-        # The debt is capped, or one expensive request could pause the probes for long.
-        self._debt_s, self._debt_at_s = min(debt_s, burst_s + share * PAUSE_S_MAX), now_s
-        return (self._debt_s - burst_s) / share
+        now_ms = 1000 * monotonic()
+        self._allowance.charge(None, spent_s, now_ms)
+        return self._allowance.wait_ms(None, now_ms) / 1000
 
     def _serve(self) -> None:
         if (pause_s := self._pause_s()) > 0:
             self._loop.call_later(max(pause_s, 0.001), self._serve)
             return
-        if not self._waiting.items:
+        if not self._waiting:
             self.is_free = True
             return
         expected_s = 0.0
         try:
-            while self._waiting.items and self._spent_s + expected_s < self.limits.turn_s:
-                address = self._waiting.pop()
-                connection = address.waiting.pop()
-                if address.waiting.items:
-                    self._waiting.push(address)
+            while self._waiting and self._spent_s + expected_s < self.limits.turn_s:
+                _, address = self._waiting.peek()
+                _, connection = address.waiting.peek()
+                connection.quit(address.waiting)
+                address.quit(self._waiting)
+                if address.waiting:
+                    address.join(self._waiting)
                 expected_s += connection.step()
         finally:
             self._loop.call_soon(self._serve)
 
 
-class Accepted(_Usage, asyncio.Protocol, asyncio.Transport):
+class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
     """One connection: the protocol of the real transport, and the transport of the server."""
 
     def __init__(self, listener: Listener, accepted: socket.socket, host: str) -> None:
@@ -282,7 +255,7 @@ class Accepted(_Usage, asyncio.Protocol, asyncio.Transport):
         if self._transport.is_closing():
             return
         self._leave()
-        self.is_trusted, self.used_s = True, 0.0
+        self.is_trusted = True
         self._pool = self._listener.trusted
         self.address = self._pool.add(self)
         self.update()
@@ -312,9 +285,10 @@ class Accepted(_Usage, asyncio.Protocol, asyncio.Transport):
         """Count processor time that the server has spent on this connection."""
         if self._pool is not None:
             self._cost_s += cost_s
-            self.use(cost_s)
-            self.address.use(cost_s)
             self._pool.spend(cost_s)
+            if not self._pool.is_free:  # or a busy day would count against it in the first queue
+                self.used_s += cost_s
+                self.address.used_s += cost_s
 
     async def turn(self, size_bytes: int = 0) -> None:
         """Wait until this connection may use the processor, for a request of this size."""

@@ -1,7 +1,7 @@
 """Runs a member's documents on a thread of their own, so that no merge delays a vote.
 
     the main loop, which votes               the documents' loop
-    peers, clients, log ──> FairQueue ─────> MemberDocuments, FrontierVoter
+    peers, clients, log ──> JobQueue ──────> MemberDocuments, FrontierVoter
     connections <────────── _Lane <───────── frames and receipts
 
 Only the documents' loop touches documents, and only the main loop touches sockets and the
@@ -40,8 +40,8 @@ from dwcp.wire.signing import Signer
 from dwcp_replica.api.host import DocumentsBusyError
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.gossip import CLIENTS
-from dwcp_replica.node.documents.fair_queue import FairQueue, Job
 from dwcp_replica.node.documents.frontier_voter import Agreed, FrontierVoter
+from dwcp_replica.node.documents.job_queue import Job, JobQueue
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_replica.node.supervisor import TaskSupervisor
 from dwcp_replica.store import KeyStore
@@ -142,7 +142,7 @@ class DocumentThread:
         metrics: ReplicaMetrics,
     ) -> None:
         self.member = member
-        self.queue = FairQueue(SHARE_BYTES)
+        self.queue = JobQueue(SHARE_BYTES)
         self._keys, self._supervisor, self._metrics = keys, supervisor, metrics
         self._main_loop = asyncio.get_running_loop()
         self._loop = asyncio.SelectorEventLoop()

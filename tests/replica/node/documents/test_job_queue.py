@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp_replica.node.documents.fair_queue import JOB_BYTES, FairQueue
+from dwcp_replica.node.documents.job_queue import JOB_BYTES, JobQueue
 
 
 def nothing() -> None:
@@ -10,7 +10,7 @@ def nothing() -> None:
 
 
 def test_an_owner_fills_only_its_own_share() -> None:
-    queue = FairQueue(3 * JOB_BYTES)
+    queue = JobQueue(3 * JOB_BYTES)
     assert [queue.put("greedy", nothing, 0) for _ in range(3)] == [True, False, False]
     assert (queue.fits("greedy", 0), queue.fits("other", 10 * JOB_BYTES)) == (False, True)
     queue.take()
@@ -18,7 +18,7 @@ def test_an_owner_fills_only_its_own_share() -> None:
 
 
 def test_cheap_jobs_wait_for_one_costly_job_at_most() -> None:
-    queue, order = FairQueue(1 << 20), ""
+    queue, order = JobQueue(1 << 20), ""
     for owner in "X" * 3 + "a" * 5:
         queue.put(owner, nothing, 0)
     while (taken := queue.take()) is not None:
@@ -28,7 +28,7 @@ def test_cheap_jobs_wait_for_one_costly_job_at_most() -> None:
 
 
 def test_idle_time_earns_no_credit() -> None:
-    queue, order = FairQueue(1 << 20), ""
+    queue, order = JobQueue(1 << 20), ""
     for owner in "a" * 9:
         queue.put(owner, nothing, 0)
     while (taken := queue.take()) is not None:
