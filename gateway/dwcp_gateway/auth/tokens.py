@@ -11,7 +11,6 @@ import asyncio
 import base64
 import binascii
 import hmac
-from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
@@ -19,6 +18,7 @@ from typing import Final, TypeVar
 from msgspec import Struct
 
 from dwcp import errors
+from dwcp.limits import FairQueue
 from dwcp.wire.codes import Code
 from dwcp_gateway.auth.passwords import hash_password, matches
 from dwcp_runtime.addresses import source_of
@@ -74,8 +74,8 @@ class Tokens:
         self._stored, self._secret, self._now_s = stored, secret, now_s
         self._dummy_hash = hash_password("")
         self._threads = ThreadPoolExecutor(THREADS, "dwcp-passwords")
-        self._waiting: Counter[str] = Counter()
-        self._turns: dict[str, asyncio.Semaphore] = {}
+        self._waiting: FairQueue[str, asyncio.Event] = FairQueue()
+        self._running = 0
 
     async def authenticate(self, name: str, password: str, address: str = "") -> str:
         """A token for a user's password. Raises errors.Refused, with etcd's text."""
@@ -115,18 +115,26 @@ class Tokens:
 
     async def _run(self, address: str, work: Callable[..., T], *arguments: str) -> T:
         """Addresses take turns, so that a flood of logins from one doesn't lock the others out."""
-        is_full = address not in self._turns and len(self._turns) >= ADDRESSES_MAX
-        if is_full or self._waiting[address] >= WAITING_MAX:
+        lines = self._waiting.lines
+        is_full = address not in lines and len(lines) >= ADDRESSES_MAX
+        if is_full or len(lines.get(address, ())) >= WAITING_MAX:
             raise errors.Refused(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
-        self._waiting[address] += 1
+        self._waiting.put(address, turn := asyncio.Event())
         try:
-            async with self._turns.setdefault(address, asyncio.Semaphore(THREADS)):
-                loop = asyncio.get_running_loop()
-                return await loop.run_in_executor(self._threads, work, *arguments)
+            self._start_next()
+            await turn.wait()
+            return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
         finally:
-            self._waiting[address] -= 1
-            if not self._waiting[address]:
-                del self._waiting[address], self._turns[address]
+            if turn.is_set():
+                self._running -= 1
+            else:
+                self._waiting.remove(address, turn)
+            self._start_next()
+
+    def _start_next(self) -> None:
+        if self._waiting and self._running < THREADS:
+            self._running += 1
+            self._waiting.pop()[1].set()
 
     def _token(self, name: str, stored: str, expires_s: int) -> str:
         encoded_name = base64.urlsafe_b64encode(name.encode()).decode()

@@ -340,7 +340,10 @@ async def test_a_flood_of_logins_locks_out_only_its_own_address(tmp_path: Path) 
         gateway = await members.gateway(file=True)
         accounts = gateway.backends.own.accounts
         assert accounts is not None
-        accounts.tokens._waiting["127.0.0.1"] = tokens.WAITING_MAX
+        waiting = accounts.tokens._waiting
+        for _ in range(tokens.WAITING_MAX):
+            waiting.put("127.0.0.1", asyncio.Event())
+        waiting.charge("127.0.0.1", 1)  # it has just had a turn
         login = {"name": "ann", "password": "ann"}
         assert await gateway.code("auth/authenticate", **login) == Code.RESOURCE_EXHAUSTED
         elsewhere = aiohttp.TCPConnector(local_addr=("127.0.0.2", 0))
