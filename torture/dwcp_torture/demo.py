@@ -164,7 +164,7 @@ class DemoCluster:
         layout, lock = prepare(self.root, manifest.model_copy(update={"spec": spec}))
         self._supervisor = control.start_detached(layout, lock, allow_strategies=True)
         lock.release()
-        control.wait_available(layout, self._supervisor, START_S_MAX)
+        control.wait_available(layout, self._supervisor, START_S_MAX, is_temporary=True)
 
     def down(self) -> None:
         """Stop all processes, and delete the directory. Raises LocalError."""

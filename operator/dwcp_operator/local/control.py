@@ -195,10 +195,10 @@ class _Start:
         line += f": {status.ready_replicas} of {len(status.members)} members are ready"
         return f"{line}; not ready: {', '.join(missing)}" if missing else line
 
-    def too_slow(self, layout: Layout) -> str:
+    def too_slow(self, layout: Layout, *, stops: bool) -> str:
         """Describe the timeout, and what happens to the cluster."""
         what = f"the cluster was not available within {self._timeout_s:g} s"
-        if _is_new(layout):
+        if stops:
             return f"{what} and was stopped"
         return f"{what}. It keeps running: see `dwcp status {layout.flag}`"
 
@@ -263,8 +263,9 @@ async def run_here(
                 break
             emit(start.progress())
         if not available.is_set() and not run.done():
-            problem = _with_logs(layout, start.too_slow(layout), supervisor=False)
-            if _is_new(layout):
+            stops = _is_new(layout)
+            problem = _with_logs(layout, start.too_slow(layout, stops=stops), supervisor=False)
+            if stops:
                 supervisor.stop()
                 await run
                 raise StartFailedError(problem)
@@ -311,8 +312,10 @@ def wait_available(
     supervisor: subprocess.Popen[bytes],
     timeout_s: float,
     emit: Emit = lambda _: None,
+    *,
+    is_temporary: bool = False,
 ) -> ClusterStatus:
-    """Wait until the cluster serves. Raises StartFailedError, and then stops a new cluster."""
+    """Wait until the cluster serves. Raises StartFailedError, and stops a new or temporary one."""
     start, report_at = _Start(timeout_s), time.monotonic() + PROGRESS_S
     while time.monotonic() < start.deadline:
         status = read_status(layout)
@@ -324,8 +327,9 @@ def wait_available(
         if supervisor.poll() is not None:
             raise StartFailedError(_with_logs(layout, "the supervisor ended", supervisor=True))
         time.sleep(POLL_S)
-    problem = start.too_slow(layout)
-    if _is_new(layout):
+    stops = is_temporary or _is_new(layout)
+    problem = start.too_slow(layout, stops=stops)
+    if stops:
         supervisor.terminate()  # `down` cannot find a supervisor that is still starting
         down(layout)
         supervisor.wait()
