@@ -300,7 +300,7 @@ class Driver:
         deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms
         if math.isnan(deadline_ms):  # also raises TypeError, before anything is queued
             raise ValueError("timeout_ms is not a number")
-        ticket = self._core.submit(operations)
+        ticket = self._core.submit(operations, deadline_ms)
         self._waiters[ticket] = waiter
         self._deadlines.add(self._loop, ticket, deadline_ms)
         self._wake()

@@ -17,6 +17,7 @@ from dwcp._session.outcomes import (
     writes,
 )
 from dwcp._session.reply_checker import Answer, Collector, Lie, Rejection
+from dwcp.limits import transfer_ms
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.operations import Deferred, Dropped, Result, reads_only
@@ -56,9 +57,13 @@ class InFlight(Struct):
     groups: tuple[Group, ...]
     collector: Collector
     started_ms: int
+    is_behind_bulk: bool
+    """True if a large envelope was in flight when this one was sent."""
     resend_at_ms: int
-    wait_ms: int
+    retries: int = 0
     sent_to: set[int] = field(default_factory=set)
+    repeat_at_ms: dict[int, int] = field(default_factory=dict)
+    """Until when a member's copy of a large envelope may still be on its way."""
     broadcast: bool = False
     sent_first_to: int | None = None
     """The leader that got the envelope first, or None if it went to all members at once."""
@@ -66,6 +71,22 @@ class InFlight(Struct):
     busy_count: int = 0
     was_busy: set[int] = field(default_factory=set)
     withdrawn: set[int] = field(default_factory=set)
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the envelope's body."""
+        return len(self.envelope.body)
+
+    def allow_for_transfer(self, now_ms: int) -> None:
+        """Give a slow link its time before the envelope goes to all members.
+
+        A leader that ignores the envelope looks the same. So half of the callers' time is kept for
+        the other members.
+        """
+        if not self.broadcast and now_ms + transfer_ms(self.size_bytes) > self.resend_at_ms:
+            timeout_ms = min((group.timeout_ms for group in self.groups), default=0)
+            allowed_ms = int(min(transfer_ms(self.size_bytes), timeout_ms / 2))
+            self.resend_at_ms = max(self.resend_at_ms, now_ms + allowed_ms)
 
     def progress(self, needed: int) -> TicketProgress:
         """The envelope's progress towards `needed` equal replies."""

@@ -53,7 +53,8 @@ class Limits(Struct, frozen=True):
         envelope_bytes_max: The same limit in encoded bytes. A larger call is sent alone.
         waiting_operations_max: How many operations may wait to be sent. More raise `Busy`.
         waiting_bytes_max: The same limit in encoded bytes.
-        retry_ms: The time after which an unanswered envelope is sent to all members.
+        retry_ms: The time after which an unanswered envelope is sent to all members. A large
+            one gets the time that a slow link needs, up to half of the call's timeout.
         retry_ms_max: The limit for that time, which doubles with each retry.
         open_ms_max: How long one request to open a session is repeated. Members accept it only
             for about ten minutes.
@@ -106,6 +107,8 @@ class Group(Struct, frozen=True):
     encoded: tuple[bytes, ...]
     size_bytes: int
     done: tuple[Result, ...] = ()
+    timeout_ms: int = 0
+    """How long the caller waits. It limits the time that is allowed for a slow link."""
 
     def deferred(self, results: Sequence[Result]) -> Group | None:
         """The operations that must be sent again after these results, or None."""
@@ -114,7 +117,8 @@ class Group(Struct, frozen=True):
             return None
         count = kinds.index(Deferred)
         encoded, done = self.encoded[count:], (*self.done, *results[:count])
-        return Group(self.ticket, self.operations[count:], encoded, sum(map(len, encoded)), done)
+        operations, size_bytes = self.operations[count:], sum(map(len, encoded))
+        return Group(self.ticket, operations, encoded, size_bytes, done, self.timeout_ms)
 
 
 class OperationQueue:
@@ -199,7 +203,7 @@ def _may_be_expensive(group: Group) -> bool:
     )
 
 
-def group_of(ticket: int, operations: Sequence[Operation]) -> Group:
+def group_of(ticket: int, operations: Sequence[Operation], timeout_ms: int = 0) -> Group:
     """Check and encode the operations of one call.
 
     Replicas refuse a whole request for one malformed operation, so none may get into a request that
@@ -212,7 +216,7 @@ def group_of(ticket: int, operations: Sequence[Operation]) -> Group:
     size_bytes = sum(map(len, encoded))
     if size_bytes > GROUP_BYTES_MAX:
         raise TooLarge(size_bytes, GROUP_BYTES_MAX)
-    return Group(ticket, decoded, encoded, size_bytes)
+    return Group(ticket, decoded, encoded, size_bytes, (), timeout_ms)
 
 
 def checked_value(value: object, decode: Callable[[bytes], _T]) -> _T:

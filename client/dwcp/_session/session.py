@@ -21,6 +21,10 @@ client. After a time-out it goes to all, which makes backups watch the primary. 
 to all at once, so that backups also notice a slow primary (request_sampler.py). The believed
 primary is that of the (f+1)-th highest view seen: at least one honest replica has reached it.
 
+A large envelope gets more time, and travels once on a connection. It is repeated only if the member
+refused it, if its reply was unusable, or if even the slowest link must have delivered it. A small
+envelope keeps its short time-out, so it overtakes large ones through the other members.
+
 A session is opened through the log when there is something to send; after a long idle time, or
 when replicas reject it, the next one is opened. Opening is harmless to repeat: a nonce
 opens at most one session.
@@ -65,6 +69,7 @@ from dwcp._session.reply_checker import (
 from dwcp._session.request_pacer import FULL_ENVELOPE, RequestPacer
 from dwcp._session.request_sampler import SAMPLE_BYTES_MAX, RequestSampler
 from dwcp.errors import Busy as BusyError
+from dwcp.limits import Backoff, transfer_ms
 from dwcp.wire.codes import ANSWER_DROPPED, Code
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
@@ -128,12 +133,13 @@ class SessionCore:
         self._sequence = self.envelopes = 0
         self._acked = 0
         self._settled: set[int] = set()
-        self._last_used_ms = 0
+        self._last_used_ms = self._now_ms = 0
         self._open_attempts = 0
         self._reopen_at_ms: int | None = None
         self._session_wanted_ms: int | None = None
         self._in_flight: dict[bytes, InFlight] = {}
         self._pacer = RequestPacer(self.limits.apart_ms, FULL_ENVELOPE)
+        self._retry = Backoff(self.limits.retry_ms, self.limits.retry_ms_max)
         self._sampler = RequestSampler()
         self._last_primary = -1
         """The primary that got the newest envelope first."""
@@ -234,9 +240,9 @@ class SessionCore:
 
     # --- inputs ----------------------------------------------------------------------------
 
-    def submit(self, operations: Sequence[Operation]) -> int:
+    def submit(self, operations: Sequence[Operation], timeout_ms: int = 0) -> int:
         """Queue operations for one envelope. Returns a ticket. Raises Busy, Refused, TypeError."""
-        group = group_of(self._next_ticket, operations)
+        group = group_of(self._next_ticket, operations, timeout_ms)
         fast = None if self.reads is None else self.reads.is_fast(group.operations)
         if self.reads is not None and fast is not None:
             self.reads.add(group, fast=fast)
@@ -286,11 +292,13 @@ class SessionCore:
         for item in self._in_flight.values():
             if member in item.sent_to:
                 item.sent_to.remove(member)
+                item.repeat_at_ms.pop(member, None)
                 if not item.sent_to:
                     self._resend(item, now_ms)
 
     def tick(self, now_ms: int) -> None:
         """Resend the envelopes whose retry time has passed."""
+        self._now_ms = now_ms
         if self.reads is not None:
             self.reads.tick(now_ms)
         for item in list(self._in_flight.values()):
@@ -302,7 +310,7 @@ class SessionCore:
             item.collector.forget_busy()
             if item.ask_primary and self.primary in self._connected:
                 item.ask_primary = False
-                item.resend_at_ms = now_ms + item.wait_ms
+                item.resend_at_ms = now_ms + self._retry.wait_ms(item.retries)
                 self._send_to(item, (self.primary,))
             else:
                 self._resend(item, now_ms)
@@ -322,6 +330,8 @@ class SessionCore:
         if finding is None:
             self.refused["unknown-request"] += 1
             return False
+        if item is not None and (finding.refused or not isinstance(message, _CARRY_VIEW)):
+            item.repeat_at_ms.pop(member, None)  # only another copy can bring an answer
         if finding.refused is not None:
             self.refused[finding.refused] += 1
             return False
@@ -334,6 +344,7 @@ class SessionCore:
 
     def poll(self, now_ms: int) -> Output:
         """Batch waiting operations into envelopes if there is room, and return all output."""
+        self._now_ms = now_ms
         self._poll_reads(now_ms)
         waiting = self._waiting.groups
         self._pacer.note_waiting(len(waiting), now_ms)
@@ -408,7 +419,6 @@ class SessionCore:
         envelope = self._sign(session, sequence, acked, operations)
         request = envelope.digest()
         assert request not in self._in_flight, "two envelopes are the same: was a nonce repeated?"
-        wait_ms = self.limits.retry_ms
         item = InFlight(
             session=session,
             sequence=sequence,
@@ -416,8 +426,8 @@ class SessionCore:
             groups=groups,
             collector=Collector(self.checker, request, envelope.sig),
             started_ms=now_ms,
-            resend_at_ms=now_ms + wait_ms,
-            wait_ms=wait_ms,
+            is_behind_bulk=any(i.size_bytes > SAMPLE_BYTES_MAX for i in self._in_flight.values()),
+            resend_at_ms=now_ms + self.limits.retry_ms,
         )
         self._in_flight[request] = item
         self._last_used_ms = now_ms
@@ -429,13 +439,14 @@ class SessionCore:
         wants_all = may_lie and self._sampler.should_broadcast(len(envelope.body), now_ms)
         if primary in self._connected and not wants_all:
             item.sent_first_to = primary
+            item.allow_for_transfer(now_ms)
             self._send_to(item, (primary,))
         else:
             self._broadcast(item)
 
     def _resend(self, item: InFlight, now_ms: int) -> None:
-        item.wait_ms = min(item.wait_ms * 2, self.limits.retry_ms_max)
-        item.resend_at_ms = now_ms + item.wait_ms
+        item.retries += 1
+        item.resend_at_ms = now_ms + self._retry.wait_ms(item.retries)
         self._broadcast(item)
 
     def _broadcast(self, item: InFlight) -> None:
@@ -444,7 +455,11 @@ class SessionCore:
 
     def _send_to(self, item: InFlight, members: Sequence[int]) -> None:
         item.sent_to.update(members)
-        self._out.send.extend((member, item.envelope) for member in members)
+        for member in members:
+            if self._now_ms >= item.repeat_at_ms.get(member, 0):
+                self._out.send.append((member, item.envelope))
+                if transfer_ms(item.size_bytes) > self.limits.retry_ms:
+                    item.repeat_at_ms[member] = self._now_ms + transfer_ms(item.size_bytes)
 
     # --- outcomes --------------------------------------------------------------------------
 
@@ -473,7 +488,10 @@ class SessionCore:
         if item.session:
             took_ms = now_ms - item.started_ms
             self._pacer.answered(len(item.groups), len(self._waiting.groups), took_ms, now_ms)
-            is_comparable = item.broadcast or len(item.envelope.body) <= SAMPLE_BYTES_MAX
+            # A slow link is not the leader's fault. But the link is not slow if a large envelope is
+            # answered as soon as the backups have it.
+            is_small = item.size_bytes <= SAMPLE_BYTES_MAX
+            is_comparable = not item.is_behind_bulk if is_small else item.retries == 1
             if item.sent_first_to is None:
                 self._sampler.broadcast_answered(took_ms)
             elif item.sent_first_to == self.primary and is_comparable:
@@ -484,6 +502,11 @@ class SessionCore:
                 self._acked += 1
                 self._settled.remove(self._acked)
         self._history.add(item.collector)
+        for other in self._in_flight.values():
+            if not other.broadcast and other.sent_first_to != self.primary:
+                self._resend(other, now_ms)  # its leader was replaced
+            elif other.sequence > item.sequence:
+                other.allow_for_transfer(now_ms)  # it had to wait for this one
 
     def _opened(self, answer: Answer, now_ms: int) -> None:
         results = results_of(answer.results)
@@ -575,7 +598,7 @@ class SessionCore:
         collector = item.collector
         item.was_busy |= collector.busy
         if (busy_ms := collector.busy_ms) is not None:
-            item.resend_at_ms = now_ms + _clamp(max(busy_ms, item.wait_ms))
+            item.resend_at_ms = now_ms + _clamp(max(busy_ms, self._retry.wait_ms(item.retries)))
             collector.forget_busy()
         elif not item.broadcast and item.sent_to <= collector.busy:
             item.busy_count += 1

@@ -12,9 +12,10 @@ from dwcp._session.outcomes import Answered, TicketOutcome
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.reply_checker import Lie, ReplicaMessage
 from dwcp._session.session import SessionCore
+from dwcp.client import DEADLINE_MS
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.operations import Operation
+from dwcp.wire.operations import Operation, reads_only
 from dwcp.wire.query import Query
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, Verifier
@@ -191,7 +192,8 @@ class SimClient:
             return
         self._left -= 1
         operation = self.workload.next(self._revision)
-        ticket = self.session.submit([operation])
+        # This network loses single messages, so a read must not wait as for a slow connection.
+        ticket = self.session.submit([operation], 0 if reads_only(operation) else DEADLINE_MS)
         call = Call(self.name, operation, self._world.now_ms)
         self._tickets[ticket] = call
         self.calls.append(call)
