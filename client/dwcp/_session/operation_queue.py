@@ -60,6 +60,7 @@ class Limits(Struct, frozen=True):
             for about ten minutes.
         session_idle_ms_max: The idle time after which the client opens a new session.
         read_ms: How long members may take to agree on a read before it goes through the log.
+            On a slow link, the last f members get twice the time that the others needed.
         apart_ms: How long an envelope in flight may hold back the next one, so that more calls
             share it. Longer if answers usually take long. 0 sends each call at once.
     """

@@ -7,8 +7,9 @@ A revision never changes, so one honest member is enough to confirm a page, and 
 one (Castro and Liskov 1999, section 5.1). The members take turns. One that was wrong, behind or
 much slower than the others is left out for a while, so it cannot delay every page of a list.
 
-Large pages cost less for each byte, but must arrive in time. So their size follows the network: it
-doubles while there is time to spare, and shrinks when a page is late although its hash is not.
+Large pages cost less for each byte, but other replies wait behind them. So their size follows the
+network: it starts small, and aims at a transfer time of half of `Limits.read_ms`. If even the
+smallest page takes longer, a page gets twice the time of the one before it.
 
 A failure is never accepted here. Members that are behind would agree that the revision is in the
 future, so only the log can tell. They may also have missed a compaction or a change of rights. To
@@ -19,6 +20,7 @@ Sans-IO, like reads.py, which owns a `Pages`.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
@@ -36,9 +38,9 @@ from dwcp._session.reply_checker import (
     ReplyChecker,
     results_of,
 )
+from dwcp.limits import transfer_ms
 from dwcp.wire.operations import (
     MAX_PAGE_BYTES,
-    PAGE_BYTES,
     Operation,
     PageHash,
     PageRequest,
@@ -51,8 +53,8 @@ SLOW_FACTOR: Final = 4
 SLOW_MS_MIN: Final = 20
 """A member is slow if it needs this much more than SLOW_FACTOR times the quickest one's time."""
 PAGE_BYTES_MIN: Final = 64 * 1024
-PATIENCE: Final = 4
-"""After all members were asked, a page waits this many times `Limits.read_ms` for them."""
+GROWTH_MAX: Final = 4
+"""A network may let a short burst pass much faster than a long one."""
 
 
 class ReadOutput(Struct):
@@ -128,7 +130,9 @@ class Pages:
         self._waiting = OperationQueue(limits)
         self._asked: dict[int, _PendingPage] = {}
         self._turn = 0
-        self._page_bytes = PAGE_BYTES
+        self._page_bytes = PAGE_BYTES_MIN
+        self._wait_ms = limits.read_ms
+        self._quickest_ms = math.inf
         self._left_out_until_ms: dict[int, int] = {}
 
     @property
@@ -166,6 +170,8 @@ class Pages:
         hashed = results_hash(message.results) if isinstance(message, QueryReply) else b""
         sig = asked.queries[message.request].sig
         if (reason := self._checker.refuse(member, message, sig, hashed)) is not None:
+            if reason == "another-epoch":
+                asked.waits_for.remove(awaited)
             return Finding(refused=reason)
         asked.waits_for.remove(awaited)
         if isinstance(message, QueryReply):
@@ -185,10 +191,14 @@ class Pages:
             asked.waits_for = {one for one in asked.waits_for if one[0] in members}
             for vote in asked.votes.values():
                 vote.took_ms = now_ms - asked.began_ms if vote.took_ms is None else vote.took_ms
+                self._quickest_ms = min(self._quickest_ms, vote.took_ms)
             agreeing = asked.agreeing()
             is_settled = len(agreeing) > self._checker.f
             if not (is_settled or asked.is_widened or asked.may_wait(now_ms)):
                 self._widen(asked, members, now_ms, out)
+            if asked.is_widened and self._checker.may_be_faulty({m for m, _ in asked.waits_for}):
+                grace_ms = max(self._wait_ms, now_ms - asked.began_ms)
+                asked.deadline_ms = min(asked.deadline_ms, now_ms + grace_ms)
             if is_settled:
                 self._settle(asked, agreeing, now_ms, out)
                 counts["serializable"] += 1
@@ -226,7 +236,7 @@ class Pages:
             hash_only = msgspec.structs.replace(request, hash_only=True)
             queries.append(self._sign((msgspec.msgpack.encode(hash_only),)))
         by_digest = {query.digest(): query for query in queries}
-        deadline_ms = now_ms + self._limits.read_ms
+        deadline_ms = now_ms + self._wait_ms
         asked = _PendingPage(group, request, by_digest, first, now_ms, deadline_ms)
         self._asked[group.ticket] = asked
         for query, targets in zip(queries, (first[:1], first[1:]), strict=False):
@@ -239,9 +249,7 @@ class Pages:
         asked.is_widened = True
         asked.first_hashes = {member: vote.hash for member, vote in asked.votes.items()}
         self._leave_out([member for member in asked.first if member not in asked.votes], now_ms)
-        if asked.first[0] not in asked.votes and (asked.votes or len(asked.first) == 1):
-            self._page_bytes = max(self._page_bytes // 4, PAGE_BYTES_MIN)
-        asked.deadline_ms = now_ms + PATIENCE * self._limits.read_ms
+        asked.deadline_ms = now_ms + max(self._wait_ms, asked.group.timeout_ms)
         others = [member for member in members if member != asked.first[0]]
         _send(asked, asked.for_page, others, out)
 
@@ -266,14 +274,15 @@ class Pages:
             if own_ms > slow_ms and not asked.is_widened:
                 for_ms = LEFT_OUT_MS * own_ms // max(own_ms, self._limits.read_ms)
                 self._leave_out([member], now_ms, for_ms)
-        if not asked.is_widened and 2 * len(page.kvs) > asked.request.size_bytes:
-            self._grow(list(took_ms.values()))
+        if asked.is_widened or 2 * len(page.kvs) > asked.request.size_bytes:
+            self._follow_network(len(page.kvs), now_ms - asked.began_ms)
 
-    def _grow(self, took_ms: list[int]) -> None:
-        """Double the size of pages, if one of three times the size would have been in time."""
-        transfer_ms = max(took_ms) - (min(took_ms) if len(took_ms) > 1 else 0)
-        if max(took_ms) + 2 * transfer_ms < self._limits.read_ms:
-            self._page_bytes = min(2 * self._page_bytes, MAX_PAGE_BYTES)
+    def _follow_network(self, size_bytes: int, took_ms: int) -> None:
+        """Choose the size and the timeout of the next pages."""
+        read_ms = self._limits.read_ms
+        factor = min(GROWTH_MAX, read_ms / 2 / max(1, took_ms - self._quickest_ms))
+        self._page_bytes = max(PAGE_BYTES_MIN, min(int(factor * self._page_bytes), MAX_PAGE_BYTES))
+        self._wait_ms = max(read_ms, min(2 * took_ms, read_ms + transfer_ms(size_bytes)))
 
     def _leave_out(self, members: Iterable[int], now_ms: int, for_ms: int = LEFT_OUT_MS) -> None:
         self._left_out_until_ms.update(dict.fromkeys(members, now_ms + for_ms))

@@ -31,6 +31,9 @@ Replies can differ during concurrent writes. In that case, or if a member is sil
 through the log, where f members cannot block it. A read changes nothing, so repeating it is
 harmless.
 
+A member counts as silent only once all but f have replied. Until then, the delay comes from our own
+link or from the size of the replies, and the log would send the same bytes again.
+
 Sans-IO, like session.py, which owns a `Reads`.
 """
 
@@ -280,6 +283,8 @@ class Reads:
             return NOTHING
         hashed = asked.hash_of(message.results) if isinstance(message, QueryReply) else b""
         if (reason := self._checker.refuse(member, message, asked.query.sig, hashed)) is not None:
+            if reason == "another-epoch":
+                asked.waits_for.discard(member)
             return Finding(refused=reason)
         asked.waits_for.discard(member)
         finding = NOTHING
@@ -303,8 +308,6 @@ class Reads:
         members = sorted(self._checker.members.intersection(connected))
         if not self._pages.idle:
             self._pages.poll(now_ms, members, self._out, self.counts)
-        if self._needs_all:
-            self._limit_grace(now_ms)
         for asked in self._answered:
             waiting, took_ms = len(self._waiting[asked.fast].groups), now_ms - asked.began_ms
             self._pacers[asked.fast].answered(len(asked.groups), waiting, took_ms, now_ms)
@@ -321,6 +324,7 @@ class Reads:
                     self._order(groups, "too-large")
                 else:
                     self._ask(groups, members, now_ms, fast=fast)
+        self._limit_grace(now_ms)
         out, self._out = self._out, ReadOutput()
         return out
 
@@ -355,9 +359,11 @@ class Reads:
     def _limit_grace(self, now_ms: int) -> None:
         """Don't let the slowest f members delay a read for long."""
         for asked in self._asked.values():
-            if asked.fast and len(asked.votes) >= self._checker.quorum:
-                grace_ms = max(GRACE_MS_MIN, now_ms - asked.began_ms)
-                asked.deadline_ms = min(asked.deadline_ms, now_ms + grace_ms)
+            if not asked.others and self._checker.may_be_faulty(asked.waits_for):
+                until_ms = now_ms + max(GRACE_MS_MIN, now_ms - asked.began_ms)
+                if not (asked.fast and self._needs_all):
+                    until_ms = max(until_ms, asked.began_ms + self._limits.read_ms)
+                asked.deadline_ms = min(asked.deadline_ms, until_ms)
 
     def _sign(self, operations: Iterable[bytes]) -> Query:
         """Make a query of these encoded reads."""
@@ -396,7 +402,7 @@ class Reads:
             set(members) - targets,
             now_ms,
             now_ms + read_ms // WIDEN_SHARE,
-            now_ms + read_ms,
+            now_ms + max(read_ms, *[group.timeout_ms for group in groups]),
         )
         self._out.send.extend((member, query) for member in sorted(targets))
 

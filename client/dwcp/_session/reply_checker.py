@@ -213,6 +213,10 @@ class ReplyChecker:
             return by_member
         return {member: value for member, value in by_member.items() if member in self.members}
 
+    def may_be_faulty(self, members: set[int]) -> bool:
+        """True if these members are so few that they may all have failed."""
+        return len(members) <= len(self._current) - self.quorum
+
     def refuse(
         self, member: int, message: ReplicaMessage | Page, envelope_sig: bytes, hashed: bytes = b""
     ) -> RefusedReason | None:

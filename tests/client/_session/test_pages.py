@@ -10,10 +10,9 @@ from msgspec.structs import replace
 
 from dwcp._session.operation_queue import Limits
 from dwcp._session.outcomes import Answered
-from dwcp._session.pages import SLOW_MS_MIN
+from dwcp._session.pages import PAGE_BYTES_MIN, SLOW_MS_MIN
 from dwcp.wire.operations import (
     MAX_PAGE_BYTES,
-    PAGE_BYTES,
     PageHash,
     PageRequest,
     PageResponse,
@@ -175,22 +174,29 @@ def size_of(query: object) -> int:
     return read.size_bytes
 
 
-def test_pages_shrink_on_a_slow_link_until_one_member_sends_them_in_time() -> None:
+@pytest.mark.parametrize("bytes_per_ms", [125, 1250])
+def test_on_a_slow_link_only_the_first_page_is_asked_of_all_members(bytes_per_ms: int) -> None:
     asking = Asking()
-    pages = [read_over_link(asking, bytes_per_ms=1000) for _ in range(PAGES)]
-    assert [is_widened for _, is_widened in pages] == [True, True] + [False] * (PAGES - 2)
+    pages = [read_over_link(asking, bytes_per_ms, latency_ms=100) for _ in range(PAGES)]
+    assert not any(is_widened for _, is_widened in pages[1:])
+
+
+def test_pages_shrink_when_the_link_becomes_slow() -> None:
+    asking = Asking()
+    assert [read_over_link(asking, 10**6) for _ in range(4)][-1] == (MAX_PAGE_BYTES, False)
+    assert [read_over_link(asking, 125) for _ in range(2)][-1] == (PAGE_BYTES_MIN, False)
 
 
 @pytest.mark.parametrize("latency_ms", [0, 200])
 def test_pages_grow_on_a_fast_link_however_long_it_is(latency_ms: int) -> None:
     asking = Asking()
     sizes = [read_over_link(asking, 10**6, latency_ms)[0] for _ in range(4)]
-    assert sizes == [PAGE_BYTES, 2 * PAGE_BYTES, MAX_PAGE_BYTES, MAX_PAGE_BYTES]
+    assert sizes == [PAGE_BYTES_MIN, 4 * PAGE_BYTES_MIN, 16 * PAGE_BYTES_MIN, MAX_PAGE_BYTES]
 
 
 def test_one_member_can_hold_all_pages_in_flight() -> None:
     asking = Asking()
-    assert [read_over_link(asking, 10**6) for _ in range(3)][-1] == (MAX_PAGE_BYTES, False)
+    assert [read_over_link(asking, 10**6) for _ in range(4)][-1] == (MAX_PAGE_BYTES, False)
     for _ in range(2 * Limits().in_flight_max):
         asking.core.submit([READ])
     assert sum(size_of(query) for _, query in asking.poll()[::2]) < OUTLET_BYTES_MAX

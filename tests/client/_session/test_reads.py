@@ -494,3 +494,17 @@ def test_accounts_that_differ_at_one_revision_prove_no_lie() -> None:
     asking.poll()
     assert isinstance(asking.outcomes[ticket], Answered)
     assert not asking.core.lies
+
+
+@pytest.mark.parametrize("is_last_silent", [False, True])
+def test_a_read_waits_for_a_slow_link_but_not_for_one_silent_member(is_last_silent: bool) -> None:
+    asking = Asking(fast=False)
+    ticket = asking.core.submit([RangeRequest(b"large")], 60_000)
+    for member, query in asking.poll()[: 4 - is_last_silent]:
+        assert isinstance(query, Query)
+        asking.now_ms += 2000
+        assert asking.poll() == []
+        asking.say(member, query, results(RangeResponse((), more=False, count=0)))
+        assert asking.poll() == []
+    asking.now_ms += 6000
+    assert asking.is_ordered(ticket) if is_last_silent else ticket in asking.outcomes
