@@ -8,6 +8,9 @@ a slow link delays nobody else.
 At most WINDOW_BYTES are in flight on a link. The other side reports how many bytes it has processed
 (`Processed`). If two sides still differ and nothing arrives, a message was lost. The exchange then
 restarts after RETRY_MS, with growing delays. After TRIES_MAX attempts it waits for the next change.
+
+On a slow link, nothing arrives for a long time either. So a restart repeats operations only after
+the other side has processed them, or after the slowest link must have delivered them.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from dwcp.crdt.document import Document
 from dwcp.crdt.replication import sync
 from dwcp.crdt.replication.sync import SyncState
 from dwcp.crdt.store import Store
+from dwcp.limits import Backoff, transfer_ms
 from dwcp.wire.documents.gossip import Processed, encode_gossip
 from dwcp.wire.documents.operations import SyncMessage
 
@@ -28,14 +32,14 @@ Link = int
 """The number of a connection, chosen by the shell."""
 
 WINDOW_BYTES: Final = 4 * 1024 * 1024
-REPORT_BYTES: Final = WINDOW_BYTES // 4
+REPORT_BYTES: Final = 16 * 1024
 EXCHANGES_MAX: Final = 4096
 """The maximum number of exchanges per link.
 
 Beyond it, the one that was idle for the longest time is forgotten. Its next summary is longer.
 """
 RETRY_MS: Final = 1_000
-RETRY_MS_MAX: Final = 5_000
+RETRY: Final = Backoff(RETRY_MS, 5_000)
 TRIES_MAX: Final = 8
 CONVERGENCES_MAX: Final = 4096
 
@@ -45,7 +49,8 @@ class Exchange:
     """The exchange about one document over one link.
 
     If nothing arrives until `due_ms`, a message was lost. `since_ms` is the time since when the two
-    sides have differed.
+    sides have differed. The last operations were sent when the link's count had reached
+    `sent_bytes`, and arrive by `arrival_ms`.
     """
 
     state: SyncState = field(default_factory=SyncState)
@@ -53,6 +58,8 @@ class Exchange:
     tries: int = 0
     due_ms: int | None = None
     since_ms: int | None = None
+    sent_bytes: int = 0
+    arrival_ms: int = 0
 
 
 @dataclass(slots=True)
@@ -163,7 +170,9 @@ class Exchanges:
         exchange = self._exchange(outflow, message.document)
         exchange.received_ms, exchange.tries = now_ms, 0
         document = self.store.find(message.document)
-        result = sync.receive(document, exchange.state, message)
+        is_unconfirmed = exchange.sent_bytes - outflow.confirmed_bytes >= REPORT_BYTES
+        is_under_way = is_unconfirmed and now_ms < exchange.arrival_ms
+        result = sync.receive(document, exchange.state, message, is_under_way=is_under_way)
         refused = result.refused
         if not self.store.keep(document) and result.applied:
             self.counts["store-full"] += 1
@@ -216,6 +225,9 @@ class Exchanges:
             outflow.ready[name] = None
             frame = encode_gossip(message)
             outflow.sent_bytes += len(frame)
+            if message.operations:
+                exchange.sent_bytes = sent_bytes = outflow.sent_bytes
+                exchange.arrival_ms = now_ms + transfer_ms(sent_bytes - outflow.confirmed_bytes)
             return frame
         return None
 
@@ -267,5 +279,5 @@ class Exchanges:
             return
         if exchange.since_ms is None:
             exchange.since_ms = now_ms
-        exchange.due_ms = now_ms + min(RETRY_MS << exchange.tries, RETRY_MS_MAX)
+        exchange.due_ms = now_ms + RETRY.wait_ms(exchange.tries)
         outflow.retrying[name] = None

@@ -114,8 +114,13 @@ def generate(document: Document, state: SyncState) -> SyncMessage | None:
     return SyncMessage(document.name, _summary(document, state))
 
 
-def receive(document: Document, state: SyncState, message: SyncMessage) -> SyncResult:
-    """Process a peer's message: apply its operations, and queue those that its summary lacks."""
+def receive(
+    document: Document, state: SyncState, message: SyncMessage, *, is_under_way: bool = False
+) -> SyncResult:
+    """Process a peer's message: apply its operations, and queue those that its summary lacks.
+
+    `is_under_way` says that operations that we have sent are still in the connection.
+    """
     applied: list[bytes] = []
     refused: list[str] = []
     if message.document != document.name:
@@ -129,6 +134,8 @@ def receive(document: Document, state: SyncState, message: SyncMessage) -> SyncR
     state.from_them.update(document.graph.numbers[name] for name in applied)
     state.expecting = message.summary is None
     if message.summary is not None:
+        if not is_under_way:
+            _drop_flights(state, message.summary)
         _take_summary(document, state, message.summary)
     return SyncResult(tuple(applied), tuple(refused))
 
@@ -233,13 +240,12 @@ def _take_summary(document: Document, state: SyncState, summary: Summary) -> Non
         _forget_numbers(document, state)
     state.their_state, state.their_seen = summary.state, summary.seen
     state.their_compactions = summary.compactions
-    _drop_flights(state, summary)
     state.their_unknown = [name for name in summary.heads if name not in graph]
     known = [name for name in summary.heads if name in graph]
     if summary.state == graph.state():
         state.queue.clear()
     else:
-        in_flight = {number for flight in state.flights for number in flight.numbers}
+        in_flight = set(state.sending).union(*(flight.numbers for flight in state.flights))
         lacking = _lacking(document, state, summary, known)
         state.queue = deque(number for number in lacking if number not in in_flight)
     # The peer has all operations that it named, and their predecessors. The newest cover the most.

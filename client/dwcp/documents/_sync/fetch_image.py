@@ -1,13 +1,15 @@
 """Downloads an agreed image in parts, from any source (dwcp.crdt.replication.image_transfer).
 
 All sources are asked for the first part at once. The download continues with the one that answers
-first, so a source that hangs delays nothing. If it takes long, the others continue at the same
-time: a liar could answer first, and then send a huge false image slowly.
+first, so a source that hangs delays nothing. A liar could answer first, and then send a huge false
+image slowly. So each other source waits only as long as it would need for the whole image, judging
+by its first part. It then continues at the same time.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
@@ -15,11 +17,12 @@ from typing import Final
 from dwcp._net.ask import as_answered
 from dwcp.crdt import Document, Refused
 from dwcp.crdt.replication.image_transfer import ImageDownload, WrongImage
+from dwcp.limits import transfer_ms
 from dwcp.wire.documents.frontiers import Frontier, image_digest
-from dwcp.wire.documents.gossip import ImagePart, ImageRequest
+from dwcp.wire.documents.gossip import IMAGE_PART_BYTES, ImagePart, ImageRequest
 
 PART_S: Final = 5.0
-"""If one part takes longer than this, try another source."""
+"""The time for a source to answer, in addition to the time for the bytes."""
 
 
 class ImageFetcher:
@@ -59,13 +62,15 @@ class ImageFetcher:
     async def _download(
         self, source: int, download: ImageDownload, turn: asyncio.Lock
     ) -> bytes | None:
-        """The image from one source, or None. Waits up to PART_S for faster sources."""
+        """The image from one source, or None. Faster sources go first."""
+        began_s = time.monotonic()
         part = await self._ask(source, download.ask())
         if part is None:
             return None
+        own_s = (time.monotonic() - began_s) * part.total / IMAGE_PART_BYTES
         has_turn = False
         with suppress(TimeoutError):
-            async with asyncio.timeout(PART_S):
+            async with asyncio.timeout(PART_S + own_s):
                 has_turn = await turn.acquire()
         with suppress(WrongImage):
             while part is not None:
@@ -81,7 +86,7 @@ class ImageFetcher:
         answer = self._asked[source, ask] = asyncio.get_running_loop().create_future()
         try:
             self._send(source, ask)
-            await asyncio.wait((answer,), timeout=PART_S)
+            await asyncio.wait((answer,), timeout=PART_S + transfer_ms(IMAGE_PART_BYTES) / 1000)
         finally:
             self._asked.pop((source, ask), None)
         return answer.result() if answer.done() else None

@@ -457,7 +457,7 @@ class Documents:
         if name not in self._open or name in self.foreign:
             self.denied["unasked"] += 1
             return
-        size_bytes = sum(len(o.body) for o in message.operations)
+        size_bytes = len(encode_gossip(message))  # as the member counts, or its window would close
         if self._authors.policy is not None:
             message = msgspec.structs.replace(message, operations=self._vouched(member, message))
         heard = self.exchanges.receive(member, message, size_bytes, self.now_ms())

@@ -7,6 +7,7 @@ import pytest
 from dwcp.crdt import Store
 from dwcp.crdt.replication import exchanges as exchanges_module
 from dwcp.crdt.replication.exchanges import RETRY_MS, WINDOW_BYTES, Exchanges
+from dwcp.limits import transfer_ms
 from dwcp.wire.documents.gossip import Processed, decode_client_gossip
 from dwcp.wire.documents.operations import SyncMessage
 from support.crdt.people import document, rules, signers
@@ -133,3 +134,19 @@ def test_the_exchanges_of_a_link_are_limited(monkeypatch: pytest.MonkeyPatch) ->
     assert pair.are_equal(*names)
     assert pair.a.find(A_TO_B, names[0]) is None
     assert pair.a.find(A_TO_B, names[-1]) is not None
+
+
+@pytest.mark.parametrize("fate", ["slow", "dropped", "lost"])
+def test_operations_are_repeated_only_when_they_cannot_be_under_way(fate: str) -> None:
+    pair = Pair()
+    pair.write("big", "x" * 100_000)
+    pair.deliver(pair.frames_from(pair.a), pair.b)
+    pair.deliver(pair.frames_from(pair.b), pair.a)
+    (frame,) = pair.frames_from(pair.a)
+    if fate == "dropped":
+        pair.b.dropped(B_TO_A, len(frame))
+    now_ms = RETRY_MS + (transfer_ms(len(frame)) if fate == "lost" else 0)
+    pair.b.tick(now_ms)
+    pair.deliver(pair.frames_from(pair.b, now_ms), pair.a, now_ms)
+    is_repeated = sum(map(len, pair.frames_from(pair.a, now_ms))) > 100_000
+    assert is_repeated == (fate != "slow")

@@ -96,3 +96,17 @@ async def test_a_liar_that_answers_first_and_sends_slowly_is_overtaken(
 
     fetcher = fetch_image.ImageFetcher(tell)
     assert await asyncio.wait_for(fetcher.fetch(sources, "notes", DIGEST), 10) == IMAGE
+
+
+async def test_a_slow_link_carries_the_image_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fetch_image, "PART_S", 0.01)
+    asked = []
+
+    def tell(source: int, ask: ImageRequest) -> None:
+        asked.append(source)
+        delay_s = 0.02 if ask.offset else 0.3  # the first parts share the link
+        asyncio.get_running_loop().call_later(delay_s, fetcher.take, source, served(ask.offset))
+
+    fetcher = fetch_image.ImageFetcher(tell)
+    assert await asyncio.wait_for(fetcher.fetch(range(4), "notes", DIGEST), 10) == IMAGE
+    assert len(asked) == 4 + 3
