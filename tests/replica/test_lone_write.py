@@ -33,7 +33,6 @@ CALM: Final = Parameters(checkpoint_interval=1000, request_timeout_ms=20_000)
 PROTOCOLS: Final[tuple[Protocol, ...]] = ("pbft", "raft")
 ROWS: Final = {
     "frames": "frames between members",
-    "writes": "writes to members' sockets",
     "replies": "replies to the client",
     "encoded": "messages encoded",
     "signed": "signatures made",

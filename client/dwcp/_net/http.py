@@ -16,8 +16,6 @@ from dwcp._net.resolve import resolve
 from dwcp._net.transports import abort_transport
 
 SLICE_BYTES: Final = 8192
-WEBSOCKET_BYTES_MAX: Final = 1024
-"""In a second. Only members open WebSockets here, and receive only a challenge and pings."""
 
 
 class _Resolver(AbstractResolver):
@@ -82,24 +80,17 @@ class _Handler(ResponseHandler):
 
 
 class _LimitedHandler(_Handler):
-    """Ends a connection at the second answer to a request, or at a flood on a WebSocket.
+    """Ends a connection at the second answer to a request.
 
-    aiohttp would keep any number of answers, and block the loop to answer any number of pings.
+    aiohttp would keep any number of answers.
     """
 
     _is_asked = _is_ended = False
-    _second = _websocket_bytes = 0
 
     def data_received(self, data: bytes) -> None:
         # In slices, so that little of a flood is parsed. A call without data resumes the parser.
         for start in range(0, len(data) or 1, SLICE_BYTES):
             part = data[start : start + SLICE_BYTES]
-            if self.upgraded:
-                if (second := int(self._loop.time())) != self._second:
-                    self._second, self._websocket_bytes = second, 0
-                self._websocket_bytes += len(part)
-                if self._websocket_bytes > WEBSOCKET_BYTES_MAX:
-                    self._end()
             if not self._is_ended:
                 super().data_received(part)
                 # aiohttp has closed the transport if it could not parse this, and would close it

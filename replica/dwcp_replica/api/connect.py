@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, web
 
-from dwcp.limits import Owner
+from dwcp._net.frame_socket import FrameError, FrameSocket, HelloError
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope
 from dwcp.wire.hello import (
@@ -38,15 +38,16 @@ from dwcp_replica.api.host import ClientService, Host
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import Problems
 from dwcp_replica.api.reply_routes import REVOKED, Answer, encode_answer
-from dwcp_replica.frames import HELLO_BYTES_MAX, FrameError, FrameSocket, HelloError
-from dwcp_runtime.http_server import exempt
+from dwcp_runtime.http_server import exempt, serve_websocket
 
 HELLO_TIMEOUT_S: Final = 5.0
-HEARTBEAT_S: Final = 20.0
+HEARTBEAT_S: Final = 10.0
 CONNECTIONS_MAX: Final = 4096
 SITE_UNSENT_BYTES_MAX: Final = 64 * 1024 * 1024
 TOO_MANY: Final = "too-many-connections"
 
+Serve = Callable[[FrameSocket, bytes], Awaitable[None]]
+"""Serves the socket of the client with this key."""
 OnTrace = Callable[[bytes, TraceNote], None]
 """Gets a client's key and its TraceNote."""
 
@@ -58,8 +59,6 @@ _decode_hello: Callable[[bytes], ClientHello] = decoder_of(ClientHello)
 
 def check_hello(service: ClientService, hello: ServerHello, frame: bytes) -> bytes:
     """Verify a client's hello, and return its key. Raises HelloError."""
-    if len(frame) > HELLO_BYTES_MAX:
-        raise HelloError("hello-oversize")
     try:
         answer = _decode_hello(frame)
     except (msgspec.DecodeError, RecursionError):
@@ -88,34 +87,47 @@ async def _authenticate(service: ClientService, socket: FrameSocket, *, traces: 
     return check_hello(service, hello, await socket.receive_hello(HELLO_TIMEOUT_S))
 
 
-async def serve_client(
-    service: ClientService,
-    socket: FrameSocket,
-    metrics: ReplicaMetrics,
-    limit: ConnectionLimit,
-    serve: Callable[[bytes], Awaitable[None]],
-    *,
-    traces: bool = False,
-) -> None:
-    """Authenticate the client, call `serve` with its key, and close the socket."""
-    try:
-        client = await _authenticate(service, socket, traces=traces)
-        if limit.has_room(client, service.shares):
+class ClientSockets:
+    """The WebSockets of one path, each with frames of at most `size_max` bytes."""
+
+    def __init__(
+        self, host: Host, problems: Problems, metrics: ReplicaMetrics, count_max: int, size_max: int
+    ) -> None:
+        self._host, self._problems, self._metrics = host, problems, metrics
+        self._limit, self._size_max = ConnectionLimit(count_max), size_max
+        self._sockets: set[FrameSocket] = set()
+
+    async def close(self) -> None:
+        """Close every connection."""
+        await asyncio.gather(*[socket.close(WSCloseCode.GOING_AWAY) for socket in self._sockets])
+
+    async def accept(
+        self, request: web.Request, serve: Serve, *, traces: bool = False
+    ) -> web.StreamResponse:
+        """Authenticate the client, call `serve`, and close the socket."""
+        if self._limit.is_full:  # only authenticated connections count
+            message = "this replica has too many connections: try another"
+            return self._problems.json(503, TOO_MANY, message)
+        converse = partial(self._converse, serve, traces=traces)
+        return await serve_websocket(request, self._size_max, HEARTBEAT_S, converse)
+
+    async def _converse(self, serve: Serve, socket: FrameSocket, *, traces: bool) -> None:
+        if (service := self._host.service()) is None:
+            return
+        self._sockets.add(socket)
+        try:
+            client = await _authenticate(service, socket, traces=traces)
+            if not self._limit.has_room(client, service.shares):
+                raise FrameError(TOO_MANY, WSCloseCode.TRY_AGAIN_LATER)  # noqa: TRY301
             site = service.shares.owners.get(client)
-            with limit.holding(client, service.shares), limit.buffering(socket, site):
-                await serve(client)
-        else:
-            metrics.refused(TOO_MANY, client)
-            await socket.close(WSCloseCode.TRY_AGAIN_LATER, TOO_MANY.encode())
-    except HelloError as refused:
-        metrics.refused(refused.reason)
-        await socket.close(WSCloseCode.POLICY_VIOLATION, refused.reason.encode())
-    except FrameError as error:
-        too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG
-        metrics.refused(TOO_LARGE[0] if too_large else error.reason)
-        await socket.close(error.code, error.reason.encode())
-    finally:
-        socket.abort()
+            with self._limit.holding(client, service.shares), self._limit.buffering(socket, site):
+                await serve(socket, client)
+        except FrameError as error:
+            too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG
+            self._metrics.rejected.labels(TOO_LARGE[0] if too_large else error.reason).inc()
+            await socket.close(error.code, error.reason)
+        finally:
+            self._sockets.discard(socket)
 
 
 async def serve_frames(
@@ -128,14 +140,14 @@ async def serve_frames(
             take(frame)
             return None
         if not service.is_client(client):  # no site would pay for it
-            raise FrameError(WSCloseCode.POLICY_VIOLATION, REVOKED)
+            raise FrameError(REVOKED)
         return service.in_turn(client, take, frame)
 
     await socket.serve(on_frame)
 
 
 class _AnswerWriter:
-    """Sends answers to a client, with one write per iteration of the event loop.
+    """Sends answers to a client, after the work that is running now.
 
     A slow client must not delay others. If too much is queued, this drops further frames and calls
     `on_overflow` once. `backlog` has the sockets of its site that may have unsent data.
@@ -164,7 +176,7 @@ class _AnswerWriter:
     def end(self) -> None:
         """See Receiver."""
         self._flush()
-        close = self._socket.close(WSCloseCode.POLICY_VIOLATION, REVOKED.encode())
+        close = self._socket.close(WSCloseCode.POLICY_VIOLATION, REVOKED)
         self._closing = asyncio.create_task(close)
 
     def _flush(self) -> None:
@@ -195,43 +207,23 @@ class ConnectHandler:
         self._host = host
         self._problems = problems
         self._metrics = metrics
-        self._sockets: set[FrameSocket] = set()
-        self._backlogs: dict[Owner, set[FrameSocket]] = {}
-        self._limit = ConnectionLimit(CONNECTIONS_MAX)
-
-    async def close(self) -> None:
-        """Close every connection."""
-        sockets = list(self._sockets)
-        await asyncio.gather(*(socket.close(WSCloseCode.GOING_AWAY) for socket in sockets))
+        self._backlogs: dict[bytes, set[FrameSocket]] = {}
+        self.sockets = ClientSockets(host, problems, metrics, CONNECTIONS_MAX, MAX_ENVELOPE_BYTES)
 
     async def get(self, request: web.Request) -> web.StreamResponse:
         """Serve one connection until it ends."""
         service = self._host.service()
         if service is None:
             return self._problems.not_running(self._host.readiness())
-        if self._limit.is_full:  # only authenticated connections count
-            message = f"this replica serves at most {CONNECTIONS_MAX} connections: try another"
-            return self._problems.json(503, TOO_MANY, message)
-        response = web.WebSocketResponse(compress=False)
-        await response.prepare(request)
-        if request.transport is None or self._host.service() is None:
-            return response
-        socket = FrameSocket(request.transport, MAX_ENVELOPE_BYTES, HEARTBEAT_S)
-        self._sockets.add(socket)
-        serve = partial(self._serve, service, request, socket, _notice(service))
-        try:
-            traces = self._on_trace is not None
-            await serve_client(service, socket, self._metrics, self._limit, serve, traces=traces)
-        finally:
-            self._sockets.discard(socket)
-        return response
+        serve = partial(self._serve, service, request, _notice(service))
+        return await self.sockets.accept(request, serve, traces=self._on_trace is not None)
 
     async def _serve(
         self,
         service: ClientService,
         request: web.Request,
-        socket: FrameSocket,
         greeted: EpochNotice,
+        socket: FrameSocket,
         client: bytes,
     ) -> None:
         exempt(request)

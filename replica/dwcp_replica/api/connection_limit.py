@@ -7,11 +7,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from aiohttp import WSCloseCode
-
+from dwcp._net.frame_socket import FrameError, FrameSocket
 from dwcp.limits import Owner
 from dwcp_replica.consensus.log.shares import Shares
-from dwcp_replica.frames import FrameError, FrameSocket
 
 RESERVED_PART: Final = 8
 FEW_CONNECTIONS: Final = 8
@@ -73,7 +71,7 @@ class ConnectionLimit:
             counted_bytes = held_bytes if fits else 0
             self._unread_bytes[site] = others_bytes + counted_bytes
             if not fits:
-                raise FrameError(WSCloseCode.TRY_AGAIN_LATER, "too-much-memory")
+                raise FrameError("too-much-memory")
 
         socket.on_held = count
         try:

@@ -25,6 +25,7 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, web
 
+from dwcp._net.frame_socket import FrameSocket
 from dwcp.crdt import document_of
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.gossip import (
@@ -41,7 +42,7 @@ from dwcp.wire.documents.gossip import (
 )
 from dwcp.wire.documents.listing import ListQuery
 from dwcp.wire.documents.operations import MAX_OPERATION_BYTES, SyncMessage
-from dwcp_replica.api.connect import HEARTBEAT_S, serve_client, serve_frames
+from dwcp_replica.api.connect import ClientSockets, serve_frames
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import (
@@ -54,7 +55,6 @@ from dwcp_replica.api.host import (
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
 from dwcp_replica.api.reply_routes import REVOKED, Outlet
-from dwcp_replica.frames import FrameSocket
 from dwcp_runtime.http_server import exempt, take_turn, trust
 
 FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288
@@ -106,11 +106,8 @@ class DocumentsHandler:
         self._host = host
         self._problems = problems
         self._metrics = metrics
-        self._sockets: set[FrameSocket] = set()
-        self._clients, self._streams = (
-            ConnectionLimit(CONNECTIONS_MAX),
-            ConnectionLimit(CONNECTIONS_MAX),
-        )
+        self.sockets = ClientSockets(host, problems, metrics, CONNECTIONS_MAX, FRAME_BYTES_MAX)
+        self._streams = ConnectionLimit(CONNECTIONS_MAX)
 
     def routes(self, app: web.Application) -> None:
         """Register the routes."""
@@ -122,11 +119,6 @@ class DocumentsHandler:
         app.router.add_get("/dwcp/v1/docs/view/{name:.+}", self.view)
         app.router.add_get("/dwcp/v1/docs/events/{name:.+}", self.events)
 
-    async def close(self) -> None:
-        """Close every connection."""
-        sockets = list(self._sockets)
-        await asyncio.gather(*(socket.close(WSCloseCode.GOING_AWAY) for socket in sockets))
-
     # --- anti-entropy ----------------------------------------------------------------------------
 
     async def connect(self, request: web.Request) -> web.StreamResponse:
@@ -134,21 +126,7 @@ class DocumentsHandler:
         service, documents = self._host.service(), self._host.documents()
         if service is None or documents is None:
             return self._not_running()
-        if self._clients.is_full:  # only authenticated connections count
-            message = f"at most {CONNECTIONS_MAX} clients read documents here: try another replica"
-            return self._problems.json(503, "too-many-connections", message)
-        response = web.WebSocketResponse(compress=False)
-        await response.prepare(request)
-        if request.transport is None or self._host.service() is None:
-            return response
-        socket = FrameSocket(request.transport, FRAME_BYTES_MAX, HEARTBEAT_S)
-        self._sockets.add(socket)
-        serve = partial(self._serve, service, documents, request, socket)
-        try:
-            await serve_client(service, socket, self._metrics, self._clients, serve)
-        finally:
-            self._sockets.discard(socket)
-        return response
+        return await self.sockets.accept(request, partial(self._serve, service, documents, request))
 
     async def _serve(
         self,
@@ -177,7 +155,7 @@ class DocumentsHandler:
                 self._drop(request, "documents-busy")
 
         frames = _FrameSource(documents, client, link)
-        writer = asyncio.create_task(_write(request, socket, outlet, frames))
+        writer = asyncio.create_task(_write(socket, outlet, frames))
         try:
             await serve_frames(service, socket, client, take)
         finally:
@@ -398,15 +376,13 @@ class DocumentsHandler:
         return self._problems.not_running(self._host.readiness())
 
 
-async def _write(
-    request: web.Request, socket: FrameSocket, outlet: Outlet, frames: _FrameSource
-) -> None:
+async def _write(socket: FrameSocket, outlet: Outlet, frames: _FrameSource) -> None:
     try:
-        while request.transport is not None and not request.transport.is_closing():
+        while True:
             socket.send(await outlet.get(frames))
-            await request.writer.drain()
+            await socket.drain()
     except _PermissionsChangedError:
-        await socket.close(WSCloseCode.POLICY_VIOLATION, REVOKED.encode())
+        await socket.close(WSCloseCode.POLICY_VIOLATION, REVOKED)
     except ConnectionError:
         return  # the reader notices too, and ends the connection
 

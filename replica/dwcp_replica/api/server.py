@@ -99,7 +99,7 @@ class ApiServer:
 
     async def disconnect_clients(self) -> None:
         """Close every client's connection."""
-        await asyncio.gather(self._connect.close(), self._documents.close())
+        await asyncio.gather(self._connect.sockets.close(), self._documents.sockets.close())
 
     async def close(self) -> None:
         """Close every connection and stop listening."""

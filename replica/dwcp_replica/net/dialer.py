@@ -5,35 +5,29 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import ssl
 import time
 from collections.abc import Collection, Coroutine, Iterable, Sequence
 from typing import Any, Final, Protocol
 
 import aiohttp
 import msgspec
-from aiohttp import ClientWebSocketResponse, WSMsgType
 
-from dwcp._net.http import Connector, open_session
+from dwcp._net.frame_socket import HELLO_BYTES_MAX, FrameError, FrameSocket, dial
+from dwcp.limits import Backoff
 from dwcp.wire.members.peer import MAX_FRAME_BYTES, PeerMessage, encode_message
 from dwcp.wire.records import Member
 from dwcp_replica.consensus.modes.meter import TcpSample
-from dwcp_replica.frames import HELLO_BYTES_MAX, encode_frames
 from dwcp_replica.net.counters import PeerCounters
-from dwcp_replica.net.hello import HELLO_TIMEOUT_S, PEER_PATH, answer, is_from
+from dwcp_replica.net.hello import HEARTBEAT_S, HELLO_TIMEOUT_S, PEER_PATH, answer, is_from
 from dwcp_replica.net.queue import FrameQueue
 from dwcp_replica.net.roster import Roster
-from dwcp_replica.net.tcp_info import HasOptions, sample
-from dwcp_replica.net.tls import client_context
+from dwcp_replica.net.tcp_info import sample
 
 QUEUE_FRAMES_MAX: Final = 4096
 QUEUE_BYTES_MAX: Final = 2 * MAX_FRAME_BYTES
-BACKOFF_FIRST_S: Final = 0.05
-BACKOFF_LAST_S: Final = 2.0
-HEARTBEAT_S: Final = 5.0
+REDIAL: Final = Backoff(50, 2000)
 FRESH_S: Final = 5.0
 """A connection older than this may use a member's outdated address."""
-_CLOSE_TIMEOUT_S: Final = 0.5
 
 _log = logging.getLogger(__name__)
 
@@ -68,15 +62,6 @@ class _NoFrames:
         return None
 
 
-class _PeerSocket(ClientWebSocketResponse):
-    """A WebSocket that lets frames be written without its own writer."""
-
-    @property
-    def transport(self) -> asyncio.Transport | None:
-        """The underlying transport; None once it is closed."""
-        return None if self._response.connection is None else self._response.connection.transport
-
-
 class PeerLink:
     """The connection to one peer: dials, authenticates, sends frames, and redials.
 
@@ -96,22 +81,18 @@ class PeerLink:
         self._roster = roster
         self._peer = peer
         self._counters = counters
-        self._context: ssl.SSLContext = client_context()
         self._queue = FrameQueue(QUEUE_FRAMES_MAX, QUEUE_BYTES_MAX)
         self._last_reason = ""
         self._redial = asyncio.Event()
         self._connected_s = 0.0
-        self._socket: HasOptions | None = None
-        self._transport: asyncio.Transport | None = None
+        self._socket: FrameSocket | None = None
         self.connected = False
 
     def send(self, frames: Sequence[bytes]) -> None:
-        """Send frames in one write, or queue them. A full queue drops its oldest frames."""
-        transport = self._transport
-        if transport is not None and not (
-            self._queue or transport.get_write_buffer_size() or transport.is_closing()
-        ):
-            transport.write(encode_frames(frames, masked=True))
+        """Send frames at once, or queue them. A full queue drops its oldest frames."""
+        socket = self._socket
+        if socket is not None and socket.is_open and not (self._queue or socket.unsent_bytes):
+            socket.send(*frames)
         elif dropped := sum(map(self._queue.put, frames)):
             self._counters.frames_dropped(dropped)
 
@@ -134,7 +115,9 @@ class PeerLink:
 
     def sample(self) -> TcpSample | None:
         """The kernel's statistics of the connection; None while disconnected."""
-        return None if self._socket is None else sample(self._socket)
+        if self._socket is None or not self._socket.is_open:
+            return None
+        return sample(self._socket.transport.get_extra_info("socket"))
 
     def peer_is_up(self) -> None:
         """The member has connected to us, perhaps from a new address. Redial immediately.
@@ -151,7 +134,7 @@ class PeerLink:
 
     async def run(self) -> None:
         """Keep the connection up, until cancelled. Waits 50 ms to 2 s, jittered, between tries."""
-        backoff_s = BACKOFF_FIRST_S
+        failures = 0
         while True:
             began_s = time.monotonic()
             try:
@@ -162,12 +145,12 @@ class PeerLink:
             self._counters.dial_failed(reason)
             self._report(reason)
             self.connected = False
-            if time.monotonic() - began_s > BACKOFF_LAST_S or self._redial.is_set():
-                backoff_s = BACKOFF_FIRST_S
+            if time.monotonic() - began_s > REDIAL.longest_ms / 1000 or self._redial.is_set():
+                failures = 0
             self._redial.clear()
-            pause_s = backoff_s * random.uniform(0.5, 1.0)  # noqa: S311 jitter, no secret
+            pause_s = REDIAL.wait_s(failures) * random.uniform(0.5, 1.0)  # noqa: S311 jitter, no secret
             await self._unless_redialed(asyncio.sleep(pause_s, "paused"))
-            backoff_s = min(backoff_s * 2, BACKOFF_LAST_S)
+            failures += 1
 
     async def _unless_redialed(self, work: Coroutine[Any, Any, str]) -> str | None:
         """The result of `work`; None if it was cancelled because the member has reconnected."""
@@ -193,21 +176,14 @@ class PeerLink:
         """Dial and serve one connection; return why it ended, as a reason code."""
         # The certificate from the epoch record is the only proof that we reach this member, and not
         # someone who has taken its address.
-        connector = Connector(ssl=aiohttp.Fingerprint(self._peer.certificate), force_close=True)
+        url, trust = f"wss://{self._peer.peer}{PEER_PATH}", self._peer.certificate
         try:
-            async with open_session(connector=connector, ws_response_class=_PeerSocket) as session:
-                async with asyncio.timeout(HELLO_TIMEOUT_S):
-                    ws = await session.ws_connect(
-                        f"wss://{self._peer.peer}{PEER_PATH}",
-                        ssl=self._context,
-                        heartbeat=HEARTBEAT_S,
-                        timeout=aiohttp.ClientWSTimeout(ws_close=_CLOSE_TIMEOUT_S),
-                        max_msg_size=HELLO_BYTES_MAX,
-                    )
-                    if reason := await self._authenticate(ws):
-                        await ws.close()
-                        return reason
-                return await self._serve(ws)
+            async with dial(url, trust, HELLO_BYTES_MAX, HEARTBEAT_S, HELLO_TIMEOUT_S) as socket:
+                socket.send(self._answer(await socket.receive_hello(HELLO_TIMEOUT_S)))
+                await self._serve(socket)
+                return "refused" if socket.close_reason.startswith("hello-") else "closed"
+        except FrameError as error:
+            return error.reason
         except aiohttp.ServerFingerprintMismatch:
             return "fingerprint"
         except aiohttp.WSServerHandshakeError:
@@ -215,54 +191,40 @@ class PeerLink:
         except (aiohttp.ClientError, OSError):
             return "unreachable"
 
-    async def _authenticate(self, ws: ClientWebSocketResponse) -> str | None:
-        challenge = await ws.receive()
-        if challenge.type is not WSMsgType.BINARY:
-            return "hello-missing"
+    def _answer(self, challenge: bytes) -> bytes:
         try:
             # A site can list the address and certificate of another site's member. A second hello
             # there would replace our real connection.
-            if not is_from(self._roster.members[self._number].identity, challenge.data):
-                return "another-member"
-            hello = answer(self._roster.local, self._peer.certificate, challenge.data)
-            await ws.send_bytes(hello)
+            if not is_from(self._roster.members[self._number].identity, challenge):
+                raise FrameError("another-member")
+            return answer(self._roster.local, self._peer.certificate, challenge)
         except (msgspec.DecodeError, RecursionError):
-            return "hello-malformed"
-        return None
+            raise FrameError("hello-malformed") from None
 
-    async def _serve(self, ws: ClientWebSocketResponse) -> str:
+    async def _serve(self, socket: FrameSocket) -> None:
         self.connected = True
         self._connected_s = time.monotonic()
-        self._socket = ws.get_extra_info("socket")
-        self._transport = ws.transport if isinstance(ws, _PeerSocket) else None
+        self._socket = socket
         self._low_priority.connected(self._number)
         _log.info("peer-connected", extra={"peer": self._peer.name})
-        tasks = (asyncio.create_task(self._write(ws)), asyncio.create_task(self._watch(ws)))
+        writer = asyncio.create_task(self._write(socket))
         try:
-            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            await socket.serve(lambda _frame: socket.abort())  # the server has nothing to send
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.wait(tasks)
-            self._transport = None
+            writer.cancel()
+            self._socket = None
             self._low_priority.lost(self._number)
-            await ws.close()
-        return next(iter(done)).result()
 
-    async def _write(self, ws: ClientWebSocketResponse) -> str:
+    async def _write(self, socket: FrameSocket) -> None:
         try:
             while True:
-                await ws.send_bytes(await self._queue.get(self._low_priority_frame))
-        except (aiohttp.ClientError, OSError):
-            return "closed"
+                socket.send(await self._queue.get(self._low_priority_frame))
+                await socket.drain()
+        except Exception as error:  # noqa: BLE001 - raised by `serve`
+            socket.abort(error if socket.is_open else None)
 
     def _low_priority_frame(self) -> bytes | None:
         return self._low_priority.next_frame(self._number)
-
-    async def _watch(self, ws: ClientWebSocketResponse) -> str:
-        """Answer pings until the server closes. The server sends no messages on this connection."""
-        await ws.receive()
-        return "refused" if ws.close_code == aiohttp.WSCloseCode.POLICY_VIOLATION else "closed"
 
 
 class PeerDialer:
@@ -322,7 +284,7 @@ class PeerDialer:
         self.send_all([(to, message)])
 
     def send_all(self, messages: Sequence[tuple[int | None, PeerMessage]]) -> None:
-        """Send messages. Each is encoded once, and all for one peer leave in one write."""
+        """Send messages. Each is encoded once."""
         encoded: dict[int, bytes] = {}
         outgoing: dict[PeerLink, list[bytes]] = {}
         for to, message in messages:

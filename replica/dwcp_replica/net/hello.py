@@ -12,13 +12,14 @@ from typing import Final
 
 import msgspec
 
+from dwcp._net.frame_socket import HelloError
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.hello import Challenge, Hello
 from dwcp.wire.signing import Scope, Signer, Verifier
-from dwcp_replica.frames import HelloError
 
 PEER_PATH: Final = "/dwcp/v1/peer"
 HELLO_TIMEOUT_S: Final = 5.0
+HEARTBEAT_S: Final = 2.5
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,22 +14,20 @@ from typing import Final, get_args
 import msgspec
 from aiohttp import WSCloseCode, web
 
+from dwcp._net.frame_socket import CLOSE_S_MAX, FrameError, FrameSocket
 from dwcp.wire.documents.gossip import GossipMessage, PeerFrame, decode_frame
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp.wire.hello import NONCE_BYTES
 from dwcp.wire.members.links import LinkMessage
 from dwcp.wire.members.peer import MAX_FRAME_BYTES
 from dwcp.wire.signing import Verifier
-from dwcp_replica.frames import FrameError, FrameSocket, HelloError
 from dwcp_replica.net.counters import PeerCounters
-from dwcp_replica.net.hello import HELLO_TIMEOUT_S, PEER_PATH, check
+from dwcp_replica.net.hello import HEARTBEAT_S, HELLO_TIMEOUT_S, PEER_PATH, check
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.throttle import Throttle
-from dwcp_runtime.http_server import HttpServer, doubt, exempt, runner_of
+from dwcp_runtime.http_server import HttpServer, doubt, exempt, runner_of, serve_websocket
 
-HEARTBEAT_S: Final = 5.0
 REPORT_EVERY_S: Final = 60.0
-_CLOSE_TIMEOUT_S: Final = 0.5
 _NOT_FOR_THE_ENGINE: Final = frozenset(get_args(GossipMessage | LinkMessage))
 
 Deliver = Callable[[int, PeerFrame, int], Awaitable[None] | None]
@@ -66,7 +64,7 @@ class PeerServer:
         self._throttle = Throttle()
         app = web.Application()
         app.router.add_get(PEER_PATH, self._accept)
-        runner = runner_of(app, _CLOSE_TIMEOUT_S, cancels=False)
+        runner = runner_of(app, CLOSE_S_MAX, cancels=False)
         self._port = HttpServer(runner, counters.frame_refused)
 
     async def start(self, host: str, port: int, context: ssl.SSLContext) -> None:
@@ -102,18 +100,10 @@ class PeerServer:
         return None if at is None else int((time.monotonic() - at) * 1000)
 
     async def _accept(self, request: web.Request) -> web.StreamResponse:
-        """Serve a connection. The dialer may hang up at any time."""
-        try:
-            return await self._upgrade(request)
-        except ConnectionError:
-            return web.Response()  # never sent, but aiohttp logs a traceback without it
+        serve = partial(self._converse, request)
+        return await serve_websocket(request, MAX_FRAME_BYTES, HEARTBEAT_S, serve)
 
-    async def _upgrade(self, request: web.Request) -> web.StreamResponse:
-        response = web.WebSocketResponse(compress=False)
-        await response.prepare(request)
-        if request.transport is None:
-            return response
-        socket = FrameSocket(request.transport, MAX_FRAME_BYTES, HEARTBEAT_S)
+    async def _converse(self, request: web.Request, socket: FrameSocket) -> None:
         try:
             member = await self._authenticate(socket)
             # Only now: until the key is proved, the port's limits for strangers apply.
@@ -122,14 +112,8 @@ class PeerServer:
             await self._serve(member, socket)
         except FrameError as error:
             self._counters.frame_refused(error.reason)
-            await socket.close(error.code)
-        except HelloError as refused:
-            self._counters.frame_refused(refused.reason)
-            self._report(refused.reason, request.remote)
-            await socket.close(WSCloseCode.POLICY_VIOLATION, refused.reason.encode())
-        finally:
-            socket.abort()
-        return response
+            self._report(error.reason, request.remote)
+            await socket.close(error.code, error.reason)
 
     def _report(self, reason: str, remote: str | None) -> None:
         """Log a refusal, unless the same reason was just logged. This prevents log floods."""
@@ -153,7 +137,7 @@ class PeerServer:
         self._on_connect(member)
         # One connection for each member, so that a liar cannot multiply its buffers.
         for one in older:
-            await one.close(WSCloseCode.GOING_AWAY, b"replaced")
+            await one.close(WSCloseCode.GOING_AWAY, "replaced")
         try:
             await socket.serve(partial(self._take, member))
         finally:

@@ -62,18 +62,3 @@ async def test_connections_are_kept_but_not_cookies() -> None:
         for _ in range(3):
             await http.get(f"http://localhost:{server.port}")
     assert [cookie for _, cookie in seen] == [None]
-
-
-async def test_a_flood_of_pings_ends_a_websocket() -> None:
-    async def flood(request: web.BaseRequest) -> web.WebSocketResponse:
-        await (ws := web.WebSocketResponse()).prepare(request)
-        assert request.transport is not None
-        request.transport.write(b"\x89\x00" * 5000)
-        await ws.send_bytes(b"all were answered")
-        await ws.receive()
-        return ws
-
-    async with RawTestServer(flood) as server, open_session() as http:
-        with suppress(aiohttp.ClientError):
-            async with http.ws_connect(server.make_url("/")) as ws:
-                assert (await ws.receive()).type is not aiohttp.WSMsgType.BINARY

@@ -114,7 +114,7 @@ async def test_a_client_that_does_not_prove_its_key_is_refused(shared_cluster: T
         (unknown, "hello-unknown-client"),
         (b"\xc1", "hello-malformed"),
         (bytes(513), "hello-oversize"),
-        ("text", "hello-missing"),
+        ("text", "text-frame"),
     ]
     for frame, reason in hellos:
         metric = f'dwcp_rejected_total{{reason="{reason}"}}'
@@ -170,7 +170,7 @@ async def test_invalid_frames_are_rejected_and_oversized_or_text_frames_close_th
     async with _connection(shared_cluster, place, client.signer) as ws:
         await ws.send_str("text")
         await ws.receive(timeout=20)
-        assert ws.close_code == 1003
+        assert ws.close_code == 1008
 
 
 @pytest.mark.slow
@@ -256,5 +256,5 @@ async def test_a_stranger_cannot_make_a_member_wait_for_a_large_frame(
         url = f"{shared_cluster.places[0].url}/dwcp/v1/{path}"
         async with shared_cluster.http.session.ws_connect(url) as ws:
             await ws.receive_bytes(timeout=20)
-            os.write(ws.get_extra_info("socket").fileno(), header)
+            os.write(ws.get_extra_info("socket").fileno(), header + bytes(512))
             assert (await ws.receive(timeout=20)).extra == "hello-oversize", path

@@ -12,9 +12,9 @@ import aiohttp
 import msgspec
 import pytest
 
+from dwcp._net.frame_socket import client_context
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp_replica.net.hello import PEER_PATH, answer
-from dwcp_replica.net.tls import client_context
 from support.replica.harness import Tasks
 from support.replica.wait import until
 

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from aiohttp import web
 from msgspec.structs import replace
+from websockets.frames import Frame, Opcode
 
 from dwcp import Client
 from dwcp._client.calls import driver_of
@@ -32,7 +33,6 @@ from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.download import NotTakenError, download, download_witnesses, make_permit
 from dwcp_operator.backups.storage import Directory
 from dwcp_replica.api import backup, connect, connection_limit, reply_routes
-from dwcp_replica.frames import encode_frames
 from dwcp_replica.net.tls import server_context
 from support.client.members import signer
 from support.replica.harness import RawClient, Tasks
@@ -198,7 +198,7 @@ async def test_unfinished_requests_of_a_site_share_one_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_limit, "SITE_UNREAD_BYTES_MAX", 2_500_000)
-    frame = encode_frames([bytes(1_000_000)], masked=True)
+    frame = Frame(Opcode.BINARY, bytes(1_000_000)).serialize(mask=True)
     async with named(Tasks(tmp_path)) as cluster, AsyncExitStack() as held:
         raw, http, place = await grow(cluster), cluster.http, cluster.places[0]
         genesis = raw.records.genesis.hash()

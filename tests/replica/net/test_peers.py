@@ -12,6 +12,7 @@ import aiohttp
 import msgspec
 import pytest
 
+from dwcp._net.frame_socket import client_context
 from dwcp._net.http import open_session
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.documents.operations import SyncMessage
@@ -23,7 +24,6 @@ from dwcp_replica.net.hello import (
     PEER_PATH,
     check,
 )
-from dwcp_replica.net.tls import client_context
 from support.net.cluster import Dialing, Listener, Pair, make_keys
 from support.replica.wait import until
 
@@ -168,7 +168,7 @@ def _hello_with(pair: Pair, **fields: int | bytes) -> bytes:
         (lambda pair: _hello_with(pair, epoch=1), "hello-signature"),
         (lambda pair: b"\xc1", "hello-malformed"),
         (lambda pair: bytes(600), "hello-oversize"),
-        (lambda pair: "hello", "hello-missing"),
+        (lambda pair: "hello", "text-frame"),
     ],
 )
 async def test_a_wrong_hello_is_counted_and_closed(pair: Pair, frame: object, reason: str) -> None:

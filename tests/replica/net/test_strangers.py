@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
-import socket
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
 
 import aiohttp
 import pytest
+from websockets.frames import Frame, Opcode
 
+from dwcp._net.frame_socket import HELLO_BYTES_MAX, client_context
 from dwcp._net.http import Connector, open_session
-from dwcp_replica.frames import HELLO_BYTES_MAX, FrameSocket, encode_frames
 from dwcp_replica.net.hello import PEER_PATH
-from dwcp_replica.net.tls import client_context
 from dwcp_runtime import listener as ports
 from support.net.cluster import Dialing, Pair
 from support.replica.wait import until
@@ -65,7 +63,7 @@ async def test_strangers_do_not_evict_a_members_handshake(
         assert listener.seen.refused["too-many-connections"] == len(waiting) + 1 - 16
 
 
-async def test_a_large_first_frame_is_refused_by_its_header(
+async def test_a_large_first_frame_is_refused_before_it_is_complete(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dwcp_replica.net.server.HELLO_TIMEOUT_S", 600.0)
@@ -78,25 +76,6 @@ async def test_a_large_first_frame_is_refused_by_its_header(
         session.ws_connect(url, ssl=client_context()) as ws,
     ):
         await ws.receive_bytes(timeout=20)
-        unfinished = encode_frames([bytes(HELLO_BYTES_MAX + 1)], masked=True)[:-1]
+        unfinished = Frame(Opcode.BINARY, bytes(HELLO_BYTES_MAX + 1)).serialize(mask=True)[:-1]
         ws._writer.transport.write(unfinished)
         await until(lambda: listener.seen.refused["hello-oversize"], what="the refusal")
-
-
-async def test_nothing_is_read_between_the_first_frame_and_serving() -> None:
-    """A member can prolong that gap, because its older connection has half a second to close."""
-    frames = [b"hello", *[bytes(100_000)] * 40]
-
-    ours, theirs = socket.socketpair()
-    loop = asyncio.get_running_loop()
-    transport, _ = await loop.connect_accepted_socket(asyncio.Protocol, ours)
-    sender, _ = await loop.connect_accepted_socket(asyncio.Protocol, theirs)
-    served = FrameSocket(transport, 100_000, 60.0)
-    sender.write(encode_frames(frames, masked=True))
-    taken = [await served.receive_hello(5.0)]
-    await until(lambda: not transport.is_reading(), what="a pause")
-    assert sender.get_write_buffer_size() > 0
-    serving = asyncio.create_task(served.serve(taken.append))
-    await until(lambda: taken == frames, what="all frames")
-    sender.close()
-    await serving

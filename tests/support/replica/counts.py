@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from dwcp import system
+from dwcp._net.frame_socket import FrameSocket
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp_replica.api import connect, reply_routes
 from dwcp_replica.consensus.effects import Tick
 from dwcp_replica.consensus.replica import Replica
-from dwcp_replica.frames import FrameSocket
 from dwcp_replica.net import dialer
 
 
@@ -31,9 +31,8 @@ class Counts:
         self._count(dialer, "encode_message", "encoded")
         self._count(connect, "encode_answer", "encoded")
         self._count(reply_routes, "encode_answer", "encoded")
-        self._count(dialer, "encode_frames", "writes")
-        self._count(dialer, "encode_frames", "frames", len)
-        self._count(FrameSocket, "send", "replies", lambda _socket, *frames: len(frames))
+        self._count(dialer.PeerLink, "send", "frames", lambda _link, frames: len(frames))
+        self._count(connect._AnswerWriter, "put", "replies")
         self._count(Replica, "step", "steps", lambda _replica, event: not isinstance(event, Tick))
         check = Ed25519Verifier.check
 

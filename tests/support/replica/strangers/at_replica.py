@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from dwcp._net.frame_socket import HelloError
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import (
@@ -45,7 +46,6 @@ from dwcp_replica.api.envelopes import decode_frame, decode_request
 from dwcp_replica.api.host import GenesisRefusedError
 from dwcp_replica.consensus.effects import MessageRefused, Received
 from dwcp_replica.durable import DataDirectory
-from dwcp_replica.frames import HelloError
 from dwcp_replica.net import hello as peer_hello
 from dwcp_replica.node.clients.read_queue import read_query
 from dwcp_replica.node.config import Address, NodeConfig

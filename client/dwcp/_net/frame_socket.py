@@ -1,0 +1,304 @@
+"""The WebSocket of clients and members: aiohttp's, with the limits that a hostile other side needs.
+
+aiohttp does the handshake, and reads and writes all frames. But its API shows only whole messages,
+and three rules depend on bytes:
+
+- The first frame, which proves a key, is small. aiohttp has one size limit for the connection.
+- Unfinished messages count as memory, and cannot consist of endless empty fragments.
+- A connection is alive while bytes arrive. aiohttp's heartbeat closes one on which a large message
+  is slowly leaving, because the ping waits behind that message.
+
+So `FrameSocket` is also an asyncio protocol in front of aiohttp's, and counts the bytes that pass.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final, cast
+
+import aiohttp
+from aiohttp import WSCloseCode, WSMsgType
+
+from dwcp._net.http import Connector, open_session
+from dwcp._net.transports import abort_transport
+from dwcp.limits import Allowance
+
+if TYPE_CHECKING:
+    from aiohttp.web import WebSocketResponse
+
+HELLO_BYTES_MAX: Final = 512
+"""The limit for a connection's first frame."""
+CLOSE_S_MAX: Final = 0.5
+SILENT_HEARTBEATS_MAX: Final = 3
+FRAMES_PER_TURN: Final = 128
+"""After this many frames, other work goes first. A liar can send without end."""
+READ_AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
+"""Far more than aiohttp and TLS read ahead of the frame that is being handled."""
+_HEADER_BYTES_MAX: Final = 14
+
+
+class FrameError(Exception):
+    """The other side sent a frame that ends the connection; `reason` is a reason code."""
+
+    def __init__(self, reason: str, code: int = WSCloseCode.POLICY_VIOLATION) -> None:
+        super().__init__(reason)
+        self.reason, self.code = reason, code
+
+
+class HelloError(FrameError):
+    """The other side did not prove its key."""
+
+
+class FrameSocket(asyncio.Protocol):
+    """One end of a WebSocket with binary frames. Its owner must `close` it.
+
+    `receive_hello` returns the first frame, and `serve` passes on the others. Both ends send a ping
+    every `heartbeat_s`, so neither depends on an answer that may wait behind its own data.
+    """
+
+    def __init__(
+        self,
+        ws: WebSocketResponse | aiohttp.ClientWebSocketResponse,
+        transport: asyncio.Transport | None,
+        size_max: int,
+        heartbeat_s: float,
+    ) -> None:
+        if transport is None or transport.is_closing():
+            raise ConnectionResetError("the connection was closed during the handshake")
+        self.transport = transport
+        self.received_bytes = 0
+        """All that has arrived, including unfinished frames."""
+        self.close_reason = ""
+        """What the other side said when it closed the connection, or "no-heartbeat"."""
+        self.on_held: Callable[[int], None] | None = None
+        """Gets the number of bytes that were read but not yet handled. It may raise FrameError."""
+        self._ws, self._size_max, self._heartbeat_s = ws, size_max, heartbeat_s
+        self._loop = asyncio.get_running_loop()
+        self._held_bytes = self._silent_heartbeats = 0
+        self._pings: Allowance[None] = Allowance(per_s=10, burst=100)
+        self._hello_timeout: asyncio.Timeout | None = None
+        self._error: Exception | None = None
+        self._is_closing = self._is_paused = False
+        self._lost: asyncio.Future[None] = self._loop.create_future()
+        self._writable = asyncio.Event()
+        self._writable.set()
+        self._timer = self._loop.call_later(heartbeat_s, self._heartbeat)
+        self._aiohttp = cast("asyncio.Protocol", transport.get_protocol())
+        transport.set_protocol(self)
+
+    # --- writing --------------------------------------------------------------------------------
+
+    @property
+    def is_open(self) -> bool:
+        """False once frames can no longer be sent."""
+        return not (self._is_closing or self._ws.closed or self.transport.is_closing())
+
+    @property
+    def unsent_bytes(self) -> int:
+        """The number of bytes that the kernel has not taken yet."""
+        return self.transport.get_write_buffer_size() if self.is_open else 0
+
+    def send(self, *frames: bytes) -> int:
+        """Send frames at once, unless the connection is closing. Returns `unsent_bytes`."""
+        for frame in frames:
+            self._send(frame, WSMsgType.BINARY)
+        return self.unsent_bytes
+
+    def _send(self, payload: bytes, kind: WSMsgType) -> None:
+        # Not in a task: a vote would leave only after the disk sync or execution that follows it.
+        # aiohttp waits only after `pause_writing`, and that call ends here.
+        if self.is_open:
+            for _ in self._ws.send_frame(payload, kind).__await__():
+                raise RuntimeError(f"aiohttp {aiohttp.__version__} is not supported: install 3.14")
+
+    async def drain(self) -> None:
+        """Wait until the transport wants more data. Raises ConnectionError if it is closing."""
+        await self._writable.wait()
+        if not self.is_open:
+            raise ConnectionResetError("the connection is closed")
+
+    async def close(self, code: int = WSCloseCode.OK, reason: str = "") -> None:
+        """Send the reason, and drop the connection if the other side does not close it soon."""
+        # aiohttp's `close` does not always wait, and then a reset can destroy the reason.
+        self._send(code.to_bytes(2) + reason.encode(), WSMsgType.CLOSE)
+        self._is_closing = True
+        try:
+            await asyncio.wait((self._lost,), timeout=CLOSE_S_MAX)
+        finally:
+            self.abort()
+            await self._ws.close()
+
+    def abort(self, error: Exception | None = None) -> None:
+        """Drop the connection. `serve` then raises `error`, or returns."""
+        self._is_closing, self._error = True, self._error or error
+        abort_transport(self.transport)
+
+    def _heartbeat(self) -> None:
+        self._silent_heartbeats = 0 if self._is_paused else self._silent_heartbeats + 1
+        if self._silent_heartbeats > SILENT_HEARTBEATS_MAX:
+            self.close_reason = "no-heartbeat"
+            self.abort()
+        else:
+            self._send(b"", WSMsgType.PING)
+            self._timer = self._loop.call_later(self._heartbeat_s, self._heartbeat)
+
+    # --- reading --------------------------------------------------------------------------------
+
+    async def receive_hello(self, timeout_s: float) -> bytes:
+        """Wait for the first frame. Raises FrameError."""
+        try:
+            async with asyncio.timeout(timeout_s) as self._hello_timeout:
+                frame = await self._receive()
+        except TimeoutError:
+            is_large = self.received_bytes > HELLO_BYTES_MAX
+            raise HelloError("hello-oversize" if is_large else "hello-timeout") from None
+        finally:
+            self._hello_timeout = None
+        if frame is None or len(frame) > HELLO_BYTES_MAX:
+            raise HelloError("hello-oversize" if frame else "hello-missing")
+        return frame
+
+    async def serve(self, take: Callable[[bytes], Awaitable[None] | None]) -> None:
+        """Pass on every frame until the connection ends. Raises FrameError and what `take` does.
+
+        If `take` returns an awaitable, the next frame waits for it, and the sender's queue fills.
+        """
+        for count in itertools.count(1):
+            if (frame := await self._receive()) is None:
+                return
+            pause = take(frame)
+            del frame  # or an idle connection would keep its last one
+            if pause is not None:
+                await self._pause(asyncio.ensure_future(pause))
+            elif not count % FRAMES_PER_TURN:
+                await asyncio.sleep(0)
+
+    async def _pause(self, until: asyncio.Future[None]) -> None:
+        self._is_paused = True
+        try:
+            await asyncio.wait((until, self._lost), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            self._is_paused = False
+            until.cancel()  # or a liar could leave a frame waiting for each of its connections
+        if until.done() and not until.cancelled():
+            until.result()
+        else:
+            self.abort()
+
+    async def _receive(self) -> bytes | None:
+        """The next binary frame; None at the end."""
+        while not self._is_closing:
+            kind, data, extra = await self._ws.receive()
+            if kind is WSMsgType.BINARY:
+                self._hold(-len(data) - _HEADER_BYTES_MAX)
+                return cast("bytes", data)
+            if kind is WSMsgType.TEXT:
+                raise FrameError("text-frame")
+            if isinstance(data, aiohttp.WebSocketError):
+                is_large = data.code == WSCloseCode.MESSAGE_TOO_BIG
+                raise FrameError("oversize" if is_large else "malformed-frame", data.code)
+            if kind not in (WSMsgType.PING, WSMsgType.PONG):
+                self.close_reason = extra or self.close_reason
+                break
+            self._hold(-len(data) - _HEADER_BYTES_MAX)
+            if not self._pings.take(None, 1, self._loop.time() * 1000):
+                self.abort(FrameError("ping-flood"))
+            elif kind is WSMsgType.PING and self._writable.is_set():
+                self._send(data, WSMsgType.PONG)
+        if self._error is not None:
+            raise self._error
+        return None
+
+    def _hold(self, more_bytes: int) -> None:
+        self._held_bytes = max(0, self._held_bytes + more_bytes)
+        if self._held_bytes > self._size_max + READ_AHEAD_BYTES_MAX:
+            raise FrameError("malformed-frame")
+        if self.on_held is not None:
+            self.on_held(self._held_bytes)
+
+    # --- asyncio.Protocol -----------------------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        """Count the bytes, and pass them on."""
+        self._silent_heartbeats = 0
+        self.received_bytes += len(data)
+        try:
+            self._hold(len(data))
+        except FrameError as error:
+            self.abort(error)
+        if not self._is_closing:
+            self._aiohttp.data_received(data)
+        timeout = self._hello_timeout
+        if timeout and self.received_bytes > HELLO_BYTES_MAX and not timeout.expired():
+            timeout.reschedule(0)  # if a whole hello is among these bytes, it is taken first
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """See asyncio.Protocol."""
+        self._timer.cancel()
+        self._lost.set_result(None)
+        self._writable.set()
+        self._aiohttp.connection_lost(exc)
+
+    def pause_writing(self) -> None:
+        """See asyncio.Protocol."""
+        self._writable.clear()
+
+    def resume_writing(self) -> None:
+        """See asyncio.Protocol."""
+        self._writable.set()
+
+
+class _Dialing(Connector):
+    """Keeps the transport of its one connection, because aiohttp's WebSocket does not show it."""
+
+    async def connect(self, *args: Any, **options: Any) -> aiohttp.connector.Connection:
+        connection = await super().connect(*args, **options)
+        self.transport = connection.transport
+        return connection
+
+
+@asynccontextmanager
+async def dial(
+    url: str, trust: bytes | ssl.SSLContext, size_max: int, heartbeat_s: float, timeout_s: float
+) -> AsyncIterator[FrameSocket]:
+    """Connect to a member. Raises OSError, aiohttp.ClientError.
+
+    For HTTPS, `trust` has the authorities to accept, or is the SHA-256 of the member's certificate.
+    It is checked before anything is sent.
+    """
+    connector = _Dialing(ssl=aiohttp.Fingerprint(trust) if isinstance(trust, bytes) else trust)
+    tls = client_context() if isinstance(trust, bytes) else trust
+    async with open_session(connector) as session:
+        try:
+            async with asyncio.timeout(timeout_s):
+                ws = await session.ws_connect(
+                    url, ssl=tls, autoping=False, max_msg_size=size_max + 1
+                )
+        except (OSError, aiohttp.ClientError):
+            raise
+        except Exception as error:  # another party chose the address and the answer
+            raise ConnectionError(repr(error)) from error
+        socket = FrameSocket(ws, connector.transport, size_max, heartbeat_s)
+        try:
+            yield socket
+        finally:
+            await socket.close()
+
+
+@cache
+def client_context() -> ssl.SSLContext:
+    """A context for TLS 1.3 without checks. The caller must pin the server's fingerprint.
+
+    No authority is trusted: a member's self-signed certificate as a trust anchor would let
+    that member mint certificates in other members' names.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
