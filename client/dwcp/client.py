@@ -72,7 +72,6 @@ class Client(AdminCalls):
         document_file: Path | str | None = None,
         via: Collection[str] | None = None,
         records: tuple[CertifiedRecord, ...] = (),
-        short_lived: bool = False,
     ) -> Self:
         """Create a client from a genesis record and a key. It connects when `async with` begins.
 
@@ -88,8 +87,6 @@ class Client(AdminCalls):
             via: The names of the members to sync documents with. None means all members.
             records: The records of later epochs, which are verified. They are needed if the key
                 was added after genesis, or the first members have been replaced.
-            short_lived: Whether to start about 0.3 s faster. The client then pauses for that long
-                at the first change of epoch.
 
         Returns:
             A client that has not started yet.
@@ -114,7 +111,6 @@ class Client(AdminCalls):
             document_file=None if document_file is None else Path(document_file),
             via=via,
             records=records,
-            short_lived=short_lived,
         )
         return cls(driver)
 
@@ -128,7 +124,6 @@ class Client(AdminCalls):
         documents: bool = True,
         via: Collection[str] | None = None,
         key_file: str = CLIENT_KEY_FILE,
-        short_lived: bool = False,
     ) -> Self:
         """Create a client from the files in a directory. It connects when `async with` begins.
 
@@ -142,8 +137,6 @@ class Client(AdminCalls):
                 they are kept in memory.
             via: The names of the members to sync documents with. None means all members.
             key_file: The file with the client's private key, relative to `data_dir`.
-            short_lived: Whether to start about 0.3 s faster. The client then pauses for that long
-                at the first change of epoch.
 
         Returns:
             A client that has not started yet.
@@ -165,7 +158,6 @@ class Client(AdminCalls):
             document_file=files.documents if documents else None,
             via=via,
             records=files.records,
-            short_lived=short_lived,
         )
 
     async def __aenter__(self) -> Self:
@@ -451,9 +443,7 @@ class Client(AdminCalls):
         return self._driver.record
 
 
-def client_of(
-    files: ClientFiles, *, deadline_ms: int = DEADLINE_MS, short_lived: bool = False
-) -> Client:
+def client_of(files: ClientFiles, *, deadline_ms: int = DEADLINE_MS) -> Client:
     """A client for files that were read before. It stores no documents. Raises BadCluster."""
     return Client.connect(
         files.genesis,
@@ -461,5 +451,4 @@ def client_of(
         deadline_ms=deadline_ms,
         authority=files.authority,
         records=files.records,
-        short_lived=short_lived,
     )

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from dwcp._net.websocket import WebSocket
+from dwcp._net.frame_socket import dial
 from dwcp_gateway.migrate.channel import Channel
 from dwcp_gateway.proto import rpc_pb2
 from dwcp_runtime.event_loop import EventLoop
@@ -22,7 +22,8 @@ TURNS = 12
 
 
 async def to_replica(url: str) -> None:
-    await WebSocket.connect(url, 1024, certificate=b"", authority=None)
+    async with dial(url, bytes(32), 1024, 60, 60):
+        pass
 
 
 async def to_etcd(url: str) -> None:

@@ -75,10 +75,8 @@ class Driver:
         document_file: Path | None,
         via: Collection[str] | None,
         records: tuple[CertifiedRecord, ...],
-        short_lived: bool,
     ) -> None:
-        if not short_lived:  # this takes 0.3 s, and would otherwise stall the first epoch change
-            import_module("dwcp._net.fetch_records")
+        import_module("dwcp._net.frame_socket")  # slow, so not during the first request
         self._genesis = genesis
         self._deadline_ms = deadline_ms
         verifier, seed = Ed25519Verifier(), secrets.token_bytes(SEED_BYTES)

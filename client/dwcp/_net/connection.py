@@ -13,20 +13,26 @@ import random
 import ssl
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import msgspec
 
-from dwcp._net.websocket import Disconnected, ProtocolFault, WebSocket, WrongCertificate
+from dwcp._net.frame_errors import FrameError
 from dwcp._session.reply_checker import ReplicaMessage
+from dwcp.limits import Backoff
 from dwcp.wire.decoders import MAX_FRAME_BYTES, decoder_of
 from dwcp.wire.hello import ClientHello, EpochNotice, ServerHello
 from dwcp.wire.shared_replies import SharedReplies
 from dwcp.wire.watch import Page
 
-RECONNECT_MS_MIN: Final = 50
-RECONNECT_MS_MAX: Final = 5000
-GREETING_MS_MAX: Final = 10_000
+if TYPE_CHECKING:
+    from dwcp._net.frame_socket import FrameSocket
+
+RECONNECT: Final = Backoff(50, 5000)
+CONNECT_S_MAX: Final = 10.0
+HEARTBEAT_S: Final = 5.0
+SEND_BUFFER_BYTES_MAX: Final = 32 * 1024 * 1024
+"""The limit for unsent data. Further frames are dropped, and the session resends them."""
 REFUSALS: Final = ("hello-unknown-client", "revoked")
 """The close reasons that a replica sends to an unknown or revoked client."""
 
@@ -39,13 +45,6 @@ Incoming = ReplicaMessage | SharedReplies | Page | EpochNotice
 _decode_message: Callable[[bytes], Any] = decoder_of(Incoming)
 MessageT = TypeVar("MessageT")
 """The type of the messages that replicas send over a connection."""
-
-
-class AnotherMember(ProtocolFault):
-    """The replica's key differs from the one in its record."""
-
-    def __init__(self) -> None:
-        super().__init__("another-member")
 
 
 class Connection(Generic[MessageT]):
@@ -84,47 +83,32 @@ class Connection(Generic[MessageT]):
         self.url = url
         """The member's base URL. A new one is used for the next attempt."""
         self._path = path
-        self._certificate, self._authority = certificate, authority
+        self._trust = authority or certificate
         self._answer = answer
         self._on_change = on_change
         self._on_message = on_message
         self._on_refusal = on_refusal
         self._decode: Callable[[bytes], MessageT] = decode or _decode_message
-        self._socket: WebSocket | None = None
+        self._socket: FrameSocket | None = None
 
     def send(self, frame: bytes) -> None:
         """Send a frame, if connected. Dropped frames are counted, and the session resends them."""
-        if self._socket is not None and not self._socket.send(frame):
+        if self._socket is None:
+            return
+        if self._socket.unsent_bytes > SEND_BUFFER_BYTES_MAX:
             self.faults["queue-full"] += 1
+        else:
+            self._socket.send(frame)
 
     async def run(self) -> None:
         """Connect, exchange frames, and reconnect after failures, until cancelled."""
-        wait_ms = RECONNECT_MS_MIN
+        failures = 0
         while True:
-            try:
-                await self._run_once()
-            except WrongCertificate as error:
-                self.problem = str(error)
-                self.faults["certificate"] += 1
-                wait_ms = RECONNECT_MS_MAX
-            except ProtocolFault as fault:
-                self.problem = str(fault)
-                self.faults[fault.reason] += 1
-                wait_ms = RECONNECT_MS_MAX
-                if isinstance(fault, AnotherMember):
-                    self._on_refusal()  # it may have changed its key
-            except (OSError, Disconnected) as error:  # TimeoutError and ssl.SSLError are OSErrors
-                is_refused = isinstance(error, ConnectionRefusedError)
-                self.problem = (
-                    "connection refused" if is_refused else str(error) or type(error).__name__
-                )
-                wait_ms = RECONNECT_MS_MIN if self.up else min(wait_ms * 2, RECONNECT_MS_MAX)
-                if isinstance(error, Disconnected) and error.reason in REFUSALS:
-                    self.problem = "it does not know this client's key"
-                    wait_ms = RECONNECT_MS_MAX
-                    self._on_refusal()
+            is_lasting = await self._run_once()
+            failures = 0 if self.up else failures + 1
             if self.up:
                 self._set_state(up=False)
+            wait_ms = RECONNECT.longest_ms if is_lasting else RECONNECT.wait_ms(failures)
             await asyncio.sleep(wait_ms * _random.uniform(0.5, 1.0) / 1000)
 
     def mark_removed(self) -> None:
@@ -133,30 +117,58 @@ class Connection(Generic[MessageT]):
         if self.up:
             self._set_state(up=False)
 
-    async def _run_once(self) -> None:
+    async def _run_once(self) -> bool:
+        """Serve one connection. True if the next attempt would probably end in the same way."""
+        # Only here: aiohttp is slow to import, and many commands never connect.
+        from aiohttp import ClientError, ServerFingerprintMismatch
+
+        from dwcp._net.frame_socket import dial
+
         url = f"{self.url.rstrip('/')}{self._path}"
-        socket = await WebSocket.connect(
-            url, MAX_FRAME_BYTES, certificate=self._certificate, authority=self._authority
-        )
         try:
-            async with asyncio.timeout(GREETING_MS_MAX / 1000):
-                await self._greet(socket)
-            self._socket = socket
-            self._set_state(up=True)
-            await socket.listen(self._received)
+            async with dial(
+                url, self._trust, MAX_FRAME_BYTES, HEARTBEAT_S, CONNECT_S_MAX
+            ) as socket:
+                self._greet(socket, await socket.receive_hello(CONNECT_S_MAX))
+                self._socket = socket
+                self._set_state(up=True)
+                await socket.serve(self._received)
+        except ServerFingerprintMismatch:
+            self.problem = "its TLS certificate differs from the one in its record"
+            self.faults["certificate"] += 1
+        except FrameError as fault:
+            if fault.reason in ("hello-missing", "hello-timeout"):
+                self.problem = "the member sent no greeting"
+                return False
+            self.problem = f"the member did not speak the protocol ({fault.reason})"
+            self.faults[fault.reason] += 1
+        except (OSError, ClientError) as error:
+            cause = getattr(error, "os_error", error)
+            text = str(cause) or type(cause).__name__
+            self.problem = (
+                "connection refused" if isinstance(cause, ConnectionRefusedError) else text
+            )
+            return False
+        else:
+            if socket.close_reason not in REFUSALS:
+                self.problem = "the member closed the connection, or went silent"
+                return False
+            self.problem = "it does not know this client's key"
+            self._on_refusal()
         finally:
             self._socket = None
-            await socket.close()
+        return True
 
-    async def _greet(self, socket: WebSocket) -> None:
+    def _greet(self, socket: FrameSocket, frame: bytes) -> None:
         try:
-            hello = _decode_hello(await socket.receive())
+            hello = _decode_hello(frame)
         except msgspec.DecodeError:
-            raise ProtocolFault("bad-hello") from None
+            raise FrameError("bad-hello") from None
         # The client signs the nonce together with this key. If it signed for any key, a liar could
         # pass on another member's greeting, and log in there with our answer.
         if hello.identity != self._identity:
-            raise AnotherMember
+            self._on_refusal()  # it may have changed its key
+            raise FrameError("another-member")
         self.traces, self.epoch, self.stamp_ms = hello.traces, hello.epoch, hello.stamp_ms
         socket.send(msgspec.msgpack.encode(self._answer(hello)))
 
@@ -164,7 +176,7 @@ class Connection(Generic[MessageT]):
         try:
             message = self._decode(frame)
         except msgspec.DecodeError:
-            raise ProtocolFault("undecodable") from None
+            raise FrameError("undecodable") from None
         self._on_message(self.member, message)
 
     def _set_state(self, *, up: bool) -> None:

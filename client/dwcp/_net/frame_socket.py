@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import aiohttp
 from aiohttp import WSCloseCode, WSMsgType
 
+from dwcp._net.frame_errors import FrameError, HelloError
 from dwcp._net.http import Connector, open_session
 from dwcp._net.transports import abort_transport
 from dwcp.limits import Allowance
@@ -40,18 +41,6 @@ FRAMES_PER_TURN: Final = 128
 READ_AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
 """Far more than aiohttp and TLS read ahead of the frame that is being handled."""
 _HEADER_BYTES_MAX: Final = 14
-
-
-class FrameError(Exception):
-    """The other side sent a frame that ends the connection; `reason` is a reason code."""
-
-    def __init__(self, reason: str, code: int = WSCloseCode.POLICY_VIOLATION) -> None:
-        super().__init__(reason)
-        self.reason, self.code = reason, code
-
-
-class HelloError(FrameError):
-    """The other side did not prove its key."""
 
 
 class FrameSocket(asyncio.Protocol):
@@ -74,7 +63,7 @@ class FrameSocket(asyncio.Protocol):
         self.received_bytes = 0
         """All that has arrived, including unfinished frames."""
         self.close_reason = ""
-        """What the other side said when it closed the connection, or "no-heartbeat"."""
+        """What the other side said when it closed the connection."""
         self.on_held: Callable[[int], None] | None = None
         """Gets the number of bytes that were read but not yet handled. It may raise FrameError."""
         self._ws, self._size_max, self._heartbeat_s = ws, size_max, heartbeat_s
@@ -141,7 +130,6 @@ class FrameSocket(asyncio.Protocol):
     def _heartbeat(self) -> None:
         self._silent_heartbeats = 0 if self._is_paused else self._silent_heartbeats + 1
         if self._silent_heartbeats > SILENT_HEARTBEATS_MAX:
-            self.close_reason = "no-heartbeat"
             self.abort()
         else:
             self._send(b"", WSMsgType.PING)
@@ -203,7 +191,7 @@ class FrameSocket(asyncio.Protocol):
                 is_large = data.code == WSCloseCode.MESSAGE_TOO_BIG
                 raise FrameError("oversize" if is_large else "malformed-frame", data.code)
             if kind not in (WSMsgType.PING, WSMsgType.PONG):
-                self.close_reason = extra or self.close_reason
+                self.close_reason = extra or ""
                 break
             self._hold(-len(data) - _HEADER_BYTES_MAX)
             if not self._pings.take(None, 1, self._loop.time() * 1000):

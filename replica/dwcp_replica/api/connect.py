@@ -18,7 +18,8 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, web
 
-from dwcp._net.frame_socket import FrameError, FrameSocket, HelloError
+from dwcp._net.frame_errors import FrameError, HelloError
+from dwcp._net.frame_socket import FrameSocket
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope
 from dwcp.wire.hello import (
@@ -115,6 +116,7 @@ class ClientSockets:
         if (service := self._host.service()) is None:
             return
         self._sockets.add(socket)
+        client = None
         try:
             client = await _authenticate(service, socket, traces=traces)
             if not self._limit.has_room(client, service.shares):
@@ -124,7 +126,7 @@ class ClientSockets:
                 await serve(socket, client)
         except FrameError as error:
             too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG
-            self._metrics.rejected.labels(TOO_LARGE[0] if too_large else error.reason).inc()
+            self._metrics.refused(TOO_LARGE[0] if too_large else error.reason, client)
             await socket.close(error.code, error.reason)
         finally:
             self._sockets.discard(socket)

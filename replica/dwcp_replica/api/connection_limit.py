@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from dwcp._net.frame_socket import FrameError, FrameSocket
+from dwcp._net.frame_errors import FrameError
+from dwcp._net.frame_socket import FrameSocket
 from dwcp.limits import Owner
 from dwcp_replica.consensus.log.shares import Shares
 

@@ -12,7 +12,8 @@ from typing import Any, Final, Protocol
 import aiohttp
 import msgspec
 
-from dwcp._net.frame_socket import HELLO_BYTES_MAX, FrameError, FrameSocket, dial
+from dwcp._net.frame_errors import FrameError
+from dwcp._net.frame_socket import HELLO_BYTES_MAX, FrameSocket, dial
 from dwcp.limits import Backoff
 from dwcp.wire.members.peer import MAX_FRAME_BYTES, PeerMessage, encode_message
 from dwcp.wire.records import Member

@@ -14,7 +14,8 @@ from typing import Final, get_args
 import msgspec
 from aiohttp import WSCloseCode, web
 
-from dwcp._net.frame_socket import CLOSE_S_MAX, FrameError, FrameSocket
+from dwcp._net.frame_errors import FrameError
+from dwcp._net.frame_socket import CLOSE_S_MAX, FrameSocket
 from dwcp.wire.documents.gossip import GossipMessage, PeerFrame, decode_frame
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp.wire.hello import NONCE_BYTES

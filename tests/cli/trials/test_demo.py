@@ -24,13 +24,11 @@ from dwcp_cli import main
 run_once = connection.Connection._run_once
 
 async def run_then_pause(self):
-    try:
-        await run_once(self)
-    except (OSError, connection.Disconnected):
-        if self.up and self.member == 2:
-            self._set_state(up=False)
-            await asyncio.sleep(8)
-        raise
+    is_lasting = await run_once(self)
+    if self.up and self.member == 2:
+        self._set_state(up=False)
+        await asyncio.sleep(8)
+    return is_lasting
 
 connection.Connection._run_once = run_then_pause
 main()

@@ -14,8 +14,8 @@ import aiohttp
 import psutil
 import pytest
 
+from dwcp._net.frame_socket import dial
 from dwcp._net.http import SLICE_BYTES, open_session
-from dwcp._net.websocket import WebSocket
 from dwcp_gateway.migrate.channel import Channel
 from dwcp_runtime import self_signed
 from dwcp_runtime.event_loop import EventLoop
@@ -73,7 +73,8 @@ async def malformed_answer(url: str) -> None:
 
 
 async def cancelled_websocket(url: str) -> None:
-    await WebSocket.connect(url, 1, certificate=b"", authority=cancelling())
+    async with dial(url, cancelling(), 1, 60, 60):
+        pass
 
 
 async def cancelled_channel(url: str) -> None:

@@ -13,8 +13,7 @@ import pytest
 import uvloop
 from aiohttp import web
 
-from dwcp._net.connection import Connection
-from dwcp._net.websocket import SEND_BUFFER_BYTES_MAX, Disconnected
+from dwcp._net.connection import SEND_BUFFER_BYTES_MAX, Connection
 from dwcp._session.reply_checker import ReplicaMessage
 from dwcp.wire.envelope import Busy
 from dwcp.wire.hello import ServerHello, client_hello
@@ -120,7 +119,7 @@ def test_messages_arrive_and_a_closed_connection_is_reopened() -> None:
         (b"rubbish", "bad-hello"),
         (msgspec.msgpack.encode(ServerHello(bytes(32), bytes(32))), "another-member"),
         ("text", "text-frame"),
-        (bytes(MAX_FRAME_BYTES + 1), "bad-frame"),
+        (bytes(MAX_FRAME_BYTES + 1), "oversize"),
     ],
     ids=["rubbish", "another-member", "text", "too-large"],
 )
@@ -229,7 +228,7 @@ def test_a_connection_ends_if_it_is_cancelled_at_the_moment_of_a_fault() -> None
         class Fault(list[ReplicaMessage]):
             def append(self, _: ReplicaMessage) -> None:
                 task.cancel()
-                raise Disconnected("at the same moment")
+                raise ConnectionError("at the same moment")
 
         seen.messages = Fault()
         await asyncio.wait([task], timeout=20)
@@ -282,7 +281,7 @@ def test_a_connection_is_closed_even_if_its_closing_is_cancelled() -> None:
         await asyncio.sleep(0)
         closing.cancel()
         await asyncio.wait([closing])
-        assert socket._lost.is_set()
+        assert socket.transport.is_closing()
 
     converse(script, check)
 
