@@ -1,4 +1,4 @@
-"""The network between local members: a proxy for each peer port delays or blocks traffic.
+"""The network between local members: a proxy for each peer port slows or blocks traffic.
 
 Members listen on a port of their own (`MemberPorts.listen_port`); the port in the genesis belongs
 to the proxy. Every member dials every other one and sends over the connection that it dialed. So
@@ -20,7 +20,7 @@ from dwcp_operator.local import ports
 from dwcp_operator.local.layout import Layout, open_layout, store_cluster
 from dwcp_operator.local.ports import LOOPBACK
 
-CHUNK_BYTES: Final = 65_536
+CHUNK_BYTES: Final = 16_384
 CHUNKS_MAX: Final = 1024
 """A slow connection buffers this many chunks before it blocks the sender."""
 POLL_S: Final = 0.1
@@ -47,10 +47,13 @@ class Links:
 
     `dialer_of(source_port, peer_port)` names the member that opened a connection. Without it,
     every dialer is called "". `delay_s` is the one-way delay of pairs that have none of their own.
+    `rate_bps` limits each direction of each connection, and `carried_bytes` counts all of them.
     """
 
     def __init__(self, dialer_of: Callable[[int, int], str] = lambda _source, _peer: "") -> None:
         self.delay_s = 0.0
+        self.rate_bps = math.inf
+        self.carried_bytes = 0
         self._dialer_of = dialer_of
         self._servers: dict[str, asyncio.Server] = {}
         self._connections: set[asyncio.Task[None]] = set()
@@ -137,10 +140,13 @@ class Links:
     async def _deliver(
         self, waiting: asyncio.Queue[tuple[float, bytes]], target: asyncio.StreamWriter, pair: Pair
     ) -> None:
-        """Write each chunk after the link's current delay."""
+        """Write each chunk after the time that the link needs for it, and the current delay."""
+        sent_s = 0.0
         while True:
             read_s, data = await waiting.get()
-            while (late_s := read_s + self._delay_s(pair) - time.monotonic()) > 0:  # noqa: ASYNC110
+            self.carried_bytes += len(data)
+            sent_s = max(sent_s, read_s) + 8 * len(data) / self.rate_bps
+            while (late_s := sent_s + self._delay_s(pair) - time.monotonic()) > 0:  # noqa: ASYNC110
                 await asyncio.sleep(min(late_s, POLL_S))
             target.write(data)
             await target.drain()

@@ -1,0 +1,106 @@
+"""The limits that `FrameSocket` adds to aiohttp's WebSocket, with both ends on real sockets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from dwcp._net.frame_errors import FrameError
+from dwcp._net.frame_socket import READ_AHEAD_BYTES_MAX, FrameSocket, dial
+from dwcp_runtime.http_server import serve_websocket
+from dwcp_torture.links import CUT, Links
+from support.replica.ports import free_port
+from support.replica.wait import until
+
+SIZE_MAX = 1_000_000
+both_ways = pytest.mark.parametrize("way", [1, -1], ids=["to the server", "to the client"])
+
+
+@asynccontextmanager
+async def connected(
+    way: int, links: Links | None = None, heartbeat_s: float = 60
+) -> AsyncIterator[tuple[FrameSocket, ...]]:
+    accepted: asyncio.Future[FrameSocket] = asyncio.Future()
+    is_over = asyncio.Event()
+
+    async def hold(socket: FrameSocket) -> None:
+        accepted.set_result(socket)
+        await is_over.wait()
+
+    async def accept(request: web.Request) -> web.StreamResponse:
+        return await serve_websocket(request, SIZE_MAX, heartbeat_s, hold)
+
+    async with RawTestServer(accept) as server, asyncio.timeout(60):
+        port = server.port
+        if links is not None:
+            await links.add("server", port := free_port(), server.port)
+        async with dial(f"http://127.0.0.1:{port}", bytes(32), SIZE_MAX, heartbeat_s, 20) as client:
+            try:
+                yield (client, await accepted)[::way]
+            finally:
+                client.abort()
+                is_over.set()
+
+
+@both_ways
+@pytest.mark.slow
+async def test_a_frame_may_take_many_heartbeats_but_silence_may_not(way: int) -> None:
+    frames: list[bytes] = []
+    async with Links() as links, connected(way, links, heartbeat_s=0.2) as ends:
+        links.rate_bps = 8 * SIZE_MAX / 2
+        serving = asyncio.gather(*(end.serve(frames.append) for end in ends))
+        ends[0].send(bytes(SIZE_MAX))
+        await until(lambda: frames or serving.done(), what="the frame")
+        assert all(end.is_open for end in ends)
+        links.delay_s = CUT
+        await serving
+
+
+@both_ways
+@pytest.mark.parametrize(
+    ("data", "reason"),
+    [
+        (b"\x02\x00" + bytes(READ_AHEAD_BYTES_MAX + SIZE_MAX), "malformed-frame"),
+        (b"\x89\x00" * 5000, "ping-flood"),
+        (b"\x8a\x00" * 5000, "ping-flood"),
+        (b"\x82\x7f" + (SIZE_MAX + 1).to_bytes(8), "oversize"),
+    ],
+    ids=["empty fragments", "pings", "pongs", "header of a large frame"],
+)
+async def test_bytes_that_bring_no_message_end_the_connection(
+    way: int, data: bytes, reason: str
+) -> None:
+    async with connected(way) as (sender, receiver):
+        sender.transport.write(data)
+        with pytest.raises(FrameError, match=reason):
+            await receiver.serve(pytest.fail)
+
+
+@both_ways
+async def test_sending_never_waits_and_little_is_read_ahead(way: int) -> None:
+    """This fails if a new version of aiohttp changes either."""
+    frames = [b"hello", *[bytes(SIZE_MAX)] * 20]
+    async with connected(way) as (sender, receiver):
+        assert sender.send(*frames) > 0
+        taken = [await receiver.receive_hello(20)]
+        await until(lambda: not receiver.transport.is_reading(), what="a pause")
+        assert receiver.received_bytes < 2 * SIZE_MAX
+        serving = asyncio.create_task(receiver.serve(taken.append))
+        await sender.drain()
+        await until(lambda: len(taken) == len(frames), what="all frames")
+        await sender.close(reason="done")
+        await serving
+        assert (taken, receiver.close_reason) == (frames, "done")
+
+
+async def test_a_frame_that_waits_for_its_turn_is_dropped_with_its_connection() -> None:
+    turn: asyncio.Future[None] = asyncio.Future()
+    async with connected(1) as (sender, receiver):
+        sender.send(b"frame")
+        await receiver.serve(lambda _frame: sender.abort() or turn)
+        assert turn.cancelled()
