@@ -456,10 +456,21 @@ class Received(Struct, frozen=True):
     message: PeerMessage
 
 
+class Timing(Struct, frozen=True):
+    """When something happened, for state/judge.py. The time of a `Tick` is too coarse for that."""
+
+    now_ms: float
+    own_ms: float
+    """The total time that this member has worked, or waited for a processor or for its disk."""
+
+
 class Submit(Struct, frozen=True):
     """A client's request. Its signature and client have already been checked."""
 
     envelope: Envelope
+    timing: Timing | None = None
+    """Set only if it came over its client's own connection. A slow leader could otherwise send
+    requests to the backups just before it orders them, and so look fast."""
 
 
 class Applied(Struct, frozen=True):
@@ -509,10 +520,13 @@ class Refresh(Struct, frozen=True):
     epoch: int
 
 
-class Suspect(Struct, frozen=True):
-    """Clients wait much longer under this leader than they should (store/leader_judge.py)."""
+class Executed(Struct, frozen=True):
+    """The requests of one entry were executed. Needed only while `Replica.is_timing`."""
 
-    leader: int
+    envelopes: tuple[Envelope, ...]
+    timing: Timing
+    rtts_ms: dict[bytes, float]
+    """The measured round trips to the other members, by key."""
 
 
 class ReadIndex(Struct, frozen=True):
@@ -555,7 +569,7 @@ Input = (
     | Restored
     | HandOver
     | Refresh
-    | Suspect
+    | Executed
     | Stopping
     | ReadIndex
     | Learners

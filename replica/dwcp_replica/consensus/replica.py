@@ -40,6 +40,7 @@ from dwcp_replica.consensus.effects import (
     Alarm,
     Applied,
     EpochBegun,
+    Executed,
     HandOver,
     Input,
     Learners,
@@ -54,8 +55,8 @@ from dwcp_replica.consensus.effects import (
     Saved,
     Stopping,
     Submit,
-    Suspect,
     Tick,
+    Timing,
     TransferBegun,
     TransferDone,
 )
@@ -71,6 +72,7 @@ from dwcp_replica.consensus.pbft import driver as pbft
 from dwcp_replica.consensus.raft import driver as raft
 from dwcp_replica.consensus.restore import OwnState
 from dwcp_replica.consensus.rules import collection, peers, suspicion
+from dwcp_replica.consensus.state.judge import Judge
 from dwcp_replica.consensus.state_tree import StateTree
 from dwcp_replica.consensus.status import EngineStatus
 from dwcp_replica.consensus.tables import (
@@ -132,6 +134,7 @@ class Replica:
         pool = RequestPool(is_settled)
         setup = succession.first_setup(past, me, first_signer, mute_state, state, pool)
         self._core = self._create_core(setup)
+        self._judge = Judge(genesis, pool.is_waiting)
         self._started = False
         self._use_driver()
         self._replay(records, own)
@@ -261,9 +264,10 @@ class Replica:
         """How many requests wait to become final."""
         return len(self._core.pool)
 
-    def is_waiting(self, digest: bytes) -> bool:
-        """True if this request waits to become final."""
-        return self._core.pool.is_waiting(digest)
+    @property
+    def is_timing(self) -> bool:
+        """True while this replica times requests, and so needs `Executed` for each entry."""
+        return bool(self._judge.waits)
 
     def was_executed(self, digest: bytes) -> bool:
         """True if this request was executed so recently that this replica ignores it."""
@@ -338,15 +342,10 @@ class Replica:
                 positions = map(self._manager.directory.position_of, event.connected)
                 core.note_load(event.delay_ms, frozenset(positions))
                 self._tick()
-            case Submit(envelope):
+            case Submit(envelope, timing) if core.execution.has_state:
                 # Without the state, this replica cannot tell whether the request was executed long
                 # ago. It would time it, and blame a leader that rightly ignores it.
-                is_added = core.execution.has_state and core.pool.add(envelope, core.now_ms)
-                # A hostile site's member can put a request into the pool before its client sends
-                # it. The leader is judged from now on, so it must get the request now.
-                is_judged = core.record.extension and envelope.client not in core.pool.members
-                if (is_added or is_judged) and not self._is_idle:
-                    self._driver.submitted(core, envelope)
+                self._submit(envelope, timing)
             case Applied(index, state, saved, has_garbage):
                 core.execution.note_garbage(is_left=has_garbage)
                 self._applied(index, state, saved)
@@ -358,10 +357,25 @@ class Replica:
                 self._driver.hand_over(core, to)
             case Refresh(epoch) if not self._is_idle:
                 epoch_switch.refresh(core, epoch)
-            case Suspect(leader) if not self._is_idle:
-                suspicion.suspect(core, leader)
+            case Executed():
+                self._judge.follow(core.record, self.followed)
+                if self._judge.is_too_slow(event):
+                    suspicion.suspect(core, core.view.primary)
             case Alarm() | Order() | ReadIndex() | Learners() | Stopping():
                 self._on_shell_request(event)
+
+    def _submit(self, envelope: Envelope, timing: Timing | None) -> None:
+        core = self._core
+        must_send = core.pool.add(envelope, core.now_ms)
+        if timing is not None and core.f and core.pool.is_waiting(envelope.digest()):
+            # A liar can put a request into the pool before its client sends it. The leader is
+            # judged from now on, so it must get the request now.
+            self._judge.follow(core.record, self.followed)
+            backlog = core.log.last - core.execution.applied
+            is_timed = self._judge.start(envelope, timing, backlog)
+            must_send |= is_timed and not core.pool.is_in_log(envelope.digest())
+        if must_send and not self._is_idle:
+            self._driver.submitted(core, envelope)
 
     def _on_shell_request(self, event: Alarm | Order | ReadIndex | Learners | Stopping) -> None:
         core = self._core

@@ -79,10 +79,6 @@ class ModeAgent:
         self._mode = self.mode
         metrics.mode = self._mode.value
         self._switches = store.modes.state.switches
-        self.quorum_rtt_ms: float | None = None
-        """The round trip to a quorum in the last round of measurements."""
-        self.rtts_ms: dict[bytes, float] = {}
-        """The round trip to each member in that round, by key."""
         self._seen: tuple[object, ...] = ()
         self._turns = HandOverTimer(PLACE_ROUNDS * self._policy.measure_ms, _now_ms())
         self._reporter = NetworkReporter(genesis.hash(), signer)
@@ -131,10 +127,10 @@ class ModeAgent:
 
     def after_round(self) -> None:
         """Handle the results of a measurement round."""
-        rtt_us = self.reach.rtt_us
-        self.quorum_rtt_ms = None if rtt_us is None else rtt_us / 1000
         keys = (member.identity for member in self._engine.record.members)
-        self.rtts_ms = {key: us / 1000 for key in keys if (us := self.links.link_to(key).rtt_us)}
+        self._engine.rtts_ms = {
+            key: us / 1000 for key in keys if (us := self.links.link_to(key).rtt_us)
+        }
         if self._store.target is None and self._engine.status.me is not None:
             self._report()
             self._ask()

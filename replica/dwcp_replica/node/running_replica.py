@@ -160,8 +160,6 @@ class RunningReplica:
             reply_hook=reply,
             may_read=self._may_read,
             supervisor=self.supervisor,
-            rtt_ms=lambda: self.modes.quorum_rtt_ms,
-            link_ms=lambda key: self.modes.rtts_ms.get(key),  # noqa: PLW0108 - not set yet
         )
         self._set_up_answers()
         self._set_up_documents(recovered, signer)
@@ -172,8 +170,6 @@ class RunningReplica:
 
     def _set_up_answers(self) -> None:
         self._answer = self.supervisor.guard("answers", self.admission.executed)
-        self._judge_leader = self.supervisor.guard("answers", self.admission.judge_leader)
-        self._judge_entry = self.supervisor.guard("answers", self.admission.judge_entry)
         self._failures = FailureReporter(
             self.store, self.genesis.hash(), lambda: self.signer, self._submit, self._metrics
         )
@@ -500,16 +496,11 @@ class RunningReplica:
         """Answer the clients that wait for these."""
         self.advanced()  # first, so that the events and the answers leave in one write
         self._answer(self._failures.release(outcomes))
-        self._judge_leader(outcomes)
         if self._spans is not None:
             record = self.supervisor.guard("answers", self._spans.executed)
             record(outcomes, self.record.protocol, self.engine.view)
         for request in self.store.key_store.take_documents():
             self.supervisor.guard("documents", self.documents.deliver)(request)
-
-    def entry_ended(self, batch: Sequence[Envelope]) -> None:
-        """Judge how the leader has shared this entry between the sites."""
-        self._judge_entry(batch)
 
     def advanced(self) -> None:
         """Notify the watches, and report steps that have failed."""

@@ -10,7 +10,7 @@ from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.log.request_pool import RequestPool
 from dwcp_replica.consensus.rules import peers
-from dwcp_replica.store.leader_judge import LeaderJudge
+from dwcp_replica.consensus.state.judge import Judge
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
 from dwcp_sim.liars.goals import GOALS
 from dwcp_sim.world.network import Link
@@ -71,7 +71,7 @@ def _leads(core: Core) -> bool:
 
 def slow_leader_never_replaced(patches: Patches) -> None:
     """A leader stays although it delays every request to just below the timeout."""
-    patches.set(LeaderJudge, "arrived", lambda *_: None)
+    patches.set(Judge, "start", lambda *_: False)
 
 
 def client_waits_for_the_leader_alone(patches: Patches) -> None:

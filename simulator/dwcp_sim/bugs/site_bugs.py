@@ -18,7 +18,7 @@ from dwcp_replica.consensus.epochs import records, site_orders
 from dwcp_replica.consensus.epochs.site_orders import SiteOrders
 from dwcp_replica.consensus.epochs.version import VersionOffers
 from dwcp_replica.consensus.rules import proposals, triggers
-from dwcp_replica.store.leader_judge import SiteJudge
+from dwcp_replica.consensus.state.judge import Judge
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
 from dwcp_sim.scenario import Fault, Install, SendPanics, SiteAction, SiteChange, SitePlan
 from dwcp_sim.sites.hostile import ORDERS_ONLY
@@ -378,7 +378,7 @@ def policy_before_its_version(patches: Patches) -> None:
 
 def leader_favors_its_site(patches: Patches) -> None:
     """A leader stays although it orders the requests of other sites one at a time."""
-    patches.set(SiteJudge, "forwarded", lambda *_: None)
+    patches.set(Judge, "start", lambda *_: False)
 
 
 def _calm(

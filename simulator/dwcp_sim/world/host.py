@@ -42,6 +42,7 @@ from dwcp_replica.consensus.effects import (
     CheckpointStable,
     EpochEntered,
     Event,
+    Executed,
     Input,
     MessageRefused,
     Order,
@@ -57,19 +58,18 @@ from dwcp_replica.consensus.effects import (
     Saved,
     Submit,
     Tick,
+    Timing,
     TransferBegun,
     Unmuted,
     ViewEntered,
 )
 from dwcp_replica.consensus.epochs.keyring import ErasedKey
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
-from dwcp_replica.consensus.modes.reach import Link, reach
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.restore import OwnState
 from dwcp_replica.net.throttle import Throttle
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.checkpoint_store import CheckpointStore
-from dwcp_replica.store.leader_judge import LeaderJudge, SiteJudge
 from dwcp_replica.store.lease_voter import LeaseVoter
 from dwcp_replica.store.records import MemoryRecords, MemoryView
 from dwcp_replica.store.refusals import Refusal
@@ -183,7 +183,6 @@ class Host:
         self.store.on_error(reraise)  # in a simulation, a bug in the store is a finding
         self.checkpoints = CheckpointStore(self.store)
         self._admission = AdmissionRules(self.store)
-        self._judge = LeaderJudge(lambda: self.disk.busy_ms, self._quorum_rtt_ms)
         self._throttle = Throttle()
         self._paused: dict[int, deque[tuple[PeerMessage, int]]] = {}
         applied = None if self.store.target else self.store.applied_index
@@ -200,9 +199,6 @@ class Host:
             draw=self._draw,
             is_settled=self.store.is_settled,
             supported=self.supported,
-        )
-        self._site_judge = SiteJudge(
-            lambda: self.identity, lambda: self.disk.busy_ms, self._rtt_ms, self.core.is_waiting
         )
         self.store.enter(self.core.status().record)
         self.checkpoints.stable(self.core.stable_index)
@@ -333,16 +329,13 @@ class Host:
         if self._throttle.admits(place, message, self.clock_ms / 1000):
             self.feed(Received(place, message))
 
-    def _rtt_ms(self, key: bytes) -> float | None:
-        names = (peer.name for peer in self.peers if peer.identity == key)
-        return next((self.world.rtt_ms(self.name, name) for name in names), None)
+    def _timing(self) -> Timing:
+        return Timing(self.clock_ms, self.disk.busy_ms)
 
-    def _quorum_rtt_ms(self) -> float | None:
-        """The round trip in which this member reaches a quorum, as it would measure it."""
+    def _rtts_ms(self) -> dict[bytes, float]:
+        """The round trips to the other members, as this one would measure them."""
         others = [peer for peer in self.peers if self.record.member_with(peer.identity) is not None]
-        links = [Link(rtt_us=1000 * self.world.rtt_ms(self.name, peer.name)) for peer in others]
-        rtt_us = reach(links, len(self.record.members), self.record.trust).rtt_us
-        return None if rtt_us is None else rtt_us / 1000
+        return {peer.identity: self.world.rtt_ms(self.name, peer.name) for peer in others}
 
     def _enter(self, epoch: int) -> None:
         """Note that the engine has reported this epoch.
@@ -385,12 +378,7 @@ class Host:
         else:
             decision = checked
         if decision in (Verdict.SUBMIT, Verdict.SUBMITTED):
-            self._judge.arrived(envelope, self.core.record, self.core.followed, self.clock_ms)
-        if decision is Verdict.SUBMIT:
-            self._site_judge.forwarded(
-                envelope, self.core.record, self.core.followed, self.clock_ms
-            )
-            self.feed(Submit(envelope))
+            self.feed(Submit(envelope, self._timing()))
         elif isinstance(decision, Outcome):
             self._answer(decision)
         elif isinstance(decision, Refusal):
@@ -553,12 +541,8 @@ class Host:
         for outcome in outcomes:
             self._admission.forget(outcome.request)
             self._answer(outcome)
-        now = (self.core.record, self.core.followed, self.clock_ms)
-        self._site_judge.executed(outcomes)
-        unfair = self._site_judge.entry_ended(batch.envelopes, *now)
-        slow = self._judge.executed(outcomes, *now) or unfair
-        if slow is not None:
-            self.feed(slow)
+        if self.core.is_timing:
+            self.feed(Executed(batch.envelopes, self._timing(), self._rtts_ms()))
         self.reads.answer_pulls()
         if (state := self.checkpoints.executed(len(entry.body))) is not None:
             self.observer.digested(self, index, state)

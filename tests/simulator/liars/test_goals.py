@@ -9,9 +9,10 @@ import msgspec
 import pytest
 
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp.wire.members.peer import Forward
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import Protocol
-from dwcp_replica.store.leader_judge import DEBT_MS_MIN
+from dwcp_replica.consensus.state.judge import DEBT_MS_MIN
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_sim.bugs.goal_bugs import pursuing
 from dwcp_sim.liars.goals import GOALS, Dawdle
@@ -91,13 +92,31 @@ def test_a_client_cannot_make_backups_flood_the_leader(
 
 
 @pytest.mark.slow
-def test_a_flood_of_refused_requests_does_not_replace_a_distant_leader() -> None:
-    setting = replace(pursuing("frame"), liars={}, clients=2)
+@both
+@pytest.mark.parametrize(("link", "sync_ms"), [(Link(50, 52), 1), (Link(1, 1), 40)])
+def test_a_flood_of_refused_requests_does_not_replace_a_distant_or_slow_leader(
+    protocol: Protocol, link: Link, sync_ms: int
+) -> None:
+    setting = replace(pursuing("frame", protocol), liars={}, clients=2)
     scenario = replace(setting.scenario(1), timeout_ms=2000, interval=100, think_ms=0)
-    simulation = Simulation(replace(scenario, machines=(Machine(),) * 4))
-    simulation.world.link = Link(50, 52)
+    simulation = Simulation(replace(scenario, machines=(Machine(sync_ms=sync_ms),) * 4))
+    simulation.world.link, simulation.world.connected = link, True
     for number in range(3000):
         request = refused(simulation, number, 0)
         simulation.world.at(500 + 3 * number, simulation.hosts[0].envelope, request)
+    simulation.world.run(10_000, lambda: False)
+    assert simulation.checker.views == 1
+
+
+def test_requests_that_a_liar_plants_at_the_backups_do_not_replace_the_leader() -> None:
+    """Their client then sends them only to the backups, which already have them."""
+    scenario = replace(pursuing("frame"), liars={}, operations=1).scenario(1)
+    simulation = Simulation(replace(scenario, timeout_ms=2000, machines=(Machine(),) * 4))
+    _, *backups, liar = simulation.hosts
+    for number in range(8):
+        request, at_ms = refused(simulation, number, 0), 1000 * (number + 1)
+        for backup in backups:
+            simulation.world.at(at_ms, backup.receive, liar.identity, Forward((request,)))
+            simulation.world.at(at_ms + 1, backup.envelope, request)
     simulation.world.run(10_000, lambda: False)
     assert simulation.checker.views == 1

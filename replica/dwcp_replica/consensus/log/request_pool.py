@@ -140,6 +140,10 @@ class RequestPool:
         """True if this request waits, is in the log, or was executed recently."""
         return digest in self._waiting or digest in self._executed or digest in self._in_log
 
+    def is_in_log(self, digest: bytes) -> bool:
+        """True if this request is in an entry that is not final yet."""
+        return digest in self._in_log
+
     def was_executed(self, digest: bytes) -> bool:
         """True if this request was executed recently, even if the store refused it."""
         return digest in self._executed

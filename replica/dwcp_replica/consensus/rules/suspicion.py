@@ -24,10 +24,9 @@ LASTS_TIMEOUTS: Final = 2
 
 
 def suspect(core: Core, leader: int) -> None:
-    """Suspect this member if it leads, and tell the others."""
-    # The measurement may be about a leader that has been replaced since. And if no member may lie
-    # (f = 0), leaders are not judged (engine.md, Judging a leader).
-    if leader != core.view.primary or not core.f or core.mute is not None:
+    """Suspect the leader, and tell the others."""
+    # If no member may lie (f = 0), leaders are not judged (engine.md, Judging a leader).
+    if not core.f or core.mute is not None:
         return
     is_new = core.suspicion.suspect_at(core.now_ms) != leader
     lasts_ms = LASTS_TIMEOUTS * core.record.parameters.request_timeout_ms

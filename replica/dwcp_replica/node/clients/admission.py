@@ -11,7 +11,6 @@ import msgspec
 
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits import Owner
-from dwcp.system import thread_ms
 from dwcp.wire.codes import Code
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
@@ -58,7 +57,6 @@ from dwcp_replica.node.supervisor import TaskSupervisor
 from dwcp_replica.store import Outcome, Refusal, RefusalReason, Store
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.kv.watch_events import PulledEvents
-from dwcp_replica.store.leader_judge import LeaderJudge, SiteJudge
 
 RETRY_AFTER_MS: Final = 100
 
@@ -81,8 +79,6 @@ class Admission:
         reply_hook: ReplyHook | None,
         may_read: Callable[[Sequence[Read]], bool],
         supervisor: TaskSupervisor,
-        rtt_ms: Callable[[], float | None],
-        link_ms: Callable[[bytes], float | None],
     ) -> None:
         self.genesis = genesis
         self.verifier = verifier
@@ -101,13 +97,6 @@ class Admission:
         self.reads = ReadQueue(store, engine.site_time.charge)
         self.pulls = PendingPulls(store, self._page, self._denied, engine.site_time.charge)
         self._rules = AdmissionRules(store)
-        self._judge = LeaderJudge(self._own_ms, rtt_ms)
-        self._site_judge = SiteJudge(
-            lambda: self._signer.public_key, self._own_ms, link_ms, engine.is_waiting
-        )
-
-    def _own_ms(self) -> float:
-        return thread_ms() + self._engine.disk_ms
 
     def enter(self, record: EpochRecord, me: int, signer: Signer) -> None:
         """Switch to a new epoch record, and to our key in it."""
@@ -247,21 +236,6 @@ class Admission:
         for start in range(0, len(shared), SHARED_REPLIES_MAX):
             self._answer_together(shared[start : start + SHARED_REPLIES_MAX])
 
-    def judge_leader(self, outcomes: tuple[Outcome, ...]) -> None:
-        """Time requests until their execution. It is not the leader's fault if answers are held."""
-        engine = self._engine
-        self._site_judge.executed(outcomes)
-        slow = self._judge.executed(outcomes, engine.record, engine.followed, _now_ms())
-        if slow is not None:
-            engine.inbox.put(slow)
-
-    def judge_entry(self, batch: Sequence[Envelope]) -> None:
-        """Check that the leader does not hold back other sites."""
-        engine = self._engine
-        unfair = self._site_judge.entry_ended(batch, engine.record, engine.followed, _now_ms())
-        if unfair is not None:
-            engine.inbox.put(unfair)
-
     def _may_share(self, outcome: Outcome) -> bool:
         return (
             self.genesis.trust != "Crash"  # there, each reply carries its own proof
@@ -302,15 +276,10 @@ class Admission:
                 self._refuse(envelope, refusal, answer)
             case Verdict.WAIT:
                 pass  # the leader may not have it, so it must not be timed
-            case verdict:
-                if verdict is Verdict.SUBMIT:
-                    engine.inbox.put(Submit(envelope))
-                if verdict is Verdict.SUBMIT and sender == envelope.client:
-                    self._site_judge.forwarded(envelope, engine.record, engine.followed, _now_ms())
-                # Only from the client's own connection: a slow leader could resend requests to us
-                # just before it orders them, and so look fast.
-                if sender == envelope.client:
-                    self._judge.arrived(envelope, engine.record, engine.followed, _now_ms())
+            case _ if forwards and sender == envelope.client:
+                engine.inbox.put(Submit(envelope, engine.timing()))
+            case Verdict.SUBMIT:
+                engine.inbox.put(Submit(envelope))
 
     def _refuse(
         self, envelope: Envelope, refusal: Refusal, answer: Callable[[Answer], None]
@@ -390,7 +359,3 @@ class Admission:
             sig=bytes(SIGNATURE_BYTES),
         )
         return reply if self._reply_hook is None else self._reply_hook(reply)
-
-
-def _now_ms() -> float:
-    return time.monotonic() * 1000

@@ -18,12 +18,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final, Protocol
 
-from dwcp.wire.envelope import Envelope, decode_batch
+from dwcp.system import thread_ms
+from dwcp.wire.envelope import decode_batch
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.members.peer import Certificate, Entry, Header
 from dwcp.wire.records import EpochRecord, Member
@@ -34,6 +35,7 @@ from dwcp_replica.consensus.effects import (
     CheckpointStable,
     EntryRecord,
     Event,
+    Executed,
     Outbound,
     ReadIndex,
     Ready,
@@ -41,6 +43,7 @@ from dwcp_replica.consensus.effects import (
     Restored,
     Saved,
     Tick,
+    Timing,
     TransferBegun,
 )
 from dwcp_replica.consensus.outline import Outline
@@ -109,10 +112,6 @@ class Effects(Protocol):
         """Answer the clients that wait for these."""
         ...
 
-    def entry_ended(self, batch: Sequence[Envelope]) -> None:
-        """All requests of an entry were executed."""
-        ...
-
     def advanced(self) -> None:
         """Entries were executed, or the state was replaced."""
         ...
@@ -173,6 +172,8 @@ class Engine:
         self.on_disk_full: Callable[[], None] = lambda: None
         self.disk_ms = 0.0
         """The total time of all writes to the log."""
+        self.rtts_ms: dict[bytes, float] = {}
+        """The round trip to each member in the last round of measurements, by key."""
         self._core = core
         self._store = store
         self._checkpoints = checkpoints
@@ -246,9 +247,9 @@ class Engine:
         """How many requests wait to become final (Replica.pending)."""
         return self._core.pending
 
-    def is_waiting(self, digest: bytes) -> bool:
-        """True if this request waits to become final (Replica.is_waiting)."""
-        return self._core.is_waiting(digest)
+    def timing(self) -> Timing:
+        """The present moment, for judging the leader."""
+        return Timing(time.monotonic() * 1000, thread_ms() + self.disk_ms)
 
     def was_executed(self, digest: bytes) -> bool:
         """True if this request was executed recently (Replica.was_executed)."""
@@ -624,7 +625,8 @@ class Engine:
                     since_s = time.monotonic()
                 began_s = time.monotonic()
             self._flush_outcomes(outcomes)
-            self._effects.entry_ended(batch.envelopes)
+            if self._core.is_timing:
+                self.inbox.put(Executed(batch.envelopes, self.timing(), self.rtts_ms))
             # First, or the next epoch's quota would decide this on the members that know it.
             state = self._checkpoints.executed(len(entry.body))
             if self._next is not None:

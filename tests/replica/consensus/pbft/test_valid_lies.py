@@ -7,8 +7,8 @@ import pytest
 from dwcp.wire.envelope import Batch, Envelope
 from dwcp.wire.members.peer import Forward, PrePrepare
 from dwcp.wire.records import Protocol
-from dwcp_replica.consensus.effects import Submit, Suspect
-from dwcp_replica.consensus.rules import peers
+from dwcp_replica.consensus.effects import Submit
+from dwcp_replica.consensus.rules import peers, suspicion
 from support.consensus.conversation import Conversation
 from support.consensus.scripted_liar import ScriptedLiar
 
@@ -106,7 +106,7 @@ def test_f_members_cannot_replace_a_leader_by_suspecting_it(protocol: Protocol) 
     talk = Conversation(n=7, protocol=protocol)
     for _ in range(4):
         for liar in (5, 6):
-            talk._act(liar, Suspect(0))
+            suspicion.suspect(talk.replicas[liar]._core, 0)
         talk.wait(300)
     assert leaders(talk) == {(0, 1)}
 
@@ -115,7 +115,7 @@ def test_f_members_cannot_replace_a_leader_by_suspecting_it(protocol: Protocol) 
 def test_a_leader_that_f_plus_one_members_suspect_is_replaced_once(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)
     for member in (2, 3):
-        talk._act(member, Suspect(0))
+        suspicion.suspect(talk.replicas[member]._core, 0)
     talk.wait(600)
     replaced = leaders(talk)
     assert len(replaced) == 1

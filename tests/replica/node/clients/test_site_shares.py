@@ -23,9 +23,8 @@ from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.node.clients.pending_pulls import PULLS_MAX, PendingPulls
 from dwcp_replica.node.clients.read_queue import QUERIES_MAX, ReadQueue
 from dwcp_replica.node.engine.site_time import SiteTime
-from dwcp_replica.store import Outcome, Store
+from dwcp_replica.store import Store
 from dwcp_replica.store.admission_rules import PER_CLIENT_BUSY, AdmissionRules, Verdict
-from dwcp_replica.store.leader_judge import LeaderJudge
 from support.replica.site_keys import clients_of, sites_genesis
 
 RECORD = sites_genesis()
@@ -67,19 +66,6 @@ def test_a_site_has_one_share_of_the_admitted_requests() -> None:
     assert all(rules.take(one, BODY, 0.0) is Verdict.SUBMIT for one in admitted)
     assert rules.check(refused, 0, 0.0, is_client=True) is Verdict.BUSY
     assert rules.check(request(HONEST), 0, 0.0, is_client=True) == BODY
-
-
-@pytest.mark.parametrize("is_useless", [False, True])
-def test_a_leader_is_not_blamed_if_a_client_waits_behind_its_own_site(is_useless: bool) -> None:
-    now_ms, (waiting, busy) = 0, HOSTILE[:2]
-    judge = LeaderJudge(lambda: now_ms, lambda: 0.1)
-    for number in range(20):
-        judge.arrived(timed := request(waiting, number), RECORD, 0, now_ms)
-        for one in [request(busy)] * 100 + [timed]:
-            now_ms += 10
-            is_repeated = is_useless and one is not timed
-            outcome = Outcome(one.digest(), one.client, 1, 1, now_ms, 1, b"", is_repeated)
-            assert judge.executed([outcome], RECORD, 0, now_ms) is None
 
 
 def test_a_site_has_one_share_of_the_reads() -> None:
