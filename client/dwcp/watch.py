@@ -22,6 +22,7 @@ class Watch:
     Raises:
         Compacted: While you iterate, if the next events have been compacted.
         Refused: While you iterate, if this client may not read the keys, or no longer may.
+            Also if the events of one revision exceed 256 MiB, or too many members send wrong ones.
         DWCPError: If the client is closed or fails. When the block begins, also if the cluster
             does not report its current revision in time.
 

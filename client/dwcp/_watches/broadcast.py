@@ -9,7 +9,8 @@ The client opens few streams, however many watches it has. Each event is verifie
 A watch that starts in the past, or whose consumer was slow, catches up on its own stream. That
 stream is merged into a wider one as soon as the wider one has all the following events. Above
 STREAMS_MAX, one stream that covers all watched keys replaces the others. If this client may not
-read all of those keys, each watch goes back to its own stream.
+read all of those keys, each watch goes back to its own stream. So does it for a revision
+that is too large for the shared stream, which therefore ends only the watches that need it all.
 
 `position` is always a revision up to which everything is delivered. Sans-IO, like session.py.
 """
@@ -247,8 +248,8 @@ class Streams:
         self._stream_of: dict[Subscriber, Stream] = {}
         self._progress_wanted: dict[Subscriber, int] = {}
         """The open progress requests of subscribers that are on no stream at the moment."""
-        self._too_wide = False
-        """The client may not read the range that covers all watches."""
+        self._common_from: float = 0
+        """A stream for all watches would fail below this position. Infinite if it lacks rights."""
 
     def __len__(self) -> int:
         return len(self._streams)
@@ -260,9 +261,7 @@ class Streams:
         wanted = subscriber.interest
         interest = Interest(wanted.key, wanted.range_end, prev_kv=wanted.prev_kv)
         self._join(self._open(interest, subscriber.position, resumes=resumes), subscriber)
-        if len(self._streams) > STREAMS_MAX and not self._too_wide:
-            self._open_common_stream()
-        return None
+        return self._limit_streams()
 
     def remove(self, subscriber: Subscriber) -> None:
         """Remove a subscriber for good."""
@@ -303,11 +302,14 @@ class Streams:
             return
         match update:
             case Delivery(_, revision, events):
+                has_passed = stream.position < self._common_from <= revision
                 notified = stream.deliver(WatchResponse(revision, events), now_s)
                 for subscriber in notified:
                     if subscriber.is_full:
                         self._hold(stream, subscriber)
                 self._merge(stream)
+                if has_passed and stream.number in self._streams:
+                    self._limit_streams()
             case Cancelled(_, compact_revision):
                 failure = errors.Compacted(compact_revision)
                 for subscriber in self._dissolve(stream):
@@ -315,10 +317,8 @@ class Streams:
                         subscriber.fail(failure)
                     else:
                         self.add(subscriber)
-            case Denied(_, message, is_internal):
-                code = Code.INTERNAL if is_internal else Code.PERMISSION_DENIED
-                read = RangeRequest(stream.interest.key, stream.interest.range_end)
-                self._denied(stream, _rights.refusal(code, f"{message:.500}", read))
+            case Denied():
+                self._denied(stream, update)
 
     # --- inside ------------------------------------------------------------------------------
 
@@ -332,16 +332,20 @@ class Streams:
             interest.key,
             interest.range_end,
             position + 1,
+            interest.filters,
             prev_kv=interest.prev_kv,
             resumes=resumes,
         )
         stream = self._streams[number] = Stream(number, interest, position)
         return stream
 
-    def _open_common_stream(self) -> None:
-        """Open one stream for all watched keys. It replaces the streams that are up to date."""
-        newest = max(stream.position for stream in self._streams.values())
-        fresh = [s for s in self._streams.values() if s.position >= newest - RECENT_EVENTS_MAX]
+    def _limit_streams(self) -> None:
+        """If there are too many, replace those that are up to date by one for all their keys."""
+        newest = max((stream.position for stream in self._streams.values()), default=0)
+        if len(self._streams) <= STREAMS_MAX or newest < self._common_from:
+            return
+        oldest = max(newest - RECENT_EVENTS_MAX, self._common_from)
+        fresh = [stream for stream in self._streams.values() if stream.position >= oldest]
         interest = _common_interest(stream.interest for stream in fresh)
         self._merge(self._open(interest, min(stream.position for stream in fresh)))
 
@@ -398,14 +402,20 @@ class Streams:
         if self._streams.pop(stream.number, None) is not None:
             self._core.remove(stream.number)
 
-    def _denied(self, stream: Stream, refused: errors.Refused) -> None:
-        """Fail the watches of exactly this range. The others may still read their part."""
+    def _denied(self, stream: Stream, denied: Denied) -> None:
+        """Fail the watches that need all that was denied. The others may still get their part."""
         subscribers = self._dissolve(stream)
         whole = (stream.interest.key, stream.interest.range_end)
-        self._too_wide |= all((s.interest.key, s.interest.range_end) != whole for s in subscribers)
+        refused = _rights.refusal(denied.code, f"{denied.message:.500}", RangeRequest(*whole))
+        if denied.code != Code.PERMISSION_DENIED:
+            self._common_from = max(self._common_from, denied.revision)
+        elif all((s.interest.key, s.interest.range_end) != whole for s in subscribers):
+            self._common_from = math.inf
         for subscriber in subscribers:
-            if (subscriber.interest.key, subscriber.interest.range_end) == whole:
+            if subscriber.interest == stream.interest and subscriber.position < denied.revision:
                 subscriber.fail(refused)
+            elif subscriber.interest.filters:  # `add` would ask for the unwanted events again
+                self._join(self._open(subscriber.interest, subscriber.position), subscriber)
             else:
                 self.add(subscriber)
 

@@ -27,6 +27,12 @@ A member is pulled only while few of its events await confirmation, and while th
 This limits a watch's memory. Empty pages use none, so they are counted instead: a member that has
 sent too many is not pulled until the shell calls `tick`.
 
+A revision is delivered whole, so its events must fit into memory. Honest members can send more: a
+delete has no limit. If f+1 members do, that watch ends with an error, and nobody has lied.
+
+No answers leave a watch silent for good. If all but f members have answered and decide nothing,
+they answered at different times, and are asked again. If more than f have lied, all watches end.
+
 A progress request names a revision, and stays open until f+1 members have answered at or after it.
 A member has at most one such pull to answer, so requests that arrive meanwhile cost it nothing.
 
@@ -42,6 +48,7 @@ import msgspec
 from msgspec import Struct, field
 
 from dwcp._session.reply_checker import ReplyChecker
+from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Busy, Rejected
 from dwcp.wire.signing import SIGNATURE_BYTES
 from dwcp.wire.watch import (
@@ -58,11 +65,12 @@ from dwcp.wire.watch import (
 AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
 """The limit for one member's unconfirmed claims. Above it, the member is not pulled."""
 REVISION_BYTES_MAX: Final = 256 * 1024 * 1024
-"""The limit for the events of one revision. Larger claims are rejected."""
+"""The limit for the events of one revision. A larger revision ends the watch."""
 EMPTY_PAGES_MAX: Final = 128
 """The empty pages that a member may send between two calls of `tick`, plus one per watch."""
 COMPACTION_TICKS_MAX: Final = 3
 """For this many calls of `tick`, other members may take a watch past a reported compaction."""
+TOO_MANY_LIARS: Final = "too many members sent wrong events: check `dwcp status`, and watch again"
 
 RevisionEvents = tuple[int, bytes]
 """A revision and its encoded events."""
@@ -84,11 +92,12 @@ class Cancelled(Struct, frozen=True):
 
 
 class Denied(Struct, frozen=True):
-    """f+1 members refuse the watch. Unless `is_internal`, the client may not read its keys."""
+    """The watch cannot deliver `revision`, and has ended."""
 
     watch: int
+    revision: int
+    code: Code
     message: str
-    is_internal: bool = False
 
 
 class WatchOutput(Struct):
@@ -117,7 +126,14 @@ class _Claims(Struct):
     part_bytes: int = 0
     ahead_bytes: int = 0
     compact_revision: int = 0
-    denied: str = ""
+    is_denied: bool = False
+    is_too_large: bool = False
+    """The revision after `last_complete` exceeds REVISION_BYTES_MAX."""
+
+    @property
+    def has_stopped(self) -> bool:
+        """True if this member cannot take the watch any further."""
+        return bool(self.compact_revision) or self.is_denied or self.is_too_large
 
     @property
     def quiet(self) -> int:
@@ -159,6 +175,8 @@ class WatchCore:
         """A description of each detected lie, by member number."""
         self.refused: Counter[str] = Counter()
         self._checker = checker
+        self._ignored: set[int] = set()
+        """The liars that are not asked any more: at most f."""
         self._connected: set[int] = set()
         self._watches: dict[int, _Watch] = {}
         self._asked: dict[tuple[int, bytes], _Watch] = {}
@@ -223,6 +241,7 @@ class WatchCore:
         """Continue with the members of a newly verified epoch record."""
         members = frozenset(self._checker.current)
         self._connected &= members
+        self._ignored &= members
         for watch in list(self._watches.values()):
             for member in watch.claims.keys() - members:
                 self._forget(member, watch.claims.pop(member))
@@ -243,7 +262,7 @@ class WatchCore:
             claims = watch.claims[member]
             self._forget(member, claims)
             self._restart_part(claims)
-            claims.denied = ""
+            claims.is_denied = False
             self._pull(watch, member)
 
     def disconnected(self, member: int) -> None:
@@ -263,14 +282,14 @@ class WatchCore:
 
         The shell calls this regularly while pages arrive, and while `needs_tick`.
         """
-        for watch in [watch for watch in self._watches.values() if watch.compaction_ticks]:
-            watch.compaction_ticks += 1
-            self._decide(watch)
         self._empty_pages.clear()
-        throttled, self._throttled = sorted(self._throttled & self._connected), set()
-        for member in throttled:
-            for watch in self._watches.values():
-                self._pull(watch, member)
+        self._throttled.clear()
+        for watch in list(self._watches.values()):
+            if watch.compaction_ticks:
+                watch.compaction_ticks += 1
+            else:
+                self._restart_if_undecided(watch)
+            self._advance(watch)
 
     @property
     def needs_tick(self) -> bool:
@@ -318,8 +337,24 @@ class WatchCore:
     def _advance(self, watch: _Watch) -> None:
         """Deliver the confirmed events, and pull more."""
         self._decide(watch)
+        if len(self._ignored) >= self._needed:
+            self._ignored.clear()
+            for one in list(self._watches.values()):
+                self._end(one, Code.INTERNAL, TOO_MANY_LIARS)
         if watch.number in self._watches:
             self._pull_all(watch)
+
+    def _restart_if_undecided(self, watch: _Watch) -> None:
+        """Drop answers that decide nothing, if the members that are missing may all be faulty."""
+        answered = [
+            member
+            for member, claims in watch.claims.items()
+            if claims.has_stopped or claims.last_complete > watch.delivered
+        ]
+        if len(answered) >= len(watch.claims) - self._checker.f:
+            for member in answered:
+                self._forget(member, watch.claims[member])
+                watch.claims[member] = _Claims((watch.delivered, LAST))
 
     def _pull_all(self, watch: _Watch) -> None:
         for member in sorted(self._connected):
@@ -327,18 +362,16 @@ class WatchCore:
 
     def _pull(self, watch: _Watch, member: int) -> None:
         claims = watch.claims[member]
-        if claims.asked is None and claims.last_complete < watch.delivered and not claims.part:
-            claims.after = (watch.delivered, LAST)  # earlier events are no longer needed
-            claims.compact_revision = 0
-            claims.denied = ""
+        if claims.asked is None and claims.last_complete < watch.delivered:
+            # earlier events are no longer needed
+            claims = watch.claims[member] = _Claims((watch.delivered, LAST))
         if (
             watch.paused
-            or member in self.lies
+            or member in self._ignored
             or member in self._throttled
             or member not in self._connected
             or claims.asked is not None
-            or claims.compact_revision
-            or claims.denied
+            or claims.has_stopped
             or claims.ahead_bytes >= AHEAD_BYTES_MAX
         ):
             return
@@ -373,13 +406,14 @@ class WatchCore:
         """
         claims = watch.claims[member]
         self._forget(member, claims)
-        claims.denied = message.message or message.reason
-        members = len(watch.claims)
-        if sum(bool(c.denied) for c in watch.claims.values()) >= members - self._checker.f:
-            self._out.updates.append(
-                Denied(watch.number, claims.denied, message.reason == "internal")
-            )
-            self.remove(watch.number)
+        claims.is_denied = True
+        if sum(not c.is_denied for c in watch.claims.values()) < self._needed:
+            code = Code.INTERNAL if message.reason == "internal" else Code.PERMISSION_DENIED
+            self._end(watch, code, message.message or message.reason)
+
+    def _end(self, watch: _Watch, code: Code, message: str) -> None:
+        self._out.updates.append(Denied(watch.number, watch.delivered + 1, code, message))
+        self.remove(watch.number)
 
     def _take(self, watch: _Watch, member: int, claims: _Claims, page: Page) -> None:
         """Add a signed page to the member's claims. A page that cannot be true proves a lie."""
@@ -412,7 +446,8 @@ class WatchCore:
             self._close_part(watch, claims)
         # A liar could fill our memory with a revision that never ends.
         if claims.part_bytes > REVISION_BYTES_MAX:
-            self._convict(member, "sent more events than one revision can have")
+            claims.is_too_large = True
+            self._restart_part(claims)
         return None
 
     @staticmethod
@@ -438,7 +473,7 @@ class WatchCore:
         """Deliver all events on which f+1 members agree."""
         began = watch.delivered
         while True:
-            claims = [c for m, c in watch.claims.items() if m not in self.lies]
+            claims = [c for m, c in watch.claims.items() if m not in self._ignored]
             if len(claims) < self._needed:
                 return
             # The (f+1)-th highest claim: a liar could hide events by claiming that nothing happened
@@ -459,20 +494,29 @@ class WatchCore:
             self._settle(watch, revision, data)
         is_progress_due = (
             watch.heard is not None
-            and len(watch.heard - self.lies.keys()) >= self._needed
+            and len(watch.heard - self._ignored) >= self._needed
             and watch.delivered >= watch.progress_revision
         )
         if is_progress_due:
             watch.heard = None
         if watch.delivered > began or is_progress_due:
             self._out.updates.append(Delivery(watch.number, watch.delivered))
-        self._check_compacted(watch)
+        # f liars alone must not be able to end a watch.
+        too_large = sum(c.is_too_large and c.last_complete == watch.delivered for c in claims)
+        if too_large >= self._needed:
+            message = (
+                f"the events of revision {watch.delivered + 1} exceed {REVISION_BYTES_MAX >> 20} "
+                "MiB: read the keys again and watch from then on, or watch without previous values"
+            )
+            self._end(watch, Code.RESOURCE_EXHAUSTED, message)
+        else:
+            self._check_compacted(watch)
 
     def _settle(self, watch: _Watch, revision: int, data: bytes | None) -> None:
         """Check all claims up to `revision` against the result: `data` there, nothing before."""
         watch.resumes = True
         for member, claims in watch.claims.items():
-            if member in self.lies:
+            if member in self._ignored:
                 continue
             reported = (
                 claims.revisions[0]
@@ -491,7 +535,7 @@ class WatchCore:
 
     def _check_compacted(self, watch: _Watch) -> None:
         """Cancel a watch if f+1 members report that its position is compacted."""
-        honest = (c for m, c in watch.claims.items() if m not in self.lies)
+        honest = (c for m, c in watch.claims.items() if m not in self._ignored)
         compactions = sorted((c.compact_revision for c in honest), reverse=True)
         # The (f+1)-th highest: f liars alone must not be able to cancel a watch.
         compact_revision = compactions[self._needed - 1]
@@ -506,11 +550,10 @@ class WatchCore:
             self.request_progress(watch.number)
 
     def _convict(self, member: int, description: str) -> None:
-        if member in self.lies:
-            return
-        self.lies[member] = description
-        self._out.liars.append((member, description))
-        self.disconnected(member)
+        if member not in self.lies:
+            self.lies[member] = description
+            self._out.liars.append((member, description))
+        self._ignored.add(member)
 
 
 def _is_late(watch: _Watch, claims: _Claims, page: Page) -> bool:

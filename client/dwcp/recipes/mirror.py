@@ -22,6 +22,7 @@ from dwcp._watches.subscription import Subscription
 from dwcp.keys import as_bytes, key_range
 from dwcp.recipes.lock_queue import NO_ANSWER
 from dwcp.results import WatchResponse
+from dwcp.wire.codes import Code
 
 MAX_AGE_MS: Final = 30_000
 CHECKS_PER_MAX_AGE: Final = 3
@@ -277,6 +278,9 @@ class Mirror:
             async with self._watch as watch:
                 async for response in watch:
                     self._apply(response)
+        except errors.Refused as refused:
+            if refused.code != Code.RESOURCE_EXHAUSTED:  # a scan passes a revision of any size
+                raise
         finally:
             self._watch = None
 

@@ -11,13 +11,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dwcp import errors
-from dwcp._watches import broadcast
+from dwcp._watches import broadcast, watch_core
 from dwcp._watches.broadcast import Interest, SubscriberIndex
 from dwcp._watches.subscription import EVENTS_WAITING_MAX
 from dwcp._watches.watch_core import Delivery
 from dwcp.client import Client
 from dwcp.keys import prefix_end
 from dwcp.results import WatchResponse
+from dwcp.wire.codes import Code
 from dwcp.wire.operations import Access, Grant, KeyValue, PutRequest
 from dwcp.wire.watch import Page, WatchEvent
 from dwcp_replica.node.clients import pending_pulls
@@ -259,3 +260,44 @@ def test_an_event_does_not_replace_a_requested_progress_notification() -> None:
     stream.progress_wanted[consumer] = 1
     stream.deliver(WatchResponse(2, (WatchEvent("PUT", KeyValue(b"k", 2, 2, 1, b"v")),)), 0.0)
     assert [(one.revision, len(one.events)) for one in responses] == [(2, 1), (2, 0)]
+
+
+@pytest.fixture
+def small_revisions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch_core, "REVISION_BYTES_MAX", 3000)
+    monkeypatch.setattr(pending_pulls, "PAGE_BYTES_MAX", 1000)
+
+
+@pytest.mark.usefixtures("small_revisions")
+@pytest.mark.parametrize("streams_max", [1, 32], ids=["one stream", "several streams"])
+async def test_a_large_delete_ends_only_the_watch_that_needs_all_of_it(
+    client: Client, monkeypatch: pytest.MonkeyPatch, streams_max: int
+) -> None:
+    monkeypatch.setattr(broadcast, "STREAMS_MAX", streams_max)
+    async with (
+        client.watch(prefix="big/", prev_kv=True) as large,
+        client.watch(prefix="big/") as plain,
+        client.watch(prefix="big/", prev_kv=True, filters=["NODELETE"]) as puts,
+        client.watch(prefix="big/", prev_kv=True, start_revision=4) as later,
+        client.watch("other") as other,
+    ):
+        await client.txn([], [PutRequest(b"big/%d" % n, bytes(1000)) for n in range(2)])
+        await take(large, 1)
+        monkeypatch.setattr(watch_core, "REVISION_BYTES_MAX", 1000)
+        await client.delete(prefix="big/")
+        with pytest.raises(errors.Refused, match=r"revision 3 .* read the keys again") as ended:
+            await take(large, 1)
+        assert ended.value.code == Code.RESOURCE_EXHAUSTED
+        await client.txn([], [PutRequest(b"big/0", b"v"), PutRequest(b"other", b"v")])
+        for watch, wanted in ((plain, [2, 3, 4]), (puts, [2, 4]), (later, [4]), (other, [4])):
+            assert [one.revision for one in await take(watch, len(wanted))] == wanted
+        assert streams(client) <= streams_max, "they share a stream again"
+        assert not client.liars
+
+
+@pytest.mark.usefixtures("small_revisions")
+async def test_a_mirror_reads_its_keys_again_after_a_large_revision(client: Client) -> None:
+    async with client.mirror("big/") as mirror:
+        await client.txn([], [PutRequest(b"big/%d" % n, bytes(1000)) for n in range(5)])
+        await mirror.catch_up()
+        assert len(mirror.snapshot()) == 5

@@ -5,8 +5,11 @@ from __future__ import annotations
 import itertools
 
 import msgspec
+import pytest
 
-from dwcp._watches.watch_core import EMPTY_PAGES_MAX, Delivery
+from dwcp._watches import watch_core
+from dwcp._watches.watch_core import EMPTY_PAGES_MAX, TOO_MANY_LIARS, Delivery, Denied
+from dwcp.wire.codes import Code
 from dwcp.wire.operations import KeyValue
 from dwcp.wire.watch import LAST, WatchEvent
 from support.client.watching import Watching
@@ -209,3 +212,46 @@ def test_a_page_that_comes_after_its_events_were_delivered_needs_no_check() -> N
     assert world.asked[2].after == (2, LAST), "the member is asked for what follows"
     world.core.received(3, replace(forged, request=asked[3].digest(), member=3, upto=(3, LAST)))
     assert world.core.refused == {"signature": 1}, "a page with anything new is checked"
+
+
+def test_one_member_cannot_end_a_watch_with_a_large_revision(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(watch_core, "REVISION_BYTES_MAX", 1000)
+    world = Watching()
+    asked = world.pulls()
+    world.tell_events(0, asked[0], changed(b"k", before=bytes(1000)), upto=(2, 0))
+    assert 0 not in world.asked, "it cannot fill the memory"
+    assert not world.tell(1, asked[1])
+    assert world.tell(2, asked[2])
+    assert world.asked[0].after == (2, LAST)
+
+
+def test_answers_that_decide_nothing_are_asked_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Member 3 is down, so no further answer would ever come."""
+    monkeypatch.setattr(watch_core, "REVISION_BYTES_MAX", 1000)
+    world = Watching()
+    asked = world.pulls()
+    large, gone = changed(b"k", before=bytes(1000)), changed(b"k", compacted=True)
+    world.tell_events(0, asked[0], large, upto=(2, 0))
+    world.tell_events(1, asked[1], large)
+    world.core.tick()
+    assert not world.pulls(), "the next answer may decide"
+    assert not world.tell_events(2, asked[2], gone)
+    world.core.tick()
+    again = world.pulls()
+    assert not world.tell_events(0, again[0], gone)
+    assert world.tell_events(1, again[1], gone)
+    assert not world.core.lies
+
+
+def test_too_many_liars_end_a_watch_and_the_next_one_asks_everybody() -> None:
+    world = Watching()
+    asked = world.pulls()
+    for member in (0, 1):
+        page = world.signed_page(member, asked[member], changed(b"a"), upto=(2, LAST))
+        world.core.received(member, page)
+    assert world.core.poll().updates == [Denied(world.watch, 1, Code.INTERNAL, TOO_MANY_LIARS)]
+    assert world.core.lies.keys() == {0, 1}
+    world.core.add(b"k", b"", 1)
+    assert set(world.pulls()) == {0, 1, 2, 3}
