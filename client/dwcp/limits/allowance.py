@@ -18,14 +18,22 @@ class Allowance(Generic[K]):
     pass, and a cost can be charged after it was measured.
 
     With `is_shared`, the owners that were recently charged get equal parts of `per_s` and `burst`.
-    Debt beyond `wait_ms_max` is forgiven. An idle owner takes no memory.
+    Debt beyond `wait_ms_max` is forgiven. An owner is idle, and takes no memory, once it has
+    owed nothing for `idle_ms`, and at least for the time of one burst.
     """
 
     def __init__(
-        self, per_s: float, burst: float, *, is_shared: bool = False, wait_ms_max: float = inf
+        self,
+        per_s: float,
+        burst: float,
+        *,
+        is_shared: bool = False,
+        wait_ms_max: float = inf,
+        idle_ms: float = 0,
     ) -> None:
         self._unit_ms = 1000 / per_s
         self._burst_ms = burst * self._unit_ms
+        self._idle_ms = max(idle_ms, self._burst_ms)
         self._is_shared = is_shared
         self._wait_ms_max = wait_ms_max
         self._paid_ms: OrderedDict[K, float] = OrderedDict()
@@ -57,6 +65,6 @@ class Allowance(Generic[K]):
     def _forget_idle(self, now_ms: float) -> None:
         while self._paid_ms:
             owner, paid_ms = self._paid_ms.popitem(last=False)
-            if paid_ms > now_ms - self._burst_ms:
+            if paid_ms > now_ms - self._idle_ms:
                 self._paid_ms[owner] = paid_ms  # at the end, so that it hides no idle owner
                 return

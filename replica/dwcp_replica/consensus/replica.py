@@ -259,10 +259,9 @@ class Replica:
         core = self._core
         return core.view.primary if core.phase.active and core.view.primary != core.me else None
 
-    @property
-    def pending(self) -> int:
-        """How many requests wait to become final."""
-        return len(self._core.pool)
+    def has_room(self, envelope: Envelope, spare: int) -> bool:
+        """True if a request may wait for the log (RequestPool.has_room)."""
+        return self._core.pool.has_room(envelope, spare)
 
     @property
     def is_timing(self) -> bool:

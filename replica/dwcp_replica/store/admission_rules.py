@@ -6,7 +6,8 @@ The replica process and the simulator both use these rules. The caller checks th
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import OrderedDict
+from collections.abc import Callable
 from enum import Enum
 from math import inf
 from typing import Final
@@ -15,20 +16,17 @@ import msgspec
 
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body
-from dwcp.wire.operations import Failure
+from dwcp.wire.operations import Failure, LeaseKeepAliveRequest
 from dwcp_replica.consensus.log.request_pool import PENDING_MAX, PENDING_PER_CLIENT_MAX
 from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.sessions import RefusalReason
 from dwcp_replica.store.store import Outcome, Store
 
-PENDING_BUSY: Final = PENDING_MAX * 3 // 4
-"""Above this many pending requests, each client gets only an equal share of them."""
-PER_CLIENT_BUSY: Final = PENDING_PER_CLIENT_MAX // 2
+SPARE_PLACES: Final = PENDING_PER_CLIENT_MAX // 2
+"""This much of an owner's share of the pool is kept for lease renewals and forwarded requests."""
 SUBMIT_AGAIN_S: Final = 1.0
 """A repeated envelope goes to the engine again only after this long: it may have left its pool."""
-IN_FLIGHT_S_MAX: Final = 60.0
-"""After this long an envelope no longer counts against its client: it may have been dropped."""
 FORWARD_SHARE: Final = 0.1
 FORWARD_BURST_S: Final = 0.4
 """What a backup's forwarded requests may cost the leader: half of what net/throttle.py allows.
@@ -57,23 +55,20 @@ class Verdict(Enum):
 
 
 class AdmissionRules:
-    """The envelopes that this member has admitted and not executed yet."""
+    """The rules of one member. `has_room` is that of its RequestPool, which has the limits."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, has_room: Callable[[Envelope, int], bool]) -> None:
         self._store = store
-        self._in_flight: OrderedDict[bytes, tuple[bytes, float]] = OrderedDict()
-        self._submitted_s: dict[bytes, float] = {}
-        self._per_client: Counter[bytes] = Counter()
+        self._has_room = has_room
+        self._submitted_s: OrderedDict[bytes, tuple[float, float]] = OrderedDict()
+        """When each recent request went to the engine for the first time, and for the last."""
         self._forwarded_s: OrderedDict[bytes, tuple[float, float]] = OrderedDict()
         """What each client has cost beyond its share, and when. The latest comes last."""
 
-    def check(
-        self, envelope: Envelope, pending: int, now_s: float, *, is_client: bool
-    ) -> EnvelopeBody | Refusal | Verdict:
+    def check(self, envelope: Envelope, *, is_client: bool) -> EnvelopeBody | Refusal | Verdict:
         """Return the body if the signature is worth checking, or else a refusal or BUSY.
 
-        `pending` is the number of requests in the engine's pool. `is_client` says whether the
-        newest epoch record names the signer as a client.
+        `is_client` says whether the newest epoch record names the signer as a client.
         """
         try:
             body = decode_body(envelope.body)
@@ -86,7 +81,10 @@ class AdmissionRules:
             return Verdict.BUSY if is_new else refusal  # a new client's epoch is not executed yet
         if not is_client and self._store.record.member_with(envelope.client) is not None:
             return _NOT_A_CLIENT  # a liar must not make other members time its own requests
-        return Verdict.BUSY if self._is_busy(envelope, pending, now_s) else body
+        has_room = self._has_room(envelope, SPARE_PLACES) or (
+            LeaseKeepAliveRequest in map(type, body.operations) and self._has_room(envelope, 0)
+        )
+        return body if has_room and self._store.target is None else Verdict.BUSY
 
     def take(
         self,
@@ -112,26 +110,20 @@ class AdmissionRules:
         if was_executed:
             return Verdict.WAIT
         request = envelope.digest()
-        if request not in self._in_flight:
-            self._in_flight[request] = (self._owner(envelope), now_s)
-            self._per_client[self._owner(envelope)] += 1
-        elif now_s - self._submitted_s.get(request, -inf) < SUBMIT_AGAIN_S:
+        first_s, last_s = self._submitted_s.get(request, (now_s, -inf))
+        if now_s - last_s < SUBMIT_AGAIN_S:
             return Verdict.SUBMITTED
         # Otherwise one client could make the leader throttle this member, and delay its votes.
         if forwards and not self._may_forward(envelope, now_s):
             return Verdict.WAIT
-        self._submitted_s[request] = now_s
+        self._submitted_s[request] = first_s, now_s
+        if len(self._submitted_s) > PENDING_MAX:  # the pool drops some, which are never executed
+            self._submitted_s.popitem(last=False)
         return Verdict.SUBMIT
 
     def forget(self, request: bytes) -> float | None:
         """Stop tracking a request. Returns when it was admitted, or None if it was not."""
-        self._submitted_s.pop(request, None)
-        client, since_s = self._in_flight.pop(request, (None, None))
-        if client is not None:
-            self._per_client[client] -= 1
-            if not self._per_client[client]:
-                del self._per_client[client]
-        return since_s
+        return self._submitted_s.pop(request, (None, None))[0]
 
     def _owner(self, envelope: Envelope) -> bytes:
         return shares_of(self._store.record).owner(envelope.client)
@@ -149,17 +141,3 @@ class AdmissionRules:
             used_s += _FORWARD_S + size * _FORWARD_BYTE_S + min(size, _FIRST_BYTES) * _FIRST_BYTE_S
         clients[self._owner(envelope)] = used_s, now_s
         return has_room
-
-    def _is_busy(self, envelope: Envelope, pending: int, now_s: float) -> bool:
-        while self._in_flight:
-            request, (_, since_s) = next(iter(self._in_flight.items()))
-            if since_s > now_s - IN_FLIGHT_S_MAX:
-                break
-            self.forget(request)
-        if envelope.digest() in self._in_flight:
-            return False
-        share = PER_CLIENT_BUSY
-        if pending >= PENDING_BUSY:
-            # Room for one more client stays free, so that the others cannot lock it out.
-            share = min(share, max(1, PENDING_BUSY // (len(self._per_client) + 1)))
-        return self._store.target is not None or self._per_client[self._owner(envelope)] >= share

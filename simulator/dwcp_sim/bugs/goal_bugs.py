@@ -49,7 +49,7 @@ def one_timer_for_all(patches: Patches) -> None:
 
     def oldest_ms(pool: RequestPool) -> int | None:
         first = next(iter(pool._waiting.values()), None)
-        return None if first is None else pool._shares[first.signer].since_ms
+        return None if first is None else pool._shares[first.owner].since_ms
 
     patches.set(RequestPool, "oldest_ms", oldest_ms)
 

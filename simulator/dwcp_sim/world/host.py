@@ -182,7 +182,7 @@ class Host:
         self.store = Store(self.genesis, limits.STORE, self.records)
         self.store.on_error(reraise)  # in a simulation, a bug in the store is a finding
         self.checkpoints = CheckpointStore(self.store)
-        self._admission = AdmissionRules(self.store)
+        self._admission = AdmissionRules(self.store, lambda *asked: self.core.has_room(*asked))  # noqa: PLW0108
         self._throttle = Throttle()
         self._paused: dict[int, deque[tuple[PeerMessage, int]]] = {}
         applied = None if self.store.target else self.store.applied_index
@@ -367,7 +367,7 @@ class Host:
         if not self.up or (self.liar is not None and not self.liar.accepts_request(envelope)):
             return
         now_s, is_client = self.clock_ms / 1000, self.record.has_client(envelope.client)
-        checked = self._admission.check(envelope, self.core.pending, now_s, is_client=is_client)
+        checked = self._admission.check(envelope, is_client=is_client)
         decision: Outcome | Refusal | Verdict
         if isinstance(checked, EnvelopeBody):
             forwards = self.core.followed is not None

@@ -62,7 +62,7 @@ def test_a_settled_request_that_stays_in_the_backups_pools_does_not_count() -> N
     for sequence in range(2, 26):
         attack.leader.envelope(attack.request(1, sequence))
         # Each of these groups keeps the later requests in the pool for another heartbeat.
-        for _ in range((800 - attack.backups[0].core.pending) // FORWARD_AGAIN_MAX):
+        for _ in range((800 - attack.backups[0].core.status().pending) // FORWARD_AGAIN_MAX):
             rivals = (attack.request(1, sequence) for _ in range(FORWARD_AGAIN_MAX))
             group = Forward((attack.request(NO_SESSION), *rivals))
             for backup in attack.backups:

@@ -1,11 +1,11 @@
 """Requests that wait for their place in the log.
 
-Each signer has a share of the pool, a turn in every batch, and a timer of its own. So a client that
+Each owner has a share of the pool, a turn in every batch, and a timer of its own. So a client that
 sends too many requests neither fills the memory nor blocks the others, and a leader cannot hide one
 client's request behind those of another. Members send requests too, such as network reports. Their
 shares are small.
 
-All clients of a site count as one signer here (shares.py).
+An owner is a site, a client or a member (shares.py).
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
+from dwcp.limits import FairQueue, Owner
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.log.shares import shares_of
@@ -38,19 +39,24 @@ def _never(_envelope: Envelope) -> bool:
     return False
 
 
-@dataclass(frozen=True, slots=True)
+def _size(envelope: Envelope) -> int:
+    return len(envelope.body) + 128
+
+
+@dataclass(slots=True, eq=False)
 class PendingRequest:
-    """A request, and the bytes that it counts for in the share of `signer`."""
+    """A request, and the bytes that it counts for in the share of `owner`."""
 
     envelope: Envelope
     digest: bytes
     size: int
-    signer: bytes
+    owner: Owner
+    is_queued: bool = False
 
 
 @dataclass(slots=True)
 class _Share:
-    """One signer's requests in order of arrival, and since when the first has been the first."""
+    """One owner's requests in order of arrival, and since when the first has been the first."""
 
     since_ms: int
     waiting: OrderedDict[bytes, PendingRequest] = field(default_factory=OrderedDict)
@@ -77,13 +83,13 @@ class _Share:
 
 
 class RequestPool:
-    """The waiting requests, in order of arrival for each signer. It outlives epochs.
+    """The waiting requests, in order of arrival for each owner. It outlives epochs.
 
     Invariants:
 
     - A request waits until it is executed, even while it is in the log: a view change may drop it.
     - A request is offered for a proposal only while it is not in the log.
-    - The number and size of the requests are limited, for each signer and in total.
+    - The number and size of the requests are limited, for each owner and in total.
 
     Times are the engine's (`Tick.now_ms`).
     """
@@ -95,12 +101,12 @@ class RequestPool:
         """The keys of members, present and former."""
         self.is_settled = is_settled or _never
         self.bytes = 0
-        self._owners: dict[bytes, bytes] = {}
+        self._owners: dict[bytes, Owner] = {}
         self._waiting: dict[bytes, PendingRequest] = {}
-        self._shares: OrderedDict[bytes, _Share] = OrderedDict()
-        """By signer. The share whose timer has run longest comes first."""
-        self._queues: OrderedDict[bytes, OrderedDict[bytes, PendingRequest]] = OrderedDict()
-        """The requests that are not in the log, by signer. The next turn comes first."""
+        self._shares: OrderedDict[Owner, _Share] = OrderedDict()
+        """By owner. The share whose timer has run longest comes first."""
+        self._queue: FairQueue[Owner, PendingRequest] = FairQueue()
+        """The requests that are not in the log."""
         self._in_log: set[bytes] = set()
         self._executed: OrderedDict[bytes, int] = OrderedDict()
         self._executed_count = 0
@@ -113,7 +119,7 @@ class RequestPool:
     def is_waiting(self, digest: bytes) -> bool:
         """True if this request waits and is not settled.
 
-        A settled one is dropped only once it is its signer's oldest, which the signer can delay.
+        A settled one is dropped only once it is its owner's oldest, which the owner can delay.
         """
         request = self._waiting.get(digest)
         return request is not None and not self.is_settled(request.envelope)
@@ -122,19 +128,20 @@ class RequestPool:
         """Accept requests of an epoch's clients, and of its members, which send network reports."""
         clients = {client.key for client in record.clients}
         members = {member.identity for member in record.members}
-        # A site can turn a client's key into a member's. Backups would refuse its large requests,
-        # and replace the honest leader that proposes one.
-        for signer in sorted(self._shares.keys() & members - self.members):
-            for request in list(self._shares[signer].waiting.values()):
-                self._remove(request, 0)
         self.signers |= clients | members
         self.members = (self.members | members) - clients
-        self._owners |= shares_of(record).owners
-        # A former client that is now a member must get only one turn in each batch.
-        for key in self.members & self._owners.keys():
-            del self._owners[key]
-            for request in [r for r in self._waiting.values() if r.envelope.client == key]:
-                self._remove(request, self._shares[request.signer].since_ms)
+        self._owners |= {key: shares_of(record).owner(key) for key in clients}
+        # A site can turn a client's key into a member's. Backups would refuse its large requests,
+        # or two in one entry, and replace the honest leader that proposes them.
+        for request in list(self._waiting.values()):
+            if request.envelope.client in self.members and request.owner.kind != "member":
+                self._remove(request, self._shares[request.owner].since_ms)
+
+    def has_room(self, envelope: Envelope, spare: int) -> bool:
+        """True if this request is known, or if it fits and leaves its owner `spare` more places."""
+        owner = self._owner(envelope.client)
+        fits = self._owner_to_evict(owner, _size(envelope), spare) != owner
+        return fits or self.knows(envelope.digest())
 
     def knows(self, digest: bytes) -> bool:
         """True if this request waits, is in the log, or was executed recently."""
@@ -149,30 +156,30 @@ class RequestPool:
         return digest in self._executed
 
     def add(self, envelope: Envelope, now_ms: int, *, is_overdue: bool = False) -> bool:
-        """Add a request. Returns False if it is already known or its signer's share is used up.
+        """Add a request. Returns False if it is already known or its owner's share is used up.
 
-        If the pool is full, the signer with the largest share loses its newest request. An overdue
-        request can also take the place of its own signer's newest one.
+        If the pool is full, the owner with the largest share loses its newest request. An overdue
+        request can also take the place of its own owner's newest one.
         """
-        digest, signer = envelope.digest(), self._owners.get(envelope.client, envelope.client)
+        digest, owner = envelope.digest(), self._owner(envelope.client)
         if self.knows(digest):
             return False
         # Backups refuse an entry with a larger request of a member. A liar could otherwise make an
         # honest leader propose one, and get it replaced.
-        if signer in self.members and len(envelope.body) > MEMBER_REQUEST_BYTES_MAX:
+        if owner.kind == "member" and len(envelope.body) > MEMBER_REQUEST_BYTES_MAX:
             return False
-        request = PendingRequest(envelope, digest, len(envelope.body) + 128, signer)
+        request = PendingRequest(envelope, digest, _size(envelope), owner)
         # If a full pool simply refused new requests, one client could lock out all others. And a
         # backup that times a request must be able to get it in, or it would blame an honest leader
         # (engine.md, Useless leaders and lying backups).
-        while (loser := self._signer_to_evict(signer, request.size)) is not None:
+        while (loser := self._owner_to_evict(owner, request.size)) is not None:
             # Requests that are already in the log are not evicted.
-            if loser not in self._queues or (loser == signer and not is_overdue):
+            if loser not in self._queue.lines or (loser == owner and not is_overdue):
                 return False
-            self._remove(next(reversed(self._queues[loser].values())), now_ms)
-        share = self._shares.get(signer)
+            self._remove(self._queue.lines[loser][-1], now_ms)
+        share = self._shares.get(owner)
         if share is None:
-            share = self._shares[signer] = _Share(now_ms)
+            share = self._shares[owner] = _Share(now_ms)
         share.add(request)
         self._waiting[digest] = request
         self.bytes += request.size
@@ -180,35 +187,36 @@ class RequestPool:
         return True
 
     def hurry(self, envelope: Envelope) -> None:
-        """Make a waiting request the next one of its signer, because a backup is timing it."""
-        queue = self._queues.get(self._owners.get(envelope.client, envelope.client))
-        if queue is not None and envelope.digest() in queue:
-            queue.move_to_end(envelope.digest(), last=False)
+        """Make a waiting request the next one of its owner, because a backup is timing it."""
+        request = self._waiting.get(envelope.digest())
+        if request is not None and request.is_queued:
+            self._unqueue(request)
+            self._enqueue(request, is_urgent=True)
 
     def take(self, bytes_max: int, count_max: int) -> list[Envelope]:
-        """Take the next requests to propose, in turns by signer. A member gets only one turn.
+        """Take the next requests to propose, in turns by owner. A member gets only one turn.
 
         Returns at least one if any waits.
         """
         batch: list[Envelope] = []
         size = 0
-        served: dict[bytes, OrderedDict[bytes, PendingRequest]] = {}
-        while self._queues and len(batch) < count_max:
-            signer, queue = next(iter(self._queues.items()))
-            digest, request = next(iter(queue.items()))
+        later: dict[Owner, list[PendingRequest]] = {}
+        while self._queue and len(batch) < count_max:
+            owner, request = self._queue.peek()
+            if owner in later:
+                later[owner].append(self._queue.pop(cost=0)[1])
+                continue
             if batch and size + request.size > bytes_max:
                 break
-            del queue[digest]
-            if not queue:
-                del self._queues[signer]
+            self._unqueue(request)
+            self._queue.charge(owner, 1)
             # Backups refuse an entry with two requests of one member (`proposals.check_envelopes`).
-            elif signer in self.members:
-                served[signer] = self._queues.pop(signer)
-            else:
-                self._queues.move_to_end(signer)
+            if owner.kind == "member":
+                later[owner] = []
             batch.append(request.envelope)
             size += request.size
-        self._queues.update(served)
+        for request in chain(*later.values()):
+            self._queue.put(request.owner, request)
         return batch
 
     def proposed(self, digests: Iterable[bytes]) -> None:
@@ -258,8 +266,8 @@ class RequestPool:
 
     def drop_other_members(self, me: bytes, now_ms: int) -> None:
         """Drop the requests of other members. Only they and the leader keep those."""
-        for signer in sorted(self._shares.keys() & self.members - {me}):
-            for request in list(self._shares[signer].waiting.values()):
+        for owner in sorted(self._shares.keys() & map(self._owner, self.members - {me})):
+            for request in list(self._shares[owner].waiting.values()):
                 self._remove(request, now_ms)
 
     def clear(self) -> None:
@@ -269,19 +277,19 @@ class RequestPool:
         """
         self._waiting.clear()
         self._shares.clear()
-        self._queues.clear()
+        self._queue = FairQueue()
         self._in_log.clear()
         self.bytes = 0
 
     @property
     def has_unproposed(self) -> bool:
         """True if there are requests that are not in the log."""
-        return bool(self._queues)
+        return bool(self._queue)
 
     @property
     def has_unproposed_of_clients(self) -> bool:
         """True if one of them is not a member's own."""
-        return not self.members.issuperset(self._queues)
+        return any(owner.kind != "member" for owner in self._queue.lines)
 
     def stale(self, digest: bytes, term: Term) -> bool:
         """True if the leader of `term` must know that this request is in the log or executed.
@@ -297,9 +305,9 @@ class RequestPool:
     def oldest_ms(self) -> int | None:
         """When the timer began that has run longest, or None.
 
-        For each signer, a timer runs for one request at a time (Castro and Liskov 1999, section
+        For each owner, a timer runs for one request at a time (Castro and Liskov 1999, section
         4.4). A long queue is thus no reason to replace the leader. If the leader ignores a request,
-        that request remains its signer's oldest, whatever else is executed.
+        that request remains its owner's oldest, whatever else is executed.
         """
         for share in self._shares.values():
             return share.since_ms
@@ -325,41 +333,45 @@ class RequestPool:
                 return
             yield share
 
-    def _signer_to_evict(self, signer: bytes, size: int) -> bytes | None:
-        """The signer that must give up a request before this one fits, or None if it fits."""
-        shares, own = self._shares, self._shares.get(signer)
+    def _owner(self, key: bytes) -> Owner:
+        # Not by a member's name: the rules for its requests apply to each key that it has had.
+        if key in self.members:
+            return Owner("member", key.hex())
+        return self._owners.get(key) or Owner("client", key.hex())
+
+    def _owner_to_evict(self, owner: Owner, size: int, spare: int = 0) -> Owner | None:
+        """The owner that must give up a request before this one fits, or None if it fits."""
+        shares, own = self._shares, self._shares.get(owner)
         count, size_bytes = (1, size) if own is None else (len(own.waiting) + 1, own.bytes + size)
-        count_max = PENDING_PER_MEMBER_MAX if signer in self.members else PENDING_PER_CLIENT_MAX
-        if count > count_max or size_bytes > PENDING_BYTES_PER_CLIENT_MAX:
-            return signer
+        count_max = PENDING_PER_MEMBER_MAX if owner.kind == "member" else PENDING_PER_CLIENT_MAX
+        if count + spare > count_max or size_bytes > PENDING_BYTES_PER_CLIENT_MAX:
+            return owner
         if len(self._waiting) >= PENDING_MAX:
             largest = max(shares, key=lambda key: len(shares[key].waiting))
-            return largest if len(shares[largest].waiting) > count else signer
+            return largest if len(shares[largest].waiting) > count else owner
         if self.bytes + size > PENDING_BYTES_MAX:
             largest = max(shares, key=lambda key: shares[key].bytes)
-            return largest if shares[largest].bytes > size_bytes else signer
+            return largest if shares[largest].bytes > size_bytes else owner
         return None
 
-    def _enqueue(self, request: PendingRequest) -> None:
-        queue = self._queues.setdefault(request.signer, OrderedDict())
-        queue[request.digest] = request
+    def _enqueue(self, request: PendingRequest, *, is_urgent: bool = False) -> None:
+        if not request.is_queued:
+            request.is_queued = True
+            self._queue.put(request.owner, request, is_urgent=is_urgent)
 
     def _unqueue(self, request: PendingRequest) -> None:
-        queue = self._queues.get(request.signer)
-        if queue is None:
-            return
-        queue.pop(request.digest, None)
-        if not queue:
-            del self._queues[request.signer]
+        if request.is_queued:
+            request.is_queued = False
+            self._queue.remove(request.owner, request)
 
     def _remove(self, request: PendingRequest, now_ms: int) -> None:
-        signer = request.signer
-        share = self._shares[signer]
+        owner = request.owner
+        share = self._shares[owner]
         was_timed = share.remove(request, now_ms)
         self._unqueue(request)
         del self._waiting[request.digest]
         self.bytes -= request.size
         if not share.waiting:
-            del self._shares[signer]
+            del self._shares[owner]
         elif was_timed:
-            self._shares.move_to_end(signer)
+            self._shares.move_to_end(owner)

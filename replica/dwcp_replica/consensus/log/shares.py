@@ -13,6 +13,8 @@ from dwcp.wire.decoders import decoder_of
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import Sites
 
+SHARES_MIN: Final = 4
+"""An owner may fill a quarter of a queue, or less if there are more sites."""
 RECORDS_REMEMBERED_MAX: Final = 64
 
 
@@ -35,13 +37,11 @@ class Shares:
         """The site, client or member that owns a key. A revoked key is its own owner."""
         return self._all.get(key) or Owner("client", key.hex())
 
-    def room(self, held: Counter[bytes], client: bytes, client_max: int, total_max: int) -> int:
-        """How much more a client may hold, within its own limit and its site's equal share."""
-        room = client_max - held[client]
-        if (site := self.owners.get(client)) is None:
-            return room
-        used = sum(count for key, count in held.items() if self.owners.get(key) == site)
-        return min(room, total_max // self.sites - used)
+    def room(self, held: Counter[bytes], client: bytes, total_max: int) -> int:
+        """How much more a client may add to a queue, of which each key holds so much."""
+        owner = self.owner(client)
+        used = sum(count for key, count in held.items() if self.owner(key) == owner)
+        return min(total_max // max(self.sites, SHARES_MIN) - used, total_max - held.total())
 
 
 _remembered: dict[int, Shares] = {}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -48,7 +49,7 @@ from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.consensus.effects import Submit
 from dwcp_replica.consensus.log.shares import Shares, shares_of
-from dwcp_replica.node.clients.pending_pulls import PendingPulls
+from dwcp_replica.node.clients.pending_pulls import OnAnswer, PendingPulls
 from dwcp_replica.node.clients.read_queue import ReadQueue, read_query
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.engine.signatures import SignatureFinder, SignatureGate
@@ -96,7 +97,7 @@ class Admission:
         self._supervisor = supervisor
         self.reads = ReadQueue(store, engine.site_time.charge)
         self.pulls = PendingPulls(store, self._page, self._denied, engine.site_time.charge)
-        self._rules = AdmissionRules(store)
+        self._rules = AdmissionRules(store, engine.has_room)
 
     def enter(self, record: EpochRecord, me: int, signer: Signer) -> None:
         """Switch to a new epoch record, and to our key in it."""
@@ -134,9 +135,7 @@ class Admission:
     ) -> None:
         """Accept an envelope, or answer it at once; see ClientService."""
         is_client = self.is_client(envelope.client)
-        verdict = self._rules.check(
-            envelope, self._engine.pending, time.monotonic(), is_client=is_client
-        )
+        verdict = self._rules.check(envelope, is_client=is_client)
         if isinstance(verdict, Refusal):
             return self._refuse(envelope, verdict, answer)
         # Only a client's own connection waits for its site's turn.
@@ -172,9 +171,12 @@ class Admission:
             parsed = (RefusalReason.UNKNOWN_CLIENT, "send a query over its client's own WebSocket")
         if not isinstance(parsed, QueryBody):
             return self._reject(query, *parsed, answer)
-        if not self._may_read(parsed.operations) or not self.reads.admits(query):
+        if not self._may_read(parsed.operations):
             self._metrics.queries.labels("busy").inc()
             return answer(self._busy(request, query.sig))
+        refuse = partial(self._refuse_read, query, answer, sender)
+        if not self.reads.admits(query):
+            return refuse()
         body = parsed
         self.reads.hold(query)
 
@@ -188,11 +190,11 @@ class Admission:
                 # old one, so it first confirms that it still leads (Raft paper, section 8).
                 self._engine.prove_newest(request, self._supervisor.guard("answers", proven))
             else:
-                self.reads.enter(query, body, read)
+                self.reads.enter(query, body, read, refuse)
 
         def proven(newest: bool) -> None:
             if newest:
-                self.reads.enter(query, body, read)
+                self.reads.enter(query, body, read, refuse)
                 return
             self.reads.leave(query)
             answer(self._busy(request, query.sig))
@@ -203,6 +205,10 @@ class Admission:
 
         then = self._supervisor.guard("answers", on_verified)
         return self._gate.push_envelope(self._signatures.query(query), then)
+
+    def _refuse_read(self, query: Query, answer: OnAnswer, sender: bytes | None) -> None:
+        self._metrics.refused("read-queue", sender)
+        answer(self._busy(query.digest(), query.sig))
 
     def watch(self, client: bytes, pull: Pull, answer: Callable[[Answer], None]) -> None:
         """Accept a pull; see ClientService."""

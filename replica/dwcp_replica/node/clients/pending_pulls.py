@@ -14,10 +14,12 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from typing import Final
 
 from msgspec.structs import replace
 
+from dwcp.limits import FairQueue, Owner
 from dwcp.wire.envelope import Busy, Rejected
 from dwcp.wire.operations import Failure
 from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events
@@ -36,18 +38,13 @@ PROGRESS_S: Final = 5.0
 SLICE_S_MAX: Final = 0.01
 """Matching yields to the event loop after this long."""
 PULLS_MAX: Final = 16_384
-PULLS_PER_CLIENT_MAX: Final = 4096
 SLOT_BYTES: Final = 1024
-"""For these limits, a pull with long keys counts once more for each such part of them."""
+"""For this limit, a pull with long keys counts once more for each such part of them."""
 PAGE_BYTES_MAX: Final = 1024 * 1024
 PAGE_EVENTS_MAX: Final = 10_000
 """The maximum number of events scanned for one page. The client pulls again for the rest."""
 PAGE_BUDGET: Final = 20_000
 """The work for one page (store/meter.py). It ends the scan earlier if the events are large."""
-TURN_BUDGET: Final = 20_000
-"""After this much work for one client or site, the pulls of the others go first."""
-PULL_UNITS: Final = 40
-"""The cost of answering a pull, which is mostly its signature."""
 
 OnAnswer = Callable[[Answer], None]
 
@@ -62,6 +59,8 @@ class _Waiting:
     answer: OnAnswer
     since_s: float
     quiet: Place
+    queued_as: Owner | None = None
+    """Its owner, while it waits for its turn to be examined."""
 
 
 def _weight(pull: Pull) -> int:
@@ -87,10 +86,10 @@ class PendingPulls:
         self._deny = deny
         self._waiting: dict[tuple[OnAnswer, int], _Waiting] = {}
         self._held: Counter[bytes] = Counter()
-        self._total = 0
         self._seen_revision = store.revision
         self._timer_fired = False
         self._arrived: list[_Waiting] = []
+        self._queue: FairQueue[Owner, _Waiting] = FairQueue()
         self._filled = asyncio.Event()
 
     def __len__(self) -> int:
@@ -102,9 +101,7 @@ class PendingPulls:
         slot = (answer, pull.watch)
         pull, old = trimmed(pull), self._waiting.get(slot)
         added = _weight(pull) - (0 if old is None else _weight(old.pull))
-        shares = shares_of(self._store.record)
-        room = shares.room(self._held, client, PULLS_PER_CLIENT_MAX, PULLS_MAX)
-        if self._total + added > PULLS_MAX or added > max(0, room):
+        if added > max(0, shares_of(self._store.record).room(self._held, client, PULLS_MAX)):
             return False
         waiting = _Waiting(client, pull, request, answer, time.monotonic(), pull.after)
         if old and replace(old.pull, prompt_at=pull.prompt_at, resumes=pull.resumes) == pull:
@@ -114,7 +111,6 @@ class PendingPulls:
         self._drop(slot)
         self._waiting[slot] = waiting
         self._held[client] += _weight(pull)
-        self._total += _weight(pull)
         self._arrived.append(waiting)
         self._filled.set()
         return True
@@ -126,7 +122,8 @@ class PendingPulls:
 
     def catch_up(self) -> None:
         """Schedule the matching of new revisions against the waiting pulls."""
-        if self._arrived or (self._waiting and self._store.revision != self._seen_revision):
+        has_news = self._waiting and self._store.revision != self._seen_revision
+        if has_news or self._arrived or self._queue:
             self._filled.set()
 
     async def run(self) -> None:
@@ -138,8 +135,7 @@ class PendingPulls:
             while True:
                 await self._filled.wait()
                 self._filled.clear()
-                if self._store.target is None:
-                    await self._serve()
+                await self._serve()
                 if self._timer_fired:  # new pulls are due later, so the timer never has to move
                     self._timer_fired = False
                     timer = loop.call_later(self._until_next_progress_s(), self._on_timer)
@@ -157,45 +153,33 @@ class PendingPulls:
         return max(0.05, PROGRESS_S - waited_s)
 
     async def _serve(self) -> None:
-        began_s = time.monotonic()
-        due = self._due()
-        spent: Counter[bytes] = Counter()
-        for waiting in due:
-            owner = shares_of(self._store.record).owner(waiting.client)
-            if spent[owner] > TURN_BUDGET:
-                self._arrived.append(waiting)
-                self._filled.set()
-                continue
-            meter = self._store.key_store.meter
-            before, before_s = meter.used, time.monotonic()
-            try:
-                self._answer(waiting)
-            except Exception:
-                self._drop((waiting.answer, waiting.pull.watch))
-                self._arrived += due  # or their events would count as already examined
-                raise
-            self._charge(waiting.client, time.monotonic() - before_s)
-            spent[owner] += PULL_UNITS + meter.used - before
-            if time.monotonic() - began_s > SLICE_S_MAX:
-                await asyncio.sleep(0)
-                if self._store.target is not None:
-                    self._arrived += due
-                    return
-                began_s = time.monotonic()
-        if self._arrived:
-            await asyncio.sleep(0)  # `run` goes on without waiting
+        while self._store.target is None:
+            for waiting in self._due():
+                if waiting.queued_as is None and self._is_waiting(waiting):
+                    waiting.queued_as = shares_of(self._store.record).owner(waiting.client)
+                    self._queue.put(waiting.queued_as, waiting)
+            until_s = time.monotonic() + SLICE_S_MAX
+            while self._queue and time.monotonic() < until_s:
+                self._take_turn(*self._queue.pop(cost=0))
+            if not self._queue:
+                return
+            await asyncio.sleep(0)
+
+    def _take_turn(self, owner: Owner, waiting: _Waiting) -> None:
+        waiting.queued_as, began_s = None, time.monotonic()
+        try:
+            self._answer(waiting)
+        except Exception:  # its events must not count as examined
+            self._drop((waiting.answer, waiting.pull.watch))
+            raise
+        self._queue.charge(owner, cost_s := time.monotonic() - began_s)
+        self._charge(waiting.client, cost_s)
 
     def _due(self) -> list[_Waiting]:
         """The pulls that are new, match an event, or have waited long."""
-        due = dict.fromkeys(self._matched())
-        arrived, self._arrived = self._arrived, []
-        due = dict.fromkeys(arrived) | due  # those that missed their turn come first
+        due, self._arrived = [*self._arrived, *self._matched()], []
         limit_s = time.monotonic() - PROGRESS_S
-        for waiting in self._waiting.values():
-            if waiting.since_s > limit_s:
-                break
-            due[waiting] = None
-        return [waiting for waiting in due if self._is_waiting(waiting)]
+        return [*due, *takewhile(lambda one: one.since_s <= limit_s, self._waiting.values())]
 
     def _matched(self) -> Iterator[_Waiting]:
         """The pulls that new events may match, or whose revision has come. The others move on."""
@@ -206,7 +190,7 @@ class PendingPulls:
         keys, new = sorted(written or ()), set(self._arrived)
         seen = (self._seen_revision, LAST)
         for waiting in self._waiting.values():
-            if waiting in new:  # it searches the whole history
+            if waiting.queued_as or waiting in new:  # it will search everything after `quiet`
                 continue
             at = bisect_left(keys, waiting.pull.key)
             may_match = written is None or (at < len(keys) and covers(waiting.pull, keys[at]))
@@ -220,8 +204,6 @@ class PendingPulls:
 
     def _answer(self, waiting: _Waiting) -> None:
         """Answer a pull, unless nothing matches and it has not waited long."""
-        if not self._is_waiting(waiting):
-            return
         pull = waiting.pull
         access = self._store.key_store.access
         # Checked for every page, because the client may have lost its permission while the pull
@@ -261,7 +243,8 @@ class PendingPulls:
     def _drop(self, slot: tuple[OnAnswer, int]) -> None:
         waiting = self._waiting.pop(slot, None)
         if waiting is not None:
+            if waiting.queued_as is not None:
+                self._queue.remove(waiting.queued_as, waiting)
             self._held[waiting.client] -= _weight(waiting.pull)
-            self._total -= _weight(waiting.pull)
             if not self._held[waiting.client]:
                 del self._held[waiting.client]

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter, OrderedDict, deque
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
+from dwcp.limits import FairQueue, Owner
 from dwcp.wire.operations import TxnRequest, nests_too_deep, reads_only
 from dwcp.wire.query import (
     MAX_QUERY_BYTES,
@@ -28,20 +29,24 @@ from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.store import RefusalReason, Store
 
 QUERIES_MAX: Final = 512
-QUERIES_PER_CLIENT_MAX: Final = 64
 BYTES_MAX: Final = 32 * 1024 * 1024
 """The limit for the bodies of all waiting queries."""
-BYTES_PER_CLIENT_MAX: Final = BYTES_MAX // 4
+WAIT_S_MAX: Final = 1.0
+"""A query that has waited longer is refused. Its client may have left, or asked the log."""
 SLICE_S_MAX: Final = 0.01
 """Reading yields to the event loop after this long."""
 INDEX_PAUSE_S: Final = 1.0
+
+OnRead = Callable[[int, int, bytes], None]
 
 
 @dataclass(frozen=True, slots=True)
 class _Waiting:
     query: Query
     body: QueryBody
-    then: Callable[[int, int, bytes], None]
+    then: OnRead
+    refuse: Callable[[], None]
+    since_s: float
 
 
 class ReadQueue:
@@ -52,7 +57,7 @@ class ReadQueue:
     ) -> None:
         self._charge = charge
         self._store = store
-        self._queues: OrderedDict[bytes, deque[_Waiting]] = OrderedDict()
+        self._queue: FairQueue[Owner, _Waiting] = FairQueue()
         self._held: Counter[bytes] = Counter()
         self._held_bytes: Counter[bytes] = Counter()
         self._filled = asyncio.Event()
@@ -60,12 +65,8 @@ class ReadQueue:
     def admits(self, query: Query) -> bool:
         """True if this client may queue another query."""
         client, room = query.client, shares_of(self._store.record).room
-        return (
-            room(self._held, client, QUERIES_PER_CLIENT_MAX, QUERIES_MAX) > 0
-            and self._held.total() < QUERIES_MAX
-            and room(self._held_bytes, client, BYTES_PER_CLIENT_MAX, BYTES_MAX) >= len(query.body)
-            and self._held_bytes.total() + len(query.body) <= BYTES_MAX
-        )
+        has_place = room(self._held, client, QUERIES_MAX) > 0
+        return has_place and room(self._held_bytes, client, BYTES_MAX) >= len(query.body)
 
     def hold(self, query: Query) -> None:
         """Count an incoming query, until `leave`."""
@@ -79,10 +80,12 @@ class ReadQueue:
         if not self._held[query.client]:
             del self._held[query.client], self._held_bytes[query.client]
 
-    def enter(self, query: Query, body: QueryBody, then: Callable[[int, int, bytes], None]) -> None:
+    def enter(
+        self, query: Query, body: QueryBody, then: OnRead, refuse: Callable[[], None]
+    ) -> None:
         """Queue a counted query. `then` gets the index, the revision and the encoded results."""
         owner = shares_of(self._store.record).owner(query.client)
-        self._queues.setdefault(owner, deque()).append(_Waiting(query, body, then))
+        self._queue.put(owner, _Waiting(query, body, then, refuse, time.monotonic()))
         self._filled.set()
 
     async def run(self) -> None:
@@ -92,8 +95,8 @@ class ReadQueue:
             await self._filled.wait()
             self._filled.clear()
             since_s = time.monotonic()
-            while self._queues:
-                self._serve(self._next())
+            while self._queue:
+                self._serve(*self._queue.pop(cost=0))
                 if time.monotonic() - since_s > SLICE_S_MAX:
                     await asyncio.sleep(0)
                     since_s = time.monotonic()
@@ -112,22 +115,18 @@ class ReadQueue:
                 return True
         return False
 
-    def _next(self) -> _Waiting:
-        """Serve one query of each client or site in turn."""
-        client, queue = self._queues.popitem(last=False)
-        waiting = queue.popleft()
-        if queue:
-            self._queues[client] = queue
-        return waiting
-
-    def _serve(self, waiting: _Waiting) -> None:
+    def _serve(self, owner: Owner, waiting: _Waiting) -> None:
         self.leave(waiting.query)
-        if self._store.target is not None or self._store.failed.state.pending:
-            return  # this has changed since the query was admitted: the client asks elsewhere
         began_s = time.monotonic()
+        is_late = began_s - waiting.since_s > WAIT_S_MAX
+        # The state was usable when the query was admitted, but may not be now.
+        if is_late or self._store.target is not None or self._store.failed.state.pending:
+            waiting.refuse()
+            return
         revision, results = self._store.read(waiting.query.client, waiting.body.operations)
         waiting.then(self._store.applied_index, revision, results)
-        self._charge(waiting.query.client, time.monotonic() - began_s)
+        self._queue.charge(owner, cost_s := time.monotonic() - began_s)
+        self._charge(waiting.query.client, cost_s)
 
 
 def read_query(query: Query) -> QueryBody | tuple[RefusalReason, str]:

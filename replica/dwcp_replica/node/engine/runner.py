@@ -24,7 +24,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from dwcp.system import thread_ms
-from dwcp.wire.envelope import decode_batch
+from dwcp.wire.envelope import Envelope, decode_batch
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.members.peer import Certificate, Entry, Header
 from dwcp.wire.records import EpochRecord, Member
@@ -242,10 +242,9 @@ class Engine:
         """The leader that this replica follows (Replica.followed)."""
         return self._core.followed
 
-    @property
-    def pending(self) -> int:
-        """How many requests wait to become final (Replica.pending)."""
-        return self._core.pending
+    def has_room(self, envelope: Envelope, spare: int) -> bool:
+        """True if a request may wait for the log (RequestPool.has_room)."""
+        return self._core.has_room(envelope, spare)
 
     def timing(self) -> Timing:
         """The present moment, for judging the leader."""

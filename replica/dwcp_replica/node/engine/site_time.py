@@ -3,6 +3,9 @@
 Turns in a queue are not enough: one request can cost a thousand times as much as another. So the
 member measures what each site's clients cost it, and stops reading their connections while the site
 is over its share. That happens before a request is timed, so no leader is blamed for the wait.
+
+A paused site loses time even if nobody else needs it. Without sites, clients therefore only take
+turns: one probe in each second would otherwise halve the speed of a busy gateway.
 """
 
 from __future__ import annotations
@@ -13,21 +16,22 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from dwcp.limits import Allowance, Owner
 from dwcp.wire.members.peer import Forward
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.log.shares import shares_of
 
-ACTIVE_S: Final = 1.0
+ACTIVE_MS: Final = 1000
 """A site counts as active for this long after it has used up its time."""
 BURST_S: Final = 0.2
 """How far a site may be ahead of its share."""
-PAUSE_S_MAX: Final = 10.0
+PAUSE_MS_MAX: Final = 10_000
 """Clients give up a connection that is silent for much longer."""
 COST_S_MAX: Final = 0.25
 """If one piece of work takes longer, the process was probably stalled."""
 FRAME_S, BYTE_S = 0.0001, 2e-8
 """About the work that is not measured: to decrypt, order, store and answer a request."""
-FORWARD_PAUSE_S: Final = 1.0
+FORWARD_PAUSE_MS: Final = 800
 
 
 class SiteTime:
@@ -38,25 +42,19 @@ class SiteTime:
     ) -> None:
         self._record = record
         self._clock = clock
-        self._due_s: dict[bytes, float] = {}
-        """When each active site will have earned the time that it has used."""
-        self._lines: defaultdict[bytes, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._time: Allowance[Owner | None] = Allowance(
+            1, BURST_S, is_shared=True, wait_ms_max=PAUSE_MS_MAX, idle_ms=ACTIVE_MS
+        )
+        self._lines: defaultdict[Owner, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def charge(self, client: bytes, cost_s: float) -> None:
         """Count time that was spent on this client."""
-        if (site := self._site(client)) is None:
-            return
-        now_s = self._clock()
-        due_s = max(self._due_s.pop(site, now_s), now_s)
-        others = self._due_s = {s: at for s, at in self._due_s.items() if at > now_s - ACTIVE_S}
-        if others:
-            due_s += min(cost_s, COST_S_MAX) * (len(others) + 1)
-        self._due_s[site] = min(due_s, now_s + PAUSE_S_MAX)
+        if (site := self._site(client)) is not None:
+            self._time.charge(site, min(cost_s, COST_S_MAX), self._clock() * 1000)
 
     def pause_s(self, client: bytes) -> float:
         """The seconds until this client's site is within its share again; usually 0."""
-        due_s = self._due_s.get(self._site(client) or b"")
-        return 0.0 if due_s is None else max(0.0, due_s - BURST_S - self._clock())
+        return self._time.wait_ms(self._site(client), self._clock() * 1000) / 1000
 
     def in_turn(
         self, client: bytes, take: Callable[[bytes], None], frame: bytes
@@ -75,15 +73,15 @@ class SiteTime:
 
         What other members forward must stay, because enough of them can replace the leader.
         """
-        site = shares_of(self._record()).members.get(member, b"")
-        if self._due_s.get(site, 0.0) - self._clock() < FORWARD_PAUSE_S:
+        site = shares_of(self._record()).members.get(member)
+        if self._time.wait_ms(site, self._clock() * 1000) < FORWARD_PAUSE_MS:
             return message
         kept = [
             (at, one) for at, one in enumerate(message.envelopes) if self._site(one.client) != site
         ]
         return Forward(tuple(one for _, one in kept), sum(at < message.overdue for at, _ in kept))
 
-    def _site(self, client: bytes) -> bytes | None:
+    def _site(self, client: bytes) -> Owner | None:
         return shares_of(self._record()).owners.get(client)
 
     async def _take_later(

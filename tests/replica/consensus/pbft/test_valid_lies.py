@@ -48,7 +48,7 @@ def test_backups_do_not_time_another_members_request(protocol: Protocol) -> None
     talk.replicas[0]._core.pool.is_settled = lambda _envelope: True
     for backup in (1, 2):
         talk.receive(backup, 3, Forward(own(talk, 3)))
-        assert talk.replicas[backup].pending == 0
+        assert talk.replicas[backup].status().pending == 0
     talk.wait(1500)
     assert leaders(talk) == {(0, 1)}
 
@@ -61,12 +61,12 @@ def test_a_request_that_became_settled_does_not_count_against_the_leader(
     request = talk.envelope("a", "1")
     for backup in (1, 2):
         talk.receive(backup, 3, Forward((request,)))
-        assert talk.replicas[backup].pending == 1
+        assert talk.replicas[backup].status().pending == 1
     for replica in talk.replicas:
         replica._core.pool.is_settled = request.__eq__
     talk.wait(1500)
     assert leaders(talk) == {(0, 1)}
-    assert [one.pending for one in talk.replicas] == [0] * 4
+    assert [one.status().pending for one in talk.replicas] == [0] * 4
     assert not talk.values(0)
 
 

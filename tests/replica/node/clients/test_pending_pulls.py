@@ -8,7 +8,6 @@ import pytest
 
 from dwcp.wire.operations import MAX_KEY_BYTES, PutRequest
 from dwcp.wire.watch import LAST, Pull
-from dwcp_replica.node.clients import pending_pulls
 from dwcp_replica.node.clients.pending_pulls import OnAnswer, PendingPulls
 from support.store.driver import ALICE, BOB, Driver, envelope
 from support.store.failing import Log, fail_to_put
@@ -55,10 +54,7 @@ async def test_a_pull_that_fails_hides_no_event_from_the_others() -> None:
     assert [event.kv.mod_revision for page in pages for event in page.events] == [2, 3]
 
 
-async def test_the_expensive_watches_of_one_client_do_not_delay_those_of_another(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(pending_pulls, "TURN_BUDGET", 200)
+async def test_the_expensive_watches_of_one_client_do_not_delay_those_of_another() -> None:
     driver, answered = Driver(), []
     driver.one(envelope(driver.open(), 1, *[PutRequest(b"a")] * 100))
     pulls = PendingPulls(driver.store, lambda _request, seen, _events: seen, pytest.fail)

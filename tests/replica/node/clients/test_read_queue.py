@@ -12,7 +12,6 @@ from dwcp.wire.query import Query, QueryBody
 from dwcp_replica.node.clients import read_queue
 from dwcp_replica.node.clients.read_queue import (
     QUERIES_MAX,
-    QUERIES_PER_CLIENT_MAX,
     ReadQueue,
     read_query,
 )
@@ -45,10 +44,10 @@ async def test_clients_take_turns_and_reading_yields_to_the_event_loop(
     for number in range(20):
         query = _query(b"a", number)
         queue.hold(query)
-        queue.enter(query, BODY, lambda *_: served.append(b"a"))
+        queue.enter(query, BODY, lambda *_: served.append(b"a"), pytest.fail)
     late = _query(b"b")
     queue.hold(late)
-    queue.enter(late, BODY, lambda *_: served.append(b"b"))
+    queue.enter(late, BODY, lambda *_: served.append(b"b"), pytest.fail)
     tasks = [asyncio.create_task(others()), asyncio.create_task(queue.run())]
     await until(lambda: len(served) == 21, what="all served")
     assert served[:3] == [b"a", b"b", b"a"], "one client's flood is its own"
@@ -74,7 +73,7 @@ async def test_keys_are_counted_before_a_request_needs_it(monkeypatch: pytest.Mo
 
 async def test_waiting_queries_are_limited_for_each_client_and_in_total() -> None:
     queue = ReadQueue(Store(GENESIS))
-    first = [_query(b"a", n) for n in range(QUERIES_PER_CLIENT_MAX)]
+    first = [_query(b"a", n) for n in range(QUERIES_MAX // 4)]
     for query in first:
         assert queue.admits(query)
         queue.hold(query)
@@ -88,7 +87,7 @@ async def test_waiting_queries_are_limited_for_each_client_and_in_total() -> Non
         if queue.admits(query):
             queue.hold(query)
             admitted += 1
-    assert admitted == QUERIES_MAX - QUERIES_PER_CLIENT_MAX + 1
+    assert admitted == QUERIES_MAX - QUERIES_MAX // 4 + 1
     large = ReadQueue(Store(GENESIS))
     for n in range(32):
         large.hold(_query(bytes([n]), size=1024 * 1024))
@@ -112,3 +111,15 @@ async def test_the_large_reads_of_one_client_leave_room_for_the_others() -> None
     while queue.admits(query := _query(b"a", size=1024 * 1024)):
         queue.hold(query)
     assert queue.admits(_query(b"b", size=1024 * 1024))
+
+
+async def test_a_query_that_has_waited_too_long_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(read_queue, "WAIT_S_MAX", -1.0)
+    queue, ended = ReadQueue(Store(GENESIS)), []
+    queue.hold(query := _query(b"a"))
+    queue.enter(query, BODY, lambda *_: ended.append("read"), lambda: ended.append("refused"))
+    task = asyncio.create_task(queue.run())
+    await until(lambda: ended, what="the query has ended")
+    assert ended == ["refused"]
+    task.cancel()
+    await asyncio.wait([task])

@@ -24,7 +24,7 @@ from dwcp_replica.node.clients.pending_pulls import PULLS_MAX, PendingPulls
 from dwcp_replica.node.clients.read_queue import QUERIES_MAX, ReadQueue
 from dwcp_replica.node.engine.site_time import SiteTime
 from dwcp_replica.store import Store
-from dwcp_replica.store.admission_rules import PER_CLIENT_BUSY, AdmissionRules, Verdict
+from dwcp_replica.store.admission_rules import SPARE_PLACES, AdmissionRules, Verdict
 from support.replica.site_keys import clients_of, sites_genesis
 
 RECORD = sites_genesis()
@@ -61,11 +61,13 @@ def test_a_client_that_becomes_a_member_cannot_make_the_leader_propose_an_invali
 
 
 def test_a_site_has_one_share_of_the_admitted_requests() -> None:
-    rules = AdmissionRules(Store(RECORD))
-    *admitted, refused = flood(PER_CLIENT_BUSY + 1)
-    assert all(rules.take(one, BODY, 0.0) is Verdict.SUBMIT for one in admitted)
-    assert rules.check(refused, 0, 0.0, is_client=True) is Verdict.BUSY
-    assert rules.check(request(HONEST), 0, 0.0, is_client=True) == BODY
+    pool = RequestPool()
+    pool.enter_epoch(RECORD)
+    rules = AdmissionRules(Store(RECORD), pool.has_room)
+    *admitted, refused = flood(PENDING_MAX // 4 - SPARE_PLACES + 1)
+    assert all(pool.add(one, 0) for one in admitted)
+    assert rules.check(refused, is_client=True) is Verdict.BUSY
+    assert rules.check(request(HONEST), is_client=True) == BODY
 
 
 def test_a_site_has_one_share_of_the_reads() -> None:
