@@ -114,17 +114,6 @@ if sys.platform != "win32":
 # --- the machine and its processes ---------------------------------------------------------------
 
 
-def boot_id() -> str:
-    """The kernel's identifier for the current boot of the machine. Raises OSError.
-
-    The log uses it to tell an unfinished write from a lost one, so it must be exact. The time of
-    the boot would not do: it changes when the clock is set.
-    """
-    if IS_LINUX:
-        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-    return _sysctl("kern.bootsessionuuid").rstrip(b"\0").decode("ascii")
-
-
 def boot_start(pid: int) -> str:
     """The id of this boot, and when the process started. Empty if unknown.
 
@@ -132,13 +121,15 @@ def boot_start(pid: int) -> str:
     """
     try:
         if IS_LINUX:
+            boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
             after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
             start = int(after_name[19])  # starttime, see proc_pid_stat(5)
         else:  # struct kinfo_proc begins with the seconds and microseconds of p_starttime
             start = int.from_bytes(_sysctl("kern.proc.pid", pid)[:12], sys.byteorder)
-        return f"{boot_id()}/{start}"
+            boot = _sysctl("kern.bootsessionuuid").rstrip(b"\0").decode("ascii")
     except OSError:
         return ""
+    return f"{boot}/{start}"
 
 
 def ephemeral_start() -> int:

@@ -14,7 +14,9 @@ from dwcp_replica.durable.faults import (
     MissingDirectory,
     RemovedMember,
 )
-from dwcp_replica.durable.wal import Damage, DamageKind, Wal, wal_binding
+from dwcp_replica.durable.recovery import Damage
+from dwcp_replica.durable.segment import DamageKind
+from dwcp_replica.durable.wal import Wal, wal_binding
 
 __all__ = [
     "Damage",

@@ -14,7 +14,6 @@ import sys
 import threading
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import Final
 
@@ -26,12 +25,11 @@ from dwcp_replica.consensus.effects import BranchRecord, ElectionRecord, EntryRe
 from dwcp_replica.durable.faults import DiskFailure, ForeignDirectory
 from dwcp_replica.durable.files import NO_SPACE
 from dwcp_replica.durable.segment import (
-    HEADER_BYTES,
     SALT_BYTES,
-    HeaderError,
+    SegmentError,
     SegmentHeader,
-    each_record,
     encode_record,
+    read_payloads,
 )
 from dwcp_runtime.files import replace_file, sync_directory
 
@@ -48,7 +46,6 @@ class Archived(Struct, frozen=True, array_like=True):
 
 
 _decoder = msgspec.msgpack.Decoder(Record)
-_archived = msgspec.msgpack.Decoder(Archived)
 
 
 class Archive:
@@ -126,26 +123,10 @@ def _evidence(segments: Sequence[Path], first_epoch: int) -> dict[int, Archived]
     }
 
 
-def read_archive(archive: Path) -> Iterator[Archived]:
-    """Read the archive, oldest first. Raises ForeignDirectory if a file is damaged."""
-    for path in sorted(archive.glob(f"*{_SUFFIX}")):
-        for payload in _payloads(path):
-            yield _archived.decode(payload)
-
-
 def _records(path: Path) -> Iterator[Record]:
-    for payload in _payloads(path):
-        yield _decoder.decode(payload)
-
-
-def _payloads(path: Path) -> Iterator[bytes]:
-    """Read the records of a complete file. If it is damaged, raise an error and leave it as it is.
-
-    It is mapped into memory and read record by record. Loading a whole segment at once would
-    fragment the memory.
-    """
-    with path.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as data:
+    """Read record by record. Loading a whole segment at once would fragment the memory."""
+    with path.open("rb") as file:
         try:
-            yield from each_record(SegmentHeader.decode(data[:HEADER_BYTES]), data)
-        except HeaderError as error:
+            yield from map(_decoder.decode, read_payloads(file))
+        except SegmentError as error:
             raise ForeignDirectory(f"{path} is damaged ({error}): replace this member") from error

@@ -17,7 +17,7 @@ import msgspec
 from dwcp.wire.chain import Entry, Header
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp_replica.consensus.effects import EntryRecord, EpochBegun, Record
-from dwcp_replica.durable.segment import HeaderError, stream_records
+from dwcp_replica.durable.segment import SegmentError, read_payloads
 
 _decoder = msgspec.msgpack.Decoder(Record)
 
@@ -83,6 +83,6 @@ class RetainedLog:
 
     def _read(self, name: str) -> Iterator[Record]:
         for place in (self.wal, self.archive):
-            with suppress(OSError, HeaderError), (place / name).open("rb") as file:
-                yield from map(_decoder.decode, stream_records(file))
+            with suppress(OSError, SegmentError), (place / name).open("rb") as file:
+                yield from map(_decoder.decode, read_payloads(file))
                 return

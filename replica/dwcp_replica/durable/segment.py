@@ -9,10 +9,14 @@ Each record starts with a marker, and all CRCs start from a random salt in the h
 the file is searched for further records. A client cannot know the salt, so bytes that it wrote
 inside a record are never mistaken for a record.
 
+A record also says how many records before it were not synced yet when it was written. So it proves
+that all others were, and that damage to them is not the work of a crash (wal.py).
+
 All numbers are big-endian.
 
     header: magic 8 | segment 8 | first ordinal 8 | binding 32 | salt 16 | CRC of all before 4
-    record: marker 4 | payload length 4 | ordinal 8 | payload CRC 4 | CRC of all before 4 | payload
+    record: marker 4 | length 4 | ordinal 8 | unsynced 4 | payload CRC 4 | CRC of all before 4 |
+            payload
 """
 
 from __future__ import annotations
@@ -20,26 +24,30 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
-from enum import Enum
-from mmap import mmap
-from typing import BinaryIO, Final
+from enum import StrEnum
+from io import BytesIO
+from typing import BinaryIO, Final, NamedTuple
 
-MAGIC: Final = b"DWCPLOG\x01"
+from dwcp_replica.durable.faults import ForeignDirectory
+
+MAGIC: Final = b"DWCPLOG\x02"
 """The last byte is the version of the format."""
 BINDING_BYTES: Final = 32
 SALT_BYTES: Final = 16
-PAYLOAD_BYTES_MAX: Final = 2**31
+SECTOR_BYTES: Final = 512
+"""A disk writes this many aligned bytes completely or not at all."""
 
 _HEADER: Final = struct.Struct(f">8sQQ{BINDING_BYTES}s{SALT_BYTES}s")
-_FRAME: Final = struct.Struct(">4sIQI")
+_FRAME: Final = struct.Struct(">4sIQII")
 _CRC: Final = struct.Struct(">I")
 HEADER_BYTES: Final = _HEADER.size + _CRC.size
 FRAME_BYTES: Final = _FRAME.size + _CRC.size
 
 
-class HeaderError(Exception):
-    """The header is not valid for this log. The message says why."""
+class SegmentError(Exception):
+    """A part of the log is missing or invalid. The message says why."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,14 +68,14 @@ class SegmentHeader:
 
     @classmethod
     def decode(cls, data: bytes) -> SegmentHeader:
-        """Decode the header at the start of a segment. Raises HeaderError."""
+        """Decode the header at the start of a segment. Raises SegmentError, ForeignDirectory."""
         if len(data) < HEADER_BYTES:
-            raise HeaderError("its header is short")
+            raise SegmentError("its header is short")
         if _CRC.unpack_from(data, _HEADER.size)[0] != zlib.crc32(data[: _HEADER.size]):
-            raise HeaderError("its header's CRC does not match")
+            raise SegmentError("its header's CRC does not match")
         magic, segment, first, binding, salt = _HEADER.unpack_from(data)
         if magic != MAGIC:
-            raise HeaderError(f"its format is {magic!r}, this program reads {MAGIC!r}")
+            raise ForeignDirectory("another version of DWCP wrote this log: start that version")
         return cls(segment, first, binding, salt)
 
     @property
@@ -81,113 +89,90 @@ class SegmentHeader:
         return zlib.crc32(self.salt)
 
 
-class ScanEnd(Enum):
-    """Why the reading of a segment ended."""
+class DamageKind(StrEnum):
+    """The kind of damage, see wal.py. Also used as a metric label."""
 
-    END = "end"
-    SHORT = "short"
-    DAMAGED = "damaged"
+    UNFINISHED = "unfinished"
+    TAIL = "tail"
+    MIDDLE = "middle"
 
 
-@dataclass(frozen=True, slots=True)
-class Scan:
-    """The valid records of a segment, where they end, and why."""
+class Scan(NamedTuple):
+    """The valid records of a segment, where they end, and what is wrong with the rest."""
 
     payloads: list[bytes]
     end: int
-    reason: ScanEnd
+    damage: DamageKind | None
 
 
-def encode_record(header: SegmentHeader, ordinal: int, payload: bytes) -> bytes:
-    """Encode a record."""
-    assert len(payload) <= PAYLOAD_BYTES_MAX, f"a record of {len(payload)} bytes"
-    crc = _payload_crc(header, ordinal, payload)
-    frame = _FRAME.pack(header.marker, len(payload), ordinal, crc)
+class _Frame(NamedTuple):
+    length: int
+    ordinal: int
+    unsynced: int
+    crc: int
+
+
+def encode_record(header: SegmentHeader, ordinal: int, payload: bytes, unsynced: int = 0) -> bytes:
+    """Encode a record that follows `unsynced` records which are not synced yet."""
+    crc = zlib.crc32(payload, header.seed)
+    frame = _FRAME.pack(header.marker, len(payload), ordinal, unsynced, crc)
     return b"".join((frame, _CRC.pack(zlib.crc32(frame, header.seed)), payload))
 
 
-def scan_segment(header: SegmentHeader, data: bytes) -> Scan:
-    """Read the records of a segment up to the first invalid one."""
-    payloads: list[bytes] = []
-    offset = HEADER_BYTES
-    while offset < len(data):
-        ordinal = header.first + len(payloads)
-        payload = _record_at(header, data, offset)
-        if payload is None or payload[0] != ordinal:
-            is_short = _is_short(header, data, offset, ordinal)
-            return Scan(payloads, offset, ScanEnd.SHORT if is_short else ScanEnd.DAMAGED)
-        payloads.append(payload[1])
-        offset += FRAME_BYTES + len(payload[1])
-    return Scan(payloads, offset, ScanEnd.END)
-
-
-def each_record(header: SegmentHeader, data: bytes | mmap) -> Iterator[bytes]:
-    """Read the records of a complete segment one by one. Raises HeaderError."""
-    offset, ordinal = HEADER_BYTES, header.first
-    while offset < len(data):
-        record = _record_at(header, data, offset)
-        if record is None or record[0] != ordinal:
-            raise HeaderError(f"its record at byte {offset} is damaged")
-        yield record[1]
-        offset += FRAME_BYTES + len(record[1])
+def read_payloads(file: BinaryIO) -> Iterator[bytes]:
+    """Read a segment's records one by one. Raises SegmentError at the first invalid one."""
+    header = SegmentHeader.decode(file.read(HEADER_BYTES))
+    ordinal = header.first
+    while data := file.read(FRAME_BYTES):
+        frame = _frame_at(header, data, 0)
+        payload = file.read(frame.length if frame else 0)
+        actual = (len(payload), ordinal, zlib.crc32(payload, header.seed))
+        if frame is None or actual != (frame.length, frame.ordinal, frame.crc):
+            raise SegmentError(f"its record {ordinal} is damaged")
+        yield payload
         ordinal += 1
 
 
-def stream_records(file: BinaryIO) -> Iterator[bytes]:
-    """Read a segment that may still change, up to its first invalid record. Raises HeaderError."""
-    header = SegmentHeader.decode(file.read(HEADER_BYTES))
-    while frame := _frame_at(header, file.read(FRAME_BYTES), 0):
-        length, ordinal, crc = frame
-        payload = file.read(length)
-        if crc != _payload_crc(header, ordinal, payload):
-            return
-        yield payload
+def scan_segment(header: SegmentHeader, data: bytes, synced: int = 0) -> Scan:
+    """Read a segment up to its first invalid record, and judge the rest.
+
+    The records up to number `synced` are known to have been synced.
+    """
+    payloads: list[bytes] = []
+    end = HEADER_BYTES
+    with suppress(SegmentError):
+        for payload in read_payloads(BytesIO(data)):
+            payloads.append(payload)
+            end += FRAME_BYTES + len(payload)
+    later = list(_frames_after(header, data, end))
+    synced = max([synced, *(frame.ordinal - frame.unsynced - 1 for frame in later)])
+    if synced < header.first + len(payloads) and _looks_torn(header, data, end):
+        return Scan(payloads, end, DamageKind.UNFINISHED if end < len(data) else None)
+    return Scan(payloads, end, DamageKind.MIDDLE if later else DamageKind.TAIL)
 
 
-def has_record_after(header: SegmentHeader, data: bytes, offset: int) -> bool:
-    """True if there is a valid record anywhere after `offset`."""
+def _looks_torn(header: SegmentHeader, data: bytes, offset: int) -> bool:
+    """True if a part of the record at `offset` never reached the disk.
+
+    Segments only grow, so such a part is beyond the end of the file, or reads as zeros up to the
+    end of its sector. Other wrong bytes are damage, even in the last record.
+    """
+    frame = _frame_at(header, data, offset)
+    end = offset + FRAME_BYTES + (frame.length if frame else 0)
+    starts = range(offset - offset % SECTOR_BYTES, end, SECTOR_BYTES)
+    sectors = (data[max(start, offset) : start + SECTOR_BYTES] for start in starts)
+    return end > len(data) or not all(map(any, sectors))
+
+
+def _frames_after(header: SegmentHeader, data: bytes, offset: int) -> Iterator[_Frame]:
     while (offset := data.find(header.marker, offset + 1)) != -1:
-        if _record_at(header, data, offset) is not None:
-            return True
-    return False
+        if frame := _frame_at(header, data, offset):
+            yield frame
 
 
-def _payload_crc(header: SegmentHeader, ordinal: int, payload: bytes | memoryview) -> int:
-    return zlib.crc32(payload, zlib.crc32(ordinal.to_bytes(8, "big"), header.seed))
-
-
-def _frame_at(
-    header: SegmentHeader, data: bytes | mmap, offset: int
-) -> tuple[int, int, int] | None:
-    """Return (length, ordinal, payload CRC) if there is a valid frame, or None."""
-    if offset + FRAME_BYTES > len(data):
-        return None
+def _frame_at(header: SegmentHeader, data: bytes, offset: int) -> _Frame | None:
     frame = data[offset : offset + _FRAME.size]
-    (crc,) = _CRC.unpack_from(data, offset + _FRAME.size)
-    marker, length, ordinal, payload_crc = _FRAME.unpack(frame)
-    if marker != header.marker or crc != zlib.crc32(frame, header.seed):
+    crc = data[offset + _FRAME.size : offset + FRAME_BYTES]
+    if not frame.startswith(header.marker) or crc != _CRC.pack(zlib.crc32(frame, header.seed)):
         return None
-    return length, ordinal, payload_crc
-
-
-def _record_at(header: SegmentHeader, data: bytes | mmap, offset: int) -> tuple[int, bytes] | None:
-    """Return (ordinal, payload) if there is a valid record, or None."""
-    if (frame := _frame_at(header, data, offset)) is None:
-        return None
-    length, ordinal, crc = frame
-    start = offset + FRAME_BYTES
-    payload = data[start : start + length]
-    if len(payload) < length or crc != _payload_crc(header, ordinal, payload):
-        return None
-    return ordinal, payload
-
-
-def _is_short(header: SegmentHeader, data: bytes, offset: int, ordinal: int) -> bool:
-    """True if the rest of the file is the beginning of record `ordinal`."""
-    rest = data[offset:]
-    if len(rest) >= FRAME_BYTES:
-        frame = _frame_at(header, data, offset)
-        return frame is not None and frame[1] == ordinal and len(rest) < FRAME_BYTES + frame[0]
-    if not header.marker.startswith(rest[:4]):
-        return False
-    return len(rest) <= 8 or ordinal.to_bytes(8, "big").startswith(rest[8:16])
+    return _Frame(*_FRAME.unpack(frame)[1:])

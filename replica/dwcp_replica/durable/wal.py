@@ -7,24 +7,21 @@ after `sync` has returned. Only records that were never synced may be lost.
 *Damage.* When the log is opened, its bytes must show whether a write was unfinished or a promise
 was lost:
 
-- `unfinished`: the last record is incomplete, and the machine has not rebooted (the stored boot id
-  is the current one). After a process is killed, the kernel still has all bytes that it wrote, in
-  order. So the record was being written when the process ended, was never synced, and nobody relies
-  on it. It is cut off. This is harmless.
-- `tail`: the last record is incomplete after a reboot, or it has wrong bytes. It may have been
-  synced, and then damaged by the disk. The end of the log is saved in a separate file and cut off.
-  The same holds for a log that ends before a record that is known to be synced (sync_mark.py).
+- `unfinished`: nothing shows that the first invalid record was synced, and it looks as a crash
+  leaves it: cut short, or with a sector of zeros. Nobody relies on it or on any record after it, so
+  they are cut off. This is harmless. Two things can show that a record was synced: the sync mark
+  (sync_mark.py), and any record that was written after that sync (segment.py).
+- `tail`: the log ends before a record that was synced, or its last record has wrong bytes that no
+  crash explains. The end of the log is saved in a separate file and cut off.
   The damage is *remembered* in this directory and reported at every start, so that a mute replica
   does not sign again just because it was restarted (epochs.md, Damaged tail). It is forgotten when
   the replica enters an epoch in which it cannot have voted.
-- `middle`: there are valid records after the damage, or a segment is missing or belongs to another
+- `middle`: there are more records after such damage, or a segment is missing or belongs to another
   member. Promises are lost, and cutting the log would lose more. Nothing is written any more. The
   records before the damage can be read, and `append` raises LogDamaged. The caller refuses to
   start, or runs mute without a log.
 
-One case cannot be detected: a disk that loses whole records at the end of the log together with
-their sync mark, or a volume that is put back to an earlier state. Such a member counts as one of
-the f faulty ones.
+Some damage looks like a crash. docs/design/storage.md lists the cases, which count among the f.
 
 *Errors.* After a failed sync, the replica must stop. The kernel may mark the lost pages as clean,
 so that the next sync succeeds without the data (PostgreSQL's "fsyncgate", 2018). The next process
@@ -38,7 +35,7 @@ earlier ones (consensus/rules/collection.py). Once the corresponding state is on
 older segments are deleted. Their headers and election certificates are evidence and move to the
 archive (archive.py).
 
-Files: `NNNNNNNNNNNNNNNN.seg` (segment.py), `state.json` (boot id, number of the last segment,
+Files: `NNNNNNNNNNNNNNNN.seg` (segment.py), `state.json` (the first and last segment,
 damage), `synced`, `*.dropped` (bytes that were cut off). A segment gets its final name only after
 its header is on disk. A new segment begins when the last one has reached 64 MiB.
 """
@@ -48,6 +45,7 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -62,23 +60,15 @@ from dwcp_replica.durable.files import NO_SPACE, write_all
 from dwcp_replica.durable.recovery import (
     SYNC_FAILED,
     Damage,
-    DamageKind,
     RecoveredLog,
     recover,
     segment_path,
     store_state,
 )
 from dwcp_replica.durable.retained_log import retire
-from dwcp_replica.durable.segment import (
-    HEADER_BYTES,
-    SALT_BYTES,
-    SegmentHeader,
-    encode_record,
-)
+from dwcp_replica.durable.segment import HEADER_BYTES, SALT_BYTES, SegmentHeader, encode_record
 from dwcp_replica.durable.sync_mark import SyncMark
 from dwcp_runtime.files import replace_file, sync_directory
-
-__all__ = ["SEGMENT_BYTES", "Damage", "DamageKind", "Wal", "wal_binding"]
 
 SEGMENT_BYTES: Final = 64 * 1024 * 1024
 DROPPED_FILES_MAX: Final = 2
@@ -114,11 +104,14 @@ class Wal:
         self._next = recovered.next_ordinal
         self._tail: _Tail | None = None
         self._broken: Exception | None = None
-        self._unsynced = False
+        self._unsynced = 0
+        """The number of records that were written since the last sync."""
         self._mark = SyncMark(directory)
         self._other_bytes = recovered.total_bytes - recovered.end
         if recovered.header is not None:
-            fd = os.open(segment_path(directory, recovered.header.segment), os.O_WRONLY)
+            fd = os.open(
+                segment_path(directory, recovered.header.segment), os.O_WRONLY | os.O_APPEND
+            )
             self._tail = _Tail(recovered.header, fd, recovered.end)
 
     @classmethod
@@ -135,7 +128,7 @@ class Wal:
             if not directory.is_dir():
                 directory.mkdir()
                 sync_directory(directory.parent)
-            recovered = recover(directory, binding, system.boot_id())
+            recovered = recover(directory, binding)
             records = _decode(recovered)
             wal = cls(directory, binding, recovered, segment_bytes)
             if recovered.is_writable:
@@ -166,25 +159,29 @@ class Wal:
             self.sync()
             tail = self._begin_segment(tail.header.segment + 1)
         data = b"".join(
-            encode_record(tail.header, self._next + i, payload)
+            encode_record(tail.header, self._next + i, payload, self._unsynced + i)
             for i, payload in enumerate(payloads)
         )
         self._write(tail, data)
         self._next += len(payloads)
+        self._unsynced += len(payloads)
 
     def sync(self) -> None:
         """Make all written records durable, with a single fdatasync. Raises DiskFailure."""
         self._check_usable()
-        if not self._unsynced:
-            return
+        if self._unsynced:
+            self._sync()
+
+    def _sync(self) -> None:
         assert self._tail is not None, "there was something to append to"
         try:
             system.sync_data(self._tail.fd)
         except OSError as error:
             # Never retry: the kernel may have dropped the pages, and report success next time.
-            self._note_failed_sync()
+            with suppress(OSError):  # if even this fails, no process can open the log
+                (self._directory / SYNC_FAILED).touch()
             raise self._fail(f"fdatasync failed: {error}") from error
-        self._unsynced = False
+        self._unsynced = 0
         self._mark.write(self._next - 1)
 
     def clear_damage(self) -> None:
@@ -268,25 +265,11 @@ class Wal:
         store_state(self._directory, self._state)
         if self._tail is None:
             self._begin_segment(self._state.segment + 1)
-            return
-        if (self._directory / SYNC_FAILED).exists():
-            self._rewrite_tail()
         # A killed process may have left records that were never synced. The engine will send
         # messages that depend on them, so they must become durable first.
-        self._unsynced = True
-        self.sync()
+        self._sync()
         self._mark.flush()  # after damage it is lower now, and the old value must not come back
-        os.lseek(self._tail.fd, self._tail.end, os.SEEK_SET)
         sync_directory(self._directory)
-
-    def _rewrite_tail(self) -> None:
-        """Write the last segment again. After a failed sync, its cached pages are not on disk."""
-        assert self._tail is not None, "called for an existing segment"
-        path = segment_path(self._directory, self._tail.header.segment)
-        replace_file(path, path.read_bytes())
-        os.close(self._tail.fd)
-        self._tail.fd = os.open(path, os.O_WRONLY)
-        (self._directory / SYNC_FAILED).unlink()
 
     def _begin_segment(self, number: int) -> _Tail:
         header = SegmentHeader(number, self._next, self.binding, secrets.token_bytes(SALT_BYTES))
@@ -295,13 +278,12 @@ class Wal:
         try:
             replace_file(path, header.encode())
             store_state(self._directory, state)
-            fd = os.open(path, os.O_WRONLY)
+            fd = os.open(path, os.O_WRONLY | os.O_APPEND)
         except OSError as error:
             if error.errno in NO_SPACE:
                 path.unlink(missing_ok=True)
                 raise DiskFull(f"no room for a new segment in {self._directory}") from error
             raise self._fail(f"cannot begin segment {number}: {error}") from error
-        os.lseek(fd, HEADER_BYTES, os.SEEK_SET)
         if self._tail is not None:
             self._other_bytes += self._tail.end
             os.close(self._tail.fd)
@@ -320,23 +302,14 @@ class Wal:
                 f"no room for {len(data)} bytes in {self._directory}: "
                 "free some or enlarge the volume; nothing was lost"
             ) from error
-        self._unsynced = True
         tail.end += len(data)
 
     def _cut_back(self, tail: _Tail) -> None:
         """Remove the part of a write that a full disk still accepted."""
         try:
             os.ftruncate(tail.fd, tail.end)
-            os.lseek(tail.fd, tail.end, os.SEEK_SET)
         except OSError as error:
             raise self._fail(f"cannot cut off an unfinished write: {error}") from error
-
-    def _note_failed_sync(self) -> None:
-        """Leave a note for the next process, if the disk allows it."""
-        try:
-            (self._directory / SYNC_FAILED).touch()
-        except OSError:
-            return  # the disk refuses even this, so the next process cannot open the log either
 
     def _check_usable(self) -> None:
         if self._broken is not None:

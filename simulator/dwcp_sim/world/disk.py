@@ -1,8 +1,8 @@
 """A simulated disk. It can be slow, full or damaged, but keeps everything that was synced.
 
-A crash loses the records that were being written, or only the last of them. Damage is noticed at
-the next start, as in durable/wal.py: a damaged end is cut off, and a log that is damaged earlier
-can only be read. In both cases the replica is mute.
+A crash tears the records that were being written, and damage changes one that was synced. Both
+happen to the bytes of a real segment, with stand-ins for the records. The code of the real log then
+decides what is left, and whether the replica is mute (durable/wal.py).
 """
 
 from __future__ import annotations
@@ -12,10 +12,32 @@ from random import Random
 from typing import Final
 
 from dwcp_replica.consensus.effects import Record
+from dwcp_replica.durable import segment
 from dwcp_sim.world.network import World
 
 SPIKE: Final = 0.03
 """The share of writes that take ten times as long."""
+
+_HEADER: Final = segment.SegmentHeader(1, 1, bytes(segment.BINDING_BYTES), b"a simulated salt")
+_STAND_IN: Final = b"record" * 60
+_RECORD_BYTES: Final = segment.FRAME_BYTES + len(_STAND_IN)
+
+
+def _written(count: int) -> bytearray:
+    """A segment with one group of records."""
+    records = (segment.encode_record(_HEADER, n + 1, _STAND_IN, n) for n in range(count))
+    return bytearray(_HEADER.encode() + b"".join(records))
+
+
+def _torn(count: int, whole: int, random: Random) -> bytearray:
+    """The first `whole` records reached the disk, the next did not, and any later sectors did."""
+    data, size = _written(count), segment.SECTOR_BYTES
+    first = segment.HEADER_BYTES + whole * _RECORD_BYTES
+    for start in range(first - first % size, len(data), size):
+        if start <= first or random.random() < 0.5:
+            lost = slice(max(start, first), start + size)
+            data[lost] = bytes(len(data[lost]))
+    return data[: random.randint(first, len(data))]
 
 
 class Disk:
@@ -79,6 +101,7 @@ class Disk:
         writing = len(self._writing) + len(self._replacement)
         torn = self._random.randint(0, writing) if self._random.random() < 0.5 else 0
         if self._parked is None:
+            torn = self._recover(_torn(writing, torn, Random(self._world.now_ms)))
             self._store(self._writing[:torn])
             self._store_replacement(self._replacement[: max(0, torn - len(self._writing))])
         self._incarnation += 1
@@ -92,9 +115,17 @@ class Disk:
         if not self.records:
             return
         at = len(self.records) - 1 if tail else self._random.randrange(len(self.records))
-        del self.records[at:]
-        self.read_only = not tail
-        self.mute = "damaged tail" if tail else "damaged middle"
+        data = _written(1 if tail else 2)
+        data[segment.HEADER_BYTES + self._world.now_ms % _RECORD_BYTES] ^= 1
+        del self.records[at + self._recover(data) :]
+
+    def _recover(self, data: bytearray) -> int:
+        """Read a segment whose sync mark is lost. Returns the number of records that are left."""
+        scan = segment.scan_segment(_HEADER, bytes(data))
+        if scan.damage not in (None, segment.DamageKind.UNFINISHED):
+            self.read_only = scan.damage is segment.DamageKind.MIDDLE
+            self.mute = f"damaged {scan.damage}"
+        return len(scan.payloads)
 
     def _begin(self, done: Callable[[], None]) -> None:
         delay = self._sync_ms * 10 if self._random.random() < SPIKE else self._sync_ms

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from dwcp.wire.status import EvidenceView
 from dwcp_replica.consensus.effects import EntryRecord
 from dwcp_replica.durable import ForeignDirectory, Wal, proofs
-from dwcp_replica.durable.archive import Archive, read_archive
-from support.durable.logs import BINDING
+from dwcp_replica.durable.archive import Archive
+from support.durable.logs import BINDING, read_archive
 from support.durable.logs import entry_record as entry
 
 
@@ -88,17 +88,6 @@ def test_the_headers_of_removed_entries_are_archived(tmp_path: Path) -> None:
     kept = [header for one in read_archive(tmp_path / "archive") for header in one.headers]
     wanted = {entry(number).entry.header for number in range(1, 60)}
     assert set(kept) == wanted
-
-
-def test_reading_a_damaged_archive_raises_an_error(tmp_path: Path) -> None:
-    wal, segment = written(tmp_path)
-    cut(wal, segment, tmp_path)
-    (path,) = (tmp_path / "archive").iterdir()
-    data = bytearray(path.read_bytes())
-    data[-7] ^= 1
-    path.write_bytes(data)
-    with pytest.raises(ForeignDirectory, match="damaged"):
-        list(read_archive(tmp_path / "archive"))
 
 
 def test_a_damaged_segment_is_not_removed(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 import resource
 import shutil
@@ -15,14 +16,25 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from dwcp import system
-from dwcp.system import boot_id
 from dwcp_replica.consensus.effects import EnteredRecord, Record
-from dwcp_replica.durable import DamageKind, DiskFailure, DiskFull, LogDamaged, Wal
-from dwcp_replica.durable.recovery import STATE, SYNC_FAILED, LogState, store_state
-from dwcp_replica.durable.segment import FRAME_BYTES, HEADER_BYTES
+from dwcp_replica.durable import (
+    DamageKind,
+    DiskFailure,
+    DiskFull,
+    ForeignDirectory,
+    LogDamaged,
+    Wal,
+)
+from dwcp_replica.durable.recovery import STATE, SYNC_FAILED
+from dwcp_replica.durable.segment import (
+    FRAME_BYTES,
+    HEADER_BYTES,
+    SECTOR_BYTES,
+    SegmentHeader,
+    scan_segment,
+)
 from dwcp_replica.durable.sync_mark import SYNC_MARK
 from support.durable.logs import (
-    BINDING,
     ENTERED,
     entry_record,
     open_wal,
@@ -33,14 +45,8 @@ from support.durable.logs import (
 )
 
 
-def rebooted(directory: Path) -> None:
-    """As if the machine had rebooted since the log was written."""
-    state = msgspec.json.decode((directory / STATE).read_bytes(), type=LogState)
-    store_state(directory, msgspec.structs.replace(state, boot_id="another boot"))
-
-
 def never_synced(directory: Path) -> None:
-    """As if the process had been killed before it synced its records."""
+    """As if the records were not synced yet, or a power failure had lost the sync mark."""
     (directory / SYNC_MARK).unlink()
 
 
@@ -147,33 +153,43 @@ def test_a_damaged_sync_mark_is_ignored(tmp_path: Path) -> None:
     assert read(tmp_path) == (records(4), None)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("is_rebooted", [False, True])
-def test_a_truncated_record_is_harmless_only_without_a_reboot(
-    tmp_path: Path, is_rebooted: bool
-) -> None:
-    items = records(4)
-    write(tmp_path / "log", items)
-    never_synced(tmp_path / "log")
-    size = segment(tmp_path / "log").stat().st_size
-    last = last_record_bytes(items)
-    for cut in range(1, last + FRAME_BYTES + 8):
-        copy = tmp_path / f"cut-{cut}"
-        shutil.copytree(tmp_path / "log", copy)
-        os.truncate(segment(copy), size - cut)
-        if is_rebooted:
-            rebooted(copy)
-        recovered, damage = read(copy)
-        assert recovered == items[: 4 - -(-cut // last)]
-        if cut % last == 0:
-            assert damage is None, "a cut between records cannot be seen"
-            continue
-        assert damage is not None
-        assert damage.harmless is not is_rebooted
-        assert damage.kind is (DamageKind.TAIL if is_rebooted else DamageKind.UNFINISHED)
-        assert read(copy) == (recovered, damage if is_rebooted else None), (
-            "a lost tail is remembered"
-        )
+def two_groups(directory: Path) -> tuple[SegmentHeader, bytes, int]:
+    """A segment with three records, a sync, and four more. Also where the second group begins."""
+    write(directory, records(3, b"x" * 300))
+    synced_bytes = segment(directory).stat().st_size
+    write(directory, [entry_record(n, b"x" * size) for n, size in enumerate((900, 1, 1, 900), 3)])
+    data = segment(directory).read_bytes()
+    return SegmentHeader.decode(data), data, synced_bytes
+
+
+def test_any_part_of_an_unsynced_write_is_harmless(tmp_path: Path) -> None:
+    header, data, synced_bytes = two_groups(tmp_path)
+    whole = scan_segment(header, data).payloads
+    bounds = [at for at in range(0, len(data), SECTOR_BYTES) if at > synced_bytes]
+    sectors = [data[a:b] for a, b in itertools.pairwise([synced_bytes, *bounds, len(data)])]
+    left = [data[:size] for size in range(synced_bytes, len(data))]
+    for parts in itertools.product(*((one, bytes(len(one))) for one in sectors)):
+        left += [(data[:synced_bytes] + b"".join(parts))[:size] for size in (*bounds, None)]
+    for torn in left:
+        scan = scan_segment(header, torn, synced=3)
+        assert scan.damage in (None, DamageKind.UNFINISHED)
+        assert scan.payloads == whole[: max(3, len(scan.payloads))]
+        if torn != data:
+            assert scan_segment(header, torn, synced=7).damage in ("tail", "middle")
+
+
+def test_a_later_record_shows_that_a_lost_sector_was_synced(tmp_path: Path) -> None:
+    header, data, synced_bytes = two_groups(tmp_path)
+    end = synced_bytes + SECTOR_BYTES  # the next group has lost its first record too
+    lost = data[:SECTOR_BYTES] + bytes(end - SECTOR_BYTES) + data[end:]
+    assert scan_segment(header, lost).damage is DamageKind.MIDDLE
+
+
+def test_a_flipped_bit_in_the_last_write_is_noticed_without_the_sync_mark(tmp_path: Path) -> None:
+    header, data, synced_bytes = two_groups(tmp_path)
+    for at in range(synced_bytes, len(data)):
+        flipped = data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
+        assert scan_segment(header, flipped).damage in ("tail", "middle")
 
 
 @pytest.mark.slow
@@ -198,8 +214,7 @@ def test_any_flipped_bit_is_found(
     assert len(recovered) < len(items)
     if damage.kind is DamageKind.TAIL:
         assert number == max(numbers)
-        assert damage.dropped is not None
-        kept = (directory / damage.dropped).read_bytes()
+        kept = next(directory.glob("*.dropped")).read_bytes()
         assert path.read_bytes() + kept != before
         assert len(path.read_bytes() + kept) == len(before), "set aside, not destroyed"
     else:
@@ -237,8 +252,8 @@ def test_damage_before_good_records_is_never_truncated(tmp_path: Path) -> None:
     assert read(tmp_path)[1] == damage
 
 
-def test_zeros_or_garbage_at_the_end_are_a_damaged_tail(tmp_path: Path) -> None:
-    for name, rubbish in (("zeros", bytes(5000)), ("rubbish", b"\xa5" * 40)):
+def test_a_crash_explains_zeros_at_the_end_but_not_garbage(tmp_path: Path) -> None:
+    for name, rubbish in (("unfinished", bytes(5000)), ("tail", b"\xa5" * 40)):
         directory = tmp_path / name
         write(directory, records(3))
         with segment(directory).open("ab") as file:
@@ -246,7 +261,7 @@ def test_zeros_or_garbage_at_the_end_are_a_damaged_tail(tmp_path: Path) -> None:
         recovered, damage = read(directory)
         assert recovered == records(3)
         assert damage is not None
-        assert damage.kind is DamageKind.TAIL
+        assert damage.kind == name
 
 
 def test_a_damaged_tail_is_remembered_across_restarts(tmp_path: Path) -> None:
@@ -417,11 +432,12 @@ def test_a_record_that_does_not_read_back_is_not_written(tmp_path: Path) -> None
     assert read(tmp_path) == ([], None)
 
 
-def test_the_log_stores_the_boot_id(tmp_path: Path) -> None:
-    write(tmp_path, records(1))
-    state = msgspec.json.decode((tmp_path / STATE).read_bytes(), type=LogState)
-    assert (state.boot_id, state.segment) == (boot_id(), 1)
-    assert len(BINDING) == 32
+def test_a_log_of_another_format_is_refused(tmp_path: Path) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("dwcp_replica.durable.segment.MAGIC", b"DWCPLOG\x01")
+        write(tmp_path, records(1))
+    with pytest.raises(ForeignDirectory, match="another version"):
+        open_wal(tmp_path)
 
 
 def kill_writer_after(directory: Path, acknowledgements: int) -> int:

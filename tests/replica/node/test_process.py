@@ -8,6 +8,7 @@ import resource
 import signal
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -16,7 +17,7 @@ import pytest
 from dwcp.wire.envelope import Reply
 from dwcp.wire.operations import RangeRequest, RangeResponse
 from dwcp.wire.records import Parameters
-from dwcp_replica.durable.sync_mark import SYNC_MARK
+from dwcp_replica.durable.segment import SegmentHeader, encode_record, scan_segment
 from support.replica.harness import PATIENT, Http, Operator, Place, Processes, RawClient
 from support.speed import assert_fast
 
@@ -259,18 +260,26 @@ async def test_a_member_with_a_damaged_log_is_mute(cluster: Processes, kind: str
 
 
 @pytest.mark.slow
-async def test_an_unfinished_write_is_harmless(cluster: Processes) -> None:
+async def test_all_members_vote_again_after_a_power_failure_tore_their_logs(
+    cluster: Processes,
+) -> None:
     async with Http() as http:
         client = await _bootstrap(http, cluster)
+        client.agreed(await http.post_all(cluster.places, client.put(b"k", b"old")))
+        for place in cluster.places:
+            cluster.kill(place)
+        for number, place in enumerate(cluster.places):
+            data = _segment(place).read_bytes()
+            header = SegmentHeader.decode(data)
+            first = header.first + len(scan_segment(header, data).payloads)
+            write = b"".join(encode_record(header, first + n, b"x" * 9000, n) for n in range(3))
+            torn = (write[:4096], bytes(4096), bytes(4096) + write[4096:], write[:3])[number]
+            _segment(place).write_bytes(data + torn)
+            cluster.start(place)
+        for place in cluster.places:
+            await http.eventually(partial(http.is_ready, place), what="ready")
+            assert await http.metric(place, 'dwcp_wal_damage_total{kind="unfinished"}') == 1
         client.agreed(await http.post_all(cluster.places, client.put(b"k", b"v")))
-        place = cluster.places[3]
-        cluster.kill(place)
-        segment = _segment(place)
-        segment.write_bytes(segment.read_bytes()[:-3])
-        segment.with_name(SYNC_MARK).unlink()  # as if that record had not been synced yet
-        cluster.start(place)
-        await http.eventually(lambda: http.is_ready(place), what="ready")
-        assert await http.metric(place, 'dwcp_wal_damage_total{kind="unfinished"}') == 1
         assert await _values(http, cluster.places, client) == [b"v"]
 
 

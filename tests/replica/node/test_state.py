@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from dwcp.wire.operations import RangeRequest, RangeResponse
-from dwcp_replica.durable.archive import read_archive
 from dwcp_replica.net import dialer
+from support.durable.logs import read_archive
 from support.replica.harness import Place, RawClient, Tasks
 
 LOG_BYTES = 60_000

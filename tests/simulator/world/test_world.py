@@ -91,6 +91,7 @@ def test_a_crash_keeps_at_most_a_prefix_of_the_unsynced_records() -> None:
             observed.disk.records == [record(1), record(2), record(3)][: len(observed.disk.records)]
         )
         assert observed.reported == observed.disk.records
+        assert observed.disk.mute is None
         lengths.add(len(observed.disk.records))
     assert lengths == {0, 1, 2, 3}
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
+
 from dwcp.wire.members.peer import Entry, Header
 from dwcp_replica.consensus.effects import EnteredRecord, EntryRecord, Record
 from dwcp_replica.durable import Damage, Wal
+from dwcp_replica.durable.archive import Archived
 from dwcp_replica.durable.recovery import segment_path
+from dwcp_replica.durable.segment import read_payloads
 
 BINDING = b"m" * 32
 ENTERED = EnteredRecord(1, bytes(32))
@@ -46,3 +50,12 @@ def write(directory: Path, items: list[Record], segment_bytes: int = 2**26) -> N
 
 def segment(directory: Path, number: int = 1) -> Path:
     return segment_path(directory, number)
+
+
+def read_archive(archive: Path) -> list[Archived]:
+    """The evidence, oldest first. Raises SegmentError."""
+    found = []
+    for path in sorted(archive.glob("*.kept")):
+        with path.open("rb") as file:
+            found += [msgspec.msgpack.decode(one, type=Archived) for one in read_payloads(file)]
+    return found
