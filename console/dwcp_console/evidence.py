@@ -6,28 +6,22 @@ and the member's key, and verifies the signatures itself.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from typing import Any, Final
+from functools import partial
+from typing import Any
 
-import aiohttp
 import msgspec
 from msgspec import Struct
 
-from dwcp._net.fetch_status import ANSWER_BYTES_MAX
 from dwcp._net.http import open_session
-from dwcp._net.http_body import read_body
+from dwcp._net.member_client import MemberClient, ask_all, clients_of, is_quorum
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.chain import DoubleVote, Evidence, Fork, Header, vote_signing_bytes
-from dwcp.wire.decoders import decoder_of, json_decoder_of
+from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epoch_chain import signer_name
-from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord, Member, scope_of
+from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.wire.status import EvidenceView
 from dwcp_console.monitor import PATIENCE_S, Epochs
-
-ASK_S_MAX: Final = 3.0
-PROOFS_PER_MEMBER_MAX: Final = 64
-"""Each proof takes time to check, and a liar can publish thousands of invalid ones."""
 
 
 class Statement(Struct, frozen=True, rename="camel"):
@@ -45,51 +39,26 @@ class Proof(Struct, frozen=True, rename="camel"):
     statements: tuple[Statement, Statement]
 
 
-class _Published(Struct, frozen=True):
-    proof: bytes
-    record: bytes = b""
-
-
-_decode_published: Callable[[bytes], list[_Published]] = json_decoder_of(list[_Published])
 _decode_proof: Callable[[bytes], Any] = decoder_of(Evidence)
 
 
 async def proofs(cluster: Epochs) -> list[Proof]:
     """One valid proof for each convicted member."""
-    timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
-    async with open_session(timeout=timeout) as http:
-        published = await _ask_quorum(http, cluster.record)
+    async with open_session() as http:
+        clients, enough = (
+            clients_of(http, cluster.record.members),
+            partial(is_quorum, cluster.record),
+        )
+        published, _ = await ask_all(clients, MemberClient.evidence, enough, PATIENCE_S)
     by_key: dict[bytes, Proof] = {}
-    for shown in {one for some in published for one in some[:PROOFS_PER_MEMBER_MAX]}:
+    for shown in {one for some in published.values() for one in some}:
         proof = _checked(cluster, shown)
         if proof is not None:
             by_key.setdefault(proof.key, proof)
     return sorted(by_key.values(), key=lambda proof: proof.member)
 
 
-async def _ask_quorum(http: aiohttp.ClientSession, record: EpochRecord) -> list[list[_Published]]:
-    """The answers of a quorum, and of the members that follow soon. A frozen one is left out."""
-    async with asyncio.TaskGroup() as tasks:
-        asked = [tasks.create_task(_ask(http, member)) for member in record.filled]
-        pending = set(asked)
-        while len(asked) - len(pending) < quorum(len(asked), record.trust):
-            _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-        _, pending = await asyncio.wait(asked, timeout=PATIENCE_S)
-        for task in pending:
-            task.cancel()
-    return [task.result() for task in asked if task not in pending]
-
-
-async def _ask(http: aiohttp.ClientSession, member: Member) -> list[_Published]:
-    try:
-        # TLS is not verified: the signatures authenticate a proof
-        async with http.get(f"{member.client}/dwcp/v1/evidence", ssl=False) as response:
-            return _decode_published(await read_body(response, ANSWER_BYTES_MAX))
-    except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError):
-        return []
-
-
-def _checked(cluster: Epochs, shown: _Published) -> Proof | None:
+def _checked(cluster: Epochs, shown: EvidenceView) -> Proof | None:
     try:
         proof: Evidence = _decode_proof(shown.proof)
     except msgspec.DecodeError:

@@ -12,8 +12,8 @@ import aiohttp
 import msgspec
 from msgspec import Struct
 
-from dwcp._net.fetch_status import ASK_S_MAX, NoReportError, ask
 from dwcp._net.http import open_session
+from dwcp._net.member_client import MemberClient, MemberError
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.status import StatusView
@@ -24,6 +24,8 @@ from dwcp_console.timeline import Event, Timeline
 POLL_S: Final = 0.5
 """The polling interval while a browser is connected."""
 IDLE_POLL_S: Final = 5.0
+ASK_S_MAX: Final = 1.0
+"""Long enough for a member on another continent, and detects a stopped one within 2 s."""
 PATIENCE_S: Final = 0.15
 """How long an update waits for a member. A later answer counts in the next update."""
 
@@ -87,8 +89,7 @@ class Monitor:
 
     async def run(self) -> None:
         """Poll the members until cancelled."""
-        timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
-        async with open_session(timeout=timeout) as http, asyncio.TaskGroup() as tasks:
+        async with open_session() as http, asyncio.TaskGroup() as tasks:
             while True:
                 self._wake.clear()
                 began_s = time.monotonic()
@@ -127,10 +128,11 @@ class Monitor:
             await asyncio.wait(asked.values(), timeout=PATIENCE_S if is_urgent else ASK_S_MAX)
 
     async def _ask(self, http: aiohttp.ClientSession, member: Member) -> None:
+        client = MemberClient(http, member.name, member.client, timeout_s=ASK_S_MAX)
         try:
-            self._reports[member.name] = await ask(http, self.cluster.genesis, member)
-        except NoReportError as error:
-            self._problems[member.name] = str(error)
+            self._reports[member.name] = await client.status(self.cluster.genesis, member.identity)
+        except MemberError as error:
+            self._problems[member.name] = error.reason or str(error)
         else:
             self._last_contact_s[member.name] = time.monotonic()
             self._problems.pop(member.name, None)

@@ -18,10 +18,10 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-import aiohttp
 import psutil
 
 from dwcp._net.http import open_session
+from dwcp._net.member_client import MemberClient, ask_all
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.records import Protocol
 from dwcp_operator.admin.epochs import force_protocol
@@ -45,7 +45,6 @@ from dwcp_torture.wall_clocks.sitecustomize import OTHERS
 START_S_MAX: Final = 180.0
 CHANGE_S_MAX: Final = 90
 """How long a switch or a replacement may take while a member is broken."""
-ASK_S_MAX: Final = 3.0
 LIES: Final = ("lie", "equivocate", "wrong-replies", "silent", "lying-state")
 DATA_FILES: Final = ("state/live/data.mdb", "documents.db")
 YEAR_S: Final = 365 * 86_400
@@ -142,12 +141,11 @@ class LocalCluster:
         """Describe the members that do not vote. Empty if all vote."""
         if self._running is not None and self._running.done():
             self._running.result()
-        timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
-        async with open_session(timeout=timeout) as http:
-            members = self._cluster.members
-            answers = await asyncio.gather(*(_readiness(http, one.client_url) for one in members))
-        reasons = zip(members, answers, strict=True)
-        return "; ".join(f"{member.name}: {why}" for member, why in reasons if why)
+        async with open_session() as http:
+            clients = (MemberClient(http, m.name, m.client_url) for m in self._cluster.members)
+            reasons, problems = await ask_all(clients, MemberClient.why_not_ready)
+        problems |= {name: f"{name}: {why}" for name, why in reasons.items() if why}
+        return "; ".join(sorted(problems.values()))
 
     async def unplanned(self) -> list[str]:
         """The members' crashes since the last call."""
@@ -329,15 +327,6 @@ class LocalCluster:
 def _seconds(dice: Random, min_s: float, max_s: float) -> float:
     """A random duration, distributed evenly on a logarithmic scale."""
     return math.exp(dice.uniform(math.log(min_s), math.log(max_s)))
-
-
-async def _readiness(http: aiohttp.ClientSession, url: str) -> str:
-    """Why a member does not vote. Empty if it does."""
-    try:
-        async with http.get(f"{url}/readyz", ssl=False) as response:
-            return "" if response.ok else str((await response.json())["reason"])
-    except (aiohttp.ClientError, TimeoutError) as error:
-        return f"does not answer ({type(error).__name__})"
 
 
 def _is_whole(status: ClusterStatus) -> bool:

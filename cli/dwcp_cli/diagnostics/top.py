@@ -19,11 +19,15 @@ from textual.css.query import NoMatches
 from textual.notifications import SeverityLevel
 from textual.widgets import DataTable, Footer, RichLog, Sparkline, Static
 
+from dwcp.identity import Ed25519Verifier
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.records import EpochRecord
 from dwcp_cli import DWCP
 from dwcp_cli.cluster.lifecycle import sites_table
 from dwcp_cli.common.exit_codes import exit_on_admin_errors
 from dwcp_cli.common.options import ANY_DIRECTORY
 from dwcp_cli.common.output import cell_text
+from dwcp_operator.admin.directory import load_genesis
 from dwcp_operator.admin.errors import AdminError
 from dwcp_operator.diagnostics.speed import Speed, ask_speed
 from dwcp_operator.diagnostics.status import is_clients_directory, status_reader
@@ -74,6 +78,9 @@ class Source(Protocol):
     def status(self) -> dict[str, Any]:
         """The current status."""
 
+    def genesis(self) -> EpochRecord | None:
+        """The record from which the members' keys follow, or None if it cannot be read."""
+
     def reachable(self, endpoint: str) -> str:
         """The URL at which this machine reaches a member's endpoint."""
 
@@ -111,6 +118,12 @@ class LocalSource:
             names = {key: self._status[key] for key in ("namespace", "cluster")}
             self._status = names | {"summary": str(error), "members": []}
         return self._status
+
+    def genesis(self) -> EpochRecord | None:
+        """The one in the directory."""
+        with suppress(AdminError):
+            return load_genesis(self._data).record
+        return None
 
     def reachable(self, endpoint: str) -> str:
         """The endpoint itself."""
@@ -170,6 +183,7 @@ class Top(App[None]):
         self._source = source
         for key, words, label in source.actions:
             self.bind(key, f"command({words!r})", description=label)
+        self._chain: RecordChain | None = None
         self._last: Speed | None = None
         self._rates: deque[float] = deque([0.0], maxlen=RATES_KEPT)
         self._unconfirmed: str | None = None
@@ -195,9 +209,14 @@ class Top(App[None]):
         status = await asyncio.to_thread(self._source.status)
         with suppress(NoMatches):  # the user has quit meanwhile
             self._show_status(status)
-            self._show_speed(await ask_speed(status, self._source.reachable))
+            self._show_speed(await self._speed(status) if status.get("leader") else None)
             for line in (await asyncio.to_thread(self._source.new_events))[-EVENTS_SHOWN:]:
                 self.query_one("#events", RichLog).write(cell_text(line))
+
+    async def _speed(self, status: dict[str, Any]) -> Speed | None:
+        if self._chain is None and (genesis := await asyncio.to_thread(self._source.genesis)):
+            self._chain = RecordChain(genesis, Ed25519Verifier())
+        return await ask_speed(self._chain, status, self._source.reachable) if self._chain else None
 
     def _show_status(self, status: dict[str, Any]) -> None:
         conditions = ((c["type"], c["status"], c["message"]) for c in status.get("conditions", []))

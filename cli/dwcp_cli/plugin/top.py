@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import base64
+from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
 import click
+import msgspec
 
+from dwcp.wire.records import EpochRecord, decode_genesis
 from dwcp_cli.diagnostics.top import Top, require_terminal
 from dwcp_cli.plugin.changes import request_hand_over, request_restart
 from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
@@ -31,10 +35,22 @@ class _Source:
         self._cluster = cluster
         self._shown: set[tuple[str, str]] = set()
         self._refusals: list[tuple[str, str]] = []
+
+    def genesis(self) -> EpochRecord | None:
+        cluster = self._cluster
         try:
             cluster.check_port_forward()
+            # Earlier clusters with this name may have left theirs.
+            for one in cluster.get(f"configmaps?labelSelector=dwcp.dev/cluster={cluster.name}")[
+                "items"
+            ]:
+                with suppress(KeyError, msgspec.DecodeError):
+                    signed = decode_genesis(base64.b64decode(one["binaryData"]["record.msgpack"]))
+                    if signed.record.cluster_id.hex() == cluster.raw["status"]["clusterId"]:
+                        return signed.record
         except KubeError as error:
-            self._refusals.append(("", f"The speed is not shown: {error}"))
+            self._refusals = [("", f"The speed is not shown: {error}")]
+        return None
 
     def status(self) -> dict[str, Any]:
         try:

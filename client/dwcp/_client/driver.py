@@ -13,6 +13,7 @@ import math
 import secrets
 import ssl
 from collections.abc import Collection, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from types import MappingProxyType
@@ -557,10 +558,13 @@ class Driver:
         return self._authority or pinned(member)
 
     async def _records_of(self, member: Member, epoch: int) -> tuple[CertifiedRecord, ...]:
-        from dwcp._net.fetch_records import http_session, records_of
+        from dwcp._net.http import http_session
+        from dwcp._net.member_client import MemberClient, MemberError
 
-        async with http_session() as http:
-            return await records_of(http, member, epoch, self._trust(member))
+        with suppress(MemberError):
+            async with http_session() as http:
+                return await MemberClient.of(http, member, self._trust).records(epoch)
+        return ()
 
     def _learn(self, records: tuple[CertifiedRecord, ...]) -> None:
         """Add the valid records, and connect to the members that they name."""

@@ -129,9 +129,20 @@ def open_session(connector: Connector | None = None, **options: Any) -> aiohttp.
     connector.handler = _LimitedHandler
     # A member could set cookies for a whole domain, and so change the requests to other members.
     cookies = aiohttp.DummyCookieJar()
+    # MemberClient has its own timeouts. Compression would let few bytes cost much memory and time.
+    options = {"timeout": aiohttp.ClientTimeout(), "auto_decompress": False, **options}
+    options.setdefault("headers", {"Accept-Encoding": "identity"})
     return aiohttp.ClientSession(
         connector=connector, trace_configs=[hooks], cookie_jar=cookies, **options
     )
+
+
+def http_session() -> aiohttp.ClientSession:
+    """A session for one-off requests.
+
+    Connections and addresses aren't reused: a replaced Pod has a new address under the same name.
+    """
+    return open_session(Connector(keepalive_timeout=0, use_dns_cache=False))
 
 
 async def _refuse_redirect(

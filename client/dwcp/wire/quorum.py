@@ -1,6 +1,12 @@
-"""Quorum sizes. All other code gets them from these functions."""
+"""Quorum sizes, and what f+1 members agree on. All other code uses these functions."""
 
 from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Hashable, Iterable
+from typing import TypeVar
+
+T = TypeVar("T", bound=Hashable)
 
 
 def faults(n: int) -> int:
@@ -36,3 +42,20 @@ def quorum(n: int, trust: str = "Byzantine") -> int:
     if trust == "Crash":
         return n // 2 + 1
     raise ValueError(f"trust is {trust!r}: use Byzantine or Crash")
+
+
+def agreed_values(claims: Iterable[T], f: int) -> list[T]:
+    """The values that more than f members claim, and so at least one honest member.
+
+    Pass each value at most once for each member, and only what the member has signed.
+    """
+    return [value for value, count in Counter(claims).items() if count > f]
+
+
+def agreed_highest(claims: Iterable[T], f: int, default: T) -> T:
+    """The highest value that more than f members reach, or `default` if too few claim one.
+
+    Liars cannot raise it above the claims of all honest members. Pass one claim for each member.
+    """
+    ascending = sorted(claims)  # type: ignore[type-var]
+    return ascending[-1 - f] if len(ascending) > f else default

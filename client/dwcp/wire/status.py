@@ -261,3 +261,8 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     clock_ms: Count | None = None
     pid: int = 0
     started_at: str = ""
+
+
+def plain(text: str, length_max: int = 300) -> str:
+    """A text that a liar may have chosen, as one short line without control characters."""
+    return "".join(one if one.isprintable() else "?" for one in text[:length_max])

@@ -10,23 +10,29 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import aiohttp
 import msgspec
 
-from dwcp._net.ask import as_answered
-from dwcp._net.fetch_records import http_session
-from dwcp._net.http_body import read_body
+from dwcp._net.http import http_session
+from dwcp._net.member_client import (
+    MemberClient,
+    MemberError,
+    ask_all,
+    clients_of,
+    follow_chain,
+    is_quorum,
+)
 from dwcp._net.tls import Trust, pinned
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import CertifiedRecord, Records
+from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.members.switch import AdminSwitch
-from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord, Member, Protocol, scope_of
+from dwcp.wire.records import EpochRecord, Protocol, scope_of
 from dwcp_operator.admin.directory import (
     Warn,
     admin_key_of,
@@ -36,9 +42,7 @@ from dwcp_operator.admin.directory import (
 )
 from dwcp_operator.admin.errors import NoAnswerError
 
-ASK_S_MAX: Final = 5.0
 RETRY_S: Final = 0.3
-ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
 MODES: Final[dict[str, Protocol]] = {"Internet": "pbft", "Datacenter": "raft"}
 
 Change = Callable[[AdminSwitch], AdminSwitch]
@@ -46,7 +50,6 @@ Change = Callable[[AdminSwitch], AdminSwitch]
 Matches = Callable[[EpochRecord], bool]
 """True for a later record that shows the order's effect."""
 
-_decode_records: Callable[[bytes], Records] = decoder_of(Records)
 _log: Final = logging.getLogger(__name__)
 
 
@@ -98,18 +101,19 @@ async def order_epoch(
             # The signature covers this epoch's record, so nobody can replay it in a later epoch.
             sig = signer.sign(unsigned.signing_bytes(scope_of(genesis, record)))
             body = msgspec.msgpack.encode(msgspec.structs.replace(unsigned, sig=sig))
-            orders = (_call(http, "POST", m, "orders", body, trust) for m in record.members)
-            async with as_answered(orders) as answers:
-                for count, answer in enumerate(answers, start=1):
-                    await answer
-                    if count >= quorum(len(record.members), record.trust):
-                        break
+            clients, post = clients_of(http, record.members, trust), partial(_post_order, body)
+            await ask_all(clients, post, partial(is_quorum, record))
             await asyncio.sleep(RETRY_S)
             # A liar can accept the order and drop it. Only a certified record shows its effect.
             chain = await fetch_chain(http, genesis, chain.shortest(), trust, warn)
             if chain.current.epoch > before and matches(chain.current):
                 return chain.current
     raise NoAnswerError(f"no epoch began within {timeout_s:g} s: check `dwcp status`")
+
+
+async def _post_order(order: bytes, client: MemberClient) -> None:
+    with suppress(MemberError):  # members refuse an order that has taken effect
+        await client.request("POST", "/dwcp/v1/orders", order)
 
 
 async def newest_chain(
@@ -134,68 +138,11 @@ async def fetch_chain(
     trust: Trust = pinned,
     warn: Warn = _log.warning,
 ) -> RecordChain:
-    """Fetch and verify the epoch records up to the newest one. Raises NoAnswerError.
-
-    Each round asks the members of genesis and of the newest record so far. The first round that
-    brings no new record is the last.
-    """
+    """Fetch and verify the epoch records up to the newest one. Raises NoAnswerError."""
     chain = RecordChain(genesis, Ed25519Verifier())
     if (fault := chain.extend(known)) is not None:
         warn(f"the stored epoch records are not valid: {fault}")
-
-    async def ask(member: Member) -> tuple[Member, bytes | None]:
-        path = f"epochs?from={chain.current.epoch}"
-        return member, await _call(http, "GET", member, path, trust=trust)
-
-    before = -1
-    while chain.current.epoch > before:
-        before = chain.current.epoch
-        everybody = {m.identity: m for m in (*genesis.members, *chain.current.members)}
-        answered = set[bytes]()
-        async with as_answered(map(ask, everybody.values())) as answers:
-            for answer in answers:
-                member, body = await answer
-                if body is not None:
-                    answered.add(member.identity)
-                    _add_records(chain, member, body, warn)
-                # With fewer answers, a quick liar could hide a later epoch. Waiting for all of
-                # them would let one hung member delay every command.
-                if _is_quorum(chain.current, answered):
-                    break
-        if not answered:
-            raise NoAnswerError("no member answers: check `dwcp status`")
+    connect = partial(clients_of, http, trust=trust)
+    if not await follow_chain(chain, connect, lambda _, message: warn(message)):
+        raise NoAnswerError("no member answers: check `dwcp status`")
     return chain
-
-
-def _add_records(chain: RecordChain, member: Member, body: bytes, warn: Warn) -> None:
-    try:
-        fault = chain.extend(_decode_records(body).records)
-    except msgspec.DecodeError as error:
-        fault = f"invalid MessagePack for epoch records: {error}"
-    if fault is not None:
-        warn(f"{member.name} sent invalid epoch records: {fault}")
-
-
-def _is_quorum(record: EpochRecord, answered: set[bytes]) -> bool:
-    count = sum(member.identity in answered for member in record.members)
-    return count >= quorum(len(record.members), record.trust)
-
-
-async def _call(
-    http: aiohttp.ClientSession,
-    method: str,
-    member: Member,
-    path: str,
-    body: bytes | None = None,
-    trust: Trust = pinned,
-) -> bytes | None:
-    """The body of a member's successful response, or None."""
-    url = f"{member.client.rstrip('/')}/dwcp/v1/{path}"
-    try:
-        async with (
-            asyncio.timeout(ASK_S_MAX),
-            http.request(method, url, data=body, ssl=trust(member)) as response,
-        ):
-            return await read_body(response, ANSWER_BYTES_MAX) if response.ok else None
-    except (aiohttp.ClientError, TimeoutError):
-        return None

@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dwcp._client.directory import trust_in
-from dwcp._net.fetch_records import http_session
+from dwcp._net.http import http_session
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.backup import (

@@ -7,7 +7,6 @@ import base64
 import math
 import os
 import random
-import ssl
 import time
 from contextlib import suppress
 from functools import partial
@@ -19,15 +18,13 @@ import msgspec
 
 from dwcp import system
 from dwcp._net.ask import as_answered
-from dwcp._net.http_body import read_body
+from dwcp._net.member_client import MemberClient, MemberError, ask_statuses, clients_of, is_quorum
 from dwcp._net.tls import Trust, pinned
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import Permit
-from dwcp.wire.decoders import json_decoder_of
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.quorum import faults, liars
+from dwcp.wire.quorum import agreed_highest, faults, liars
 from dwcp.wire.records import EpochRecord, Member
-from dwcp.wire.status import StatusView
 
 PERMIT_HEADER: Final = "DWCP-Permit"
 PERMIT_MS: Final = 900_000
@@ -38,8 +35,9 @@ DOCUMENTS_BYTES_MAX: Final = 512 * 1024**2
 DOCUMENTS_S_MAX: Final = 240.0
 WITNESS_BYTES_MAX: Final = 16 * 1024**2
 STRAGGLERS_S: Final = 5.0
-_TIMEOUT: Final = aiohttp.ClientTimeout(total=None, sock_connect=5.0, sock_read=30.0)
-_SHORT: Final = aiohttp.ClientTimeout(total=2.0)
+PATIENCE_S: Final = 2.0
+PAUSE_S_MAX: Final = 30.0
+"""How long a member may send nothing, while it prepares a backup."""
 
 
 class NotTakenError(Exception):
@@ -128,41 +126,15 @@ async def _save(
     trust: Trust,
     bytes_max: float = math.inf,
 ) -> None:
-    url = f"{member.client.rstrip('/')}/dwcp/v1/backup{what}"
-    headers = {PERMIT_HEADER: base64.b64encode(permit).decode()}
-    try:
-        async with http.get(url, headers=headers, ssl=trust(member), timeout=_TIMEOUT) as response:
-            if response.status != 200:
-                reason = (await response.content.read(2000)).decode("utf-8", "replace")
-                raise NotTakenError(f"{member.name} answers {response.status}: {reason}")
-            with open(path, "wb", opener=partial(os.open, mode=0o600)) as file:  # noqa: ASYNC230
-                async for piece in response.content.iter_chunked(PIECE_BYTES):
-                    file.write(piece)
-                    if file.tell() > bytes_max:
-                        raise NotTakenError(f"{member.name} sends more than a member can hold")
-                file.flush()
-                system.sync_file(file.fileno())
-    except (aiohttp.ClientError, ssl.SSLError, TimeoutError) as error:
-        what = str(error) or type(error).__name__
-        raise NotTakenError(f"{member.name} does not answer: {what}") from None
-
-
-async def applied_indexes(
-    http: aiohttp.ClientSession, record: EpochRecord, trust: Trust = pinned
-) -> list[tuple[Member, int]]:
-    """Each member with the last entry that it claims to have executed; -1 if it is silent."""
-
-    async def ask(member: Member) -> tuple[Member, int]:
-        url = f"{member.client.rstrip('/')}/dwcp/v1/status"
+    client = MemberClient(http, member.name, member.client, trust(member), PAUSE_S_MAX)
+    url, headers = f"/dwcp/v1/backup{what}", {PERMIT_HEADER: base64.b64encode(permit).decode()}
+    with open(path, "wb", opener=partial(os.open, mode=0o600)) as file:  # noqa: ASYNC230
         try:
-            async with http.get(url, ssl=trust(member), timeout=_SHORT) as response:
-                body = await read_body(response, PIECE_BYTES)
-            return member, json_decoder_of(StatusView)(body).applied_index
-        except (aiohttp.ClientError, ssl.SSLError, TimeoutError, msgspec.DecodeError):
-            return member, -1
-
-    async with as_answered(map(ask, record.members)) as answers:
-        return [await answer for answer in answers]
+            await client.request("GET", url, headers=headers, bytes_max=bytes_max, sink=file.write)
+        except MemberError as error:
+            raise NotTakenError(str(error)) from None
+        file.flush()
+        system.sync_file(file.fileno())
 
 
 async def members_of(
@@ -174,12 +146,13 @@ async def members_of(
     all honest members. The order is random, so that a liar cannot stall every attempt.
     """
     record = chain.current
-    claims = await applied_indexes(http, record, trust)
-    random.shuffle(claims)
-    members = [member for member, _ in sorted(claims, key=lambda one: one[1] < 0)]
+    clients, enough = clients_of(http, record.members, trust), partial(is_quorum, record)
+    statuses, _ = await ask_statuses(chain, clients, is_enough=enough, patience_s=PATIENCE_S)
+    members = random.sample(record.members, len(record.members))
+    members.sort(key=lambda member: member.name not in statuses)
     names = {member.name for member in members}
     # Anybody could answer at a former member's http:// address, and would get the permit.
     former = (member for member in chain.genesis.members if member.name not in names)
     members += [member for member in former if member.client.startswith("https://")]
-    indexes = sorted((index for _, index in claims), reverse=True)
-    return members, indexes[liars(len(claims), record.trust)]
+    indexes = (status.applied_index for status in statuses.values())
+    return members, agreed_highest(indexes, liars(len(record.members), record.trust), -1)

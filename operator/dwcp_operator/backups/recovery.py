@@ -14,14 +14,18 @@ import asyncio
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 import yaml
 
-from dwcp._net.fetch_records import http_session
+from dwcp._net.http import http_session
+from dwcp._net.member_client import ask_statuses, clients_of, follow_chain
+from dwcp._net.tls import pinned
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import quorum
@@ -187,9 +191,11 @@ def _backup_beside(new_dir: Path) -> Path:
 
 
 async def _check_no_quorum(chain: RecordChain) -> None:
+    chain = deepcopy(chain)  # members may have new keys, but only the volumes are recovered
     async with http_session() as http:
-        indexes = await download.applied_indexes(http, chain.current)
-    alive, n = sum(index >= 0 for _, index in indexes), len(indexes)
+        await follow_chain(chain, partial(clients_of, http, trust=pinned))
+        statuses, _ = await ask_statuses(chain, clients_of(http, chain.current.members, pinned))
+    alive, n = len(statuses), len(chain.current.members)
     # A quorum would go on accepting writes beside the new cluster, and the two would diverge.
     if alive >= quorum(n, chain.current.trust):
         raise QuorumAliveError(

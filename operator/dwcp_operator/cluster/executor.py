@@ -6,6 +6,7 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Final
 
+from dwcp._net.member_client import MemberError
 from dwcp.identity import KeyFileError
 from dwcp_operator.cluster.admin_key import AdminKey
 from dwcp_operator.cluster.clients import Clients
@@ -24,7 +25,7 @@ from dwcp_operator.platform import Platform
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventReason
 
-FAILURES: Final = (ActionError, KeyFileError, OSError)
+FAILURES: Final = (ActionError, MemberError, KeyFileError, OSError)
 """Errors that fail only one step. The next round retries it."""
 
 

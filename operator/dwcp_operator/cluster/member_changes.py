@@ -11,12 +11,13 @@ import hmac
 
 import msgspec
 
+from dwcp._net.member_client import MemberError
 from dwcp.wire.epoch_chain import Invitation, RecordChain
 from dwcp.wire.members import admin_orders as changes
 from dwcp.wire.records import Member
 from dwcp_operator.cluster.genesis import Genesis, member_of
 from dwcp_operator.cluster.observer import Observer
-from dwcp_operator.cluster.probe import DeliveryRefusedError, ProbeError, next_key, post_to_all
+from dwcp_operator.cluster.probe import next_key, post_to_all
 from dwcp_operator.platform import Platform
 
 
@@ -29,12 +30,12 @@ class MemberChanges:
         self._observer = observer
 
     async def invite(self, member: str) -> None:
-        """Invite a new replica to the cluster. Raises ActionError."""
+        """Invite a new replica to the cluster. Raises ActionError, MemberError."""
         signed, token = self._genesis.signed, self._platform.contact(member).token
         assert signed is not None, "there is a cluster to join"
         probe = self._observer.probe(member)
         if probe is None or token is None:
-            raise ProbeError(f"{member} has no address or no token yet")
+            raise MemberError(f"{member} has no address or no token yet")
         if self._genesis.is_admin:
             invitation = changes.invitation(signed, self._chain, self._genesis.admin_key())
         else:  # a site vouches for the records with the MAC alone
@@ -43,14 +44,12 @@ class MemberChanges:
         # A new replica knows no admin key yet. Without the MAC, anybody who reaches its port could
         # invite it into another cluster.
         mac = hmac.digest(token, b"join" + hashlib.sha256(body).digest(), hashlib.sha256)
-        refusal = await probe.post("PUT", "/dwcp/v1/join", body, mac)
-        if refusal is not None:
-            raise DeliveryRefusedError(f"{member} does not join: {refusal}")
+        await probe.request("PUT", "/dwcp/v1/join", body, headers={"DWCP-Token-MAC": mac.hex()})
 
     async def send_order(self, path: str, names: tuple[str, ...]) -> None:
         """Give every member the order for these members, to announce them or to carry it out.
 
-        Raises ProbeError when no member accepts it.
+        Raises MemberError when no member accepts it.
         """
         present = {member.name: member for member in self._chain.current.members}
         await self._post(path, [present.get(name) or self._new(name) for name in names])
@@ -58,11 +57,11 @@ class MemberChanges:
     async def change_key(self, name: str) -> None:
         """Have a member create its next key, and order an epoch that uses it.
 
-        Raises ActionError.
+        Raises ActionError, MemberError.
         """
         probe, record = self._observer.probe(name), self._chain.current
         if probe is None:
-            raise ProbeError(f"{name} has no address")
+            raise MemberError(f"{name} has no address")
         key = await next_key(probe, self._chain.genesis, record, self._genesis.admin_key())
         members = [
             msgspec.structs.replace(member, identity=key) if member.name == name else member
@@ -77,7 +76,7 @@ class MemberChanges:
     def _new(self, name: str) -> Member:
         shown = self._observer.identities.get(name)
         if shown is None:
-            raise ProbeError(f"{name} has not sent its identity")
+            raise MemberError(f"{name} has not sent its identity")
         return member_of(shown, self._platform)
 
     @property

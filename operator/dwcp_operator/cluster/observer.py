@@ -4,31 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
 import aiohttp
-import msgspec
 
-from dwcp._net.ask import as_answered
-from dwcp._net.http_body import read_body
+from dwcp._net.member_client import MemberError, checked_genesis, follow_chain
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.decoders import json_decoder_of
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import Identity, Member, SignedGenesis, is_complete
 from dwcp.wire.status import StatusView
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.polls import Polls
-from dwcp_operator.cluster.probe import TIMEOUT, Probe, ProbeError, checked_genesis, remote_probe
+from dwcp_operator.cluster.probe import NEARBY_S_MAX, Probe, remote_probe
 from dwcp_operator.plan.backoff import restart_delay_ms
 from dwcp_operator.plan.observation import GenesisSeen, MemberObserved, Observed, Report, Volume
 from dwcp_operator.platform import Platform
 
-REASON_BYTES_MAX: Final = 4096
 PATIENCE_S: Final = 1.5
 """How long an observation waits for a member. A later answer counts in the next observation."""
 LATE_PATIENCE_S: Final = 0.05
@@ -43,15 +38,6 @@ _Remote = tuple[Report | None, tuple[CertifiedRecord, ...]]
 def utc_now() -> str:
     """The current time in RFC 3339, with whole seconds."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time()))
-
-
-class _NotReady(msgspec.Struct, frozen=True):
-    """The body of a member's /readyz answer."""
-
-    reason: str = ""
-
-
-_decode_not_ready: Callable[[bytes], _NotReady] = json_decoder_of(_NotReady)
 
 
 class Observer:
@@ -84,7 +70,7 @@ class Observer:
         if (remote := self._remote_members().get(member)) is not None:
             return None if remote.is_vacant else remote_probe(self._http, remote)
         url = self._platform.contact(member).current_url
-        return None if url is None else Probe(self._http, member, url)
+        return None if url is None else Probe(self._http, member, url, timeout_s=NEARBY_S_MAX)
 
     def probes(self) -> dict[str, Probe | None]:
         """The probes of all members, by name."""
@@ -179,7 +165,7 @@ class Observer:
 
     async def _ask_remote(self, member: Member, chain: RecordChain) -> _Remote:
         probe, report = remote_probe(self._http, member), None
-        with suppress(ProbeError):
+        with suppress(MemberError):
             report = await probe.report(chain.genesis, utc_now(), chain.current)
             if report is not None and report.epoch > chain.current.epoch:
                 return report, await probe.records(chain.current.epoch)
@@ -196,43 +182,30 @@ class Observer:
         if chain is None:
             return False
         known = chain.current.epoch
-        await self._extend(chain, epoch)
+        if epoch > known:
+            # The round waits for this, and a liar can name any epoch and then answer slowly.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(ANSWER_S_MAX):
+                    await self._extend(chain)
         return chain.current.epoch > known
 
     async def chain(self, member: str, signed: SignedGenesis) -> RecordChain:
         """Fetch all epochs of an adopted cluster that any of its members knows.
 
-        Raises ProbeError when the member that holds this genesis shows epochs that do not verify.
+        Raises MemberError when the member that holds this genesis shows epochs that do not verify.
         """
         chain, probe = RecordChain(signed.record, Ed25519Verifier()), self.probe(member)
         has_begun = is_complete(signed)  # before that there is no later epoch, and no answer
         shown = await probe.records(0) if probe is not None and has_begun else ()
         if (fault := chain.extend(shown)) is not None:
-            raise ProbeError(f"{member} shows an epoch that does not verify: {fault}")
-        await self._extend(chain, None)
+            raise MemberError(f"{member} shows an epoch that does not verify: {fault}")
+        await self._extend(chain)
         return chain
 
-    async def _extend(self, chain: RecordChain, epoch: int | None) -> None:
-        """Fetch records from all members at once, up to `epoch`. None means all records."""
-
-        async def ask(name: str) -> tuple[str, tuple[CertifiedRecord, ...]]:
-            probe = self.probe(name)
-            try:
-                return name, () if probe is None else await probe.records(chain.current.epoch)
-            except ProbeError:
-                return name, ()
-
-        while epoch is None or chain.current.epoch < epoch:
-            before = chain.current.epoch
-            async with as_answered(ask(name) for name in self._members) as answers:
-                for answer in answers:
-                    name, shown = await answer
-                    if (fault := chain.extend(shown)) is not None:
-                        self.problems[name] = f"{name} shows an epoch that does not verify: {fault}"
-                    if epoch is not None and chain.current.epoch >= epoch:
-                        return
-            if chain.current.epoch == before:
-                return
+    async def _extend(self, chain: RecordChain) -> None:
+        # The platform knows the current addresses, also of members that the chain lacks so far.
+        note = self.problems.__setitem__
+        await follow_chain(chain, lambda _: filter(None, self.probes().values()), note)
 
     # --- replicas that are to join ---------------------------------------------------------------
 
@@ -248,7 +221,7 @@ class Observer:
                 shown = await probe.identity(self._platform.contact(name).token, None)
                 self.identities[name], identity = shown, shown.identity
                 report = _learner_report(await probe.status(signed.record, identity))
-        except ProbeError:
+        except MemberError:
             report = None  # it waits for its invitation, or is still starting
         waits = _backs_off(member)
         return replace(
@@ -299,27 +272,15 @@ class Observer:
         """What a member shows, or what is wrong with its answer. None if it does not answer."""
         try:
             return await self._ask(name)
-        except ProbeError as error:
-            why = await self._why_not(name)
-            return None if why is None else f"{error}{why}"
-
-    async def _why_not(self, name: str) -> str | None:
-        """A member's own reason for not being ready, or None if it does not answer."""
-        url = f"{self._platform.contact(name).current_url}/readyz"
-        try:
-            # TLS is not verified: this is only displayed, and never used for decisions
-            request = self._http.get(url, timeout=TIMEOUT, ssl=False)
-            async with request as response:
-                body = await read_body(response, REASON_BYTES_MAX)
-            reason = _decode_not_ready(body).reason
-        except (aiohttp.ClientError, OSError, TimeoutError):
+        except MemberError as error:
+            with suppress(MemberError):
+                if (probe := self.probe(name)) is not None:
+                    why = await probe.why_not_ready()
+                    return f"{error}; it says: {why}" if why else str(error)
             return None  # it is still starting, or is gone: its process says so
-        except msgspec.DecodeError:
-            return ""
-        return f"; it says: {reason}" if reason else ""
 
     async def _ask(self, name: str) -> _Shown:
-        """A running member's key, genesis and report. Raises ProbeError."""
+        """A running member's key, genesis and report. Raises MemberError."""
         probe, signed, chain = self.probe(name), self._genesis.signed, self._genesis.chain
         if probe is None:
             return None, None, None
@@ -348,7 +309,7 @@ class Observer:
         """The genesis that a member serves or, if we have stored none, that is on its volume.
 
         A member serves only a complete genesis. An incomplete one must be found too, or a second
-        genesis might be created. Raises ProbeError.
+        genesis might be created. Raises MemberError.
         """
         probe = self.probe(name)
         served = None if probe is None else await probe.genesis()

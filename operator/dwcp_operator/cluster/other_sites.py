@@ -13,6 +13,7 @@ import aiohttp
 import msgspec
 
 from dwcp._net.ask import as_answered
+from dwcp._net.member_client import MemberError, ask_all, contained
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.members.notices import read_notice
@@ -20,7 +21,7 @@ from dwcp.wire.members.site_rules import names_problem
 from dwcp.wire.records import Member, SignedGenesis, is_complete
 from dwcp.wire.sites import Site, SiteList
 from dwcp_operator.cluster.polls import Polls
-from dwcp_operator.cluster.probe import REMOTE_S_MAX, Probe, ProbeError, remote_probe
+from dwcp_operator.cluster.probe import Probe, remote_probe
 from dwcp_operator.plan.notices import Heard
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.resource.sites import slot_urls
@@ -54,7 +55,7 @@ class OtherSites:
 
     def _probe(self, url: str) -> Probe:
         """No record pins this replica's certificate, so only signed answers count."""
-        return Probe(self._http, url, url, timeout_s=REMOTE_S_MAX)
+        return Probe(self._http, url, url)
 
     async def _ask(self, standing: Standing, site: Site) -> Heard:
         last, is_signer = self._heard.get(site.key, Heard()), site in standing.signers
@@ -68,7 +69,7 @@ class OtherSites:
         # All members that we know may have been replaced while this site was down.
         record, notice = standing.record, heard.notice
         if record and notice and notice.configuration not in (None, record.configuration):
-            with suppress(ProbeError):
+            with suppress(MemberError):
                 heard = replace(heard, records=await self._probe(heard.url).records(record.epoch))
         offered = heard.notice and heard.notice.listed
         if not (is_signer and offered) or names_problem(standing.cluster, offered):
@@ -80,14 +81,15 @@ class OtherSites:
 
     async def _ports_problem(self, listed: SiteList) -> str | None:
         async def check(member: Member) -> str | None:
-            what = f"client port at {member.client}"
+            what, probe = f"client port at {member.client}", remote_probe(self._http, member)
             try:
-                await remote_probe(self._http, member).notice()
+                await probe.notice()
                 what = f"peer port at {member.peer}"
-                async with asyncio.timeout(REMOTE_S_MAX):
-                    _, writer = await asyncio.open_connection(*split_address(member.peer))
-                writer.close()
-            except (ProbeError, OSError):
+                with contained(what):
+                    async with asyncio.timeout(probe.timeout_s):
+                        _, writer = await asyncio.open_connection(*split_address(member.peer))
+                    writer.close()
+            except MemberError:
                 return f"cannot be reached on its {what}: open it in the firewall"
             return None
 
@@ -97,27 +99,26 @@ class OtherSites:
     async def fetch(
         self, genesis: bytes, configuration: bytes, urls: Iterable[str]
     ) -> tuple[SignedGenesis, RecordChain]:
-        """The genesis with this hash, and records up to this configuration. Raises ProbeError."""
+        """This genesis, and the records up to this configuration. Raises MemberError."""
 
         async def ask(probe: Probe) -> tuple[SignedGenesis, RecordChain]:
             signed = await probe.genesis()
             if signed is None or signed.record.hash() != genesis or not is_complete(signed):
-                raise ProbeError("another genesis")
+                raise MemberError("another genesis")
             chain = RecordChain(signed.record, Ed25519Verifier())
             # Former members can certify another history. It would lack this configuration.
             while all(record.configuration != configuration for record in chain.records):
                 epoch = chain.current.epoch
                 if chain.extend(await probe.records(epoch)) or chain.current.epoch == epoch:
-                    raise ProbeError("other records")
+                    raise MemberError("other records")
             return signed, chain
 
         with suppress(TimeoutError):
-            calls = (ask(self._probe(url)) for url in urls)
-            async with asyncio.timeout(FETCH_S_MAX), as_answered(calls) as answers:
-                for answer in answers:
-                    with suppress(ProbeError):
-                        return await answer
-        raise ProbeError("no member has sent the records that the other sites have named")
+            async with asyncio.timeout(FETCH_S_MAX):
+                answers, _ = await ask_all(map(self._probe, urls), ask, is_enough=bool)
+            if answers:
+                return next(iter(answers.values()))
+        raise MemberError("no member has sent the records that the other sites have named")
 
 
 async def _first_notice(site: Site, probes: Iterable[Probe]) -> Heard:
@@ -126,7 +127,7 @@ async def _first_notice(site: Site, probes: Iterable[Probe]) -> Heard:
             if not (signed := await probe.notice()):
                 return Heard(problem="has a member, but its operator or `dwcp up` does not run")
             notice = read_notice(signed, site.key, Ed25519Verifier())
-        except ProbeError:
+        except MemberError:
             return Heard()
         except msgspec.DecodeError:
             return Heard(problem="has left a notice that this version of DWCP cannot read")

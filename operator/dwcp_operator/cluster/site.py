@@ -19,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dwcp._net.http import open_session
+from dwcp._net.member_client import MemberError
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.members.notices import Notice, sign_notice
 from dwcp.wire.members.site_rules import approvals_missing, order_problem
@@ -35,12 +36,13 @@ from dwcp.wire.sites import (
     client_claim,
     sites_of,
 )
+from dwcp.wire.status import plain
 from dwcp_operator.cluster.clients import is_revoked
 from dwcp_operator.cluster.genesis import Genesis, member_of
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.other_sites import OtherSites
 from dwcp_operator.cluster.polls import Polls
-from dwcp_operator.cluster.probe import Probe, ProbeError, remote_probe
+from dwcp_operator.cluster.probe import Probe, remote_probe
 from dwcp_operator.errors import StoreError
 from dwcp_operator.plan.agreement import cluster_clock_ms, verified_reports
 from dwcp_operator.plan.change import next_own_members
@@ -52,7 +54,6 @@ from dwcp_operator.platform import Platform
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Reason
 from dwcp_operator.status.event_reasons import EventReason
-from dwcp_operator.status.grouping import plain
 from dwcp_operator.status.sites import pending_text
 
 RENEW_MS: Final = 5000
@@ -109,7 +110,7 @@ class SiteAgent:
             try:
                 async with open_session() as http:  # old connections can outlast a closed port
                     await remote_probe(http, member).notice()
-            except ProbeError:
+            except MemberError:
                 return self._failed_checks.get(member, 0) + 1
             return 0
 
@@ -201,7 +202,7 @@ class SiteAgent:
         if standing.is_admin and standing.pending and standing.record:
             for member in standing.record.members:  # a record without sites has no proofs
                 if member.name in names and (probe := self._observer.probe(member.name)):
-                    with suppress(ProbeError):
+                    with suppress(MemberError):
                         shown = await probe.identity(None, member.identity)
                         known[member.name] = SiteMember(member, shown.proof)
         for name, shown in self._observer.identities.items():
@@ -305,7 +306,7 @@ class SiteAgent:
         signed = sign_notice(notice, key)
 
         async def leave(name: str) -> None:
-            with suppress(ProbeError):  # the status shows a replica that does not answer
+            with suppress(MemberError):  # the status shows a replica that does not answer
                 if probe := self._observer.probe(name):
                     await probe.leave_notice(signed, key)
 
@@ -345,6 +346,7 @@ def _with_own(notices: Notices, own: Notice) -> Notices:
 
 async def _send(probe: Probe, orders: list[SitesOrder]) -> None:
     """Orders are repeated until a record shows their effect, so the answers do not matter."""
-    with suppress(ProbeError):
+    with suppress(MemberError):
         for order in orders:
-            await probe.post("POST", "/dwcp/v1/orders", msgspec.msgpack.encode(order))
+            body = msgspec.msgpack.encode(order)
+            await probe.request("POST", "/dwcp/v1/orders", body, accepted=range(200, 600))

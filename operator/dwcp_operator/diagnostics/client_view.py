@@ -7,10 +7,9 @@ status leaves out what depends on those, or calls it unknown.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Mapping
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,17 +18,18 @@ import msgspec
 
 from dwcp import errors
 from dwcp._client.directory import read_directory, verified_genesis
-from dwcp._net.fetch_records import http_session
+from dwcp._net.http import http_session
+from dwcp._net.member_client import ask_all, ask_statuses, clients_of, follow_chain
 from dwcp.client import client_of
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import EpochRecord, Member
+from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
 from dwcp_operator.admin.directory import load_trust
-from dwcp_operator.admin.epochs import MODES, fetch_chain
-from dwcp_operator.admin.errors import NoAnswerError, NoClusterError
+from dwcp_operator.admin.epochs import MODES
+from dwcp_operator.admin.errors import NoClusterError
 from dwcp_operator.cluster.observer import utc_now
-from dwcp_operator.cluster.probe import MESSAGE_CHARS_MAX, Probe, ProbeError, remote_probe
+from dwcp_operator.cluster.probe import NEARBY_S_MAX, Probe, remote_probe
 from dwcp_operator.cluster.request_check import REQUEST_TIMEOUTS, TIMEOUT_MS_MIN
 from dwcp_operator.plan.observation import (
     Desired,
@@ -68,18 +68,15 @@ class ClientView:
     async def status(self) -> dict[str, Any]:
         """The current status, in the shape of `dwcp status -o json`."""
         async with http_session() as http:
-            record = await self._newest_record(http)
-
-            async def ask(member: Member) -> Report | str:
-                probe = self._probe(http, member)
-                try:
-                    report = await probe.report(self._genesis, utc_now(), record)
-                except ProbeError as error:
-                    return str(error)[:MESSAGE_CHARS_MAX]
-                return report or f"{member.name} is starting"
-
-            answers = await asyncio.gather(*map(ask, record.filled))
-        by_name = {m.name: answer for m, answer in zip(record.filled, answers, strict=True)}
+            probes = await self._probes(http)
+            record = self._chain.current
+            reports, problems = await ask_all(
+                probes, lambda probe: probe.report(self._genesis, utc_now(), record)
+            )
+        by_name: dict[str, Report | str] = {
+            m.name: reports.get(m.name) or problems.get(m.name, f"{m.name} is starting")
+            for m in record.filled
+        }
         seen = situation_of(self._genesis, record, by_name, None)
         request = await self._check(record) if len(seen.good) >= quorum(seen.n) else None
         return status_of(self._genesis, record, by_name, request)
@@ -87,27 +84,17 @@ class ClientView:
     async def reports(self) -> dict[str, Any]:
         """Each member's own verified report as JSON, or the reason why there is none."""
         async with http_session() as http:
+            statuses, problems = await ask_statuses(self._chain, await self._probes(http))
+        answers = msgspec.to_builtins(statuses) | problems
+        return {member.name: answers[member.name] for member in self._chain.current.filled}
 
-            async def ask(member: Member) -> tuple[str, Any]:
-                probe = self._probe(http, member)
-                try:
-                    report = await probe.status(self._genesis, member.identity)
-                except ProbeError as error:
-                    return member.name, str(error)[:MESSAGE_CHARS_MAX]
-                return member.name, msgspec.to_builtins(report)
-
-            record = await self._newest_record(http)
-            return dict(await asyncio.gather(*map(ask, record.filled)))
-
-    def _probe(self, http: aiohttp.ClientSession, member: Member) -> Probe:
-        has_sites = bool(self._chain.current.extension)
-        return remote_probe(http, member) if has_sites else Probe(http, member.name, member.client)
-
-    async def _newest_record(self, http: aiohttp.ClientSession) -> EpochRecord:
-        known = self._chain.shortest()
-        with suppress(NoAnswerError):  # the status then says that no member answers
-            self._chain = await fetch_chain(http, self._genesis, known, self._trust, lambda _: None)
-        return self._chain.current
+    async def _probes(self, http: aiohttp.ClientSession) -> list[Probe]:
+        """Fetch the newest record, and return a probe for each of its members."""
+        await follow_chain(self._chain, partial(clients_of, http, trust=self._trust))
+        record = self._chain.current
+        if record.extension:
+            return [remote_probe(http, member) for member in record.filled]
+        return [Probe(http, m.name, m.client, timeout_s=NEARBY_S_MAX) for m in record.filled]
 
     async def _check(self, record: EpochRecord) -> RequestResult:
         """Send a request through the log. It changes no key."""

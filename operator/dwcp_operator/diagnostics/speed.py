@@ -2,27 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
-import aiohttp
-import msgspec
-
-from dwcp._net.ask import as_answered
-from dwcp._net.fetch_records import http_session
-from dwcp._net.fetch_status import ANSWER_BYTES_MAX
-from dwcp._net.http_body import read_body
-from dwcp.wire.decoders import json_decoder_of
+from dwcp._net.http import http_session
+from dwcp._net.member_client import MemberClient, ask_statuses, follow_chain, is_quorum
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.quorum import agreed_highest, liars
 from dwcp.wire.status import StatusView
-from dwcp_operator.plan.quorum import faulty_max, quorum
-
-ANSWER_S_MAX: Final = 3.0
-"""A forwarded port and TLS take several round trips to Kubernetes."""
-_decode: Callable[[bytes], StatusView] = json_decoder_of(StatusView)
 
 
 @dataclass(frozen=True)
@@ -34,33 +23,28 @@ class Speed:
     commit_ms: float | None
 
 
-async def ask_speed(status: dict[str, Any], reachable: Callable[[str], str]) -> Speed | None:
-    """Ask the members for their figures; None without a leader, or if no quorum answers.
+async def ask_speed(
+    chain: RecordChain, status: dict[str, Any], reachable: Callable[[str], str]
+) -> Speed | None:
+    """Ask the members for their figures; None if no quorum answers.
 
-    `reachable` gives the URL at which this machine reaches a member's endpoint.
+    `reachable` gives the URL at which this machine reaches a member's endpoint. Extends `chain`.
     """
-    members, leader = status["members"], status.get("leader")
-    if leader is None:
+    leader, members = status["leader"], (m for m in status["members"] if m.get("endpoint"))
+
+    def is_enough(reports: dict[str, StatusView]) -> bool:
+        return leader in reports and is_quorum(chain.current, reports)
+
+    async with http_session() as http:
+        clients = [MemberClient(http, m["name"], reachable(m["endpoint"])) for m in members]
+        if (status.get("epoch") or 0) > chain.current.epoch:
+            await follow_chain(chain, lambda _: clients)
+        at_s, record = time.monotonic(), chain.current
+        reports, _ = await ask_statuses(chain, clients, is_enough=is_enough)
+    if not is_quorum(record, reports):
         return None
-    reports: dict[str, StatusView] = {}
-    speed = None
-
-    async def ask(http: aiohttp.ClientSession, member: dict[str, Any]) -> None:
-        url = f"{reachable(member['endpoint'])}/dwcp/v1/status"
-        # these figures are only displayed: commands that rely on answers verify signatures
-        with suppress(OSError, ValueError, aiohttp.ClientError, msgspec.DecodeError):
-            async with asyncio.timeout(ANSWER_S_MAX), http.get(url, ssl=False) as response:
-                reports[member["name"]] = _decode(await read_body(response, ANSWER_BYTES_MAX))
-
-    async with http_session() as http, as_answered(ask(http, m) for m in members) as answers:
-        for answer in answers:
-            await answer
-            if len(reports) >= quorum(len(members)):
-                # Without the f highest, this lies between the revisions of two honest members.
-                revisions = sorted((one.revision for one in reports.values()), reverse=True)
-                modes = reports[leader].modes if leader in reports else None
-                commit_ms = None if modes is None else modes.commit_ms
-                speed = Speed(time.monotonic(), revisions[faulty_max(len(members))], commit_ms)
-                if leader in reports:
-                    break
-    return speed
+    # Among a quorum, this lies between the revisions of two honest members.
+    revisions = (one.revision for one in reports.values())
+    revision = agreed_highest(revisions, liars(len(record.members), record.trust), 0)
+    modes = reports[leader].modes if leader in reports else None
+    return Speed(at_s, revision, None if modes is None else modes.commit_ms)

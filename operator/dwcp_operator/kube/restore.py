@@ -9,10 +9,10 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from dwcp._net.http_body import read_body
+from dwcp._net.member_client import BRIEF_BYTES_MAX, MemberClient, MemberError
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.records import Origin
-from dwcp_operator.cluster.probe import TIMEOUT
+from dwcp_operator.cluster.probe import NEARBY_S_MAX
 from dwcp_operator.cluster_state import ServedBackup
 from dwcp_operator.errors import StoreError
 from dwcp_operator.kube.api import POD, SECRET, SERVICE
@@ -28,7 +28,6 @@ from dwcp_operator.resource.sites import origin_problem
 from dwcp_runtime.certificates import pinning_context
 from dwcp_runtime.self_signed import make_certificate_pem, make_key_pem
 
-ORIGIN_BYTES_MAX: Final = 4096
 _FILES: Final = {f"{side}.{part}" for side in (SERVER, MEMBER) for part in ("key", "crt")}
 
 _decode_origin: Callable[[bytes], Origin] = decoder_of(Origin)
@@ -97,16 +96,14 @@ async def served_backup(
     if url is None or keys is None or _is_outdated(snapshot.subject, server_pod):
         return ServedBackup(Source.STARTING)
     # An impostor could name an older backup of the same cluster, which would verify too.
-    trust = server_trust(keys)
+    server = MemberClient(http, name, url, server_trust(keys), NEARBY_S_MAX)
     try:
-        async with http.get(f"{url}/origin", timeout=TIMEOUT, ssl=trust) as response:
-            origin = _decode_origin(await read_body(response, ORIGIN_BYTES_MAX))
-    except aiohttp.ClientSSLError:
-        problem = f"{name} does not show its TLS certificate: delete the Pod to get a new one"
-        return ServedBackup(Source.STARTING, problem=problem)
-    except (aiohttp.ClientError, OSError, TimeoutError, ValueError, msgspec.DecodeError):
+        origin = await server.fetch("/origin", _decode_origin, bytes_max=BRIEF_BYTES_MAX)
+    except MemberError as error:
         ended = termination_message(server_pod, backup.CONTAINER)
         problem = f"{name} cannot serve the backup: {ended}" if ended else ""
+        if isinstance(error.__cause__, aiohttp.ClientSSLError):
+            problem = f"{name} does not show its TLS certificate: delete the Pod to get a new one"
         return ServedBackup(Source.STARTING, problem=problem)
     # A valid backup of another cluster verifies too. Only this hash says that it is the data
     # that the user asked for.

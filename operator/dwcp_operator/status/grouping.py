@@ -31,8 +31,3 @@ def grouped(cluster: str, messages: Iterable[str]) -> str:
             names = sorted(by_member, key=lambda name: (len(name), name))
             parts.append(f"{listed(names)}: {rest}")
     return "; ".join(parts)
-
-
-def plain(text: str, length_max: int = 300) -> str:
-    """A text that a liar may have chosen, as one short line without control characters."""
-    return "".join(one if one.isprintable() else "?" for one in text[:length_max])

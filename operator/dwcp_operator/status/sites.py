@@ -9,6 +9,7 @@ from dwcp.wire.members.site_rules import approvals_missing, dominance
 from dwcp.wire.quorum import faults
 from dwcp.wire.records import Origin
 from dwcp.wire.sites import Policy, Site, Sites
+from dwcp.wire.status import plain
 from dwcp_operator.plan.notices import Notices
 from dwcp_operator.plan.site import Standing, differences
 from dwcp_operator.resource.cluster import ClusterStatus
@@ -22,7 +23,7 @@ from dwcp_operator.resource.sites import (
 )
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Reason, Situation, Verdict, condition
-from dwcp_operator.status.grouping import listed, plain
+from dwcp_operator.status.grouping import listed
 
 FOLLOWS_AGREED: Final = "this site follows the agreed policy"
 

@@ -7,31 +7,29 @@ chain.
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-import aiohttp
 import msgspec
 
 from dwcp._client.directory import EPOCHS_FILE, no_cluster, stored_records
-from dwcp._net.fetch_records import records_of
-from dwcp._net.fetch_status import ANSWER_BYTES_MAX
 from dwcp._net.http import open_session
-from dwcp._net.http_body import read_body
+from dwcp._net.member_client import MemberClient, ask_all, clients_of, follow_chain, is_quorum
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import decoder_of, json_decoder_of
 from dwcp.wire.epoch_chain import RecordChain, read_records, records_file, signer_name
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.members.peer import Evidence
-from dwcp.wire.records import Member, SignedGenesis, decode_genesis, scope_of
+from dwcp.wire.records import SignedGenesis, decode_genesis, scope_of
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.evidence import kind_of, proven_liar
 
-ASK_S_MAX: Final = 5.0
+PATIENCE_S: Final = 5.0
+"""For the last members, after a quorum has answered. One of them may have the only proof."""
 FORMAT: Final = "dwcp-evidence-1"
 
 Proof = dict[str, Any]
@@ -67,8 +65,13 @@ def load_chain(genesis_file: Path, data_dir: Path | None) -> RecordChain:
 
 async def fetch_proofs(chain: RecordChain) -> list[Proof]:
     """Ask the members for proofs, and return one valid proof for each liar. Extends `chain`."""
+    async with open_session() as http:
+        await follow_chain(chain, partial(clients_of, http))
+        clients, enough = clients_of(http, chain.current.members), partial(is_quorum, chain.current)
+        published, _ = await ask_all(clients, MemberClient.evidence, enough, PATIENCE_S)
+    shown = msgspec.to_builtins([one for name in sorted(published) for one in published[name]])
     # A liar can accuse an honest member, so no member's word counts: only the signatures do.
-    proofs = [_verify_proof(chain, *encoded) for encoded in await _collect(chain)]
+    proofs = [_verify_proof(chain, one["proof"], one["record"]) for one in shown]
     return list({proof["signer"]: proof for proof in proofs if proof is not None}.values())
 
 
@@ -82,7 +85,7 @@ def export_proofs(chain: RecordChain, proofs: list[Proof], file: Path) -> None:
 def verify_file(chain: RecordChain, file: Path) -> list[Proof]:
     """Verify an exported file, and add its epoch records to `chain`. Raises EvidenceError."""
     try:
-        tree = json.loads(file.read_text())
+        tree = json_decoder_of(Any)(file.read_bytes())
         claims = [(one["member"], (one["proof"], one.get("record"))) for one in tree["proofs"]]
         encoded = base64.b64decode(tree["records"], validate=True) if "records" in tree else None
         records = () if encoded is None else read_records(encoded)
@@ -130,40 +133,3 @@ def _verify_proof(chain: RecordChain, encoded: object, shown: object) -> Proof |
         "proof": str(encoded),
         "record": base64.b64encode(msgspec.msgpack.encode(record)).decode(),
     }
-
-
-async def _collect(chain: RecordChain) -> list[tuple[object, object]]:
-    """Collect the members' proofs, unverified. Members that do not answer are skipped.
-
-    Also adds the members' valid epoch records to the chain.
-    """
-
-    async def ask(session: aiohttp.ClientSession, member: Member) -> list[tuple[object, object]]:
-        try:
-            url = f"{member.client}/dwcp/v1/evidence"
-            # TLS is not verified: a proof's signatures authenticate it
-            async with session.get(url, ssl=False) as response:
-                body = await read_body(response, ANSWER_BYTES_MAX)
-                return [(proof["proof"], proof.get("record")) for proof in json.loads(body)]
-        except (
-            aiohttp.ClientError,
-            TimeoutError,
-            ValueError,
-            RecursionError,
-            KeyError,
-            TypeError,
-        ):
-            return []
-
-    timeout = aiohttp.ClientTimeout(total=ASK_S_MAX)
-    async with open_session(timeout=timeout) as session:
-        # TLS is not verified: a record's certificate authenticates it
-        epoch = -1
-        while chain.current.epoch > epoch:
-            epoch, members = chain.current.epoch, chain.current.members
-            for records in await asyncio.gather(
-                *(records_of(session, member, epoch, trust=False) for member in members)
-            ):
-                chain.extend(records)
-        answers = await asyncio.gather(*(ask(session, m) for m in chain.current.members))
-    return [proof for proofs in answers for proof in proofs]

@@ -7,37 +7,26 @@ only on the median of the reports in the log.
 from __future__ import annotations
 
 import math
-from contextlib import suppress
 from typing import Any, Final
 
-import aiohttp
 import msgspec
 
-from dwcp._net.ask import as_answered
-from dwcp._net.fetch_status import NoReportError, ask
 from dwcp._net.http import open_session
+from dwcp._net.member_client import ask_statuses, clients_of
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import faults
 from dwcp.wire.records import EpochRecord, Protocol
 from dwcp.wire.status import NetworkView, PeerView, StatusView
 from dwcp_replica.consensus.modes.predict import Costs, fitted_costs, ranking, work_per_round
 
-ASK_S_MAX: Final = 5.0
 MEASURED_MS_MAX: Final = 3_600_000
 """Predictions ignore longer times, and negative ones. A liar can report any number."""
 
 
 async def fetch_reports(chain: RecordChain) -> dict[str, StatusView]:
     """The verified status of each current member that answers, by name."""
-    reports: dict[str, StatusView] = {}
-    async with open_session(timeout=aiohttp.ClientTimeout(total=ASK_S_MAX)) as http:
-        questions = (ask(http, chain.genesis, member) for member in chain.current.filled)
-        async with as_answered(questions) as answers:
-            for answer in answers:
-                with suppress(NoReportError, OverflowError):
-                    status = await answer
-                    msgspec.msgpack.encode(status)  # JSON lets a liar send numbers beyond 64 bits
-                    reports[status.name] = status
+    async with open_session() as http:
+        reports, _ = await ask_statuses(chain, clients_of(http, chain.current.members))
     return reports
 
 

@@ -14,12 +14,10 @@ import random
 from collections.abc import Callable
 from typing import Final
 
-import aiohttp
 import msgspec
 
-from dwcp._net.ask import as_answered
 from dwcp._net.http import open_session
-from dwcp._net.http_body import read_body
+from dwcp._net.member_client import MemberClient, ask_all, clients_of
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.epoch_chain import Invitation, RecordChain
@@ -33,16 +31,13 @@ from dwcp.wire.records import (
     version_problem,
 )
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH
-from dwcp_replica.api.bootstrap import GENESIS_BYTES_MAX
 from dwcp_replica.api.host import GenesisRefusedError
 from dwcp_replica.durable import DataDirectory, ForeignDirectory, GenesisConflict
 from dwcp_replica.node.config import NodeConfig
 
 ASK_PEERS_EVERY_S: Final = 1.0
-ASK_TIMEOUT_S: Final = 3.0
 
 _log = logging.getLogger(__name__)
-_decode: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
 _decode_invitation: Callable[[bytes], Invitation] = decoder_of(Invitation)
 
 
@@ -139,33 +134,18 @@ class MemberGenesis:
 
     async def ask_peers(self) -> None:
         """While signatures are missing, check whether another member has them all."""
-        timeout = aiohttp.ClientTimeout(total=ASK_TIMEOUT_S)
-        async with open_session(timeout=timeout) as session:
+        async with open_session() as http:
             while not self.complete.is_set():
                 stored = self._directory.genesis
                 members = stored.record.members if stored else ()
-                others = (member.client for member in members if member.name != self._config.name)
-                async with as_answered(self._ask(session, url) for url in others) as answers:
-                    for answer in answers:
-                        await answer
-                        if self.complete.is_set():
-                            return
-                await asyncio.sleep(ASK_PEERS_EVERY_S * random.uniform(0.5, 1.5))  # noqa: S311 jitter
+                others = clients_of(http, (m for m in members if m.name != self._config.name))
+                await ask_all(others, self._ask, lambda _: self.complete.is_set())
+                if not self.complete.is_set():
+                    await asyncio.sleep(ASK_PEERS_EVERY_S * random.uniform(0.5, 1.5))  # noqa: S311
 
-    async def _ask(self, session: aiohttp.ClientSession, base_url: str) -> None:
-        stored = self._directory.genesis
-        assert stored is not None, "peers are known from the stored genesis"
-        try:
-            # TLS is not verified: the signatures authenticate the genesis
-            async with session.get(f"{base_url}/dwcp/v1/genesis", ssl=False) as response:
-                if response.status != 200:
-                    return
-                body = await read_body(response, GENESIS_BYTES_MAX)
-            fetched = _decode(body)
-        except (aiohttp.ClientError, OSError, ValueError, msgspec.DecodeError, RecursionError):
-            return  # not there yet, or not a member's answer: asked again later
-        is_ours = fetched.record == stored.record and is_complete(fetched)
-        if is_ours and check_genesis(fetched, self._verifier) is None:
+    async def _ask(self, peer: MemberClient) -> None:
+        fetched, stored = await peer.genesis(), self._directory.genesis
+        if fetched and stored and fetched.record == stored.record and is_complete(fetched):
             self._store(fetched)
 
     def _check_mac(self, message: bytes, mac: bytes) -> None:

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner
 from textual.widgets import DataTable, RichLog, Static
 
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.records import scope_of
 from dwcp_cli.diagnostics.top import LocalSource, Top, top
 from dwcp_operator.diagnostics.speed import ask_speed
 from dwcp_operator.diagnostics.status import resource_status
 from dwcp_operator.resource.sites import SiteStatus
+from support.replica.strangers.common import MEMBERS
 
 STATUS = {
     "cluster": "demo",
@@ -106,25 +112,28 @@ async def test_a_leader_can_neither_redirect_top_nor_keep_it_reading(head: bytes
 
     async with await asyncio.start_server(liar, "127.0.0.1", 0) as server:
         endpoint = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        status = {"leader": "demo-0", "members": [{"name": "demo-0", "endpoint": endpoint}]}
-        assert await ask_speed(status, str) is None
+        status = {"leader": "test-0", "members": [{"name": "test-0", "endpoint": endpoint}]}
+        assert await ask_speed(RecordChain(MEMBERS.genesis, MEMBERS.verifier), status, str) is None
     assert len(requests) == 1
 
 
-@pytest.mark.parametrize("claimed", [0, 10**15])
-async def test_a_lying_leader_cannot_change_the_speed(claimed: int) -> None:
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        is_liar = b"GET /0/" in await reader.readuntil(b"\r\n\r\n")
-        with closing(writer):
-            body = b'{"name": "", "revision": %d}' % (claimed if is_liar else 7)
-            writer.write(b"HTTP/1.0 200 OK\r\n\r\n" + body)
+@pytest.mark.parametrize(("claimed", "is_forged"), [(0, False), (10**15, False), (7, True)])
+async def test_a_lying_leader_cannot_change_the_speed(claimed: int, is_forged: bool) -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        number = int(request.path[1])
+        body = b'{"name": "test-%d", "revision": %d}' % (number, 7 if number else claimed)
+        signed = scope.signing_bytes("status", bytes.fromhex(request.query["nonce"]) + body)
+        sig = MEMBERS.signers[0 if is_forged else number].sign(signed)
+        return web.Response(body=body, headers={"DWCP-Signature": base64.b64encode(sig).decode()})
 
-    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
-        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        members = [{"name": str(n), "endpoint": f"{url}/{n}"} for n in range(4)]
-        speed = await ask_speed({"leader": "0", "members": members}, str)
-    assert speed is not None
-    assert speed.revision == 7
+    chain = RecordChain(MEMBERS.genesis, MEMBERS.verifier)
+    scope = scope_of(chain.genesis, chain.genesis)
+    async with RawTestServer(answer) as server:
+        members = [
+            {"name": f"test-{n}", "endpoint": str(server.make_url(f"/{n}"))} for n in range(4)
+        ]
+        speed = await ask_speed(chain, {"leader": "test-0", "members": members}, str)
+    assert (speed and speed.revision) == (None if is_forged else 7)
 
 
 def test_without_a_cluster_the_error_says_what_to_do(tmp_path: Path) -> None:

@@ -10,11 +10,12 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp._net.http import Connector, open_session
+from dwcp._net.member_client import MemberError
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.members import notices
 from dwcp_operator.cluster.other_sites import OtherSites
 from dwcp_operator.cluster.polls import Polls
-from dwcp_operator.cluster.probe import Probe, ProbeError, remote_probe
+from dwcp_operator.cluster.probe import Probe, remote_probe
 from dwcp_operator.local.layout import Layout, read_supervisor
 from dwcp_operator.plan.site import Standing
 from support.cli.sites import NAMES, free_address, local_sites, policy_of
@@ -34,13 +35,15 @@ async def test_notices_cannot_be_replayed_and_closed_ports_are_named(tmp_path: P
                     if signed := await probe.notice():
                         notice = notices.read_notice(signed, key.public_key, Ed25519Verifier())
             psutil.Process(read_supervisor(Layout(paris.root)).pid).kill()
-            await probe.leave_notice(b"forged", Ed25519Signer.generate())
+            with pytest.raises(MemberError, match="answers 403"):
+                await probe.leave_notice(b"forged", Ed25519Signer.generate())
             assert await probe.notice() != b"forged"
             async with http.get(url + notices.NOTICE_PATH, ssl=False) as answer:
                 nonce = answer.headers[notices.NONCE_HEADER]
             put = key.sign(notices.put_signing_bytes(nonce, signed)) + signed
-            assert await probe.post("PUT", notices.NOTICE_PATH, put) is None
-            assert await probe.post("PUT", notices.NOTICE_PATH, put) is not None
+            await probe.request("PUT", notices.NOTICE_PATH, put)
+            with pytest.raises(MemberError, match="answers 403"):
+                await probe.request("PUT", notices.NOTICE_PATH, put)
 
             ohio = Standing(
                 cluster="ledger", name="ohio", address="", key=b"", wanted=notice.policy
@@ -66,7 +69,7 @@ async def test_notices_cannot_be_replayed_and_closed_ports_are_named(tmp_path: P
                     heard = (await others.hear(ohio)).get(key.public_key)
                 await others.close()
                 assert words in (heard.problem or "fine")
-            with pytest.raises(ProbeError, match="no member has sent"):
+            with pytest.raises(MemberError, match="no member has sent"):
                 await others.fetch(bytes(32), bytes(32), [url])
 
 

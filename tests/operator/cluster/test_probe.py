@@ -14,6 +14,7 @@ import pytest
 from aiohttp import web
 
 from dwcp._net.http import open_session
+from dwcp._net.member_client import MemberError
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.records import (
     EpochRecord,
@@ -25,7 +26,7 @@ from dwcp.wire.records import (
     scope_of,
     start_hash,
 )
-from dwcp_operator.cluster.probe import DeliveryRefusedError, Probe, ProbeError
+from dwcp_operator.cluster.probe import Probe
 from dwcp_operator.plan.observation import Report, SwitchSeen
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
@@ -135,6 +136,9 @@ def encoded(**changes: object) -> bytes:
         (status_handler(encoded(view=2**63)), "is malformed"),  # no API server would store it
         (status_handler(encoded(appliedIndex=2**63)), "is malformed"),
         (status_handler(encoded(appliedIndex=-(2**63))), "is malformed"),
+        (status_handler(encoded(pid=10**30)), "is malformed"),
+        (status_handler(encoded(illness="\udc00")), "is malformed"),
+        (status_handler(b'{"x":' + b"[" * 60_000), "is malformed"),
         (redirect, "with 307"),
         (status_handler(b"[]"), "is malformed"),
         (status_handler(b"x" * 2_000_000), "longer than"),
@@ -143,7 +147,7 @@ def encoded(**changes: object) -> bytes:
 async def test_a_forged_replayed_or_malformed_status_is_refused(
     handler: Handler, sentence: str
 ) -> None:
-    with pytest.raises(ProbeError, match=sentence):
+    with pytest.raises(MemberError, match=sentence):
         await report(handler)
 
 
@@ -170,7 +174,7 @@ async def test_a_status_before_the_log_is_replayed_is_no_report() -> None:
 
 async def test_an_unreachable_member_raises_a_probe_error() -> None:
     async with open_session() as http:
-        with pytest.raises(ProbeError, match="demo-1 does not answer"):
+        with pytest.raises(MemberError, match="demo-1 does not answer"):
             await Probe(http, "demo-1", "http://127.0.0.1:1").report(GENESIS, "now")
 
 
@@ -214,7 +218,7 @@ async def test_a_key_of_the_genesis_needs_no_token() -> None:
 async def test_an_identity_with_a_wrong_name_proof_or_token_is_refused(
     handler: Handler, sentence: str
 ) -> None:
-    with pytest.raises(ProbeError, match=sentence):
+    with pytest.raises(MemberError, match=sentence):
         await ask(handler, lambda probe: probe.identity(TOKEN, None))
 
 
@@ -227,7 +231,7 @@ def genesis_handler(signed: SignedGenesis, status: int = 200) -> Handler:
 
 async def test_a_genesis_with_a_false_signature_is_refused() -> None:
     forged = msgspec.structs.replace(SIGNED, admin_sig=bytes(64))
-    with pytest.raises(ProbeError, match="is not valid"):
+    with pytest.raises(MemberError, match="is not valid"):
         await ask(genesis_handler(forged), lambda probe: probe.genesis())
     assert await ask(genesis_handler(SIGNED), lambda probe: probe.genesis()) == SIGNED
     assert await ask(genesis_handler(SIGNED, 404), lambda probe: probe.genesis()) is None
@@ -237,7 +241,7 @@ async def test_a_refused_delivery_carries_the_members_error_message() -> None:
     async def conflict(_: web.Request) -> web.Response:
         return web.Response(status=409, text="another genesis is stored here already")
 
-    with pytest.raises(DeliveryRefusedError, match="another genesis is stored here already"):
+    with pytest.raises(MemberError, match="another genesis is stored here already"):
         await ask(conflict, lambda probe: probe.deliver(SIGNED, TOKEN))
 
 
@@ -245,5 +249,5 @@ async def test_the_answer_to_a_delivery_must_be_the_same_genesis() -> None:
     record = msgspec.structs.replace(GENESIS, cluster="other")
     sig = ADMIN.sign(genesis_signing_bytes(record))
     other = SignedGenesis(record, sig, (b"",) * 4)
-    with pytest.raises(ProbeError, match="another genesis"):
+    with pytest.raises(MemberError, match="another genesis"):
         await ask(genesis_handler(other), lambda probe: probe.deliver(SIGNED, TOKEN))

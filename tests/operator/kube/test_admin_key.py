@@ -10,6 +10,7 @@ import aiohttp
 import msgspec
 import pytest
 
+from dwcp._net.member_client import MemberError
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.members.admin_orders import admin_change
@@ -17,7 +18,6 @@ from dwcp.wire.records import ClientIdentity, EpochRecord
 from dwcp_operator.cluster.admin_key import FOREIGN_CHANGES_MAX, AdminKey
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.observer import Observer
-from dwcp_operator.cluster.probe import ProbeError
 from dwcp_operator.errors import StoreError
 from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.kube.objects import secrets
@@ -71,7 +71,7 @@ class Stage:
         self.begin_epoch(admin=successor.public_key, admin_change=change)
 
     async def order(self) -> None:
-        with pytest.raises(ProbeError, match="no member accepts the order"):
+        with pytest.raises(MemberError, match="no member accepts the order"):
             await (await self.operator()).round(votes=True)
 
     async def concerns(self, joining: tuple[str, ...] = ()) -> dict[str, str]:

@@ -8,6 +8,7 @@ import aiohttp
 import msgspec
 import pytest
 
+from dwcp._net.member_client import MemberError
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.epoch_chain import read_records, successor
 from dwcp.wire.epochs import CertifiedRecord
@@ -15,7 +16,6 @@ from dwcp.wire.records import ClientIdentity
 from dwcp_operator.cluster.clients import Clients
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.observer import Observer
-from dwcp_operator.cluster.probe import ProbeError
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.kube.objects import secrets
@@ -85,7 +85,7 @@ async def test_a_client_has_its_secret_when_an_epoch_names_its_key() -> None:
         key = stage.key("web")
         await stage.ask_for("app", "batch", "web")
         assert stage.key("web") == key
-        with pytest.raises(ProbeError, match="no member accepts the order"):
+        with pytest.raises(MemberError, match="no member accepts the order"):
             await stage.clients.order(settled=True)
         await stage.clients.order(settled=False)  # its permissions must be set first
 

@@ -8,7 +8,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,8 +20,8 @@ from msgspec.structs import replace
 
 from dwcp import Client, errors
 from dwcp._client.directory import read_directory
-from dwcp._net.fetch_records import records_of
 from dwcp._net.http import Connector
+from dwcp._net.member_client import MemberClient, MemberError
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.operations import PutRequest
@@ -60,7 +60,8 @@ class Attacker:
 
     async def follow(self) -> None:
         after = self.chain.current.epoch
-        self.chain.extend(await records_of(self._http, self.victims[0], after, trust=False))
+        with suppress(MemberError):
+            self.chain.extend(await MemberClient.of(self._http, self.victims[0]).records(after))
 
     def client(self, key: Ed25519Signer) -> Client:
         records = tuple(self.chain.certified)

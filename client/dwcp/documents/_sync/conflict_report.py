@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any, Final
 from urllib.parse import quote
 
-import aiohttp
-
 from dwcp import errors
-from dwcp._net.ask import as_answered
-from dwcp._net.fetch_records import http_session
+from dwcp._net.http import http_session
+from dwcp._net.member_client import ask_all, clients_of
 from dwcp.documents._sync.hooks import Hooks
+from dwcp.wire.decoders import json_decoder_of
 from dwcp.wire.documents.gossip import sign_read_token
-from dwcp.wire.records import Member
 
 TOKEN_MS: Final = 60_000
-ANSWER_S: Final = 5.0
+REPORT_BYTES_MAX: Final = 64 * 1024 * 1024
+
+_decode: Callable[[bytes], dict[str, Any]] = json_decoder_of(dict[str, Any])
 
 
 async def conflict_report(
@@ -29,29 +29,14 @@ async def conflict_report(
     """
     expires_ms = time.time_ns() // 1_000_000 + TOKEN_MS
     token = sign_read_token(hooks.genesis.hash(), document, expires_ms, hooks.signer)
-
-    async def ask(http: aiohttp.ClientSession, peer: Member) -> dict[str, Any] | str:
-        """A member's answer, or the reason why it gave none."""
-        url = f"{peer.client}/dwcp/v1/docs/conflicts/{quote(document)}"
-        try:
-            async with http.get(
-                url,
-                ssl=hooks.trust(peer),
-                headers={"Authorization": token.header()},
-                timeout=aiohttp.ClientTimeout(total=ANSWER_S),
-            ) as answer:
-                if answer.status == 200:
-                    return dict(await answer.json())
-                return f"{peer.name} answers {answer.status}"
-        except (aiohttp.ClientError, TimeoutError) as error:
-            return f"{peer.name}: {type(error).__name__}"
-
-    reasons = []
+    path, headers = f"/dwcp/v1/docs/conflicts/{quote(document)}", {"Authorization": token.header()}
     peers = [peer for peer in hooks.checker.peers if via is None or peer.name in via]
-    async with http_session() as http, as_answered(ask(http, peer) for peer in peers) as answers:
-        for answer in answers:
-            report = await answer
-            if isinstance(report, dict):
-                return report
-            reasons.append(report)
-    raise errors.TimedOut(f"no member reports its conflicts: {'; '.join(reasons)}")
+    async with http_session() as http:
+        reports, problems = await ask_all(
+            clients_of(http, peers, hooks.trust),
+            lambda one: one.fetch(path, _decode, headers=headers, bytes_max=REPORT_BYTES_MAX),
+            is_enough=bool,
+        )
+    if not reports:
+        raise errors.TimedOut(f"no member reports its conflicts: {'; '.join(problems.values())}")
+    return next(iter(reports.values()))

@@ -18,8 +18,8 @@ import msgspec
 
 from dwcp import errors
 from dwcp._net.ask import as_answered
-from dwcp._net.fetch_records import http_session
-from dwcp._net.http_body import read_body
+from dwcp._net.http import http_session
+from dwcp._net.member_client import MemberClient, MemberError
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.results import DocumentList
 from dwcp.wire.codes import Code
@@ -30,7 +30,6 @@ from dwcp.wire.records import Member
 
 TOKEN_MS: Final = 300_000
 ANSWER_S_MAX: Final = 10.0
-ANSWER_BYTES_MAX: Final = 2 * 1024 * 1024
 PATIENCE_S: Final = 1.0
 """If the answers differ, but are enough, the remaining members get this long."""
 RETRY_S: Final = 0.25
@@ -133,22 +132,12 @@ async def _page_of(
 ) -> NamesPage | str:
     """A member's verified page, or the reason why it gave none."""
     genesis, expires_ms = hooks.genesis.hash(), time.time_ns() // 1_000_000 + TOKEN_MS
+    headers = {"Authorization": sign_read_token(genesis, "", expires_ms, hooks.signer).header()}
+    client, asked = MemberClient.of(http, member, hooks.trust), msgspec.msgpack.encode(query)
     try:
-        async with http.post(
-            f"{member.client}/dwcp/v1/docs/list",
-            data=msgspec.msgpack.encode(query),
-            ssl=hooks.trust(member),
-            headers={
-                "Authorization": sign_read_token(genesis, "", expires_ms, hooks.signer).header()
-            },
-        ) as answer:
-            if answer.status != 200:
-                return _REFUSES if answer.status == 401 else f"answers {answer.status}"
-            page = _decode_page(await read_body(answer, ANSWER_BYTES_MAX))
-    except (aiohttp.ClientError, OSError):
-        return "is not reachable"
-    except msgspec.DecodeError:
-        return "sends a malformed list"
+        page = await client.fetch("/dwcp/v1/docs/list", _decode_page, asked, headers=headers)
+    except MemberError as error:
+        return _REFUSES if error.status == 401 else f"sends no list ({error.reason or error})"
     signed = page.signing_bytes(genesis, hooks.signer.public_key, query)
     # A name that one page repeats would count twice.
     is_sound = query.select(page.names) == page.names

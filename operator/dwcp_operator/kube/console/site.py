@@ -14,17 +14,17 @@ import time
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-import aiohttp
 import msgspec
 from aiohttp import web
 
 from dwcp import errors
 from dwcp._client.directory import parse_files
-from dwcp._net.ask import as_answered
-from dwcp._net.fetch_records import http_session, records_of
+from dwcp._net.http import http_session
+from dwcp._net.member_client import clients_of, follow_chain
 from dwcp.client import client_of
 from dwcp.wire.codes import Code
 from dwcp.wire.epoch_chain import RecordChain
@@ -96,15 +96,7 @@ class _Watched:
         while await self._is_behind.wait():
             self._is_behind.clear()
             async with http_session() as http:
-                await self._fetch_records(http, self.record)
-
-    async def _fetch_records(self, http: aiohttp.ClientSession, known: EpochRecord) -> None:
-        calls = (records_of(http, member, known.epoch, trust=False) for member in known.members)
-        async with as_answered(calls) as answers:
-            for answer in answers:
-                self.chain.extend(await answer)
-                if self.record.epoch > known.epoch:
-                    return
+                await follow_chain(self.chain, partial(clients_of, http))
 
     async def _status(self) -> Object:
         return self.status

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from dwcp._net.member_client import Answer, MemberError, checked_genesis
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.members.rekey import KeyRequest, NextKey, next_key_fault, request_key, sign_next_key
 from dwcp.wire.records import (
@@ -16,7 +17,7 @@ from dwcp.wire.records import (
     scope_of,
 )
 from dwcp.wire.status import StatusView
-from dwcp_operator.cluster.probe import Answer, Probe, ProbeError, checked_genesis
+from dwcp_operator.cluster.probe import Probe
 from dwcp_replica.node.key_requests import key_refusal
 from support.replica.mutations import Target
 from support.replica.strangers.common import MEMBERS, TOKEN, encode, taken_or_not
@@ -30,12 +31,12 @@ class Canned(Probe):
         self._body = body
         self._sign = sign
 
-    async def _request(self, _method: str, path: str, **_ignored: Any) -> Answer:
+    async def request(self, _method: str, path: str, *_data: Any, **_ignored: Any) -> Answer:
         headers = {}
         if self._sign is not None:
             nonce = bytes.fromhex(path.partition("nonce=")[2])
             headers["DWCP-Signature"] = self._sign(nonce + self._body)
-        return Answer(200, headers, self._body)
+        return Answer(headers, self._body)
 
 
 def at_once(work: Coroutine[Any, Any, Any]) -> Any:
@@ -130,12 +131,12 @@ STATUS = StatusView(
 
 
 def refused_or(take: Callable[[bytes], str]) -> Callable[[bytes], str]:
-    """Wrap `take`: the operator may refuse with a ProbeError, but must raise nothing else."""
+    """Wrap `take`: the operator may refuse with a MemberError, but must raise nothing else."""
 
     def taken(frame: bytes) -> str:
         try:
             return take(frame)
-        except ProbeError as refused:
+        except MemberError as refused:
             return "undecodable" if "malformed" in str(refused) else "refused"
 
     return taken
