@@ -29,7 +29,7 @@ class RealTime:
 def possess(member: Any, strategy: str) -> None:
     """Insert a liar between a running member's engine and its connections."""
     liar = GOALS[strategy].liar(Context(member.genesis, member.me, member.signer, Random(0)))
-    send, receive = member.send, member._intake.receive
+    send, receive = member.send, member.intake.receive
     admit, entered = member.admission.admit, member._entered
 
     def say(out: Outbound) -> None:
@@ -43,7 +43,7 @@ def possess(member: Any, strategy: str) -> None:
     liar.join(say, member.engine.inbox.put, RealTime())  # type: ignore[arg-type]
     member.send = lambda outbound: send(liar.send(outbound))
     member._entered = enter
-    member._intake.receive = lambda sender, message, size_bytes: (
+    member.intake.receive = lambda sender, message, size_bytes: (
         receive(sender, message, size_bytes) if liar.accepts_message(sender, message) else None
     )
     member.admission.admit = lambda envelope, *more, **named: (

@@ -175,7 +175,7 @@ class ReplicaMetrics:
             "peer_frames_refused", "Incoming peer connections and frames refused.", ("reason",)
         )
         self.peer_pauses = self._counter(
-            "peer_reads_paused", "Pauses in reading members whose messages are refused."
+            "peer_reads_paused", "Pauses in reading members that send too much without progress."
         )
         self.peer_failures = self._counter(
             "peer_dials_failed", "Connections to peers not made or lost.", ("reason",)

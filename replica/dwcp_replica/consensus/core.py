@@ -48,7 +48,7 @@ from dwcp_replica.consensus.state.elections import KnownElections
 from dwcp_replica.consensus.state.epoch_end import EpochEnd
 from dwcp_replica.consensus.state.execution import Execution
 from dwcp_replica.consensus.state.output import Output
-from dwcp_replica.consensus.state.peers import Peers
+from dwcp_replica.consensus.state.peers import ANSWER_BYTES_PER_MS, Peers
 from dwcp_replica.consensus.state.phase import EpochPhase, Phase, Step
 from dwcp_replica.consensus.state.timers import Suspicion, Timers
 from dwcp_replica.consensus.state.view import View
@@ -194,7 +194,10 @@ class Core:
 
     def afford(self, peer: int, size_bytes: int) -> bool:
         """True if this peer may get a large answer now. The answer counts towards its allowance."""
-        return self.peers.afford(peer, size_bytes, self.now_ms)
+        if is_granted := self.peers.afford(peer, size_bytes, self.now_ms):
+            # The peer has paid for the work, unless the answer is tiny.
+            self.out.note_progress(size_bytes / ANSWER_BYTES_PER_MS)
+        return is_granted
 
     # --- the log ---------------------------------------------------------------------------------
 

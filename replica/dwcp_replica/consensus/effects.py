@@ -388,6 +388,8 @@ class Ready(Struct):
       digest), and answer with TransferBegun. The engine then writes the parts through the state
       that it was given.
     - `transferred`: the transfer is complete. Answer with Restored.
+    - `progress`: the part of this one step's message that was useful; all of it from 1 on. Charge
+      its sender for the rest (net/throttle.py).
     """
 
     persist: list[Record] = field(default_factory=list)
@@ -397,6 +399,7 @@ class Ready(Struct):
     transferred: bool = False
     events: list[Event] = field(default_factory=list)
     reads: list[ReadAnswer] = field(default_factory=list)
+    progress: float = 0.0
 
     def merge(self, later: Ready) -> None:
         """Add the effects of a later step, so that one write to disk serves both."""

@@ -4,8 +4,8 @@ In every round, each member gets a few pings, spread over half of the round. The
 statistics of the connection are read, and a probe may follow.
 
 A probe is a padded ping. It runs only on links with short round trips, because bandwidth does not
-affect the mode otherwise. It costs at most `probe_bytes` per link in PROBE_ROUNDS rounds. Members
-rate-limit pings; excess pings are counted and ignored.
+affect the mode otherwise. It costs at most `probe_bytes` per link in PROBE_ROUNDS rounds. A ping
+brings no progress, so its sender is charged for the answer (throttle.py).
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from typing import Final, Protocol
 
 from dwcp.wire.members.links import (
     NONCE_BYTES,
-    PROBE_BYTES_MAX,
     ROW_MAX,
     RTT_US_MAX,
     LinkMessage,
@@ -42,8 +41,6 @@ FIRST_ROUND_S: Final = 1.0
 PROBE_ROUNDS: Final = 3
 SILENT_ROUNDS_MAX: Final = 3
 """Measurements of a member expire if it answers no ping for this long."""
-ANSWERED_PER_S_MAX: Final = 100
-PROBED_BYTES_PER_S_MAX: Final = 2 * PROBE_BYTES_MAX
 OUTSTANDING_MAX: Final = 64
 """Pings to one member that may wait for their pong; the oldest are forgotten."""
 
@@ -96,9 +93,6 @@ class _Neighbour:
     answered: int = 0
     silent_rounds: int = 0
     probed_round: int | None = None
-    second: int = 0
-    answers: int = 0
-    padding_bytes: int = 0
 
 
 class LinkMonitor:
@@ -273,17 +267,8 @@ class LinkMonitor:
     # --- answering ------------------------------------------------------------------------------
 
     def _on_ping(self, sender: int, ping: Ping) -> None:
-        neighbour, second = self._neighbour(sender), int(time.monotonic())
-        if neighbour.second != second:
-            neighbour.second, neighbour.answers, neighbour.padding_bytes = second, 0, 0
-        neighbour.answers += 1
-        neighbour.padding_bytes += len(ping.probe)
-        over = neighbour.padding_bytes > PROBED_BYTES_PER_S_MAX
-        # Each pong costs a signature.
-        if neighbour.answers > ANSWERED_PER_S_MAX or over:
-            return self._counters.frame_refused("ping-flood")
         if ping.row:
-            neighbour.row_us = {trip.member: trip.rtt_us for trip in ping.row}
+            self._neighbour(sender).row_us = {trip.member: trip.rtt_us for trip in ping.row}
         if sender >= len(self._members()) or not self._connections.connected(sender):
             return None
         key = self._members()[sender].identity

@@ -17,7 +17,6 @@ from aiohttp import WSCloseCode, web
 from dwcp._net.frame_errors import FrameError
 from dwcp._net.frame_socket import CLOSE_S_MAX, FrameSocket
 from dwcp.wire.documents.gossip import GossipMessage, PeerFrame, decode_frame
-from dwcp.wire.documents.operations import SyncMessage
 from dwcp.wire.hello import NONCE_BYTES
 from dwcp.wire.members.links import LinkMessage
 from dwcp.wire.members.peer import MAX_FRAME_BYTES
@@ -29,6 +28,8 @@ from dwcp_replica.net.throttle import Throttle
 from dwcp_runtime.http_server import HttpServer, doubt, exempt, runner_of, serve_websocket
 
 REPORT_EVERY_S: Final = 60.0
+_PAUSE_MS_MIN: Final = 10
+"""Waking up for each frame of a flood would cost more than the frame."""
 _NOT_FOR_THE_ENGINE: Final = frozenset(get_args(GossipMessage | LinkMessage))
 
 Deliver = Callable[[int, PeerFrame, int], Awaitable[None] | None]
@@ -62,7 +63,7 @@ class PeerServer:
         self._sockets: dict[int, FrameSocket] = {}
         self._contact_s: dict[int, float] = {}
         self._reported_s: dict[str, float] = {}
-        self._throttle = Throttle()
+        self.throttle = Throttle()
         app = web.Application()
         app.router.add_get(PEER_PATH, self._accept)
         runner = runner_of(app, CLOSE_S_MAX, cancels=False)
@@ -148,28 +149,27 @@ class PeerServer:
             _log.info("peer-gone", extra={"peer": name})
 
     def _take(self, member: int, frame: bytes) -> Awaitable[None] | None:
-        self._contact_s[member] = time.monotonic()
+        """Deliver a frame, and charge for it. Its time in the engine is counted by `Intake`."""
+        account, now_ms = self._roster.account(member), time.monotonic() * 1000
+        if self.throttle.wait_ms(account, now_ms):
+            return self._take_later(member, frame)
+        self._contact_s[member] = now_ms / 1000
+        began_s = time.thread_time()
         try:
             message = decode_frame(frame)
+            if type(message) in _NOT_FOR_THE_ENGINE:
+                return self._deliver(member, message, len(frame))
         except (msgspec.DecodeError, RecursionError):
             self._counters.frame_refused("malformed")
-            return self._pause(member, len(frame))
-        waiting = self._deliver(member, message, len(frame))
-        if waiting is None and (
-            type(message) in _NOT_FOR_THE_ENGINE
-            or self._roster.is_retired(member)
-            or self._roster.is_denied(member, message)
-        ):
-            return self._pause(member, len(frame), is_sync=isinstance(message, SyncMessage))
-        return waiting
-
-    def _pause(
-        self, member: int, size_bytes: int, *, is_sync: bool = False
-    ) -> Awaitable[None] | None:
-        """Limit the frames that never reach the engine. Its intake limits the others."""
-        account = self._roster.account(member)
-        pause_s = self._throttle.pause_s(account, size_bytes, time.monotonic(), is_sync=is_sync)
-        if not pause_s:
             return None
+        finally:
+            self.throttle.charge(account, time.thread_time() - began_s, now_ms, len(frame))
+        return self._deliver(member, message, len(frame))
+
+    async def _take_later(self, member: int, frame: bytes) -> None:
         self._counters.read_paused()
-        return asyncio.sleep(pause_s)
+        account = self._roster.account(member)
+        while wait_ms := self.throttle.wait_ms(account, time.monotonic() * 1000):  # noqa: ASYNC110
+            await asyncio.sleep(max(wait_ms, _PAUSE_MS_MIN) / 1000)
+        if (pause := self._take(member, frame)) is not None:
+            await pause

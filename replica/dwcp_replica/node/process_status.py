@@ -131,7 +131,7 @@ def refresh(
     metrics.transfer_left.set(status.transfer_left)
     metrics.muted.set(status.mute is not None)
     metrics.unchecked_bytes.labels("engine").set(status.unchecked_bytes)
-    metrics.unchecked_bytes.labels("inbox").set(sum(running.engine.inbox.held_bytes.values()))
+    metrics.unchecked_bytes.labels("inbox").set(sum(running.intake.held_bytes.values()))
     metrics.unchecked_bytes.labels("documents").set(running.documents.queue.bytes)
     metrics.disk_full.set(running.engine.disk_full)
     disk = running.volume.view

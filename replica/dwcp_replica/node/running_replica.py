@@ -227,8 +227,8 @@ class RunningReplica:
         )
         self.mesh.set_peers(recovered.core.peers)
         self.mesh.enter(signer, self.record)  # marks which known peers are current members
-        parts = (self._gate, self.engine.inbox, self.store, metrics)
-        self._intake = Intake(genesis, self.record, *parts, self._leads, self.mesh.roster.account)
+        parts = (self._gate, self.engine.inbox, self.mesh.server.throttle)
+        self.intake = Intake(genesis, self.record, *parts, self._leads, self.mesh.roster.account)
         self.documents.set_waker(self.mesh.dialer)
         self.modes = ModeAgent(
             genesis,
@@ -400,7 +400,7 @@ class RunningReplica:
         """Switch all parts to the new epoch record."""
         self.record = event.certified.record
         self._directory.note_version(self.record.version)
-        self._intake.enter(self.record)
+        self.intake.enter(self.record)
         self.me = event.me
         self.settled = False
         self.engine.serve(self.record)
@@ -467,7 +467,7 @@ class RunningReplica:
         if type(message) is Forward:
             member = self.mesh.roster.members[sender]
             message = self.engine.site_time.filtered(member.identity, message)
-        return self._intake.receive(sender, message, size_bytes)
+        return self.intake.receive(sender, message, size_bytes)
 
     def _leads(self, sender: int) -> bool:
         return sender == self._peer_number(self.record.primary(self.engine.view))
@@ -531,7 +531,6 @@ class RunningReplica:
                 self._report("byzantine-evidence", member=self._name(member), kind=kind)
             case MessageRefused(sender, kind, reason):
                 metrics.messages_refused.labels(kind, reason).inc()
-                self._intake.refused(self._peer_number(sender), reason)
                 extra = {"from": self._name(sender), "kind": kind, "reason": reason}
                 _log.debug("message-refused", extra=extra)
             case EpochSealed() | EpochEntered() | Unmuted() | Retired():

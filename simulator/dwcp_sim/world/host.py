@@ -44,7 +44,6 @@ from dwcp_replica.consensus.effects import (
     Event,
     Executed,
     Input,
-    MessageRefused,
     Order,
     Outbound,
     ReadAnswer,
@@ -92,7 +91,8 @@ CLOCK_STEP_MS = 8
 
 Each tick costs as much as a message.
 """
-PAUSE_S_MIN = 0.001
+STEP_S = 0.0002
+"""The processor time of a message. A real member measures it."""
 """Virtual time has no shorter pauses."""
 BROKEN = (AssertionError, LookupError, TypeError, ValueError, AttributeError, ArithmeticError)
 """Exceptions that show an error in the code."""
@@ -279,7 +279,10 @@ class Host:
                 tick = Tick(now_ms, wall_ms, self._process.delay_ms, self._connected())
                 self._enqueue(self.core.step(tick))
             if event is not None and self.up:
-                self._enqueue(self.core.step(event))
+                ready = self.core.step(event)
+                if type(event) is Received:
+                    self._throttle.stepped(event.sender, ready, STEP_S, clock)
+                self._enqueue(ready)
             self._process.work()
             self._plan_tick()
         except BROKEN:
@@ -309,25 +312,19 @@ class Host:
             self._read(place, deque([(message, size_bytes)]))
 
     def _read(self, place: int, unread: deque[tuple[PeerMessage, int]]) -> None:
-        """Read a member's messages until the throttle asks for a pause (node/engine/intake.py)."""
+        """Read a member's messages until the throttle asks for a pause (net/server.py)."""
         while unread and self.up:
-            now_s, is_fetching = self.clock_ms / 1000, self.store.target is not None
-            pause_s = self._throttle.pause_s(place, unread[0][1], now_s, is_fetching=is_fetching)
-            if pause_s >= PAUSE_S_MIN:
+            if wait_ms := int(self._throttle.wait_ms(place, self.clock_ms)):
                 self._paused[place] = unread
-                self.world.after(int(pause_s * 1000), self._resume_reading, place, self.incarnation)
+                self.world.after(wait_ms, self._resume_reading, place, self.incarnation)
                 return
-            self._take(place, unread.popleft()[0])
+            message, size_bytes = unread.popleft()
+            self._throttle.charge(place, 0, self.clock_ms, size_bytes)
+            self.feed(Received(place, message))
 
     def _resume_reading(self, place: int, incarnation: int) -> None:
         if incarnation == self.incarnation:
-            unread = self._paused.pop(place)
-            self._take(place, unread.popleft()[0])
-            self._read(place, unread)
-
-    def _take(self, place: int, message: PeerMessage) -> None:
-        if self._throttle.admits(place, message, self.clock_ms / 1000):
-            self.feed(Received(place, message))
+            self._read(place, self._paused.pop(place))
 
     def _timing(self) -> Timing:
         return Timing(self.clock_ms, self.disk.busy_ms)
@@ -513,10 +510,6 @@ class Host:
         for event in events:
             if isinstance(event, ViewEntered):
                 self.view = event.view
-            elif isinstance(event, MessageRefused):
-                self._throttle.refused(
-                    self._place_of(event.sender), event.reason, self.clock_ms / 1000
-                )
             elif isinstance(event, CheckpointStable):
                 self._stable(event.index)
             elif isinstance(event, EpochEntered):
@@ -525,11 +518,6 @@ class Host:
                 self.observer.event(self, event)
             if isinstance(event, Retired) and self._is_removed:
                 self.retire()
-
-    def _place_of(self, member: int) -> int | None:
-        """The number of a member's connection, from its number in the record."""
-        members = self.record.members
-        return self.places.get(members[member].identity) if 0 <= member < len(members) else None
 
     def _apply(self, entry: Entry) -> None:
         index = entry.header.index

@@ -165,7 +165,7 @@ async def test_invalid_frames_are_rejected_and_oversized_or_text_frames_close_th
         await ws.send_bytes(bytes(MAX_ENVELOPE_BYTES + 1))
         await ws.receive(timeout=20)
         assert ws.close_code in CLOSED_EARLY
-    too_large = 'dwcp_refusals_total{limit="too-large",owner="other"}'
+    too_large = 'dwcp_refusals_total{limit="too-large",owner="client/client-0"}'
     assert await shared_cluster.http.metric(place, too_large) == 1
     async with _connection(shared_cluster, place, client.signer) as ws:
         await ws.send_str("text")

@@ -213,7 +213,7 @@ async def test_unfinished_requests_of_a_site_share_one_limit(
             return ws
 
         async def has_dropped(count: int) -> bool:
-            metric = 'dwcp_refusals_total{limit="too-much-memory",owner="other"}'
+            metric = 'dwcp_refusals_total{limit="too-much-memory",owner="site/paris"}'
             return await http.metric(place, metric) == count
 
         for count, path in enumerate(("connect", "docs/connect"), 1):

@@ -156,15 +156,6 @@ def test_an_unrequested_or_forged_pong_is_refused() -> None:
     assert two.seen[0].refused["pong-not-asked"] == 2, "one ping has one pong"
 
 
-def test_a_flood_of_pings_is_answered_at_a_bounded_rate(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(links.time, "monotonic", lambda: 5.0)
-    two = Two()
-    for number in range(links.ANSWERED_PER_S_MAX + 7):
-        two.watches[1].take(0, Ping(number.to_bytes(NONCE_BYTES, "big")))
-    assert len(two.wires[1].sent) == links.ANSWERED_PER_S_MAX
-    assert two.seen[1].refused == {"ping-flood": 7}
-
-
 def test_measurements_of_a_silent_or_disconnected_member_expire() -> None:
     two = Two(MeasureSettings(probe_bytes=0))
     assert two.measure().rtt_us is not None

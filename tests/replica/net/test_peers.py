@@ -191,8 +191,11 @@ def test_unknown_fields_in_the_handshake_are_ignored(pair: Pair) -> None:
 @pytest.mark.parametrize("frame", [b"\xc1", msgspec.msgpack.encode(Ping(bytes(16)))], ids=len)
 @pytest.mark.slow
 async def test_a_flood_that_never_reaches_the_engine_is_read_slowly(
-    pair: Pair, frame: bytes
+    pair: Pair, frame: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The sender shares the event loop, and the machine may be busy.
+    monkeypatch.setattr("dwcp_replica.net.throttle.SHARE", 0.001)
+    monkeypatch.setattr("dwcp_replica.net.throttle.BURST_S", 0.01)
     async with pair.listener() as listener, Dialing(pair.client) as dialer:
 
         def flood() -> int:

@@ -1,79 +1,109 @@
-"""Only a peer that sends many useless messages is throttled."""
+"""Real engines in virtual time: useful messages have no limit, and useless ones have."""
 
 from __future__ import annotations
 
-from dwcp.wire.envelope import Envelope
-from dwcp.wire.members.peer import Forward
-from dwcp_replica.net.throttle import (
-    BURST_S,
-    BYTE_S,
-    FORGER_S,
-    FORWARDED_S,
-    MESSAGE_S,
-    PAUSE_S_MAX,
-    SHARE,
-    Throttle,
+from collections.abc import Callable
+
+import pytest
+from msgspec.structs import replace
+
+from dwcp.wire.members.peer import Fetch, Forward, PeerMessage, Prepare, PrePrepare, encode_message
+from dwcp.wire.records import Protocol
+from dwcp_replica.consensus.effects import Input, Ready, Received, Submit
+from dwcp_replica.net import throttle
+from dwcp_replica.net.throttle import BURST_S, FORGERY_FACTOR, SHARE, Throttle
+from support.consensus.conversation import Conversation
+
+
+class Metered(Conversation):
+    """Each member has a throttle, whose clock moves only when a test moves it."""
+
+    def __init__(self, protocol: Protocol = "pbft", step_s: float = 0.0) -> None:
+        super().__init__(protocol=protocol, interval=10)
+        self.throttles = [Throttle() for _ in range(self.n)]
+        self.step_s, self.throttle_ms = step_s, 0.0
+        self.steps: list[tuple[int, Received, Ready]] = []
+        for me, replica in enumerate(self.replicas):
+            replica.step = self._metered(me, replica.step)
+
+    def _metered(self, me: int, step: Callable[[Input], Ready]) -> Callable[[Input], Ready]:
+        def metered(event: Input) -> Ready:
+            ready, limit = step(event), self.throttles[me]
+            if isinstance(event, Received):
+                limit.charge(event.sender, 0, self.throttle_ms, len(encode_message(event.message)))
+                limit.stepped(event.sender, ready, self.step_s, self.throttle_ms)
+                self.steps.append((me, event, ready))
+            return ready
+
+        return metered
+
+    def wait_ms(self, member: int, sender: int) -> float:
+        return self.throttles[member].wait_ms(sender, self.throttle_ms)
+
+    def first(self, kind: type) -> PeerMessage:
+        return next(event.message for _, event, _ in self.steps if type(event.message) is kind)
+
+
+@pytest.mark.parametrize("protocol", ["pbft", "raft"])
+@pytest.mark.parametrize("value_bytes", [1, 10_000])
+def test_an_infinitely_fast_machine_pauses_no_honest_member(
+    protocol: Protocol, value_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All backups forward what the leader already has, and one always votes too late."""
+    monkeypatch.setattr(throttle, "BURST_S", (2 * value_bytes + 5000) * throttle.BYTE_S)
+    talk = Metered(protocol)
+    for _ in range(50):
+        envelope = talk.envelope("k", "v" * value_bytes)
+        for member in range(4):
+            talk._act(member, Submit(envelope))
+        talk.deliver()
+        assert {talk.wait_ms(member, sender) for member in range(4) for sender in range(4)} == {0}
+    assert talk.replicas[0].status().final >= 50
+
+
+@pytest.mark.parametrize("protocol", ["pbft", "raft"])
+def test_needed_messages_are_free_however_long_they_take(protocol: Protocol) -> None:
+    talk = Metered(protocol)
+    talk.down.add(3)  # so every vote is needed
+    talk.submit(1, "first", "v")
+    talk.deliver()
+    talk.step_s = 100.0
+    for _ in range(5):
+        talk.submit(1, "k", "v")
+        talk.deliver()
+    assert {talk.wait_ms(member, sender) for member in range(3) for sender in range(3)} == {0}
+    assert talk.replicas[0].status().final >= 6
+
+
+def _mostly_old(talk: Metered) -> Forward:
+    return Forward((*talk.first(Forward).envelopes * 99, talk.envelope("new", "v")))
+
+
+def _forged(talk: Metered) -> Forward:
+    return Forward((talk.envelope("new", "v"), replace(talk.envelope("k", "v"), sig=bytes(64))))
+
+
+@pytest.mark.parametrize(
+    ("message", "factor"),
+    [
+        pytest.param(lambda talk: talk.first(Prepare), 1, id="repeated vote"),
+        pytest.param(lambda talk: talk.first(Forward), 1, id="executed request"),
+        pytest.param(_mostly_old, 1, id="one new request as a cover"),
+        pytest.param(lambda _: Fetch(0, 1), 1, id="small question"),
+        pytest.param(lambda talk: talk.first(PrePrepare), 1, id="refused"),
+        pytest.param(_forged, FORGERY_FACTOR, id="forged"),
+    ],
 )
-
-MIB = 1024 * 1024
-
-
-def test_forged_signatures_slow_their_sender_down() -> None:
-    throttle = Throttle()
-    for _ in range(1000):
-        throttle.pause_s(1, 300, 5.0)
-        throttle.refused(1, "signature", 5.0)
-    assert throttle.pause_s(1, 300, 5.0) == PAUSE_S_MAX
-    assert throttle.is_forger(1, 5.0)
-    assert not throttle.is_forger(1, 5.0 + FORGER_S)
-    assert throttle.pause_s(2, 300, 5.0) == 0, "others are read as always"
-    assert not throttle.is_forger(2, 0.0)
-    assert throttle.pause_s(1, 300, 5.0 + PAUSE_S_MAX) == 0, "and it is forgiven"
-
-
-def test_a_late_message_costs_an_honest_member_little() -> None:
-    throttle = Throttle()
-    throttle.pause_s(1, 300, 5.0)
-    throttle.refused(1, "term", 5.0)
-    assert 0 < throttle.pause_s(1, 300, 5.0) < 0.001
-    assert not throttle.is_forger(1, 5.0)
-
-
-def test_a_refused_large_message_causes_a_longer_pause() -> None:
-    throttle = Throttle()
-    throttle.pause_s(1, 8 * MIB, 5.0)
-    throttle.refused(1, "early-overflow", 5.0)
-    assert 0.2 < throttle.pause_s(1, 8 * MIB, 5.0) < 0.4
-
-
-def test_a_refused_message_from_no_connection_pauses_nobody() -> None:
-    throttle = Throttle()
-    throttle.refused(None, "signature", 5.0)
-    throttle.refused(4, "signature", 5.0)
-    assert throttle.pause_s(4, 300, 5.0) == 0
-
-
-def test_valid_messages_cannot_take_more_than_a_share_of_the_processor() -> None:
-    throttle, now_s, taken = Throttle(), 0.0, 0
-    while now_s < 100:
-        now_s += max(throttle.pause_s(1, 300, now_s), 1e-5)
-        taken += 1
-    cost_s = taken * (MESSAGE_S + 300 * BYTE_S)
-    assert cost_s < SHARE * 100 + 2 * BURST_S
-    assert throttle.pause_s(2, 300, now_s) == 0, "others are read as always"
-
-
-def test_a_busy_honest_member_is_never_slowed_down() -> None:
-    """800 messages and 4 MB a second, for a minute."""
-    throttle = Throttle()
-    pauses = {throttle.pause_s(1, 5_000, number / 800) for number in range(60 * 800)}
-    assert pauses == {0.0}
-
-
-def test_forwarded_requests_are_charged_one_by_one() -> None:
-    throttle, taken = Throttle(), 0
-    flood = Forward((Envelope(bytes(32), bytes(100), bytes(64)),) * 250)
-    while not throttle.pause_s(1, 250 * 200, 0.0):
-        assert throttle.admits(1, flood, 0.0)
-        taken += 250
-    assert taken <= BURST_S / FORWARDED_S + 250
+def test_a_flood_gets_only_its_share(
+    message: Callable[[Metered], PeerMessage], factor: int
+) -> None:
+    talk = Metered()
+    talk.submit(1, "k", "v")
+    talk.deliver()
+    talk.step_s = 0.1
+    for _ in range(100):
+        talk.throttle_ms += talk.wait_ms(2, 1)
+        talk.receive(2, 1, message(talk))
+    allowed_s = BURST_S + SHARE * talk.throttle_ms / 1000
+    assert allowed_s == pytest.approx(100 * talk.step_s * factor, rel=0.05)
+    assert talk.wait_ms(2, 3) == 0, "others are read as always"

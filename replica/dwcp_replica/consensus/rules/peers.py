@@ -111,8 +111,10 @@ def on_forward(core: Core, sender: int, message: Forward) -> None:
             if not is_valid_envelope(core, envelope):
                 core.out.refuse(sender, message, "client-signature")
                 return
-            if not pool.is_settled(envelope):
-                pool.add(envelope, core.now_ms, is_overdue=is_overdue)
+            if not pool.is_settled(envelope) and pool.add(
+                envelope, core.now_ms, is_overdue=is_overdue
+            ):
+                core.out.note_progress(1 / len(message.envelopes))
         if is_overdue:
             pool.hurry(envelope)
 

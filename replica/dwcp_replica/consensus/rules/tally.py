@@ -55,7 +55,9 @@ def count(core: Core, sender: int, message: Prepare | Commit, votes: VoteSet) ->
     double = votes.contradiction(message.member, vote)
     if double is not None:
         evidence.convict(core, double)
-    return votes.add(message.member, vote)
+    if is_new := votes.add(message.member, vote):
+        core.out.note_progress()
+    return is_new
 
 
 def check_against_final(core: Core, header: Header) -> None:

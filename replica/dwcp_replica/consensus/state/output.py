@@ -37,6 +37,7 @@ class Output:
         self._reads: list[ReadAnswer] = []
         self._transfer: tuple[int, bytes] | None = None
         self._transferred = False
+        self._progress = 0.0
 
     def enter_epoch(self, me: int) -> None:
         """Begin an epoch in which this replica has the number `me`."""
@@ -67,6 +68,13 @@ class Output:
         """Report that an invalid message was dropped. `reason` is a fixed word."""
         self._events.append(MessageRefused(sender, type(message).__name__, reason))
 
+    def note_progress(self, part: float = 1.0) -> None:
+        """Say that this part of the message was useful, even if nothing is stored or executed.
+
+        Its sender is not charged for it, so a liar must be unable to repeat it at will.
+        """
+        self._progress += part
+
     def answer_read(self, token: bytes, index: int | None) -> None:
         """Allow a read once `index` is executed. With None, the read must go through the log."""
         self._reads.append(ReadAnswer(token, index))
@@ -89,7 +97,9 @@ class Output:
             self._transferred,
             self._events,
             self._reads,
+            1.0 if self.records or self.entries else self._progress,
         )
+        self._progress = 0.0
         self.records, self.messages, self.entries = [], [], []
         self._events, self._reads = [], []
         self._transfer, self._transferred = None, False

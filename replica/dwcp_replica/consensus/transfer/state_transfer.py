@@ -201,6 +201,7 @@ def on_state_chunk(core: Core, sender: int, message: StateChunk) -> None:
         core.out.emit(SourceLied(sender, transfer.index))
         core.out.refuse(sender, message, reason)
         return fetch_missing(core)
+    core.out.note_progress()
     size_bytes = take(core.execution.state, transfer, asked, message)
     transfer.complete(sender, message)
     if transfer.count_received(size_bytes):

@@ -67,7 +67,7 @@ from dwcp_replica.documents.quotas import Quotas, share_bytes
 from dwcp_replica.documents.receipt_waiters import ReceiptWaiters
 from dwcp_replica.documents.site_quotas import SiteQuotas
 from dwcp_replica.durable import DiskFailure, ForeignDirectory
-from dwcp_replica.net.throttle import BYTE_S, CHECK_S, Throttle
+from dwcp_replica.net.throttle import BYTE_S, CHECK_S, peer_allowance
 
 TICK_S: Final = 0.1
 SAVED_AT_ONCE_MAX: Final = 4096
@@ -121,9 +121,9 @@ class MemberDocuments:
         self._sinks: dict[Link, Sink] = {}
         self.gossip = Gossip(self.store, _RANDOM.randrange, self._wake)
         self.catch_up = CatchUp(self.gossip)
-        self._throttle = Throttle()
-        self._sending = Throttle()
-        self._wasted = Throttle()
+        self._throttle = peer_allowance()
+        self._sending = peer_allowance()
+        self._wasted = peer_allowance()
         """Counts the signature checks of operations that could not be applied."""
         self._held_back: set[Link] = set()
         self._unsaved: deque[tuple[str, Operation]] = deque()
@@ -203,13 +203,14 @@ class MemberDocuments:
         """
         if member >= CLIENTS:
             return self.gossip.next_frame(member, _now_ms())
-        if _is_over_share(self._sending, member):
+        if self._sending.wait_ms(member, _now_ms()):
             self._held_back.add(member)
             return None
         began_s = time.thread_time()
         frame = self.gossip.next_frame(member, _now_ms())
-        cost_s = time.thread_time() - began_s + len(frame or b"") * BYTE_S
-        self._sending.charge(member, cost_s, time.monotonic())
+        # Twice the receiver's price, so that documents never make it read our votes late.
+        cost_s = time.thread_time() - began_s + 2 * len(frame or b"") * BYTE_S
+        self._sending.charge(member, cost_s, _now_ms())
         return frame
 
     def met(self, member: int) -> None:
@@ -353,7 +354,7 @@ class MemberDocuments:
 
         Dropping is safe: clients repeat their claims, and members their rounds.
         """
-        if _is_over_share(self._throttle, member):
+        if self._throttle.wait_ms(member, _now_ms()):
             self._metrics.gossip_dropped.inc()
             return
         began_s = time.thread_time()
@@ -361,11 +362,11 @@ class MemberDocuments:
             self._receipt_waiters.answer(member, message)
         else:
             self.gossip.receive(member, message, size_bytes, _now_ms())
-        self._throttle.charge(member, time.thread_time() - began_s, time.monotonic())
+        self._throttle.charge(member, time.thread_time() - began_s, _now_ms())
 
     def _receive_sync(self, link: Link, message: SyncMessage, size_bytes: int) -> None:
         # Forged operations cost a member nothing to send, and us a signature check each.
-        if link < CLIENTS and _is_over_share(self._wasted, link):
+        if link < CLIENTS and self._wasted.wait_ms(link, _now_ms()):
             self._metrics.gossip_dropped.inc()
             self.dropped(link, size_bytes)
             return
@@ -381,7 +382,7 @@ class MemberDocuments:
         if link < CLIENTS and len(update.applied) < len(message.operations):
             document = self.store.find(message.document)
             count = sum(not document.has(operation) for operation in message.operations)
-            self._wasted.charge(link, count * CHECK_S, time.monotonic())
+            self._wasted.charge(link, count * CHECK_S, _now_ms())
 
     def _fitting(
         self, document: str, operations: Sequence[Operation], link: Link = CLIENTS
@@ -522,10 +523,6 @@ class MemberDocuments:
     def _wake(self, link: Link) -> None:
         if link in self._sinks:
             self._sinks[link].wake()
-
-
-def _is_over_share(throttle: Throttle, member: Link) -> bool:
-    return throttle.charge(member, 0.0, time.monotonic()) > 0
 
 
 def _done(future: asyncio.Future[None]) -> None:

@@ -388,8 +388,11 @@ class Engine:
 
     def _step_some(self) -> None:
         self._tick()
-        for event in self.inbox.take(STEPS_AT_ONCE_MAX):
-            self._merge(self._core.step(event))
+        for event, then in self.inbox.take(STEPS_AT_ONCE_MAX):
+            began_s = time.thread_time()
+            self._merge(ready := self._core.step(event))
+            if then is not None:
+                then(ready, time.thread_time() - began_s)
         self._status = None
         deadline_ms = self._core.deadline_ms()
         due_s = TICK_S_MAX if deadline_ms is None else deadline_ms / 1000 - self._core_s

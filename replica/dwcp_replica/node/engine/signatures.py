@@ -8,7 +8,7 @@ core still verifies each one, so correctness never depends on this module.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, OrderedDict, deque
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor
 from dataclasses import dataclass
@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.limits import FairQueue
 from dwcp.wire.envelope import Envelope, decode_batch, envelope_signing_bytes
 from dwcp.wire.members.peer import (
     AnyElection,
@@ -226,17 +227,18 @@ class SignatureGate:
     def __init__(self, verifier: Ed25519Verifier, threads: Executor) -> None:
         self._verifier = verifier
         self._threads = threads
-        self._queues: OrderedDict[int, deque[_Waiting]] = OrderedDict()
-        self._checking: Counter[int] = Counter()
+        self._queue: FairQueue[int, _Waiting] = FairQueue()
+        self._counts: Counter[int] = Counter()
+        """The messages of each sender that are in the queue, or being checked."""
         self._wake = asyncio.Event()
 
     def __len__(self) -> int:
         """The number of waiting messages."""
-        return sum(map(len, self._queues.values())) + self._checking.total()
+        return self._counts.total()
 
     def waiting(self, sender: int) -> int:
         """The number of waiting messages from one sender."""
-        return len(self._queues.get(sender, ())) + self._checking.get(sender, 0)
+        return self._counts[sender]
 
     def push_message(self, checks: list[Check], then: Callable[[], None], sender: int = 0) -> int:
         """Call `then` after the signatures in a peer's message have been checked.
@@ -266,7 +268,8 @@ class SignatureGate:
         return not self.waiting(sender) and len(unknown) <= INLINE_CHECKS_MAX
 
     def _wait(self, sender: int, unknown: list[Check], then: Callable[[bool], None]) -> None:
-        self._queues.setdefault(sender, deque()).append(_Waiting(sender, unknown, then))
+        self._queue.put(sender, _Waiting(sender, unknown, then))
+        self._counts[sender] += 1
         self._wake.set()
 
     async def run(self) -> None:
@@ -274,22 +277,17 @@ class SignatureGate:
         while True:
             await self._wake.wait()
             self._wake.clear()
-            while self._queues:
-                batch = self._take()
-                await self._check(batch)
-                self._checking.clear()
+            while self._queue:
+                await self._check(self._take())
 
     def _take(self) -> list[_Waiting]:
-        """Take one message from each sender in turn, until the threads have enough work."""
+        """Take messages until the threads have enough work. Senders get equally many checks."""
         batch: list[_Waiting] = []
         count = 0
-        while self._queues and (not batch or count < CHECKS_AT_ONCE_MAX):
-            sender, queue = self._queues.popitem(last=False)
-            waiting = queue.popleft()
-            if queue:
-                self._queues[sender] = queue
+        while self._queue and count < CHECKS_AT_ONCE_MAX:
+            sender, waiting = self._queue.pop()
+            self._queue.charge(sender, len(waiting.checks))
             batch.append(waiting)
-            self._checking[sender] += 1
             count += len(waiting.checks)
         return batch
 
@@ -303,8 +301,9 @@ class SignatureGate:
         )
         verdicts = [verdict for part in halves for verdict in part]
         bad = {check for check, good in zip(unknown, verdicts, strict=True) if not good}
-        for check, good in zip(unknown, verdicts, strict=True):
-            if good:
+        for check in unknown:
+            if check not in bad:
                 self._verifier.remember(*check)
         for waiting in batch:
             waiting.then(bad.isdisjoint(waiting.checks))
+            self._counts[waiting.sender] -= 1

@@ -188,7 +188,8 @@ async def test_a_members_claims_for_receipts_are_throttled(
             member.connect(peer, RecordingSink())
             for _ in range(10):
                 member.take(peer, Claim("notes", HASHES[:1] * CLAIMS_MAX), 35_000)
-        monkeypatch.undo()  # otherwise sending would exceed its share too
+        monkeypatch.undo()
+        member._sending = throttle.peer_allowance()  # or sending would exceed its share too
         answers = []
         for peer in (1, 2):
             frames = iter(partial(member.next_frame, peer), None)
@@ -212,7 +213,7 @@ async def test_a_members_downloads_are_throttled(
             1,
         ]
         await until(lambda: sinks[1].wakes and sinks[2].wakes, what="another try")
-        monkeypatch.undo()
+        member._sending = throttle.peer_allowance()
         await until(lambda: member.next_frame(1), what="the next frame")
 
 

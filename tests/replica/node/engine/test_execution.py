@@ -51,7 +51,7 @@ async def test_execution_yields_to_the_event_loop_within_an_entry(
     try:
         await replica.engine._execute([_entry(1, opening), _entry(2, *reads)])
         assert turns >= READS, "the others' turns while one entry of 50 reads was executed"
-        assert replica.engine.inbox.take(2) == [Applied(2, None)]
+        assert replica.engine.inbox.take(2) == [(Applied(2, None), None)]
     finally:
         other.cancel()
         await asyncio.wait((other,))
@@ -74,6 +74,6 @@ async def test_an_entry_runs_to_its_end_under_the_parameters_of_its_own_epoch(
         assert (store.in_entry, store.record.epoch) == (True, 0)
         await execution
         assert store.record.epoch == 1
-        assert engine.inbox.take(2) == [Applied(1, None)]
+        assert engine.inbox.take(2) == [(Applied(1, None), None)]
     finally:
         await replica.close()

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from dwcp.wire.epochs import FetchValue
 from dwcp.wire.members.peer import (
     Bodies,
     Certificate,
@@ -19,7 +17,7 @@ from dwcp.wire.members.peer import (
     Status,
 )
 from dwcp_replica.consensus.effects import Received, Saved
-from dwcp_replica.node.engine.inbox import TURN_MAX, Inbox
+from dwcp_replica.node.engine.inbox import Inbox
 from support.replica.stalled import count_accepted, stalled_replica
 
 STATUS = Status(0, 1, active=True, last=0, prepared=0, final=0, stable=0)
@@ -40,21 +38,15 @@ async def test_a_members_backlog_is_limited_in_bytes(tmp_path: Path) -> None:
 
 
 def test_a_flood_delays_nobody_else() -> None:
-    """The engine takes a few events from each member in turn, however many are waiting."""
+    """The engine takes an event from each member in turn, however many are waiting."""
     inbox = Inbox()
     for sender, count in ((1, 1000), (2, 3)):
         for _ in range(count):
-            inbox.hold(sender, 100)
-            inbox.put(Received(sender, STATUS), (sender, 100))
+            inbox.put(Received(sender, STATUS), sender)
     inbox.put(Saved(1))
-    events = inbox.take(128)
-    assert events[0] == Saved(1)
-    assert events[-3:] == [Received(2, STATUS)] * 3
-    assert len(events) == 1 + TURN_MAX + 3
-    assert inbox.held_bytes == {1: (1000 - TURN_MAX) * 100, 2: 0}
-    while inbox:
-        inbox.take(128)
-    assert inbox.held_bytes == {1: 0, 2: 0}
+    events = [event for event, _ in inbox.take(7)]
+    assert Saved(1) in events
+    assert events.count(Received(2, STATUS)) == 3
 
 
 @pytest.mark.slow
@@ -77,7 +69,7 @@ async def test_a_flood_of_forged_signatures_delays_only_its_sender(tmp_path: Pat
         assert await count_accepted(replica, 1, junk, 10) == 10  # nobody asked for these
         await count_accepted(replica, 2, STATUS, 1)
         for _ in range(2000):
-            queues = replica.engine.inbox._queues.values()
+            queues = replica.engine.inbox._queue.lines.values()
             events = [event for queue in queues for event, _ in queue]
             if any(isinstance(e, Received) and e.sender == 2 for e in events):
                 break
@@ -87,19 +79,6 @@ async def test_a_flood_of_forged_signatures_delays_only_its_sender(tmp_path: Pat
     finally:
         gate.cancel()
         await asyncio.wait((gate,))
-        await replica.close()
-
-
-@pytest.mark.slow
-async def test_requests_for_the_next_epoch_record_are_rate_limited(tmp_path: Path) -> None:
-    replica = stalled_replica(tmp_path / "m-0")
-    try:
-        began_s = time.monotonic()
-        for sender in (1, 2):
-            await count_accepted(replica, sender, FetchValue(0, bytes(32)), 200)
-        passed = len(replica.engine.inbox)
-        assert 2 <= passed <= 2 + 10 * (time.monotonic() - began_s)
-    finally:
         await replica.close()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
@@ -13,8 +14,7 @@ import pytest
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.envelope import Batch, Envelope, batch_digest, envelope_signing_bytes
 from dwcp.wire.members.peer import Commit, Entry, Forward, Header, Prepare, PrePrepare, Status
-from dwcp_replica.api.metrics import ReplicaMetrics
-from dwcp_replica.consensus.effects import Received, Tick
+from dwcp_replica.consensus.effects import Ready, Received, Tick
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.net import throttle
 from dwcp_replica.node.engine.inbox import Inbox
@@ -25,8 +25,8 @@ from dwcp_replica.node.engine.signatures import (
     SignatureFinder,
     SignatureGate,
 )
-from dwcp_replica.store import Store
 from support.replica.stalled import CLIENT, GENESIS, SIGNERS
+from support.replica.wait import until
 
 FINDER = SignatureFinder(GENESIS, GENESIS)
 
@@ -175,23 +175,22 @@ def test_signatures_of_unknown_keys_are_not_checked() -> None:
     assert FINDER.message(Prepare(header, 9, bytes(64))) == []
 
 
-@pytest.mark.parametrize(("sender", "is_paused"), [(0, False), (2, True)])
-async def test_signature_checks_count_towards_the_share_of_all_but_the_leader(
-    monkeypatch: pytest.MonkeyPatch, sender: int, *, is_paused: bool
+@pytest.mark.parametrize(
+    ("sender", "progress", "is_paused"), [(0, 0, False), (2, 0, True), (2, 1, False)]
+)
+async def test_useless_signature_checks_count_towards_the_share_of_all_but_the_leader(
+    monkeypatch: pytest.MonkeyPatch, sender: int, progress: int, *, is_paused: bool
 ) -> None:
-    monkeypatch.setattr(throttle, "BURST_S", 0.005)  # enough for the bytes, but not for the checks
-    monkeypatch.setattr(throttle, "SHARE", 1e-9)
-    monkeypatch.setattr(throttle, "PAUSE_S_MAX", 0.001)
-    message = _pre_prepare(200)
-    size_bytes = len(message.entry.body)
+    monkeypatch.setattr("dwcp_replica.node.engine.intake.CHECK_S", 1.0)
+    message, inbox, limit = _pre_prepare(20), Inbox(), throttle.Throttle()
     async with _gate(Ed25519Verifier()) as gate:
-        parts = gate, Inbox(), Store(GENESIS), ReplicaMetrics()
-        intake = Intake(GENESIS, GENESIS, *parts, leads=lambda member: member == 0)
-        assert intake.receive(sender, message, size_bytes) is None
-        pause = intake.receive(sender, message, size_bytes)
-        assert (pause is not None) == is_paused
-        if pause is not None:
-            await pause
+        intake = Intake(GENESIS, GENESIS, gate, inbox, limit, leads=lambda member: member == 0)
+        assert intake.receive(sender, message, len(message.entry.body)) is None
+        await until(lambda: inbox, what="the checks")
+    ((_, stepped),) = inbox.take(2)
+    stepped(Ready(progress=progress), 0.0)
+    assert bool(limit.wait_ms(sender, time.monotonic() * 1000)) == is_paused
+    assert intake.held_bytes.total() == 0
 
 
 def test_a_flood_of_a_members_own_requests_costs_no_signature_checks() -> None:
