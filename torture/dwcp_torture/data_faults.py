@@ -1,8 +1,9 @@
-"""Faults that act on a local cluster's data: too much history, too many keys, and a restore."""
+"""Faults in a local cluster's data: too much history, too many keys, a burst, a restore."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -25,11 +26,13 @@ from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.layout import Layout, open_layout, prepare
 from dwcp_operator.resource.cluster import BackupSource, Bootstrap
 from dwcp_torture.documents import edit_counts, lost_edits
+from dwcp_torture.links import Links
 from dwcp_torture.load import LEDGER_PREFIX
 from dwcp_torture.schedule import TortureError
 
 PREFIX: Final = "torture-large/"
 VALUE_BYTES: Final = 250_000
+BURST_PUTS, BURST_VALUE_BYTES = 8, 1_000_000
 STEP_S_MAX: Final = 90
 _FAILURES: Final = (errors.DWCPError, LocalError, BackupError, NotTakenError, TimeoutError)
 
@@ -70,6 +73,24 @@ async def fill_store(layout: Layout, _name: str, dice: Random) -> None:
         async with asyncio.timeout(STEP_S_MAX):
             while not await _is_written(client, PREFIX, b""):  # noqa: ASYNC110 - others free the room
                 await asyncio.sleep(0.1)
+
+
+async def burst_on_narrow_links(layout: Layout, links: Links, _name: str, dice: Random) -> None:
+    """Put more at once than the links carry in a timeout. It must not be sent again and again."""
+    values = [dice.randbytes(BURST_VALUE_BYTES) for _ in range(BURST_PUTS)]
+    needed_bytes = sum(map(len, values)) * (len(open_layout(layout.root)[1].members) - 1)
+    async with _client(layout, "putting large values over narrow links") as client:
+        links.rate_bps, links.carried_bytes = dice.uniform(5e6, 10e6), 0
+        try:
+            await asyncio.gather(*(client.put(PREFIX, value) for value in values))
+            await client.delete(PREFIX)
+        finally:
+            links.rate_bps = math.inf
+    # The other clients keep working, and a member may still be catching up.
+    if links.carried_bytes > 3 * needed_bytes:
+        raise TortureError(
+            f"narrow links carried {links.carried_bytes:,} bytes for {needed_bytes:,}"
+        )
 
 
 async def _is_written(client: Client, key: str, value: bytes) -> bool:

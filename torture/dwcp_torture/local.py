@@ -69,12 +69,14 @@ class LocalCluster:
 
     def faults(self) -> Sequence[Fault]:
         """The faults that can be injected here."""
+        burst = partial(data_faults.burst_on_narrow_links, self._layout, self._links)
         always = [
             Fault("killed", 4, Scope.MEMBER, self._kill, ends_process=True),
             Fault("frozen", 4, Scope.MEMBER, self._freeze),
             Fault("flickering", 3, Scope.MEMBER, self._flicker),
             Fault("slow links", 3, Scope.MEMBER, self._slow_links),
             Fault("cut links", 3, Scope.MEMBER, self._cut_links),
+            Fault("narrow links", 2, Scope.ALL, burst),
             Fault("full disk", 3, Scope.MEMBER, self._fill_disk),
             Fault("clock jumped", 2, Scope.MEMBER, self._jump_clock),
             Fault("all clocks jumped", 2, Scope.NOBODY, self._jump_clock),

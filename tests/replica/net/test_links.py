@@ -14,6 +14,7 @@ from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.documents.gossip import decode_frame
 from dwcp.wire.members.links import (
     NONCE_BYTES,
+    PROBE_BYTES_MAX,
     Ping,
     Pong,
     encode_link_message,
@@ -170,7 +171,7 @@ def test_measurements_of_a_silent_or_disconnected_member_expire() -> None:
 
 
 def test_a_probe_larger_than_the_bound_is_malformed() -> None:
-    frame = encode_link_message(Ping(bytes(NONCE_BYTES), bytes(links.PROBE_BYTES_MAX + 1)))
+    frame = encode_link_message(Ping(bytes(NONCE_BYTES), bytes(PROBE_BYTES_MAX + 1)))
     with pytest.raises(msgspec.DecodeError, match="length <= 4194304"):
         decode_frame(frame)
 
