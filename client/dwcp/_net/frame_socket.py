@@ -71,7 +71,8 @@ class FrameSocket(asyncio.Protocol):
         self._held_bytes = self._silent_heartbeats = 0
         self._pings: Allowance[None] = Allowance(per_s=10, burst=100)
         self._hello_timeout: asyncio.Timeout | None = None
-        self._error: Exception | None = None
+        self.error: Exception | None = None
+        """Why this side dropped the connection."""
         self._is_closing = self._is_paused = False
         self._lost: asyncio.Future[None] = self._loop.create_future()
         self._writable = asyncio.Event()
@@ -124,7 +125,7 @@ class FrameSocket(asyncio.Protocol):
 
     def abort(self, error: Exception | None = None) -> None:
         """Drop the connection. `serve` then raises `error`, or returns."""
-        self._is_closing, self._error = True, self._error or error
+        self._is_closing, self.error = True, self.error or error
         abort_transport(self.transport)
 
     def _heartbeat(self) -> None:
@@ -198,8 +199,8 @@ class FrameSocket(asyncio.Protocol):
                 self.abort(FrameError("ping-flood"))
             elif kind is WSMsgType.PING and self._writable.is_set():
                 self._send(data, WSMsgType.PONG)
-        if self._error is not None:
-            raise self._error
+        if self.error is not None:
+            raise self.error
         return None
 
     def _hold(self, more_bytes: int) -> None:

@@ -128,6 +128,10 @@ class ClientSockets:
             too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG
             self._metrics.refused(TOO_LARGE[0] if too_large else error.reason, client)
             await socket.close(error.code, error.reason)
+        except asyncio.CancelledError:  # aiohttp ends the handler of a dropped connection
+            if isinstance(socket.error, FrameError):
+                self._metrics.refused(socket.error.reason, client)
+            raise
         finally:
             self._sockets.discard(socket)
 
