@@ -6,15 +6,13 @@ Figures about the cluster are those on which f+1 reports agree, so that liars ca
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 from msgspec import Struct, structs
 
-from dwcp.wire.members.admin_orders import agreed_index
-from dwcp.wire.quorum import liars, quorum
+from dwcp.wire.quorum import agreed_highest, agreed_values, liars, quorum
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.status import DiskView, LeaderChangeReason, StatusView, StoreView, agreed_store
 
@@ -32,8 +30,6 @@ _SUSPICIONS: Final = {
     "old-epoch": "it is in an earlier epoch",
 }
 """The suspicions that mean that a member's votes do not arrive, whatever it says itself."""
-
-_Value = TypeVar("_Value", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,36 +137,30 @@ def overview(record: EpochRecord, observations: Mapping[str, Observation]) -> Ov
 
 def agree(record: EpochRecord, reports: Sequence[StatusView]) -> Agreed:
     """Find the values on which f+1 of these reports agree."""
-    n = len(record.members)
-    needed = liars(n, record.trust) + 1  # then at least one of the reports is honest
+    f = liars(len(record.members), record.trust)
     reports = [r for r in reports if r.epoch is not None]
-    if len(reports) < needed:
+    if len(reports) <= f:
         return Agreed()
     # The newest counts, not the most frequent: a liar could side with a member that lags.
     terms = ((r.epoch, r.view or 0, r.primary or "") for r in reports if r.active)
-    newest: tuple[Any, ...] = max(_reported(terms, needed), default=(None, None, None))
+    newest: tuple[Any, ...] = max(agreed_values(terms, f), default=(None, None, None))
     epoch, term, leader = newest
-    modes = _reported(((r.epoch, r.mode) for r in reports), needed)
+    modes = agreed_values(((r.epoch, r.mode) for r in reports), f)
     commit_ms = next((r.modes.commit_ms for r in reports if r.name == leader and r.modes), None)
-    rtts = sorted(r.modes.network.rtt_us or 0 for r in reports if r.modes is not None)
+    rtts = (r.modes.network.rtt_us or 0 for r in reports if r.modes is not None)
     accused = (name for r in reports for name in {one.member for one in r.evidence})
     return Agreed(
-        epoch=epoch or max(_reported((r.epoch or 0 for r in reports), needed), default=None),
+        epoch=epoch or max(agreed_values((r.epoch or 0 for r in reports), f), default=None),
         term=term,
         leader=leader,
         mode=max(modes)[1] if modes else None,
-        revision=agreed_index([r.revision for r in reports], n, record.trust),
-        final_index=agreed_index([r.final_index for r in reports], n, record.trust),
+        revision=agreed_highest([r.revision for r in reports], f, 0),
+        final_index=agreed_highest([r.final_index for r in reports], f, 0),
         commit_ms=commit_ms if _is_plausible(commit_ms) else None,
-        rtt_us=rtts[-needed] if len(rtts) >= needed and rtts[-needed] > 0 else None,
-        convicted=tuple(sorted(_reported(accused, needed))),
-        store=agreed_store((r.store for r in reports), needed),
+        rtt_us=max(0, agreed_highest(rtts, f, 0)) or None,
+        convicted=tuple(sorted(agreed_values(accused, f))),
+        store=agreed_store((r.store for r in reports), f),
     )
-
-
-def _reported(values: Iterable[_Value], needed: int) -> list[_Value]:
-    """The values that enough members reported."""
-    return [value for value, count in Counter(values).items() if count >= needed]
 
 
 def _is_plausible(measured: float | None) -> bool:
@@ -181,9 +171,9 @@ def _suspected(record: EpochRecord, reports: Sequence[StatusView]) -> dict[str, 
     """The members whose votes the others do not get, and why."""
     n = len(record.members)
     # More than may fail: liars accuse honest members, and a member that is cut off accuses all.
-    needed = n - quorum(n, record.trust) + 1
+    f = n - quorum(n, record.trust)
     claims = (claim for r in reports for claim in {(p.name, p.suspicion) for p in r.peers})
-    return {name: _SUSPICIONS[why] for name, why in _reported(claims, needed) if why in _SUSPICIONS}
+    return {name: _SUSPICIONS[why] for name, why in agreed_values(claims, f) if why in _SUSPICIONS}
 
 
 def _row(member: Member, observed: Observation, agreed: Agreed, suspicion: str | None) -> MemberRow:

@@ -78,6 +78,7 @@ from dwcp.wire.query import (
     query_signing_bytes,
     results_hash,
 )
+from dwcp.wire.quorum import agreed_highest
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, digest
 
@@ -479,7 +480,7 @@ class Reads:
         asked.accepted = best
         del self._asked[asked.request]
         # f+1 members, including an honest one, had executed at least this far
-        index = sorted((reply.index for reply in best), reverse=True)[self._checker.f]
+        index = agreed_highest((reply.index for reply in best), self._checker.f, 0)
         self._share_out(asked, index, results)
         self._answered.append(asked)
         if not asked.fast and not asked.others:

@@ -53,7 +53,7 @@ from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.operations import Dropped, EnvelopeFailure, Failure, Result
 from dwcp.wire.query import QueryReply, query_reply_signing_bytes
-from dwcp.wire.quorum import liars, quorum
+from dwcp.wire.quorum import agreed_highest, liars, quorum
 from dwcp.wire.records import EpochRecord, Member, scope_of
 from dwcp.wire.shared_replies import SharedReply, shared_signing_bytes
 from dwcp.wire.signing import Scope, Verifier
@@ -390,9 +390,8 @@ class Collector:
     @property
     def busy_ms(self) -> int | None:
         """How long to back off when f+1 members are busy: the (f+1)-th longest time they ask."""
-        asked_ms = sorted(self._checker.counted(self._busy).values(), reverse=True)
         # At least one honest member asked for this long, so liars cannot stretch the pause.
-        return asked_ms[self._checker.f] if len(asked_ms) > self._checker.f else None
+        return agreed_highest(self._checker.counted(self._busy).values(), self._checker.f, None)
 
     @property
     def busy(self) -> frozenset[int]:

@@ -88,6 +88,7 @@ from dwcp.wire.operations import (
     reads_only,
 )
 from dwcp.wire.query import QueryReply
+from dwcp.wire.quorum import agreed_highest
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, Verifier
 
@@ -156,7 +157,7 @@ class SessionCore:
         checker = self.checker
         seen = [self._views.get(member, (0, 1)) for member in checker.current]
         # The (f+1)-th highest view: f liars could name any view to attract our requests.
-        epoch, view = sorted(seen, reverse=True)[checker.f]
+        epoch, view = agreed_highest(seen, checker.f, (0, 1))
         return max(view, 1) if epoch == checker.records.current.epoch else 1
 
     @property
@@ -179,8 +180,8 @@ class SessionCore:
 
         An honest member has reached it, and f liars cannot hold it back.
         """
-        named = sorted((self._stamps_ms.get(one, 0) for one in self.checker.current), reverse=True)
-        return named[self.checker.f]
+        named = (self._stamps_ms.get(one, 0) for one in self.checker.current)
+        return agreed_highest(named, self.checker.f, 0)
 
     @property
     def needed(self) -> int:

@@ -50,6 +50,7 @@ from msgspec import Struct, field
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Busy, Rejected
+from dwcp.wire.quorum import agreed_highest
 from dwcp.wire.signing import SIGNATURE_BYTES
 from dwcp.wire.watch import (
     LAST,
@@ -478,7 +479,7 @@ class WatchCore:
                 return
             # The (f+1)-th highest claim: a liar could hide events by claiming that nothing happened
             # far into the future.
-            quiet = sorted((c.quiet for c in claims), reverse=True)[self._needed - 1]
+            quiet = agreed_highest((c.quiet for c in claims), self._needed - 1, 0)
             if quiet > watch.delivered:
                 watch.delivered = quiet
                 self._settle(watch, quiet, None)
@@ -536,9 +537,9 @@ class WatchCore:
     def _check_compacted(self, watch: _Watch) -> None:
         """Cancel a watch if f+1 members report that its position is compacted."""
         honest = (c for m, c in watch.claims.items() if m not in self._ignored)
-        compactions = sorted((c.compact_revision for c in honest), reverse=True)
+        compactions = [c.compact_revision for c in honest]
         # The (f+1)-th highest: f liars alone must not be able to cancel a watch.
-        compact_revision = compactions[self._needed - 1]
+        compact_revision = agreed_highest(compactions, self._needed - 1, 0)
         if compact_revision <= watch.delivered + 1:
             watch.compaction_ticks = 0
             return

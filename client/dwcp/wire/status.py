@@ -7,11 +7,12 @@ replica without a genesis knows only a few of them.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct, structs
 
 from dwcp.wire.envelope import WallTime
+from dwcp.wire.quorum import agreed_highest
 from dwcp.wire.records import Mode, Protocol
 from dwcp.wire.signing import Count
 
@@ -161,15 +162,14 @@ class StoreView(Struct, frozen=True, rename="camel"):
     corrupt: bool = False
 
 
-def agreed_store(reported: Iterable[StoreView | None], needed: int) -> StoreView | None:
-    """The `needed`-th highest value of each field, or None if there are fewer reports.
+def agreed_store(reported: Iterable[StoreView | None], f: int) -> StoreView | None:
+    """The (f+1)-th highest value of each field, or None if there are fewer reports.
 
-    With `needed` = f+1, liars cannot make a store look fuller than an honest member finds it.
+    Liars cannot make a store look fuller than an honest member finds it.
     """
     rows = [structs.astuple(store) for store in reported if store is not None]
-    if len(rows) < needed:
-        return None
-    return StoreView(*(sorted(column)[-needed] for column in zip(*rows, strict=True)))
+    fields: list[Any] = [agreed_highest(column, f, 0) for column in zip(*rows, strict=True)]
+    return StoreView(*fields) if len(rows) > f else None
 
 
 class DiskView(Struct, frozen=True, rename="camel"):

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Hashable, Iterable, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TypeVar
 
+from dwcp.wire.quorum import agreed_highest, agreed_values
 from dwcp.wire.status import StoreView, agreed_store
 from dwcp_operator.plan.observation import Membership, Observed, Report, SwitchSeen
 from dwcp_operator.plan.quorum import faulty_max, quorum
-
-T = TypeVar("T", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,45 +47,30 @@ def agreement(reports: Mapping[str, Report], n: int) -> Agreement:
     """The values on which f+1 of these reports agree, in a cluster of n members."""
     # Up to f members can sign the same lie. Believing fewer than f+1 would let them get an honest
     # member replaced.
-    enough = faulty_max(n) + 1
+    f = faulty_max(n)
     active = [r for r in reports.values() if r.active]
-    epochs = _agreed_by((r.epoch for r in reports.values()), enough)
-    views = _agreed_by(((r.epoch, r.view, r.primary) for r in active), enough)
-    modes = _agreed_by((r.mode for r in active), enough)
-    finals = sorted((r.final_index for r in reports.values()), reverse=True)
+    epochs = agreed_values((r.epoch for r in reports.values()), f)
+    views = agreed_values(((r.epoch, r.view, r.primary) for r in active), f)
+    modes = agreed_values((r.mode for r in active), f)
     newest = max(views, default=None)
-    proven, claimed = _evidence(reports, enough)
+    proven, claimed = _evidence(reports, f)
     epoch = max(epochs, default=None)
     reasons = (r.epoch_reason for r in reports.values() if r.epoch == epoch and r.epoch_reason)
+    suspicions = (one for by, r in reports.items() for one in r.suspects.items() if one[0] != by)
+    switches = agreed_values((r.switch for r in reports.values() if r.switch is not None), f)
     return Agreement(
         epoch=epoch,
-        epoch_reason=min(_agreed_by(reasons, enough), default=None),
+        epoch_reason=min(agreed_values(reasons, f), default=None),
         view=newest[1] if newest else None,
         primary=newest[2] if newest else None,
         mode=max(modes, default=None),
-        final_index=finals[enough - 1] if len(finals) >= enough else 0,
-        faulty={**_state_mismatches(reports, enough), **proven},
+        final_index=agreed_highest((r.final_index for r in reports.values()), f, 0),
+        faulty={**_state_mismatches(reports, f), **proven},
         claimed=claimed,
-        suspected=dict(
-            sorted(
-                _agreed_by(
-                    (
-                        (member, why)
-                        for name, report in reports.items()
-                        for member, why in report.suspects.items()
-                        if member != name
-                    ),
-                    enough,
-                )
-            )
-        ),
-        switch=max(
-            _agreed_by((r.switch for r in reports.values() if r.switch is not None), enough),
-            key=lambda switch: switch.index,
-            default=None,
-        ),
+        suspected=dict(sorted(agreed_values(suspicions, f))),
+        switch=max(switches, key=lambda switch: switch.index, default=None),
         round_trip_us=_median((r.round_trip_us for r in reports.values()), quorum(n)),
-        store=agreed_store((r.store for r in reports.values()), enough),
+        store=agreed_store((r.store for r in reports.values()), f),
     )
 
 
@@ -103,11 +86,7 @@ def _median(values: Iterable[int | None], needed: int) -> int | None:
     return known[(len(known) - 1) // 2] if len(known) >= needed else None
 
 
-def _agreed_by(values: Iterable[T], enough: int) -> list[T]:
-    return [value for value, count in Counter(values).items() if count >= enough]
-
-
-def _evidence(reports: Mapping[str, Report], enough: int) -> tuple[dict[str, str], tuple[str, ...]]:
+def _evidence(reports: Mapping[str, Report], f: int) -> tuple[dict[str, str], tuple[str, ...]]:
     """Describe the evidence: proven if f+1 other members report it, or else only claimed."""
     witnesses: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     place: dict[tuple[str, str], str] = {}
@@ -122,21 +101,21 @@ def _evidence(reports: Mapping[str, Report], enough: int) -> tuple[dict[str, str
     for key, names in sorted(witnesses.items()):
         member, kind = key
         sentence = f"{member}: {kind} ({place[key]}), shown by {', '.join(names)}"
-        if len(names) >= enough:
+        if len(names) > f:
             proven[member] = sentence
         elif names:
             claimed.append(sentence)
     return proven, tuple(claimed)
 
 
-def _state_mismatches(reports: Mapping[str, Report], enough: int) -> dict[str, str]:
+def _state_mismatches(reports: Mapping[str, Report], f: int) -> dict[str, str]:
     """Members whose signed state digest differs from f+1 others' at the same checkpoint."""
     states = {
         name: (r.stable_checkpoint, r.stable_state)
         for name, r in reports.items()
         if r.stable_checkpoint > 0 and r.stable_state  # a new epoch has no digest at first
     }
-    agreed = dict(_agreed_by(states.values(), enough))
+    agreed = dict(agreed_values(states.values(), f))
     return {
         name: f"{name}: state-mismatch (checkpoint {index}): its digest is not that of f+1 members"
         for name, (index, state) in sorted(states.items())

@@ -14,7 +14,7 @@ import msgspec
 from dwcp._net.http import open_session
 from dwcp._net.member_client import ask_statuses, clients_of
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.quorum import faults
+from dwcp.wire.quorum import agreed_values, faults
 from dwcp.wire.records import EpochRecord, Protocol
 from dwcp.wire.status import NetworkView, PeerView, StatusView
 from dwcp_replica.consensus.modes.predict import Costs, fitted_costs, ranking, work_per_round
@@ -77,10 +77,10 @@ def predictions(record: EpochRecord, reports: dict[str, StatusView]) -> list[dic
         return []
     names = [member.name for member in record.members]
     unit_ms, current, measured_ms = 0.0, None, None
+    # Any member can call itself the leader.
+    leaders = agreed_values((status.primary for status in reports.values()), faults(len(names)))
     for status in reports.values():
-        # Any member can call itself the leader.
-        followers = sum(other.primary == status.name for other in reports.values())
-        leads = status.name == status.primary and followers > faults(len(names))
+        leads = status.name == status.primary and status.name in leaders
         commit_ms = status.modes.commit_ms if status.modes else None
         if leads and commit_ms is not None and 0 <= commit_ms <= MEASURED_MS_MAX:
             current, measured_ms = (status.protocol, status.name), commit_ms

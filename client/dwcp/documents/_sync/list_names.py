@@ -26,6 +26,7 @@ from dwcp.wire.codes import Code
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.documents.listing import NAMES_MAX, ListQuery, NamesPage
+from dwcp.wire.quorum import agreed_values
 from dwcp.wire.records import Member
 
 TOKEN_MS: Final = 300_000
@@ -46,7 +47,7 @@ def merge(pages: Sequence[Names], limit: int, f: int, quorum: int) -> DocumentLi
     """
     if len(pages) < quorum:
         # Documents work without a quorum. One of f+1 equal pages is an honest member's.
-        equal = [page for page, count in Counter(pages).items() if count > f]
+        equal = agreed_values(pages, f)
         if not equal:
             return None
         pages = [max(equal, key=len)] * (f + 1)
@@ -54,8 +55,8 @@ def merge(pages: Sequence[Names], limit: int, f: int, quorum: int) -> DocumentLi
     # fill its page with invented names, and the listing would never advance.
     ends = sorted(page[limit - 1] for page in pages if len(page) > limit)
     end = ends[f] if len(ends) > f else None
-    counts = Counter(name for page in pages for name in page)
-    names = sorted(n for n, count in counts.items() if count > f and (end is None or n <= end))
+    agreed = agreed_values((name for page in pages for name in page), f)
+    names = sorted(name for name in agreed if end is None or name <= end)
     if len(names) > limit:
         end = names[limit - 1]
     return DocumentList(tuple(names[:limit]), more=end is not None, after=end or "")

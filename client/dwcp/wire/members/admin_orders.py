@@ -12,7 +12,6 @@ import msgspec
 
 from dwcp.wire.epoch_chain import Invitation, RecordChain, sign_anchor
 from dwcp.wire.members.switch import AdminSwitch, ClientsOrder, SettingsOrder
-from dwcp.wire.quorum import liars
 from dwcp.wire.records import (
     AdminChange,
     ClientIdentity,
@@ -100,14 +99,3 @@ def invitation(genesis: SignedGenesis, chain: RecordChain, admin: Signer) -> Inv
     """Build the invitation for a new replica, with the admin's anchor of the current record."""
     anchor = sign_anchor(chain.genesis, chain.current, admin)
     return Invitation(genesis, tuple(chain.certified), anchor)
-
-
-def agreed_index(reported: Sequence[int], n: int, trust: str) -> int:
-    """The (f+1)-th highest reported index, which at least one honest member has reached.
-
-    Returns 0 if f members or fewer have reported.
-    """
-    assert trust in ("Byzantine", "Crash"), trust
-    f = liars(n, "Byzantine") if trust == "Byzantine" else 0
-    descending = sorted(reported, reverse=True)
-    return descending[f] if len(descending) > f else 0
