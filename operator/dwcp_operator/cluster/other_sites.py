@@ -14,6 +14,7 @@ import msgspec
 
 from dwcp._net.ask import as_answered
 from dwcp._net.member_client import MemberError, ask_all, contained
+from dwcp._net.resolve import resolve
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.members.notices import read_notice
@@ -87,8 +88,7 @@ class OtherSites:
                 what = f"peer port at {member.peer}"
                 with contained(what):
                     async with asyncio.timeout(probe.timeout_s):
-                        _, writer = await asyncio.open_connection(*split_address(member.peer))
-                    writer.close()
+                        await _connect(member.peer)
             except MemberError:
                 return f"cannot be reached on its {what}: open it in the firewall"
             return None
@@ -119,6 +119,14 @@ class OtherSites:
             if answers:
                 return next(iter(answers.values()))
         raise MemberError("no member has sent the records that the other sites have named")
+
+
+async def _connect(address: str) -> None:
+    """Raises OSError. A name server that hangs must not hold the event loop's few threads."""
+    for host, port in await resolve(*split_address(address)):
+        with suppress(OSError):
+            return (await asyncio.open_connection(host, port))[1].close()
+    raise ConnectionError(address)
 
 
 async def _first_notice(site: Site, probes: Iterable[Probe]) -> Heard:

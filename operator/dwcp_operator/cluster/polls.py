@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
-from collections.abc import Callable, Coroutine, Hashable, Mapping
-from typing import Any, Final, Generic, TypeVar
+from collections.abc import Awaitable, Callable, Hashable, Mapping
+from typing import Final, Generic, TypeVar
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
@@ -14,6 +15,8 @@ PATIENCE_S: Final = 0.2
 FIRST_PATIENCE_S: Final = 3.0
 """For the first call, which is the only one of a command such as `dwcp status`."""
 
+_log = logging.getLogger(__name__)
+
 
 class Polls(Generic[K, V]):
     """At most one running question for each key, and its latest answer."""
@@ -21,33 +24,33 @@ class Polls(Generic[K, V]):
     def __init__(self, every_s: float, first_patience_s: float = FIRST_PATIENCE_S) -> None:
         self._every_s = every_s
         self._patience_s = first_patience_s
-        self._asked: dict[K, tuple[asyncio.Task[V], float]] = {}
+        self._asked: dict[K, tuple[asyncio.Task[None], float]] = {}
         self._answers: dict[K, tuple[V, float]] = {}
 
     async def ask(
-        self, questions: Mapping[K, Callable[[], Coroutine[Any, Any, V]]]
+        self, questions: Mapping[K, Callable[[], Awaitable[V]]]
     ) -> dict[K, tuple[V, float]]:
         """The latest answers, each with the seconds since its question. Forgets other keys."""
         for key in self._asked.keys() - questions.keys():
             self._asked.pop(key)[0].cancel()
             self._answers.pop(key, None)
-        self._collect()
         started = []
         for key, question in questions.items():
             last, now_s = self._asked.get(key), time.monotonic()
             if last is None or (last[0].done() and now_s - last[1] >= self._every_s):
-                started.append(task := asyncio.create_task(question()))
+                started.append(task := asyncio.create_task(self._ask(key, question, now_s)))
                 self._asked[key] = (task, now_s)
         if started:
             await asyncio.wait(started, timeout=self._patience_s)
             self._patience_s = PATIENCE_S
-        self._collect()
         return {key: (one, time.monotonic() - at_s) for key, (one, at_s) in self._answers.items()}
 
-    def _collect(self) -> None:
-        for key, (task, asked_s) in self._asked.items():
-            if task.done():
-                self._answers[key] = (task.result(), asked_s)
+    async def _ask(self, key: K, question: Callable[[], Awaitable[V]], asked_s: float) -> None:
+        try:
+            self._answers[key] = (await question(), asked_s)
+        except Exception:  # noqa: BLE001 - one site's answer must not fail every round
+            _log.exception("question-failed")
+            self._answers.pop(key, None)
 
     async def close(self) -> None:
         """Cancel the running questions."""

@@ -25,17 +25,6 @@ def _log(line: str) -> None:
         sys.stdout.flush()
 
 
-async def _supervise(layout: Layout, *, allow_strategies: bool, gateway_port: int | None) -> None:
-    supervisor = Supervisor(
-        layout,
-        emit=_log,
-        allow_strategies=allow_strategies,
-        leave_on_fault=True,
-        gateway_port=gateway_port,
-    )
-    await supervisor.run()
-
-
 def main() -> int:
     """Supervise the directory whose lock the parent process took."""
     parser = argparse.ArgumentParser(prog="python -m dwcp_operator.local")
@@ -49,11 +38,12 @@ def main() -> int:
     try:
         layout = Layout(options.data)
         asyncio.run(
-            _supervise(
+            Supervisor(
                 layout,
+                emit=_log,
                 allow_strategies=options.allow_test_strategies,
                 gateway_port=options.gateway_port,
-            )
+            ).run()
         )
     except LocalError as error:
         _log(str(error))

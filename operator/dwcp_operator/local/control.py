@@ -242,7 +242,8 @@ async def run_here(
         """Also keep the event for `dwcp top` and `dwcp report`, unless the disk is full."""
         with suppress(OSError), layout.supervisor_log.open("a") as file:
             file.write(f"{utc_now()} {line}\n")
-        emit(line)
+        with suppress(OSError):  # nobody reads our output any more
+            emit(line)
 
     layout.supervisor_log.touch()
     supervisor = Supervisor(

@@ -6,7 +6,9 @@ import asyncio
 import os
 import signal
 import time
+import traceback
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import aiohttp
@@ -23,6 +25,7 @@ from dwcp_operator.local.member_processes import STOP_S_MAX, MemberProcesses
 from dwcp_operator.local.platform import LocalPlatform
 from dwcp_operator.local.processes import file_of
 from dwcp_operator.local.status_file import forget_health
+from dwcp_operator.plan.backoff import AFTER_ERROR
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_runtime.files import replace_file
 
@@ -37,8 +40,10 @@ WRITE_S: Final = 1.0
 class Supervisor:
     """One cluster's supervisor. `run` returns after `stop`, once all members have exited.
 
-    `emit` gets a line for each event, `on_status` every status that is written. With
-    `leave_on_fault` a fault of the supervisor itself leaves the members running.
+    `emit` gets a line for each event, `on_status` every status that is written.
+
+    Only `stop` stops the members. If the supervisor ends in any other way, they keep running, and
+    the next one takes them over.
     """
 
     def __init__(
@@ -48,13 +53,12 @@ class Supervisor:
         emit: Callable[[str], None],
         on_status: Callable[[ClusterStatus], None] = lambda _: None,
         allow_strategies: bool = False,
-        leave_on_fault: bool = False,
         gateway_port: int | None = None,
     ) -> None:
         self._layout = layout
         self._emit = emit
         self._on_status = on_status
-        self._leave_on_fault = leave_on_fault
+        self._failed_rounds = 0
         self._gateway = LocalGateway(layout, gateway_port, emit)
         self._processes = MemberProcesses(layout, emit)
         forget_health(layout, open_layout(layout.root)[1])  # before the platform reads the status
@@ -78,15 +82,23 @@ class Supervisor:
         replace_file(self._layout.supervisor_file, msgspec.json.encode(ours))
         try:
             self._processes.adopt(member.name for member in file.members)
-            async with open_session() as http:
-                await self._reconcile(http)
+            while not self._stop.is_set():
+                try:
+                    async with open_session() as http:
+                        await self._reconcile(http)
+                except Exception as error:  # noqa: BLE001 - in a container, members would end with us
+                    await self._after_failure(error)
+            await self._stop_members()
         finally:
-            if self._leave_on_fault and not self._stop.is_set():
-                again = f"`dwcp up {self._layout.flag}` takes them over"
-                self._emit(f"the supervisor failed; members keep running: {again}")
-            else:
-                await self._stop_members()
             self._layout.supervisor_file.unlink(missing_ok=True)
+
+    async def _after_failure(self, error: Exception) -> None:
+        """Report and wait. The next round gets a new reconciler, as on Kubernetes."""
+        for line in () if self._failed_rounds else traceback.format_exc().splitlines():
+            self._emit(line)
+        self._emit(f"a round failed and is repeated; the members keep running: {error!r:.300}")
+        await self._pause(AFTER_ERROR.wait_s(self._failed_rounds))
+        self._failed_rounds += 1
 
     async def _reconcile(self, http: aiohttp.ClientSession) -> None:
         reconciler = Reconciler(
@@ -106,17 +118,16 @@ class Supervisor:
                 )
                 if (status := self._platform.status) is not None:
                     self._on_status(status)
+                self._failed_rounds = 0
                 busy = delay_s is not None and delay_s < IDLE_S
                 await self._pause(BUSY_POLL_S if busy else IDLE_POLL_S)
         finally:
             await reconciler.close()
 
     async def _pause(self, seconds: float) -> None:
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._stop.wait()
-        except TimeoutError:
-            return
 
     async def _stop_members(self) -> None:
         """Ask all members to stop; those that take too long are killed."""

@@ -1,4 +1,4 @@
-"""When to restart a member that stopped."""
+"""When to restart a member that stopped, and to repeat a round that failed."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from dwcp.limits import Backoff
 DELAY: Final = Backoff(1_000, 60_000)
 EXIT_DO_NOT_RESTART: Final = 78
 """The replica's exit code (sysexits EX_CONFIG) for a data directory it cannot use."""
+AFTER_ERROR: Final = Backoff(500, 10_000)
+"""The wait after a round of the reconcile loop has failed."""
 
 
 def restart_delay_ms(attempts: int, last_exit: int | None) -> int | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
@@ -28,6 +29,8 @@ from dwcp_operator.local import control
 from dwcp_operator.local.errors import StartFailedError
 from dwcp_operator.local.layout import open_layout, prepare
 from dwcp_operator.local.ports import is_free
+from dwcp_operator.local.supervisor import Supervisor
+from dwcp_operator.resource.cluster import ClusterStatus
 from support.cli.local import MANIFEST, Local, left_running
 from support.replica.ports import free_port
 from support.speed import assert_fast
@@ -308,3 +311,28 @@ def test_a_failed_start_shows_the_logs(cluster: Local, monkeypatch: pytest.Monke
 def test_an_event_cannot_control_the_terminal() -> None:
     command = click.command()(RESULT(lambda: _print_event("demo-1: \x1b[2J\nall is well")))
     assert CliRunner().invoke(command).output.endswith("demo-1: \\x1b[2J\\nall is well\n")
+
+
+@pytest.mark.slow
+def test_members_outlive_failed_rounds_and_a_failed_supervisor(cluster: Local) -> None:
+    class Fatal(BaseException):
+        pass
+
+    failures = [Fatal(), ValueError("second"), ValueError("first")]
+    lines: list[str] = []
+
+    def fail(status: ClusterStatus) -> None:
+        if status.ready_replicas == 4:
+            raise failures.pop()
+
+    cluster.start()
+    before, layout = cluster.pids(), open_layout(cluster.root)[0]
+    os.kill(first := json.loads(layout.supervisor_file.read_text())["pid"], signal.SIGKILL)
+    cluster.wait("no supervisor", lambda: not alive(first))
+    with pytest.raises(Fatal):
+        asyncio.run(Supervisor(layout, emit=lines.append, on_status=fail).run())
+    assert sum("a round failed" in line for line in lines) == 2
+    assert cluster.condition("Progressing")["reason"] == "NotSupervised"
+    cluster.here("put", "still", "writing")
+    cluster.ok("up", "--detach")
+    assert cluster.pids() == before

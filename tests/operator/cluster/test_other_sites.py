@@ -85,3 +85,13 @@ async def test_a_question_that_hangs_is_asked_once_and_delays_no_other() -> None
         answers = await polls.ask({"perth": hang, "ohio": lambda: asyncio.sleep(0)})
     await polls.close()
     assert (list(answers), asked) == (["ohio"], [True])
+
+
+async def test_a_question_that_fails_is_no_answer(caplog: pytest.LogCaptureFixture) -> None:
+    async def read(text: str) -> int:
+        return int(text)
+
+    polls: Polls[str, int] = Polls(0, 30)
+    answers = await polls.ask({"ohio": lambda: read("1"), "perth": lambda: read("x")})
+    assert [*answers] == ["ohio"]
+    assert caplog.messages == ["question-failed"]

@@ -11,10 +11,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol
 
-from dwcp.limits import Backoff
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube.api import BACKUP, CLUSTER, ApiError
 from dwcp_operator.kube.process.elector import LeaseLostError
+from dwcp_operator.plan.backoff import AFTER_ERROR
 
 ROUNDS_MAX: Final = 8
 """The limit for concurrent rounds. It protects the API server after a restart."""
@@ -26,7 +26,6 @@ WAKE_EVERY_S: Final = 1.0
 our repairs could take all of the operator's time."""
 REFUSALS_SHOWN: Final = 4
 """The status shows the API server's refusal once this many rounds in a row have failed."""
-AFTER_ERROR: Final = Backoff(500, 10_000)
 IDLE_S_MIN: Final = 1.0
 """A loop that waits this long for its next round counts as idle."""
 IDLE_ROUNDS_PER_S: Final = 40
