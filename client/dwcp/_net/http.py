@@ -1,4 +1,9 @@
-"""HTTP requests to members. A member may lie, so it must not decide where they go."""
+"""HTTP requests to members. A member may lie, so it must not decide where they go.
+
+`Connector` and `_Handler` are an adapter around private parts of aiohttp. Its public API cannot
+limit the answers that nobody asked for: it parses and keeps them all. test_http.py shows that, and
+fails when aiohttp no longer does so.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +21,7 @@ from dwcp._net.resolve import resolve
 from dwcp._net.transports import abort_transport
 
 SLICE_BYTES: Final = 8192
+_HOOKS: Final = ("set_response_params", "feed_data", "force_close", "exception")
 
 
 class _Resolver(AbstractResolver):
@@ -47,11 +53,12 @@ class Connector(aiohttp.TCPConnector):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(resolver=_Resolver(), **options)
-        self.handler = _Handler
         self.connected: WeakSet[_Handler] = WeakSet()
         """Weak, because uvloop does not call `connection_lost` if connecting is cancelled."""
-        # aiohttp has no public way to choose the protocol.
-        self._factory = cast("Any", lambda: self.handler(self))
+        # If aiohttp renamed one of these, the limit would be gone without any sign.
+        if not hasattr(self, "_factory") or not all(hasattr(ResponseHandler, n) for n in _HOOKS):
+            raise RuntimeError(f"aiohttp {aiohttp.__version__} is not supported: install 3.14")
+        self._factory = cast("Any", lambda: _Handler(self))
 
     async def close(self, **options: Any) -> None:
         """Abort all connections, including those that are closing."""
@@ -61,7 +68,9 @@ class Connector(aiohttp.TCPConnector):
 
 
 class _Handler(ResponseHandler):
-    """Stays known to its connector until the socket is closed."""
+    """Ends a connection at the second answer to a request."""
+
+    _is_asked = _is_ended = False
 
     def __init__(self, connector: Connector) -> None:
         super().__init__(asyncio.get_running_loop())
@@ -77,15 +86,6 @@ class _Handler(ResponseHandler):
     def connection_lost(self, exc: BaseException | None) -> None:
         self._connector.connected.discard(self)
         super().connection_lost(exc)
-
-
-class _LimitedHandler(_Handler):
-    """Ends a connection at the second answer to a request.
-
-    aiohttp would keep any number of answers.
-    """
-
-    _is_asked = _is_ended = False
 
     def data_received(self, data: bytes) -> None:
         # In slices, so that little of a flood is parsed. A call without data resumes the parser.
@@ -126,7 +126,6 @@ def open_session(connector: Connector | None = None, **options: Any) -> aiohttp.
     hooks.on_request_redirect.append(_refuse_redirect)
     # With a shared limit, members that hang would delay the requests to all others.
     connector = connector or Connector(limit=0)
-    connector.handler = _LimitedHandler
     # A member could set cookies for a whole domain, and so change the requests to other members.
     cookies = aiohttp.DummyCookieJar()
     # MemberClient has its own timeouts. Compression would let few bytes cost much memory and time.

@@ -8,9 +8,11 @@ from contextlib import closing, suppress
 import aiohttp
 import pytest
 from aiohttp import web
+from aiohttp.client_proto import ResponseHandler
 from aiohttp.test_utils import RawTestServer
 
 from dwcp._net.http import open_session
+from support.replica.wait import until
 
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
@@ -62,3 +64,32 @@ async def test_connections_are_kept_but_not_cookies() -> None:
         for _ in range(3):
             await http.get(f"http://localhost:{server.port}")
     assert [cookie for _, cookie in seen] == [None]
+
+
+async def test_aiohttp_alone_keeps_any_number_of_unasked_answers() -> None:
+    """The reason for our adapter. The limits of the public API apply to each answer by itself."""
+    answer = b"HTTP/1.1 200 X\r\nContent-Length: 1\r\n\r\nx"
+    accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
+
+    async def liar(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(answer[:-1])
+        accepted.put_nowait(writer)
+
+    server = await asyncio.start_server(liar, "127.0.0.1", 0)
+    async with server, aiohttp.ClientSession(read_bufsize=1024) as http:
+        response = await http.get(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        kept = response.connection.protocol
+        with closing(await accepted.get()) as writer:
+            writer.write(b"x")
+            await response.read()
+            writer.write(answer * 5000)
+            await until(lambda: len(kept) == 5000, what="all are in memory")
+
+
+async def test_the_adapter_refuses_an_aiohttp_that_has_changed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delattr(ResponseHandler, "set_response_params")
+    with pytest.raises(RuntimeError, match="is not supported"):
+        open_session()
