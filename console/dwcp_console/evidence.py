@@ -17,7 +17,7 @@ from dwcp._net.http import open_session
 from dwcp._net.member_client import MemberClient, ask_all, clients_of, is_quorum
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.chain import DoubleVote, Evidence, Fork, Header, vote_signing_bytes
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.epoch_chain import signer_name
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.status import EvidenceView
@@ -39,7 +39,7 @@ class Proof(Struct, frozen=True, rename="camel"):
     statements: tuple[Statement, Statement]
 
 
-_decode_proof: Callable[[bytes], Any] = decoder_of(Evidence)
+_decode_proof: Callable[[bytes], Any] = canonical_decoder_of(Evidence)
 
 
 async def proofs(cluster: Epochs) -> list[Proof]:

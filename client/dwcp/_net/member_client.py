@@ -23,7 +23,7 @@ from dwcp._net.tls import Trust
 from dwcp._session.epoch_follower import ASK_S_MAX
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits import transfer_ms
-from dwcp.wire.decoders import decoder_of, json_decoder_of
+from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord, Records
 from dwcp.wire.quorum import quorum
@@ -48,7 +48,7 @@ T = TypeVar("T")
 ClientT = TypeVar("ClientT", bound="MemberClient")
 
 _decode_status: Callable[[bytes], StatusView] = json_decoder_of(StatusView)
-_decode_records: Callable[[bytes], Records] = decoder_of(Records)
+_decode_records: Callable[[bytes], Records] = canonical_decoder_of(Records)
 _decode_evidence: Callable[[bytes], list[EvidenceView]] = json_decoder_of(list[EvidenceView])
 _decode_readiness: Callable[[bytes], dict[str, str]] = json_decoder_of(dict[str, str])
 

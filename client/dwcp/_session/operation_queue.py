@@ -26,7 +26,6 @@ from dwcp.wire.operations import (
     PutRequest,
     RangeRequest,
     Result,
-    TxnRequest,
     nests_too_deep,
 )
 
@@ -265,5 +264,5 @@ def _check(operations: Sequence[Operation]) -> None:
         raise Refused(Code.INVALID_ARGUMENT, "only members can send reports and votes")
     if not kinds.isdisjoint((OpenSession, CloseSession)):
         raise Refused(Code.INVALID_ARGUMENT, "the client opens and closes its sessions by itself")
-    if TxnRequest in kinds and any(map(nests_too_deep, operations)):
+    if nests_too_deep(operations):
         raise Refused(Code.INVALID_ARGUMENT, "etcdserver: too many operations in txn request")

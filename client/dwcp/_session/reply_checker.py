@@ -284,7 +284,7 @@ def results_of(results: bytes) -> tuple[Result, ...] | None:
     """Decode a reply's results; None when they are malformed."""
     try:
         return decode_results(results)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError:
         return None
 
 

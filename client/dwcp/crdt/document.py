@@ -226,7 +226,7 @@ class Document:
             return False
         try:
             header = decode_operation_header(operation.body)
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError:
             return False
         return self.graph.coverage.covers(dot_of(operation.author, header))
 
@@ -273,18 +273,12 @@ class Document:
             raise Refused("signature", "the author's signature does not verify")
         try:
             body = decode_metered(operation.body)
-            canonical = msgspec.msgpack.encode(body) == operation.body
         except OverBudget as error:
             raise Refused("budget", str(error)) from None
         except BadValue as error:
             raise Refused("edit", str(error)) from None
-        except (msgspec.DecodeError, RecursionError) as error:
+        except msgspec.DecodeError as error:
             raise Refused("malformed", str(error)) from None
-        if not canonical:
-            # A decoder skips unknown fields, but only as deep as the stack allows, which depends on
-            # the caller. Without this check, one replica could accept an operation that another one
-            # refuses.
-            raise Refused("malformed", "the body is not in canonical form")
         # All documents share one signing scope, so an edit could be replayed in another one.
         if body.document != self.name:
             raise Refused("document", f"an operation of {body.document!r} for {self.name!r}")

@@ -35,7 +35,7 @@ from dwcp.crdt.objects import (
     SetObject,
 )
 from dwcp.crdt.sequence import SequenceImage
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.documents.frontiers import compress_image, decompress_image
 from dwcp.wire.documents.operations import MAX_DEPTH, MAX_HEADS, Add, Discard, Edit, Insert, Kind
 from dwcp.wire.signing import Count
@@ -77,7 +77,7 @@ class Image(Struct, frozen=True, array_like=True):
     root: ObjectImage
 
 
-_decode: Callable[[bytes], Image] = decoder_of(Image)
+_decode: Callable[[bytes], Image] = canonical_decoder_of(Image)
 
 
 def encode_image(graph: Graph, state: DocumentState) -> bytes:

@@ -15,7 +15,13 @@ import msgspec
 
 from dwcp.crdt.spans import SPAN_ELEMENTS_MAX
 from dwcp.crdt.values import BadValue
-from dwcp.wire.documents.operations import Delete, Insert, OperationBody, decode_operation_body
+from dwcp.wire.documents.operations import (
+    MAX_DEPTH,
+    Delete,
+    Insert,
+    OperationBody,
+    decode_operation_body,
+)
 
 OPERATION_STEPS_MAX: Final = 400_000
 CONTAINER_STEPS: Final = 3
@@ -24,6 +30,8 @@ KEY_STEPS: Final = 3
 """The extra cost of each key of a path, because it can create a map."""
 SPAN_STEPS: Final = 10
 """The extra cost of an insertion, a deleted range, and each SPAN_ELEMENTS_MAX deleted elements."""
+_LEVELS_MAX: Final = MAX_DEPTH + 5
+"""Arrays and maps inside each other: the body, its edits, an edit, its content, and a value."""
 
 # The first byte of a MessagePack item says what follows (MessagePack specification, "Formats").
 _SIZES: Final = {
@@ -95,6 +103,8 @@ def _steps_of_items(data: bytes) -> int:
 
     This must happen before decoding. Python's hashes of other keys can be made to collide, and
     then one map takes minutes to build, during which no other thread runs.
+
+    Without a limit on the depth, the stack would decide whether an operation is refused or held.
     """
     at = steps = 0
     left, is_map = 1, False
@@ -115,8 +125,9 @@ def _steps_of_items(data: bytes) -> int:
             at = start + int.from_bytes(data[at + 1 : start])
             steps += 1
         else:
-            if left:
-                outer.append((left, is_map))
+            outer.append((left, is_map))
+            if len(outer) > _LEVELS_MAX:
+                raise msgspec.DecodeError(f"a value is nested deeper than {MAX_DEPTH}")
             is_map, left, width = _CONTAINERS[first]
             if width:
                 left = int.from_bytes(data[at + 1 : at + 1 + width])

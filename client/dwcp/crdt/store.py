@@ -17,7 +17,7 @@ def document_of(operation: Operation) -> str | None:
     """Return the name of an operation's document, or None if the operation is malformed."""
     try:
         return decode_operation_header(operation.body).document
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError:
         return None
 
 

@@ -229,7 +229,7 @@ def parts_of(pieces: Iterable[bytes]) -> Iterator[BackupPart]:
 def _decoded(body: bytes) -> BackupPart:
     try:
         return _decode(body)
-    except (msgspec.DecodeError, RecursionError) as error:
+    except msgspec.DecodeError as error:
         if any(body[1:].startswith(head) for head in _OLDER_HEADS):
             raise BackupDamagedError(OLDER_FORMAT) from None
         raise BackupDamagedError(f"a part of the backup cannot be decoded: {error}") from None

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 MAX_FRAME_BYTES: Final = 16 * 1024 * 1024
 """A longer frame is counted and closes the connection."""
+
+DEPTH_MAX: Final = 300
+"""No valid message has more levels of arrays and maps. The deepest transaction has about 260."""
 
 _building: Final = threading.Lock()
 """msgspec caches a type's description before it is complete. If a second thread builds a decoder
@@ -22,6 +25,9 @@ def decoder_of(shape: Any) -> Callable[[bytes], Any]:
 
     msgspec itself raises RecursionError for deeply nested unknown fields, and UnicodeDecodeError
     for text that isn't UTF-8. Callers can treat both like any other malformed message.
+
+    Unknown fields are skipped, so that older clients can talk to newer members. For anything that
+    is signed or agreed, use `canonical_decoder_of`.
     """
     return _guarded(lambda: msgspec.msgpack.Decoder(shape).decode, "MessagePack")
 
@@ -32,17 +38,17 @@ def canonical_decoder_of(shape: Any) -> Callable[[bytes], Any]:
     Use it for bytes on which members must agree. Other decoders skip unknown fields, as deeply
     nested as the stack allows. That depends on the caller and on the version of Python, so one
     member could accept what another refuses. Unknown fields could also hide megabytes of padding.
+
+    If `shape` is recursive, the caller must also limit the depth, to less than DEPTH_MAX.
     """
-    decode = decoder_of(shape)
+    return _guarded(lambda: partial(_canonical, msgspec.msgpack.Decoder(shape)), "MessagePack")
 
-    def decode_canonical(data: bytes) -> Any:
-        value = decode(data)
-        with suppress(RecursionError):
-            if msgspec.msgpack.encode(value) == data:
-                return value
+
+def _canonical(decoder: msgspec.msgpack.Decoder[Any], data: bytes) -> Any:
+    value = decoder.decode(data)
+    if msgspec.msgpack.encode(value) != data:
         raise msgspec.DecodeError("not canonical: write exactly its fields, in their shortest form")
-
-    return decode_canonical
+    return value
 
 
 def json_decoder_of(shape: Any) -> Callable[[bytes], Any]:
@@ -62,6 +68,9 @@ def _guarded(make: Callable[[], Callable[[bytes], Any]], form: str) -> Callable[
         try:
             return decode(data)
         except RecursionError:
+            # This raises again if our own stack is too full even for a valid message. That is a
+            # fault of this process, and must not become a verdict on the message.
+            msgspec.msgpack.decode(b"\x91" * DEPTH_MAX + b"\xc0")
             raise msgspec.DecodeError(f"{form} nested too deeply") from None
         except ValueError as error:
             raise msgspec.DecodeError(f"{form} with a bad value: {error}") from None

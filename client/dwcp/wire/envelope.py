@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 
 from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.members.switch import Switch
-from dwcp.wire.operations import Operation, Result
+from dwcp.wire.operations import Operation, Result, nests_too_deep
 from dwcp.wire.signing import (
     ZERO_HASH,
     Count,
@@ -206,7 +206,9 @@ def signed_refusal(
 
 def decode_body(body: bytes) -> EnvelopeBody:
     """Decode a signed envelope body. Raises msgspec.DecodeError, which names the invalid field."""
-    return _decode_body(body)
+    if nests_too_deep((decoded := _decode_body(body)).operations):
+        raise msgspec.DecodeError("MessagePack nested too deeply")
+    return decoded
 
 
 def decode_batch(body: bytes) -> Batch:

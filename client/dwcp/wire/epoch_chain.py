@@ -26,7 +26,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Member, SignedGenesis
@@ -78,8 +78,8 @@ class RecordsFile(Struct, frozen=True, array_like=True, tag="records"):
     """In place of many records: a file with them, compressed with zlib."""
 
 
-_decode_file: Callable[[bytes], RecordsFile] = decoder_of(RecordsFile)
-_decode_record: Callable[[bytes], EpochRecord] = decoder_of(EpochRecord)
+_decode_file: Callable[[bytes], RecordsFile] = canonical_decoder_of(RecordsFile)
+_decode_record: Callable[[bytes], EpochRecord] = canonical_decoder_of(EpochRecord)
 
 
 def records_file(certified: Iterable[CertifiedRecord]) -> bytes:

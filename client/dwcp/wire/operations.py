@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
@@ -669,13 +670,9 @@ _READS: Final = (
 )
 
 
-def nests_too_deep(operation: Operation) -> bool:
+def nests_too_deep(operations: Iterable[Operation]) -> bool:
     """True if transactions are nested more deeply than MAX_TXN_DEPTH."""
-    if type(operation) is not TxnRequest:
-        return False
-    if TxnRequest not in map(type, (*operation.success, *operation.failure)):
-        return False
-    level = [operation]
+    level = [operation for operation in operations if type(operation) is TxnRequest]
     for _ in range(MAX_TXN_DEPTH):
         if not level:
             return False

@@ -9,12 +9,20 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+import msgspec
 from msgspec import Struct
 
 from dwcp.wire.accounts import AccountsGetRequest
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_OPERATIONS, envelope_scope
-from dwcp.wire.operations import Nonce, Operation, PageRequest, RangeRequest, TxnRequest
+from dwcp.wire.operations import (
+    Nonce,
+    Operation,
+    PageRequest,
+    RangeRequest,
+    TxnRequest,
+    nests_too_deep,
+)
 from dwcp.wire.signing import Count, Hash, PublicKey, Scope, Signature, digest
 
 MAX_QUERY_BYTES: Final = 256 * 1024
@@ -82,7 +90,7 @@ def may_be_old(operations: Sequence[Operation]) -> bool:
     return True
 
 
-_decode_body: Callable[[bytes], QueryBody] = decoder_of(QueryBody)
+_decode_body: Callable[[bytes], QueryBody] = canonical_decoder_of(QueryBody)
 
 
 def query_signing_bytes(genesis: bytes, body: bytes) -> bytes:
@@ -114,4 +122,6 @@ def query_reply_signing_bytes(scope: Scope, reply: QueryReply, hashed: bytes = b
 
 def decode_query_body(body: bytes) -> QueryBody:
     """Decode a signed query body. Raises msgspec.DecodeError, which names the invalid field."""
-    return _decode_body(body)
+    if nests_too_deep((decoded := _decode_body(body)).operations):
+        raise msgspec.DecodeError("MessagePack nested too deeply")
+    return decoded

@@ -14,7 +14,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.signing import (
     ZERO_HASH,
     Count,
@@ -305,7 +305,7 @@ class OlderFormatError(msgspec.DecodeError):
     """The bytes are the genesis of an older state format, whose fields differ."""
 
 
-_decode_genesis: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
+_decode_genesis: Callable[[bytes], SignedGenesis] = canonical_decoder_of(SignedGenesis)
 _decode_fields: Callable[[bytes], list[msgspec.Raw]] = decoder_of(list[msgspec.Raw])
 
 

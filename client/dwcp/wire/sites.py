@@ -11,11 +11,12 @@ from functools import lru_cache
 from typing import Annotated, Any, Final, Self
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.records import (
     CLUSTER_ID_BYTES,
+    CLUSTER_VERSION,
     NO_ADMIN,
     AdminChange,
     ClientIdentity,
@@ -88,8 +89,12 @@ class Policy(Struct, frozen=True, omit_defaults=True):
     vacant: Annotated[int, Meta(ge=0, le=SITES_MAX)] = 0
     allow_dominant_site: bool = False
     mode: Mode | None = None
-    request_timeout_ms: Annotated[int, Meta(ge=100, le=60_000)] = 2000
-    keep_ms: Count = 3_600_000
+    # These two are always encoded. msgspec omits only the default's own object, and not an equal
+    # number, so one policy would have several encodings and hashes.
+    request_timeout_ms: Annotated[int, Meta(ge=100, le=60_000)] = field(
+        default_factory=lambda: 2000
+    )
+    keep_ms: Count = field(default_factory=lambda: 3_600_000)
     founder: Name | None = None
     origin: Hash | None = None
 
@@ -252,12 +257,15 @@ class Sites(Struct, frozen=True, omit_defaults=True):
         }
 
 
-_decode: Callable[[bytes], Sites] = lru_cache(maxsize=64)(decoder_of(Sites))
+_decode: Callable[[bytes], Sites] = lru_cache(maxsize=64)(canonical_decoder_of(Sites))
+_decode_newer: Callable[[bytes], Sites] = lru_cache(maxsize=64)(decoder_of(Sites))
 
 
 def sites_of(record: EpochRecord) -> Sites | None:
     """The sites of a verified record, or None if the cluster has a single operator."""
-    return _decode(record.extension) if record.extension else None
+    # Clients keep working under a later cluster version, which may add fields. Members stop.
+    decode = _decode if record.version <= CLUSTER_VERSION else _decode_newer
+    return decode(record.extension) if record.extension else None
 
 
 def owner_key(record: EpochRecord, member: bytes) -> bytes:

@@ -32,6 +32,7 @@ from dwcp.wire.accounts import (
     AccountsSetRequest,
 )
 from dwcp.wire.codes import Code
+from dwcp.wire.decoders import json_decoder_of
 from dwcp_gateway.auth.accounts import Accounts, Change, User, refuse
 from dwcp_gateway.auth.tokens import NO_NAME, Caller, Tokens
 from dwcp_gateway.auth.user_file import ANYBODY, UserFile
@@ -320,8 +321,8 @@ def _decode(response: AccountsResponse) -> tuple[Accounts, str]:
     if response.data is None:
         return Accounts(), NO_ADMIN
     try:
-        return msgspec.json.decode(response.data, type=Accounts), ""
-    except (msgspec.DecodeError, RecursionError, UnicodeDecodeError):
+        return json_decoder_of(Accounts)(response.data), ""
+    except msgspec.DecodeError:
         return Accounts(), DAMAGED if response.enabled else ""  # a new cluster has no data
 
 

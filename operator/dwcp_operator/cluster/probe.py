@@ -26,7 +26,7 @@ from dwcp._net.member_client import (
 )
 from dwcp._net.tls import pinned
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.decoders import decoder_of, json_decoder_of
+from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
 from dwcp.wire.members.notices import NONCE_HEADER, NOTICE_BYTES_MAX, NOTICE_PATH, put_signing_bytes
 from dwcp.wire.members.rekey import NextKey, next_key_fault, request_key
 from dwcp.wire.records import (
@@ -47,7 +47,7 @@ ROUND_TRIP_US_MAX: Final = 60_000_000
 
 
 _decode_identity: Callable[[bytes], Identity] = json_decoder_of(Identity)
-_decode_next_key: Callable[[bytes], NextKey] = decoder_of(NextKey)
+_decode_next_key: Callable[[bytes], NextKey] = canonical_decoder_of(NextKey)
 
 
 class Probe(MemberClient):

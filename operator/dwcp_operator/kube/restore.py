@@ -10,7 +10,7 @@ import aiohttp
 import msgspec
 
 from dwcp._net.member_client import BRIEF_BYTES_MAX, MemberClient, MemberError
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.records import Origin
 from dwcp_operator.cluster.probe import NEARBY_S_MAX
 from dwcp_operator.cluster_state import ServedBackup
@@ -30,7 +30,7 @@ from dwcp_runtime.self_signed import make_certificate_pem, make_key_pem
 
 _FILES: Final = {f"{side}.{part}" for side in (SERVER, MEMBER) for part in ("key", "crt")}
 
-_decode_origin: Callable[[bytes], Origin] = decoder_of(Origin)
+_decode_origin: Callable[[bytes], Origin] = canonical_decoder_of(Origin)
 
 
 def actions(writer: Writer, snapshot: Snapshot) -> Iterator[tuple[str, Awaitable[object]]]:

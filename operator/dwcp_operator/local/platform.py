@@ -19,7 +19,7 @@ import msgspec
 
 from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.identity import Ed25519Signer, KeyFileError
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.records import Origin
 from dwcp_operator.cluster.genesis import TOKEN_BYTES
 from dwcp_operator.cluster_state import (
@@ -77,7 +77,7 @@ UNUSED: Final = {
 }
 """Overrides for fields that apply only to Kubernetes. Without DNS, restarts need no settle time."""
 
-_decode_origin: Callable[[bytes], Origin] = decoder_of(Origin)
+_decode_origin: Callable[[bytes], Origin] = canonical_decoder_of(Origin)
 
 
 class LocalPlatform:

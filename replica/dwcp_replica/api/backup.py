@@ -32,7 +32,7 @@ from dwcp.wire.backup import (
     framed,
 )
 from dwcp.wire.chain import Entry
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import Identity, SignedGenesis
 from dwcp.wire.sites import owner_key, sites_of
@@ -51,7 +51,7 @@ _LIST_DOCUMENT_S: Final = 0.00001
 """About what the documents' thread takes to list one document."""
 _PERMIT_CHARACTERS_MAX: Final = 1024
 
-_decode: Callable[[bytes], Permit] = decoder_of(Permit)
+_decode: Callable[[bytes], Permit] = canonical_decoder_of(Permit)
 
 
 class BackupHandler:

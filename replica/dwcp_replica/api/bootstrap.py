@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.records import SignedGenesis
 from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import GenesisRefusedError, Host
@@ -19,7 +19,7 @@ INVITATION_BYTES_MAX: Final = 16 * 1024 * 1024
 MAC_HEADER: Final = "DWCP-Token-MAC"
 _NOT_HEX: Final = f"the header {MAC_HEADER} is not hexadecimal"
 
-_decode: Callable[[bytes], SignedGenesis] = decoder_of(SignedGenesis)
+_decode: Callable[[bytes], SignedGenesis] = canonical_decoder_of(SignedGenesis)
 
 
 class BootstrapHandler:
@@ -52,7 +52,7 @@ class BootstrapHandler:
         except BodyTooLargeError:
             message = f"a genesis has at most {GENESIS_BYTES_MAX} bytes"
             return self._problems.json(413, "too-large", message)
-        except (msgspec.DecodeError, RecursionError) as error:
+        except msgspec.DecodeError as error:
             message = f"not valid MessagePack for a SignedGenesis: {error}"
             return self._problems.json(400, "malformed", message)
         if (mac := _mac(request)) is None:

@@ -62,7 +62,7 @@ def check_hello(service: ClientService, hello: ServerHello, frame: bytes) -> byt
     """Verify a client's hello, and return its key. Raises HelloError."""
     try:
         answer = _decode_hello(frame)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError:
         raise HelloError("hello-malformed") from None
     if not service.is_client(answer.client):
         raise HelloError("hello-unknown-client")

@@ -147,7 +147,7 @@ class DocumentsHandler:
         def take(frame: bytes) -> None:
             try:
                 message = decode_client_gossip(frame)
-            except (msgspec.DecodeError, RecursionError) as error:
+            except msgspec.DecodeError as error:
                 self._deny(outlet, "", "malformed", f"not a message about documents: {error}")
                 return
             allowed = self._allowed(documents, client, outlet, opened, message)

@@ -51,7 +51,7 @@ def decode_request(frame: bytes) -> Envelope | Query | tuple[str, str]:
         return TOO_LARGE
     try:
         return _decode(frame)
-    except (msgspec.DecodeError, RecursionError) as error:
+    except msgspec.DecodeError as error:
         return RefusalReason.MALFORMED, f"not valid MessagePack for an Envelope or Query: {error}"
 
 
@@ -61,7 +61,7 @@ def decode_frame(frame: bytes) -> _Frame | tuple[str, str]:
         return TOO_LARGE
     try:
         return _decode_frame(frame)
-    except (msgspec.DecodeError, RecursionError) as error:
+    except msgspec.DecodeError as error:
         return RefusalReason.MALFORMED, f"not valid MessagePack for a client message: {error}"
 
 

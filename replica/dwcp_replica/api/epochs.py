@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.epoch_chain import first_page
 from dwcp.wire.epochs import Records
 from dwcp.wire.members.rekey import KeyRequest, NextKey
@@ -34,8 +34,8 @@ RECORDS_MAX: Final = 64
 REFUSAL_FACTOR: Final = 10
 """A refused order of sites costs its sender this multiple of the time that its check took."""
 
-_decode_request: Callable[[bytes], KeyRequest] = decoder_of(KeyRequest)
-_decode_order: Callable[[bytes], AdminSwitch | SitesOrder] = decoder_of(
+_decode_request: Callable[[bytes], KeyRequest] = canonical_decoder_of(KeyRequest)
+_decode_order: Callable[[bytes], AdminSwitch | SitesOrder] = canonical_decoder_of(
     AdminSwitch | ClientsOrder | SettingsOrder | SitesOrder
 )
 

@@ -20,7 +20,7 @@ from dwcp._net.http import open_session
 from dwcp._net.member_client import MemberClient, ask_all, clients_of, follow_chain, is_quorum
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.decoders import decoder_of, json_decoder_of
+from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
 from dwcp.wire.epoch_chain import RecordChain, read_records, records_file, signer_name
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.members.peer import Evidence
@@ -35,7 +35,7 @@ FORMAT: Final = "dwcp-evidence-1"
 Proof = dict[str, Any]
 """A verified proof, as `dwcp evidence -o json` prints it."""
 
-_decode_proof = decoder_of(Evidence)
+_decode_proof = canonical_decoder_of(Evidence)
 
 
 class EvidenceError(Exception):

@@ -152,7 +152,7 @@ def edits_of(operation: Operation) -> Sequence[Edit]:
     """The edits of an operation that was not validated. A malformed one has none."""
     try:
         return decode_metered(operation.body).edits
-    except (msgspec.DecodeError, BadValue, OverBudget, RecursionError):
+    except (msgspec.DecodeError, BadValue, OverBudget):
         return ()
 
 

@@ -199,7 +199,7 @@ class PeerLink:
             if not is_from(self._roster.members[self._number].identity, challenge):
                 raise FrameError("another-member")
             return answer(self._roster.local, self._peer.certificate, challenge)
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError:
             raise FrameError("hello-malformed") from None
 
     async def _serve(self, socket: FrameSocket) -> None:

@@ -83,7 +83,7 @@ def check(
     """Verify a dialer's hello, and return its peer number. Raises HelloError."""
     try:
         hello = _decode_hello(frame)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError:
         raise HelloError("hello-malformed") from None
     number = number_of(hello.identity)
     # The engine believes the sender's number of every later message, so only keys from a record or

@@ -159,7 +159,7 @@ class PeerServer:
             message = decode_frame(frame)
             if type(message) in _NOT_FOR_THE_ENGINE:
                 return self._deliver(member, message, len(frame))
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError:
             self._counters.frame_refused("malformed")
             return None
         finally:

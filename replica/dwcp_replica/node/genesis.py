@@ -19,7 +19,7 @@ import msgspec
 from dwcp._net.http import open_session
 from dwcp._net.member_client import MemberClient, ask_all, clients_of
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.epoch_chain import Invitation, RecordChain
 from dwcp.wire.records import (
     EpochRecord,
@@ -38,7 +38,7 @@ from dwcp_replica.node.config import NodeConfig
 ASK_PEERS_EVERY_S: Final = 1.0
 
 _log = logging.getLogger(__name__)
-_decode_invitation: Callable[[bytes], Invitation] = decoder_of(Invitation)
+_decode_invitation: Callable[[bytes], Invitation] = canonical_decoder_of(Invitation)
 
 
 class MemberGenesis:
@@ -90,7 +90,7 @@ class MemberGenesis:
         self._check_mac(b"join" + hashlib.sha256(encoded).digest(), mac)
         try:
             invitation = _decode_invitation(encoded)
-        except (msgspec.DecodeError, RecursionError) as error:
+        except msgspec.DecodeError as error:
             message = f"not valid MessagePack for an Invitation: {error}"
             raise GenesisRefusedError(400, "malformed", message) from None
         if self._directory.genesis is not None:

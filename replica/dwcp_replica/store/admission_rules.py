@@ -72,7 +72,7 @@ class AdmissionRules:
         """
         try:
             body = decode_body(envelope.body)
-        except (msgspec.DecodeError, RecursionError) as error:
+        except msgspec.DecodeError as error:
             message = f"the body is not valid MessagePack for an EnvelopeBody: {error}"
             return Refusal(RefusalReason.MALFORMED, Failure(Code.INVALID_ARGUMENT, message))
         refusal = self._store.check(envelope, body)

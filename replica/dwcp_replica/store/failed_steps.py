@@ -189,7 +189,7 @@ class FailedSteps:
 def _reported(body: bytes) -> tuple[Step, ...]:
     try:
         operations = decode_body(body).operations
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError:
         return ()
     match operations:
         case (FailureReport(steps=steps),):

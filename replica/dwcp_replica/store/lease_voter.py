@@ -213,7 +213,7 @@ def _renewed_in(envelope: Envelope, keys: KeyStore) -> frozenset[int]:
         return frozenset()
     try:
         body = decode_body(envelope.body)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError:
         return frozenset()
     renewals = {one for one in body.operations if type(one) is LeaseKeepAliveRequest}
     # A client without the permission must not delay a lease's end with renewals that will fail.

@@ -57,7 +57,6 @@ from dwcp.wire.operations import (
     SessionClosed,
     SessionOpened,
     TxnRequest,
-    nests_too_deep,
     reads_only,
 )
 from dwcp.wire.query import Read
@@ -283,7 +282,7 @@ class Store:
         """True if a request was answered or will never be executed, so nobody need order it."""
         try:
             body = decode_body(envelope.body)
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError:
             return True
         return self.guarded(partial(self.lookup, envelope, body)) is not None
 
@@ -506,11 +505,9 @@ class Store:
         if len(envelope.body) > self._limits.envelope_bytes:
             return None
         try:
-            body = decode_body(envelope.body)
-        except (msgspec.DecodeError, RecursionError):
+            return decode_body(envelope.body)
+        except msgspec.DecodeError:
             return None
-        transactions = TxnRequest in set(map(type, body.operations))
-        return None if transactions and any(map(nests_too_deep, body.operations)) else body
 
     def _judge(self, client: bytes, body: EnvelopeBody, request: bytes) -> Verdict:
         if body.session == 0 and body.operations:

@@ -166,17 +166,15 @@ class TestRefused:
         assert_refused(replica, bad, "edit")
 
     def test_a_value_nested_too_deeply_is_refused(self) -> None:
-        try:  # newer Pythons can decode this depth
-            msgspec.msgpack.decode(b"\x91" * 5000 + b"\x4d")
-            deep_reason = "edit"
-        except RecursionError:
-            deep_reason = "malformed"
-        for depth, reason in ((40, "edit"), (5000, deep_reason)):
+        """Also if it would have to wait for an epoch: a later attempt may have less stack."""
+        for depth, epoch in ((33, 0), (40, 9), (700, 9), (5000, 0)):
             data = msgspec.msgpack.encode(
-                OperationBody("notes", 0, 1, 1, 0, (), (), 0, 0, b"", (Assign(("a",), "lww", 77),))
+                OperationBody(
+                    "notes", epoch, 1, 1, 0, (), (), 0, 0, b"", (Assign(("a",), "lww", 77),)
+                )
             )
             deep = data.replace(b"\x4d", b"\x91" * depth + b"\x4d")
-            assert_refused(document(), sign(0, deep), reason)
+            assert_refused(document(), sign(0, deep), "edit" if depth == 33 else "malformed")
 
     @pytest.mark.parametrize("depth", [0, 1, 400, 900, 2000])
     def test_a_body_with_extra_fields_is_refused(self, depth: int) -> None:
@@ -186,6 +184,11 @@ class TestRefused:
         assert data[0] == 0x9B
         longer = b"\x9c" + data[1:] + b"\x91" * depth + b"\xc0"
         assert_refused(document(), sign(0, longer), "malformed")
+
+    def test_the_deepest_valid_value_is_applied(self) -> None:
+        deepest = msgspec.json.decode("[" * 33 + "]" * 33)
+        edit = Insert(("a",), "list", (-1, 0), right=True, content=(deepest,))
+        assert document().receive(forge(0, edit)).outcome == "applied"
 
     def test_numbers_and_keys_that_are_not_canonical_are_refused(self) -> None:
         data = forge(0, Assign(("a",), "lww", 77)).body

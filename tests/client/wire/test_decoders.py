@@ -6,7 +6,9 @@ from collections.abc import Callable
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
+from dwcp.wire.documents.gossip import decode_frame
 from dwcp.wire.envelope import (
     Batch,
     Envelope,
@@ -15,7 +17,13 @@ from dwcp.wire.envelope import (
     decode_body,
     decode_results,
 )
+from dwcp.wire.epochs import Records
 from dwcp.wire.members.peer import decode_message
+from dwcp.wire.operations import MAX_TXN_DEPTH, TxnRequest
+from dwcp.wire.query import QueryBody, decode_query_body
+from dwcp.wire.records import CLUSTER_VERSION, decode_genesis
+from dwcp.wire.sites import Policy, Site, Sites, sites_of
+from support.replica.strangers.common import MEMBERS
 
 
 @pytest.mark.parametrize("decode", [decode_batch, decode_body, decode_results, decode_message])
@@ -30,6 +38,9 @@ def test_garbage_raises_only_decode_error(decode, data: bytes) -> None:  # type:
     ("decode", "value"),
     [
         (decode_body, EnvelopeBody(1, 1, 0, ())),
+        (decode_query_body, QueryBody(bytes(16), ())),
+        (decode_genesis, MEMBERS.signed_genesis()),
+        (decode_frame, Records(())),
         (decode_batch, Batch(0, (Envelope(bytes(32), b"request", bytes(64)),))),
     ],
 )
@@ -41,6 +52,48 @@ def test_agreed_bytes_with_an_unknown_field_are_refused_at_any_depth(
     assert decode(data) == value
     with pytest.raises(msgspec.DecodeError):
         decode(bytes([data[0] + 1]) + data[1:] + b"\x91" * depth + b"\xc0")
+
+
+def nested(depth: int) -> tuple[msgspec.Raw]:
+    head = msgspec.msgpack.encode(TxnRequest()).removesuffix(b"\x90")
+    return (msgspec.Raw((head + b"\x91") * (depth - 1) + head + b"\x90"),)
+
+
+@pytest.mark.parametrize("depth", [MAX_TXN_DEPTH + 1, 400, 600, 20_000])
+def test_transactions_that_nest_too_deeply_do_not_decode(depth: int) -> None:
+    with pytest.raises(msgspec.DecodeError, match="nested too deeply"):
+        decode_body(msgspec.msgpack.encode(EnvelopeBody(1, 1, 0, nested(depth))))
+    with pytest.raises(msgspec.DecodeError, match="nested too deeply"):
+        decode_query_body(msgspec.msgpack.encode(QueryBody(bytes(16), nested(depth))))
+
+
+def test_a_full_stack_never_makes_a_valid_body_malformed() -> None:
+    data = msgspec.msgpack.encode(EnvelopeBody(1, 1, 0, nested(MAX_TXN_DEPTH)))
+    decoded = []
+
+    def descend() -> None:
+        decoded.append(decode_body(data).session)
+        descend()
+
+    with pytest.raises(RecursionError):
+        descend()
+    assert len(decoded) > 500
+
+
+POLICY = Policy(1, (Site("paris", bytes(32), "paris:7000"),), ())
+
+
+def test_only_a_later_cluster_version_may_add_fields_to_the_sites() -> None:
+    longer = msgspec.msgpack.encode({"policy": POLICY, "lists": (), "new": 1})
+    record = replace(MEMBERS.genesis, extension=longer)
+    with pytest.raises(msgspec.DecodeError, match="not canonical"):
+        sites_of(record)
+    assert sites_of(replace(record, version=CLUSTER_VERSION + 1)) == Sites(POLICY, ())
+
+
+def test_equal_policies_have_one_hash() -> None:
+    spelled_out = msgspec.msgpack.encode(msgspec.structs.asdict(POLICY))
+    assert msgspec.msgpack.decode(spelled_out, type=Policy).hash() == POLICY.hash()
 
 
 FIRST_USE = """

@@ -7,13 +7,20 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
+from msgspec.structs import replace
 
 from dwcp import Client
-from dwcp.wire.records import EpochRecord
+from dwcp.wire.chain import Entry
+from dwcp.wire.envelope import batch_digest
+from dwcp.wire.members.peer import PrePrepare
+from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.wire.signing import Signer
 from dwcp_operator.admin.directory import Warn
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified, assemble
 from dwcp_operator.backups.volumes import Volumes, read_volume
+from dwcp_replica.consensus.effects import Outbound
+from dwcp_replica.lies import honest, honest_reply
 from dwcp_replica.node.stopped_member import volumes_in
 from support.replica.harness import PATIENT, Tasks
 from support.replica.wait import until
@@ -106,3 +113,46 @@ def test_one_volume_gives_the_same_first_state_each_time_it_is_read(
     assert (first.origin.genesis, first.revision) == (genesis.hash(), PUTS + 1)
     served = assemble(str(tmp_path / "a"), None, genesis.hash(), None, tmp_path / "served")
     assert served.origin.revision > 10**15
+
+
+@pytest.mark.slow
+async def test_a_leader_with_a_nested_entry_stops_neither_writes_nor_recovery(
+    tmp_path: Path,
+) -> None:
+    """A member that accepted it could not decode it again where its stack is deeper."""
+    lied: list[Outbound] = []
+
+    def hooks(genesis: EpochRecord, me: int, signer: Signer):  # type: ignore[no-untyped-def]
+        def nested(entry: Entry, depth: int) -> PrePrepare:
+            body = bytes([entry.body[0] + 1]) + entry.body[1:] + b"\x91" * depth + b"\xc0"
+            header = replace(entry.header, batch=batch_digest(body))
+            sig = signer.sign(header.signing_bytes(scope_of(genesis, genesis)))
+            return PrePrepare(Entry(replace(header, sig=sig), body))
+
+        def lie(outbound: list[Outbound]) -> list[Outbound]:
+            if lied:
+                return []
+            for message in (one.message for one in outbound):
+                if isinstance(message, PrePrepare) and b"trigger" in message.entry.body:
+                    lied.extend(Outbound(to, nested(message.entry, 800)) for to in (1, 2))
+            return lied or outbound
+
+        return lie if me == 0 else honest, honest_reply
+
+    (tmp_path / "members").mkdir()
+    async with Tasks(tmp_path / "members", make_hooks=hooks) as cluster:
+        await cluster.bootstrap()
+        async with Client.connect(cluster.genesis.record, cluster.client) as client:
+            for key in ("before", "trigger", "after"):
+                await client.put(key, "v", timeout_ms=60_000)
+        assert lied
+        for place in cluster.places[1:]:
+            store = cluster.running[place.name].running.store
+            await until(lambda store=store: store.revision == 4, what="the last put")
+        for place in cluster.places[1:]:
+            await cluster.stop(place)
+    for place in cluster.places[1:]:
+        log = b"".join(file.read_bytes() for file in place.data.glob("wal/*.seg"))
+        assert (b"trigger" in log, b"\x91" * 800 in log) == (True, False)
+        backup = tmp_path / f"backup-{place.name}"
+        assert take(place.data, cluster.genesis.record, backup, warn=pytest.fail).revision == 4

@@ -23,7 +23,7 @@ from dwcp._net.member_client import MemberClient, MemberError
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.results import DocumentList
 from dwcp.wire.codes import Code
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.documents.listing import NAMES_MAX, ListQuery, NamesPage
 from dwcp.wire.quorum import agreed_values
@@ -37,7 +37,7 @@ RETRY_S: Final = 0.25
 _REFUSES: Final = "refuses this client"
 
 Names = tuple[str, ...]
-_decode_page: Callable[[bytes], NamesPage] = decoder_of(NamesPage)
+_decode_page: Callable[[bytes], NamesPage] = canonical_decoder_of(NamesPage)
 
 
 def merge(pages: Sequence[Names], limit: int, f: int, quorum: int) -> DocumentList | None:

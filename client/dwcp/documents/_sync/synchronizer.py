@@ -480,7 +480,7 @@ class Documents:
         for operation in message.operations:
             site = authors.site_of(operation.author)
             if site is None:  # it comes again when we know its author's record
-                with suppress(msgspec.DecodeError, RecursionError):
+                with suppress(msgspec.DecodeError):
                     self._hooks.heard_of(decode_operation_header(operation.body).epoch)
             elif site == ours or authors.vouches(sender, operation.author):
                 kept.append(operation)

@@ -19,7 +19,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.documents.frontiers import IMAGE_BYTES_MAX
 from dwcp.wire.documents.operations import DocumentName, Receipt, SyncMessage
 from dwcp.wire.members.links import Frame
@@ -148,7 +148,7 @@ PeerFrame = Frame | GossipMessage
 
 _TOKEN: Final = re.compile(r"DWCP ([0-9a-f]{64}) ([0-9]{1,16}) ([0-9a-f]{128})")
 _encoder = msgspec.msgpack.Encoder()
-_decode_frame: Callable[[bytes], PeerFrame] = decoder_of(PeerFrame)
+_decode_frame: Callable[[bytes], PeerFrame] = canonical_decoder_of(PeerFrame)
 _decode_client: Callable[[bytes], ClientGossip] = decoder_of(ClientGossip)
 _decode_replica: Callable[[bytes], ReplicaGossip] = decoder_of(ReplicaGossip)
 

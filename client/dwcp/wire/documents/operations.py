@@ -17,7 +17,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, Scope, Signature, digest
 
 MAX_OPERATION_BYTES: Final = 1_048_576
@@ -240,8 +240,8 @@ class SyncMessage(Struct, frozen=True, array_like=True, tag="sync"):
 
 
 _decode_header: Callable[[bytes], OperationHeader] = decoder_of(OperationHeader)
-_decode_body: Callable[[bytes], OperationBody] = decoder_of(OperationBody)
-_decode_operation: Callable[[bytes], Operation] = decoder_of(Operation)
+_decode_body: Callable[[bytes], OperationBody] = canonical_decoder_of(OperationBody)
+_decode_operation: Callable[[bytes], Operation] = canonical_decoder_of(Operation)
 _decode_message: Callable[[bytes], SyncMessage] = decoder_of(SyncMessage)
 
 
@@ -261,7 +261,10 @@ def receipt_signing_bytes(scope: Scope, receipt: Receipt) -> bytes:
 
 
 def decode_operation_header(body: bytes) -> OperationHeader:
-    """Decode a body's header. Raises msgspec.DecodeError, which names the invalid field."""
+    """Decode a body's header. Raises msgspec.DecodeError, which names the invalid field.
+
+    The edits are skipped unchecked, so this does not say that the operation is valid.
+    """
     return _decode_header(body)
 
 

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.decoders import decoder_of
+from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.signing import SIGNATURE_BYTES, Count, Hash, Signer, Verifier, unscoped
 from dwcp.wire.sites import SITES_MAX, Approval, Policy, SiteList
 
@@ -38,11 +38,11 @@ class Notice(Struct, frozen=True, kw_only=True, omit_defaults=True):
     obstacle: str = ""
 
 
-_decode: Callable[[bytes], Notice] = decoder_of(Notice)
+_decode: Callable[[bytes], Notice] = canonical_decoder_of(Notice)
 
 
 def sign_notice(notice: Notice, signer: Signer) -> bytes:
-    """The signature, then the notice. It covers the bytes, so later versions can add fields."""
+    """The signature, then the notice."""
     body = msgspec.msgpack.encode(notice)
     return signer.sign(unscoped("notice", body)) + body
 

@@ -47,7 +47,7 @@ from dwcp.wire.chain import (
     VoteSig,
     vote_signing_bytes,
 )
-from dwcp.wire.decoders import MAX_FRAME_BYTES, decoder_of
+from dwcp.wire.decoders import MAX_FRAME_BYTES, canonical_decoder_of
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.epochs import EpochMessage
 from dwcp.wire.members.state import StateMessage
@@ -454,7 +454,7 @@ PeerMessage = (
 )
 
 _encoder = msgspec.msgpack.Encoder()
-_decode_message: Callable[[bytes], PeerMessage] = decoder_of(PeerMessage)
+_decode_message: Callable[[bytes], PeerMessage] = canonical_decoder_of(PeerMessage)
 
 
 def encode_message(message: PeerMessage) -> bytes:

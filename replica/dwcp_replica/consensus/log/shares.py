@@ -9,9 +9,8 @@ from collections import Counter
 from typing import Final
 
 from dwcp.limits import Owner
-from dwcp.wire.decoders import decoder_of
 from dwcp.wire.records import EpochRecord
-from dwcp.wire.sites import Sites
+from dwcp.wire.sites import sites_of
 
 SHARES_MIN: Final = 4
 """An owner may fill a quarter of a queue, or less if there are more sites."""
@@ -23,7 +22,7 @@ class Shares:
 
     def __init__(self, record: EpochRecord) -> None:
         self.record = record
-        lists = decoder_of(Sites)(record.extension).lists if record.extension else ()
+        lists = sites.lists if (sites := sites_of(record)) else ()
         self.sites = len(lists)
         self.owners = {c.key: Owner("site", one.site) for one in lists for c in one.clients}
         """The site of each client. Empty without sites."""

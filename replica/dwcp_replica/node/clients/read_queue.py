@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 
 from dwcp.limits import FairQueue, Owner
-from dwcp.wire.operations import TxnRequest, nests_too_deep, reads_only
+from dwcp.wire.operations import TxnRequest, reads_only
 from dwcp.wire.query import (
     MAX_QUERY_BYTES,
     MAX_QUERY_OPERATIONS,
@@ -144,6 +144,6 @@ def read_query(query: Query) -> QueryBody | tuple[RefusalReason, str]:
     # A query bypasses the log. A write in it would change only this member, and its state would
     # diverge.
     transactions = [one for one in body.operations if type(one) is TxnRequest]
-    if any(nests_too_deep(one) or not reads_only(one) for one in transactions):
+    if not all(map(reads_only, transactions)):
         return RefusalReason.MALFORMED, "a query only reads: send writes in an envelope"
     return body

@@ -112,7 +112,7 @@ class SignatureFinder:
         yield from self._headers((entry.header,))
         try:
             batch = decode_batch(entry.body)
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError:
             return  # the core refuses the message and says why
         yield from self._envelopes(batch.envelopes)
 
@@ -213,7 +213,7 @@ def _signed_in(entry: Entry) -> int:
     """How many signatures an entry contains: that of its header, and those of the envelopes."""
     try:
         return 1 + len(decode_batch(entry.body).envelopes)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError:
         return 1  # the core refuses the message and says why
 
 

@@ -130,7 +130,7 @@ def batch_of(entry: Entry) -> Batch:
         raise BackupFaultError(f"entry {entry.header.index} is not what its header says")
     try:
         return decode_batch(entry.body)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError:
         raise BackupFaultError(f"entry {entry.header.index} cannot be decoded") from None
 
 
