@@ -60,6 +60,7 @@ ADVICE: Final = {
     failures.ACCOUNTS_TOO_LARGE: "Delete users, roles or permissions that you don't need.",
     failures.ACCESS_TOO_LARGE: "Use fewer and wider grants.",
     failures.NO_MACHINE: "Use keys instead of commands, or start the replicas with your machine.",
+    failures.TOO_MANY_SESSIONS: "Share one client among tasks, or raise the quota.",
     failures.ACCOUNTS_CHANGED: "Try again.",
 }
 

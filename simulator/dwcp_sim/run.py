@@ -250,6 +250,8 @@ class Simulation:
             self._rng(f"client {number}"),
         )
         client.connect(self.all_hosts)
+        if self.scenario.evicting and number < self.scenario.clients:
+            client.share_key()
         if self.scenario.watching:
             client.watch()
         return client

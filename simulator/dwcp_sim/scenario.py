@@ -24,6 +24,7 @@ CONNECTED_SHARE: Final = 0.5
 """The share of runs in which connections stay open. The others have more elections to check."""
 FAULTS_MS: Final = 2500
 """All faults begin before this virtual time. Afterwards, only the liars continue."""
+EVICTING_SHARE: Final = 0.1
 BULK_SHARE: Final = 0.25
 RAFT_SHARE: Final = 0.4
 CRASH_SHARE: Final = 0.25
@@ -365,6 +366,8 @@ class Scenario:
     """Members see that a silent member's connection is open, and wait longer for it."""
     bulk: bool = False
     """Clients also read pages at fixed revisions, and delete all keys at once."""
+    evicting: bool = False
+    """Other programs open sessions with the clients' keys, and are killed."""
     sites: SitePlan | None = None
 
     @property
@@ -448,6 +451,7 @@ def derive(
         store=_small_store(Random(f"{seed}/store")),
         connected=Random(f"{seed}/connected").random() < CONNECTED_SHARE,
         bulk=Random(f"{seed}/bulk").random() < BULK_SHARE,
+        evicting=Random(f"{seed}/evicting").random() < EVICTING_SHARE,
     )
 
 
@@ -458,7 +462,7 @@ def tolerated(n: int, trust: Trust) -> int:
 
 def short(seed: int) -> Scenario:
     """A short run: 4 members with PBFT, and a single fault."""
-    scenario = derive(seed, 4, protocol="pbft")
+    scenario = replace(derive(seed, 4, protocol="pbft"), evicting=False)
     faults = scenario.faults[:1]
     return replace(
         scenario, liars={}, faults=faults, quiet=(0, 0), watching=False, leases=False, store=None
@@ -477,6 +481,7 @@ def fault_free(seed: int, n: int, operations: int, protocol: Protocol) -> Scenar
         faults=(),
         real=False,
         reads_ask_all=False,
+        evicting=False,
         store=None,
     )
 

@@ -17,7 +17,7 @@ import dwcp._session.session
 from dwcp._session.operation_queue import Limits
 from dwcp._session.outcomes import Answered, Declined, Unknown
 from dwcp.wire.envelope import decode_body
-from dwcp.wire.operations import PutRequest, PutResponse, RangeRequest
+from dwcp.wire.operations import OpenSession, PutRequest, PutResponse, RangeRequest
 from dwcp_replica.store import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
 from support.client.world import LIARS, Faults, Lie, World
@@ -141,11 +141,11 @@ def test_sessions_that_expire_with_envelopes_in_flight_execute_nothing_twice(
     seed: int, loss: float
 ) -> None:
     """The replicas forget sessions after 2 s of agreed time; the client is not told."""
-    sessions = SessionLimits(open_tolerance_ms=900, idle_ms=2000, window=64)
+    sessions = SessionLimits(idle_ms=2000, window=64)
     world = World(
         seed=seed,
         faults=Faults(loss=loss, reorder=True),
-        limits=Limits(retry_ms=50, retry_ms_max=3000, open_ms_max=500),
+        limits=Limits(retry_ms=50, retry_ms_max=3000),
         store_limits=StoreLimits(sessions=sessions),
     )
     world.connect()
@@ -157,9 +157,25 @@ def test_sessions_that_expire_with_envelopes_in_flight_execute_nothing_twice(
             world.step(ms=world.random.choice([5, 50, 1500]))
     world.heal()
     world.run()
-    check_discipline(world)
     check_outcomes(world, tickets)
     assert not world.lies
+
+
+@pytest.mark.parametrize("in_log", [False, True])
+def test_a_client_whose_session_was_evicted_continues_by_itself(in_log: bool) -> None:
+    world = World(store_limits=StoreLimits(sessions=SessionLimits(per_client=1)))
+    world.connect()
+    tickets = {world.submit(put(0)): put(0)}
+    world.run()
+    world.now_ms += 120_000
+    world.order(world.core._sign(0, 0, 0, (OpenSession(b"n" * 16, 0),)))
+    for member in range(0 if in_log else 4):
+        world.apply(member, 10)
+    tickets[world.submit(put(1))] = put(1)
+    world.run()
+    assert world.core.session == 3
+    assert all(isinstance(world.outcomes[ticket], Answered) for ticket in tickets)
+    check_outcomes(world, tickets)
 
 
 def test_the_same_inputs_give_the_same_bytes() -> None:

@@ -57,6 +57,7 @@ async def _connect(
         signed = connect.client_hello_signing_bytes(genesis, hello)
         answer = connect.ClientHello(client.signer.public_key, client.signer.sign(signed))
         await ws.send_bytes(msgspec.msgpack.encode(answer))
+        await ws.send_bytes(msgspec.msgpack.encode(connect.ClaimSession(client.session)))
         sockets.append(ws)
     return sockets
 

@@ -486,10 +486,7 @@ class Driver:
             self._timer_ms = deadline_ms
 
     def _claim_session(self) -> None:
-        """Tell the members which session this connection uses.
-
-        Otherwise they send each reply to every process that uses this client key.
-        """
+        """Tell the members which session this connection uses, so that it gets the replies."""
         session = self._core.session
         if session is not None and session != self._claimed_session:
             self._claimed_session = session

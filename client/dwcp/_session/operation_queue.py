@@ -55,8 +55,6 @@ class Limits(Struct, frozen=True):
         retry_ms: The time after which an unanswered envelope is sent to all members. A large
             one gets the time that a slow link needs, up to half of the call's timeout.
         retry_ms_max: The limit for that time, which doubles with each retry.
-        open_ms_max: How long one request to open a session is repeated. Members accept it only
-            for about ten minutes.
         session_idle_ms_max: The idle time after which the client opens a new session.
         read_ms: How long members may take to agree on a read before it goes through the log.
             On a slow link, the last f members get twice the time that the others needed.
@@ -72,7 +70,6 @@ class Limits(Struct, frozen=True):
     waiting_bytes_max: int = 64 * 1024 * 1024
     retry_ms: int = 1000
     retry_ms_max: int = 8000
-    open_ms_max: int = 5 * 60 * 1000
     session_idle_ms_max: int = 20 * 60 * 1000
     read_ms: int = 250
     apart_ms: int = 50

@@ -7,8 +7,8 @@
 
 An envelope is (session, sequence, acked, operations), signed once. It is repeated byte for byte
 until its outcome is known, so that replicas execute it at most once. What was sent is never put
-into another envelope, with two exceptions: operations that the replicas have deferred, and reads
-whose answer was lost and that no replica keeps any more.
+into another envelope, except for operations that the replicas have deferred, those that an evicted
+session has never executed, and reads whose answer was lost and that no replica keeps any more.
 `acked` is the highest sequence number below which every outcome is known.
 
 An operation leaves at once when no envelope is out. While one is, operations gather and share the
@@ -16,8 +16,8 @@ next envelope and its signature (request_pacer.py); at most `in_flight_max` are 
 one session may be executed in any order: a caller that needs one operation after another waits for
 the first.
 
-An envelope goes to the believed primary first; every replica answers all connections of the
-client. After a time-out it goes to all, which makes backups watch the primary. Some envelopes go
+An envelope goes to the believed primary first; every replica answers the connection of the
+session. After a time-out it goes to all, which makes backups watch the primary. Some envelopes go
 to all at once, so that backups also notice a slow primary (request_sampler.py). The believed
 primary is that of the (f+1)-th highest view seen: at least one honest replica has reached it.
 
@@ -70,7 +70,7 @@ from dwcp._session.request_pacer import FULL_ENVELOPE, RequestPacer
 from dwcp._session.request_sampler import SAMPLE_BYTES_MAX, RequestSampler
 from dwcp.errors import Busy as BusyError
 from dwcp.limits import Backoff, transfer_ms
-from dwcp.wire.codes import ANSWER_DROPPED, Code
+from dwcp.wire.codes import ANSWER_DROPPED, SESSION_EVICTED, Code
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
     Busy,
@@ -93,6 +93,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, Verifier
 
 OPEN_ATTEMPTS_MAX: Final = 3
+REOPEN: Final = Backoff(100, 1000)
 BUSY_RETRIES_MAX: Final = 3
 """How often a busy primary is retried before the envelope goes to all members."""
 BUSY_MS_MIN: Final = 20
@@ -305,9 +306,6 @@ class SessionCore:
         for item in list(self._in_flight.values()):
             if now_ms < item.resend_at_ms:
                 continue
-            if item.session == 0 and now_ms - item.started_ms > self.limits.open_ms_max:
-                del self._in_flight[item.envelope.digest()]
-                continue
             item.collector.forget_busy()
             if item.ask_primary and self.primary in self._connected:
                 item.ask_primary = False
@@ -404,7 +402,7 @@ class SessionCore:
     def _sign(self, session: int, sequence: int, acked: int, operations: _Operations) -> Envelope:
         """Encode and sign an EnvelopeBody, which is an array of these fields."""
         assert session == 0 or acked < sequence, f"sequence {sequence} is acknowledged already"
-        body = msgspec.msgpack.encode((session, sequence, acked, operations))
+        body = msgspec.msgpack.encode((session, sequence, acked, operations, self.stamp_ms))
         sig = self._signer.sign(envelope_signing_bytes(self._genesis_hash, body))
         return Envelope(self._signer.public_key, body, sig)
 
@@ -438,7 +436,8 @@ class SessionCore:
             self._pacer.leader_changed()
         may_lie = self._genesis.trust != "Crash"
         wants_all = may_lie and self._sampler.should_broadcast(len(envelope.body), now_ms)
-        if primary in self._connected and not wants_all:
+        # A member answers an opening only on the connection that asked.
+        if session and primary in self._connected and not wants_all:
             item.sent_first_to = primary
             item.allow_for_transfer(now_ms)
             self._send_to(item, (primary,))
@@ -476,6 +475,8 @@ class SessionCore:
             self._settle(item, now_ms)
             if item.session == 0:
                 self._open_failed(declined(rejection), now_ms)
+            elif rejection.reason == "session-evicted":
+                self._evicted(item, now_ms)
             else:
                 self._rejected(item, rejection, now_ms)
         else:
@@ -525,7 +526,7 @@ class SessionCore:
         """Retry a few times, because a delayed request may have had an outdated timestamp."""
         self._open_attempts += 1
         if self._open_attempts < OPEN_ATTEMPTS_MAX:
-            self._reopen_at_ms = now_ms + self.limits.retry_ms // 5 * 2**self._open_attempts
+            self._reopen_at_ms = now_ms + REOPEN.wait_ms(self._open_attempts - 1)
         else:
             self._open_attempts = 0
             self._fail_waiting(outcome)
@@ -558,6 +559,8 @@ class SessionCore:
         """The envelope was refused at this index. It may have been executed at another one."""
         if code == ANSWER_DROPPED:
             return self._read_again(item, message)
+        if code == SESSION_EVICTED:
+            return self._evicted(item, now_ms)
         # Reporting "not executed" wrongly would make the caller repeat a write.
         known = code not in INDETERMINATE
         self._finish(item, Declined(code, message) if known else Unknown(message))
@@ -577,6 +580,11 @@ class SessionCore:
         known = rejection.reason in NEVER_EXECUTED
         unknown = Unknown(f"{rejection.message:.500} ({rejection.reason})")
         self._finish(item, declined(rejection) if known else unknown)
+        self._give_up_session(item, now_ms)
+
+    def _evicted(self, item: InFlight, now_ms: int) -> None:
+        """An honest member knows that the envelope was not executed, and never will be."""
+        self._waiting.put_back([one for one in item.groups if one.ticket not in item.withdrawn])
         self._give_up_session(item, now_ms)
 
     def _give_up_session(self, item: InFlight, now_ms: int) -> None:

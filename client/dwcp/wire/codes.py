@@ -40,3 +40,5 @@ class Code(IntEnum):
 
 ANSWER_DROPPED: Final = Code.DATA_LOSS
 """The code of an EnvelopeFailure for a repeated envelope whose results were already deleted."""
+SESSION_EVICTED: Final = Code.ABORTED
+"""The code of an EnvelopeFailure for an envelope that lost its session, and was never executed."""

@@ -41,13 +41,15 @@ class EnvelopeBody(Struct, frozen=True, array_like=True):
     """The part of an envelope that the client signs: operations, and their place in a session.
 
     The sequence numbers of a session start at 1. `acked` is a sequence number: the client has
-    received all replies up to there, so replicas can forget them.
+    received all replies up to there, so replicas can forget them. `time_ms` is the agreed time that
+    the members last named. With it, they can tell that an evicted session never executed this.
     """
 
     session: Count
     sequence: Count
     acked: Count
     operations: tuple[Operation, ...]
+    time_ms: Count = 0
 
 
 class Envelope(Struct, frozen=True, array_like=True, tag="envelope", dict=True):
@@ -64,6 +66,11 @@ class Envelope(Struct, frozen=True, array_like=True, tag="envelope", dict=True):
         valid signature for the same request.
         """
         return self._digest
+
+    @property
+    def opens_session(self) -> bool:
+        """True if the body's first field, the session, is 0. This does not decode the body."""
+        return self.body[1:2] == b"\0"
 
     @cached_property
     def _digest(self) -> bytes:
@@ -87,8 +94,7 @@ class Batch(Struct, frozen=True, array_like=True):
 class ClaimSession(Struct, frozen=True, array_like=True, tag="claim-session"):
     """Tells a replica that this connection uses a session. It replaces any earlier claim.
 
-    The session's replies then skip the other connections of the same client key. With `shared`,
-    they may come as SharedReplies.
+    The connection then gets the session's replies. With `shared`, they may come as SharedReplies.
     """
 
     session: Count

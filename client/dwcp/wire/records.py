@@ -34,7 +34,7 @@ Name = Annotated[str, Meta(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z
 """A DNS label, like names in Kubernetes."""
 
 CLUSTER_ID_BYTES: Final = 16
-STATE_FORMAT: Final = 7
+STATE_FORMAT: Final = 8
 """Tells apart the clusters that were created before there was a cluster version."""
 CLUSTER_VERSION: Final = 2
 """The highest cluster version that this code supports (docs/design/versions.md)."""

@@ -24,10 +24,6 @@ NEW_KEY_S_MAX: Final = 15.0
 TIMEOUT_MS_MIN: Final = 5_000
 REQUEST_TIMEOUTS: Final = 3
 """A check waits this many times spec.requestTimeout, so it outlasts a change of leader."""
-ATTEMPTS_MAX: Final = 24
-"""How often a request is sent before the check connects again. A client cannot close its session
-while a request is unanswered, and the members keep it for an hour. With a new client for each
-attempt, a long outage would use up the sessions that users of the same key need."""
 
 
 class RequestCheck:
@@ -56,7 +52,7 @@ class RequestCheck:
             task.result()  # a bug must not look like a passed check
         pause_s = min(self._pause_s, RETRY.wait_s(0)) if is_urgent else self._pause_s
         if time.monotonic() >= self._ended_s + pause_s:
-            self._task = asyncio.create_task(self.run(request_timeout_ms, ATTEMPTS_MAX))
+            self._task = asyncio.create_task(self.run(request_timeout_ms))
 
     async def wait_for_first(self, timeout_s: float) -> None:
         """Wait for the running check, unless an earlier one has a result."""
@@ -70,36 +66,27 @@ class RequestCheck:
             await asyncio.wait((self._task,))
         self._task, self.result, self._pause_s = None, None, 0.0
 
-    async def run(self, request_timeout_ms: int, attempts: int = 1) -> None:
+    async def run(self, request_timeout_ms: int) -> None:
         """Check now, and set `result`. It fails if no client's request gets through."""
         timeout_ms = max(TIMEOUT_MS_MIN, REQUEST_TIMEOUTS * request_timeout_ms)
         failures: list[Exception] = []
         was_sent = False
-        # The users of one client's key, who may hold all its sessions, do not speak for the others.
+        # A limit that refuses only one client is no outage of the cluster.
         for name in self._names():
             try:
                 connection, was_sent = self._connect(name), True
                 async with connection as client:
-                    await self._ask(client, timeout_ms, attempts)
-                    return
+                    await client.store_status(timeout_ms=timeout_ms)
+                    return self._note(RequestResult())
+            except (errors.TimedOut, errors.NotEnoughReplies):
+                problem = f"it got no answer within {timeout_ms / 1000:g} s"
+                return self._note(RequestResult(problem=problem))
             except (errors.DWCPError, OSError) as error:
                 failures.append(error)
         is_recent = time.monotonic() < self._ended_s + self._every_s + NEW_KEY_S_MAX
         if self.result == RequestResult() and is_recent and any(map(_is_about_key, failures)):
-            await asyncio.sleep(RETRY.wait_s(0))
-        else:
-            self._note(RequestResult(problem=str(failures[0]), was_sent=was_sent))
-
-    async def _ask(self, client: Client, timeout_ms: int, attempts: int) -> None:
-        for _ in range(attempts):
-            try:
-                await client.store_status(timeout_ms=timeout_ms)
-            except (errors.TimedOut, errors.NotEnoughReplies):
-                problem = f"it got no answer within {timeout_ms / 1000:g} s"
-                self._note(RequestResult(problem=problem))
-            else:
-                self._note(RequestResult())
-                return
+            return await asyncio.sleep(RETRY.wait_s(0))
+        return self._note(RequestResult(problem=str(failures[0]), was_sent=was_sent))
 
     def _note(self, result: RequestResult) -> None:
         failed_before = self.result not in (None, RequestResult())

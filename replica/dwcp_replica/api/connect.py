@@ -2,8 +2,7 @@
 
 The server first sends a nonce and its public key. The client answers with its own key and a
 signature over both. The handshake uses keys because member numbers change between epochs. After
-that, this connection carries the replies for that client key, wherever the request was sent,
-except those of sessions that only other connections have claimed.
+that, this connection carries the replies of the session that it claims (reply_routes.py).
 """
 
 from __future__ import annotations
@@ -261,6 +260,7 @@ class ConnectHandler:
     ) -> None:
         match decode_frame(frame):
             case Envelope() as envelope:
+                service.replies.asked(client, envelope, answers)
                 service.admit(envelope, answers.answer, client)
             case ClaimSession(session, shared):
                 service.replies.claim(client, session, answers, shared=shared)

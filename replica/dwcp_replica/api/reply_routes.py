@@ -11,7 +11,7 @@ from typing import Final, Protocol
 import msgspec
 
 from dwcp.wire.committed_reply import Committed
-from dwcp.wire.envelope import Busy, Rejected, Reply
+from dwcp.wire.envelope import Busy, Envelope, Rejected, Reply
 from dwcp.wire.hello import EpochNotice
 from dwcp.wire.query import QueryReply
 from dwcp.wire.shared_replies import SharedReplies
@@ -24,8 +24,8 @@ REVOKED: Final = "revoked"
 """The close reason for a client that was revoked."""
 OUTLET_FRAMES_MAX: Final = 4096
 OUTLET_BYTES_MAX: Final = 16 * 1024 * 1024
-TIME_NOTICE_MS: Final = 60_000
-"""How often clients get the agreed time. It must be well below `open_tolerance_ms` of sessions."""
+TIME_NOTICE_MS: Final = 15_000
+"""How often clients get the agreed time. It must be well below `protected_ms` of sessions."""
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -92,14 +92,16 @@ class ReplyRoutes:
     """Routes each reply to its client's connections, and to any HTTP request that waits for it.
 
     Many processes may share one client key. A reply goes to the connections that have claimed its
-    session. If there are none, it goes to all of the client's, so a late claim loses nothing.
+    session, and the reply to an opening only to the connection that asked. A claim can arrive late,
+    so the replies of unclaimed sessions go to the connections that are about to claim one.
     """
 
     def __init__(self) -> None:
         self._outlets: dict[bytes, set[Receiver]] = {}
         self._waiting: dict[bytes, list[asyncio.Future[Answer]]] = {}
-        self._claims: dict[Receiver, tuple[bytes, int]] = {}
-        self._claimed: dict[tuple[bytes, int], set[Receiver]] = {}
+        self._claims: dict[Receiver, tuple[bytes, int | bytes]] = {}
+        self._claimed: dict[tuple[bytes, int | bytes], set[Receiver]] = {}
+        """By client and session. Until a connection has a session, its request stands for it."""
         self._sharing: set[Receiver] = set()
         self.connections = 0
         self.epoch = 0
@@ -136,7 +138,14 @@ class ReplyRoutes:
             if not outlets:
                 del self._outlets[client]
 
-    def claim(self, client: bytes, session: int, outlet: Receiver, *, shared: bool = False) -> None:
+    def asked(self, client: bytes, envelope: Envelope, outlet: Receiver) -> None:
+        """Note that a connection has sent this envelope."""
+        if envelope.opens_session or outlet not in self._claims:
+            self.claim(client, envelope.digest(), outlet)
+
+    def claim(
+        self, client: bytes, session: int | bytes, outlet: Receiver, *, shared: bool = False
+    ) -> None:
         """Note which session a connection uses, and whether it understands SharedReplies."""
         self._release(outlet)
         if shared:
@@ -192,7 +201,10 @@ class ReplyRoutes:
         for future in self._waiting.get(reply.request, ()):
             if not future.done():
                 future.set_result(reply)
-        outlets = self._claimed.get((client, session)) or self._outlets.get(client)
+        outlets = self._claimed.get((client, session or reply.request))
+        if session and not outlets:
+            asking = self._claims.keys() & self._outlets.get(client, ())
+            outlets = {one for one in asking if isinstance(self._claims[one][1], bytes)}
         if outlets:
             frame = encode_answer(reply)
             for outlet in outlets:

@@ -83,3 +83,9 @@ def too_many_leases(owned: int) -> Failure:
         f"the limit of leases is reached, and this client has {owned} of them: revoke some, or "
         "share one among keys",
     )
+
+
+TOO_MANY_SESSIONS: Final = Failure(
+    Code.RESOURCE_EXHAUSTED,
+    "too many sessions were used in the last minute: try again, and keep clients open for longer",
+)

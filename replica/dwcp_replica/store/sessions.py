@@ -3,11 +3,8 @@
 *Numbers.* The number of a session comes from a counter that only increases, so it is never used
 again. A session with a lower number than the counter that isn't open will never be open again.
 
-*Opening.* OpenSession contains a nonce, and a time that the client has learned from the members. It
-is accepted only within `open_tolerance_ms` of that time. As long as it could be accepted again,
-the pair (client, nonce) is remembered, even if the session was closed in the meantime. A session
-expires only after more than twice the tolerance, when its nonce is too old. A repeated OpenSession
-therefore finds the session that it opened before, or is refused. It never opens a second one.
+*Opening.* OpenSession contains a nonce, which is remembered as long as its session. A repeated
+OpenSession finds the session that it opened before, or is refused. It never opens a second one.
 
 *Executing.* The client acknowledges answers, and `low` is the highest sequence number up to which
 it has acknowledged all of them. Requests in (low, low + window] can arrive in any order, and each
@@ -29,15 +26,22 @@ answers. The other half limits the number of sessions, and a quarter of that is 
 parts for each client. With sites, each site has an equal share of both halves. A session remembers
 its site, so new client keys don't give a site more.
 
-*Expiry.* A session expires after `idle_ms` of agreed time without a new request. Refused and
-repeated requests do not count as activity.
+*Eviction.* A killed program never closes its session. So a new session replaces the longest-idle
+one of its client, once that client has many. If there is no room, it can also replace that of a
+client of the same site that has more. Any session is forgotten after `idle_ms` of agreed time
+without a new request. Refused and repeated requests do not count as activity.
+
+*Forgetting.* One number replaces all forgotten sessions: each was last used before `known_from_ms`.
+Every request names an agreed time, and is never executed before that time. So if it names
+`known_from_ms` or later, it was not executed in a forgotten session. Such an OpenSession is new,
+and the client can send the operations of any other such request again, in a new session. Of an
+older request we know nothing, and say so. No clock needs to be right for this.
 """
 
 from __future__ import annotations
 
-import heapq
 from collections import Counter, OrderedDict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
@@ -46,11 +50,12 @@ import msgspec
 from msgspec import Struct, field, structs
 
 from dwcp._session.outcomes import writes
-from dwcp.wire.codes import Code
+from dwcp.wire.codes import SESSION_EVICTED, Code
 from dwcp.wire.envelope import EnvelopeBody, decode_results
-from dwcp.wire.operations import Dropped, Failure, OpenSession
+from dwcp.wire.operations import CloseSession, Dropped, Failure, OpenSession
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import SITE_CLIENTS_MAX, sites_of
+from dwcp_replica.store.failures import TOO_MANY_SESSIONS
 from dwcp_replica.store.records import Reading
 
 SHORT_SHARE: Final = 8
@@ -58,7 +63,10 @@ SHORT_SHARE: Final = 8
 
 BUDGET_BYTES_MIN: Final = 8 * 1024**2
 RECORD_BYTES: Final = 200
-"""The stored size of an answer without its results. A session takes twice as much."""
+"""The stored size of an answer without its results."""
+SESSION_BYTES: Final = 512
+"""What a session counts without its answers."""
+_ALL: Final = b"all"
 
 _SESSION: Final = b"\x01"
 _REPLY: Final = b"\x02"
@@ -72,6 +80,7 @@ class RefusalReason(StrEnum):
     TOO_LARGE = "too-large"
     UNKNOWN_CLIENT = "unknown-client"
     SESSION_GONE = "session-gone"
+    SESSION_EVICTED = "session-evicted"
     SEQUENCE_REUSED = "sequence-reused"
     SEQUENCE_COLLECTED = "sequence-collected"
     SEQUENCE_AHEAD = "sequence-ahead"
@@ -83,23 +92,17 @@ class RefusalReason(StrEnum):
 class SessionLimits:
     """Limits of sessions. All replicas must use the same values.
 
-    - `open_tolerance_ms`: how much the time in an OpenSession may differ from the agreed time. Ten
-      minutes allow for members that are behind, and for requests that wait a long time. Closed
-      sessions must be remembered for up to twice this time.
-    - `closed_per_client`: how many closed sessions are remembered. This allows a client to open 13
-      short sessions a second, and takes at most about 32 MiB per client.
+    - `protected_ms`: a session is not evicted for this long after a request. Its client may still
+      wait for the answer, and clients that evicted each other in turn would never get a request in.
+      It also keeps `known_from_ms` behind the time that clients know.
+    - `per_client`: from this many sessions on, a new one replaces one that is not protected.
     """
 
-    open_tolerance_ms: int = 10 * 60 * 1000
+    protected_ms: int = 60 * 1000
     idle_ms: int = 60 * 60 * 1000
-    per_client: int = 256
-    closed_per_client: int = 16384
+    per_client: int = 1024
     window: int = 64
     reply_bytes: int = 1024 * 1024
-    closing_reply_bytes: int = 1024
-
-    def __post_init__(self) -> None:
-        assert self.idle_ms > 2 * self.open_tolerance_ms, "an expired nonce could be accepted"
 
 
 class StoredReply(Struct, frozen=True, array_like=True):
@@ -112,20 +115,25 @@ class StoredReply(Struct, frozen=True, array_like=True):
     results: bytes | None
 
 
-class Session(Struct):
+class Session(Struct, array_like=True):
     """An open or closed session. `replies` has an answer for each executed request above `low`."""
 
     number: int
+    site: bytes
     client: bytes
     nonce: bytes
-    time_ms: int
     opened: StoredReply
     active_ms: int
     low: int = 0
+    is_closed: bool = False
     replies: dict[int, StoredReply] = field(default_factory=dict)
     kept_bytes: int = 0
-    closing: tuple[int, StoredReply] | None = None
-    site: bytes = b""
+    """The size of the results in `replies`."""
+
+    @property
+    def answer_bytes(self) -> int:
+        """The stored size of `replies`."""
+        return self.kept_bytes + len(self.replies) * RECORD_BYTES
 
     def low_after(self, acked: int) -> int:
         """The value of `low` after an acknowledgement.
@@ -183,17 +191,16 @@ class Sessions:
     """
 
     def __init__(self, limits: SessionLimits) -> None:
-        self.next_number = 1
+        self.next_number, self.known_from_ms = self._marked = 1, 0
         self._limits = limits
         self._changed: dict[bytes, None] = {}
-        self._before: dict[int, tuple[Session, bool] | None] = {}
-        """The sessions that changed since `mark`, as they were, and whether they were closed."""
-        self._number_before = 1
+        self._before: dict[int, Session | None] = {}
+        """The sessions that changed since `mark`, as they were."""
         self._half_budget_bytes, self._clients = BUDGET_BYTES_MIN // 2, 1
         self.site_of: dict[bytes, bytes] = {}
         """By client. A site with a new key starts afresh: a thief may have used up its share."""
         self._sites = 1
-        self._clear()
+        self._replace_all(())
 
     def enter(self, record: EpochRecord) -> None:
         """Start an epoch: its quota and its clients determine the budget."""
@@ -205,34 +212,34 @@ class Sessions:
             self.site_of = {client: keys[name] for client, name in sites.owners()}
             self._sites = len(keys)
 
-    def _clear(self) -> None:
-        self._open: OrderedDict[int, Session] = OrderedDict()
+    def _replace_all(self, sessions: Iterable[Session]) -> None:
+        self._all: OrderedDict[int, Session] = OrderedDict()
         """By session number. The session that was idle for the longest time comes first."""
-        self._closed: dict[int, Session] = {}
-        self._closed_until: list[tuple[int, int]] = []
-        """A heap of (last agreed time at which the nonce is accepted, session number)."""
+        self._by_owner: dict[tuple[bytes, bytes], OrderedDict[int, Session]] = {}
+        """The same for each site and client."""
         self._by_nonce: dict[tuple[bytes, bytes], Session] = {}
-        self._open_count: dict[bytes, int] = {}
-        self._closed_count: dict[bytes, int] = {}
-        """Both by client and by site."""
-        self._kept_bytes = 0
+        self._count: Counter[bytes] = Counter()
+        self._answer_bytes: Counter[bytes] = Counter()
+        """Both by site + client, by site, and for `_ALL`."""
+        # Sessions with equal times are forgotten together, so their order doesn't matter.
+        for session in sorted(sessions, key=lambda one: one.active_ms):
+            self._insert(session)
 
     def mark(self) -> None:
         """Set the point to which `undo` goes back."""
         self._before.clear()
-        self._number_before = self.next_number
+        self._marked = self.next_number, self.known_from_ms
 
     def undo(self) -> None:
         """Undo the changes since `mark`, even if they were interrupted."""
-        self.next_number = self._number_before
+        self.next_number, self.known_from_ms = self._marked
         if self._before:
-            now = {number: (one, False) for number, one in self._open.items()}
-            now |= {number: (one, True) for number, one in self._closed.items()}
-            self._replace_all([pair for pair in (now | self._before).values() if pair is not None])
+            self._replace_all(filter(None, (self._all | self._before).values()))
 
     def _will_change(self, session: Session) -> None:
         copy = structs.replace(session, replies=session.replies.copy())
-        self._before.setdefault(session.number, (copy, session.number in self._closed))
+        self._before.setdefault(session.number, copy)
+        self._changed[_session_key(session.number)] = None
 
     # --- decisions -------------------------------------------------------------------------
 
@@ -243,30 +250,21 @@ class Sessions:
         if (known := self._by_nonce.get((client, operation.nonce))) is not None:
             same = known.opened.request == request
             return Answered(known.opened) if same else Reopened(known)
-        tolerance_ms = self._limits.open_tolerance_ms
-        # Nonces are remembered only this long. A replayed older request would open a second
-        # session.
-        if abs(stamp_ms - operation.time_ms) > tolerance_ms:
-            return Refused(
-                RefusalReason.CLOCK,
-                Failure(
-                    Code.FAILED_PRECONDITION,
-                    f"the request names the time {operation.time_ms} ms, and the cluster's "
-                    f"agreed time is {stamp_ms} ms. They differ by more than {tolerance_ms} "
-                    "ms: connect again to learn the time, then open a session with a new nonce",
-                ),
-                final=operation.time_ms < stamp_ms,
-            )
-        return self._check_counts(client) or FreshOpen()
+        # An older request may have opened a session that is forgotten, and would open a second one.
+        if not self.known_from_ms <= operation.time_ms <= stamp_ms:
+            return _wrong_time(operation.time_ms, stamp_ms)
+        if self._has_room(client) or self._evictable(client, stamp_ms):
+            return FreshOpen()
+        return Refused(RefusalReason.TOO_MANY_SESSIONS, TOO_MANY_SESSIONS, final=False)
 
     def judge(
-        self, client: bytes, body: EnvelopeBody, request: bytes
+        self, client: bytes, body: EnvelopeBody, request: bytes, stamp_ms: int
     ) -> Fresh | Answered | Refused:
         """Decide what to do with a request in a session."""
-        session = self._open.get(body.session)
+        session = self._all.get(body.session)
         # Session numbers are easy to guess. Another client must not use up their sequence numbers.
         if session is None or session.client != client:
-            return self._judge_gone(client, body, request)
+            return self._judge_gone(body)
         # Clients repeat requests, and a leader can order one twice. It must be executed only once
         # (Ongaro 2014, section 6.3).
         if (reply := session.replies.get(body.sequence)) is not None:
@@ -274,6 +272,11 @@ class Sessions:
         # The answers up to `low` are deleted, so a replay would look like a new request.
         if body.sequence <= session.low:
             return _collected(body)
+        if session.is_closed:
+            return self._judge_gone(body)
+        # After an eviction, `_judge_gone` would say that this request was never executed.
+        if body.time_ms > stamp_ms:
+            return _wrong_time(body.time_ms, stamp_ms)
         # A client that never acknowledges must not make us store answers without limit.
         if body.sequence > session.low_after(body.acked) + self._limits.window:
             return _ahead(body, self._limits.window)
@@ -281,106 +284,54 @@ class Sessions:
 
     def has_expired(self, stamp_ms: int) -> bool:
         """True if `collect` has work to do."""
-        oldest = next(iter(self._open.values()), None)
-        if oldest is not None and stamp_ms - oldest.active_ms > self._limits.idle_ms:
-            return True
-        return bool(self._closed_until) and self._closed_until[0][0] < stamp_ms
-
-    def _check_counts(self, client: bytes) -> Refused | None:
-        limits = self._limits
-        if self._open_count.get(client, 0) >= limits.per_client:
-            advice = (
-                f"this client has {limits.per_client} open sessions, the most allowed: close "
-                "some, share one among tasks, or wait until idle ones expire "
-                f"({limits.idle_ms // 60_000} min)"
-            )
-        elif self._closed_count.get(client, 0) >= limits.closed_per_client:
-            advice = (
-                f"this client closed {limits.closed_per_client} sessions within minutes, "
-                "which is the limit: keep a session open and send many envelopes in it"
-            )
-        elif not self._has_room(client):
-            advice = (
-                "the cluster has no room for more sessions of this client: close some, keep one "
-                "open instead of opening many, or raise the quota"
-            )
-        else:
-            return None
-        return Refused(
-            RefusalReason.TOO_MANY_SESSIONS, Failure(Code.RESOURCE_EXHAUSTED, advice), final=False
-        )
+        return bool(self._all) and stamp_ms - _oldest(self._all).active_ms > self._limits.idle_ms
 
     def _has_room(self, client: bytes) -> bool:
         """True if the shared part of the budget, or the client's reserve, is not used up."""
-        open_bytes = (2 + self._limits.window) * RECORD_BYTES
-        closed_bytes = 2 * RECORD_BYTES + self._limits.closing_reply_bytes
-        all_bytes = len(self._open) * open_bytes + len(self._closed) * closed_bytes
-        own_bytes = self._open_count.get(client, 0) * open_bytes
-        own_bytes += self._closed_count.get(client, 0) * closed_bytes
-        reserved_bytes = self._half_budget_bytes // 4
+        count, reserved = self._count, self._half_budget_bytes // SESSION_BYTES // 4 // self._sites
         if site := self.site_of.get(client):
-            all_bytes = self._open_count.get(site, 0) * open_bytes
-            all_bytes += self._closed_count.get(site, 0) * closed_bytes
-            reserved_bytes //= self._sites
-            has_reserve = own_bytes * SITE_CLIENTS_MAX < reserved_bytes
-            return all_bytes < (4 if has_reserve else 3) * reserved_bytes
-        return all_bytes < 3 * reserved_bytes or own_bytes * self._clients < reserved_bytes
+            has_reserve = count[site + client] * SITE_CLIENTS_MAX < reserved
+            return count[site] < (4 if has_reserve else 3) * reserved
+        return count[_ALL] < 3 * reserved or count[client] * self._clients < reserved
 
-    def _judge_gone(self, client: bytes, body: EnvelopeBody, request: bytes) -> Answered | Refused:
-        closed = self._closed.get(body.session)
-        if closed is not None and closed.client == client and closed.closing is not None:
-            sequence, reply = closed.closing
-            if sequence == body.sequence and reply.request == request:
-                return Answered(reply)
-        return Refused(
-            RefusalReason.SESSION_GONE,
-            Failure(
-                Code.NOT_FOUND,
-                f"session {body.session} is not open for this client (closed, expired or never "
-                "opened) and nothing was executed: open a new session",
-            ),
-            final=body.session < self.next_number,
-        )
+    def _evictable(self, client: bytes, stamp_ms: int) -> OrderedDict[int, Session] | None:
+        """The sessions whose oldest makes way for a new one of this client, if any."""
+        own, groups = (self.site_of.get(client, b""), client), self._by_owner
+        held = len(groups.get(own, ()))
+        if self._has_room(client):
+            owners = [own] if held >= self._limits.per_client else []
+        else:
+            owners = [one for one in groups if one[0] == own[0] and len(groups[one]) >= held]
+        until_ms = stamp_ms - self._limits.protected_ms
+        idle = [one for one in owners if _oldest(groups[one]).active_ms < until_ms]
+        return groups[max(idle, key=lambda one: (len(groups[one]), one))] if idle else None
+
+    def _judge_gone(self, body: EnvelopeBody) -> Refused:
+        final = body.session < self.next_number
+        gone = f"session {body.session} is not open for this client"
+        if final and body.time_ms >= self.known_from_ms:
+            message = f"{gone}, and the request was never executed: send it in a new session"
+            return Refused(RefusalReason.SESSION_EVICTED, Failure(SESSION_EVICTED, message), final)
+        message = f"{gone}, so it is not known whether the request was executed earlier"
+        return Refused(RefusalReason.SESSION_GONE, Failure(Code.NOT_FOUND, message), final)
 
     # --- changes ---------------------------------------------------------------------------
 
     def collect(self, stamp_ms: int) -> None:
-        """Delete expired sessions, and closed ones that need not be remembered any longer."""
-        while self._open:
-            session = next(iter(self._open.values()))
-            if stamp_ms - session.active_ms <= self._limits.idle_ms:
-                break
-            assert stamp_ms - session.time_ms > self._limits.open_tolerance_ms, "nonce still valid"
-            self._will_change(session)
-            self._remove_open(session)
-            self._forget(session)
-        while self._closed_until and self._closed_until[0][0] < stamp_ms:
-            self._will_change(self._closed[self._closed_until[0][1]])
-            _, number = heapq.heappop(self._closed_until)
-            session = self._closed.pop(number)
-            _add(self._closed_count, session, -1)
-            self._forget(session)
+        """Delete expired sessions."""
+        self._forget(self._all, stamp_ms - self._limits.idle_ms)
 
     def open(
         self, client: bytes, operation: OpenSession, reply: StoredReply, stamp_ms: int
     ) -> None:
         """Open session `next_number`. `reply` is the answer."""
-        session = Session(
-            number=self.next_number,
-            client=client,
-            nonce=operation.nonce,
-            time_ms=operation.time_ms,
-            opened=reply,
-            active_ms=stamp_ms,
-            site=self.site_of.get(client, b""),
-        )
         assert (client, operation.nonce) not in self._by_nonce, "a nonce opens one session"
-        self._before.setdefault(session.number, None)
+        if sessions := self._evictable(client, stamp_ms):
+            self._forget(sessions, _oldest(sessions).active_ms + 1)
+        number, site = self.next_number, self.site_of.get(client, b"")
+        self._before[number] = self._changed[_session_key(number)] = None
         self.next_number += 1
-        self._open[session.number] = session
-        self._by_nonce[(client, operation.nonce)] = session
-        _add(self._open_count, session, 1)
-        self._touch(session)
+        self._insert(Session(number, site, client, operation.nonce, reply, stamp_ms))
 
     def record(self, fresh: Fresh, body: EnvelopeBody, reply: StoredReply, stamp_ms: int) -> None:
         """Store the answer to an executed request, and delete acknowledged answers."""
@@ -388,77 +339,68 @@ class Sessions:
         self._will_change(session)
         assert reply.results is not None, "a new reply has results"
         assert body.sequence not in session.replies, "an envelope executes once"
-        for sequence in range(session.low + 1, session.low_after(body.acked) + 1):
-            self._drop_reply(session, sequence)
-            session.low = sequence
+        self._raise_low(session, session.low_after(body.acked))
         if len(reply.results) > self._limits.reply_bytes:
             reply = self._shortened(reply)
-        session.replies[body.sequence] = reply
-        self._add_kept(session, len(reply.results or b""))
-        self._changed[_reply_key(session.number, body.sequence)] = None
+        self._set_reply(session, body.sequence, reply)
         self._limit_reply_bytes(session, self._limits.reply_bytes)
-        self._limit_all_replies()
+        if self._answer_bytes[_ALL] > self._half_budget_bytes:
+            self._limit_all_replies()
         session.active_ms = stamp_ms
-        self._open.move_to_end(session.number)
-        self._touch(session)
+        session.is_closed = CloseSession in map(type, body.operations[-1:])
+        self._all.move_to_end(session.number)
+        self._by_owner[session.site, session.client].move_to_end(session.number)
         assert len(session.replies) <= self._limits.window, "more replies than the window"
 
-    def close(self, fresh: Fresh, body: EnvelopeBody, reply: StoredReply) -> None:
-        """Close a session. `reply` is the answer to the request that closed it."""
-        session = fresh.session
-        self._will_change(session)
-        self._remove_open(session)
-        assert reply.results is not None, "a new reply has results"
-        if len(reply.results) <= self._limits.closing_reply_bytes:
-            session.closing = (body.sequence, reply)
-        self._remember_closed(session)
-        self._touch(session)
+    def _insert(self, session: Session) -> None:
+        own = self._by_owner.setdefault((session.site, session.client), OrderedDict())
+        own[session.number] = self._all[session.number] = session
+        self._by_nonce[session.client, session.nonce] = session
+        _add(self._count, session, 1)
+        _add(self._answer_bytes, session, session.answer_bytes)
 
-    def _remember_closed(self, session: Session) -> None:
-        self._closed[session.number] = session
-        until_ms = session.time_ms + self._limits.open_tolerance_ms
-        heapq.heappush(self._closed_until, (until_ms, session.number))
-        _add(self._closed_count, session, 1)
+    def _forget(self, sessions: OrderedDict[int, Session], before_ms: int) -> None:
+        """Delete those of `sessions` that were last used before this time."""
+        while sessions and (session := _oldest(sessions)).active_ms < before_ms:
+            self._will_change(session)
+            self.known_from_ms = max(self.known_from_ms, session.active_ms + 1)
+            self._raise_low(session, max(session.replies, default=session.low))
+            own = self._by_owner[session.site, session.client]
+            del own[session.number], self._all[session.number]
+            del self._by_nonce[session.client, session.nonce]
+            if not own:
+                del self._by_owner[session.site, session.client]
+            _add(self._count, session, -1)
 
-    def _remove_open(self, session: Session) -> None:
-        del self._open[session.number]
-        _add(self._open_count, session, -1)
-        for sequence in list(session.replies):
-            self._drop_reply(session, sequence)
+    def _raise_low(self, session: Session, low: int) -> None:
+        for sequence in range(session.low + 1, low + 1):
+            self._set_reply(session, sequence, None)
+        session.low = low
 
-    def _forget(self, session: Session) -> None:
-        del self._by_nonce[(session.client, session.nonce)]
-        self._touch(session)
-
-    def _drop_reply(self, session: Session, sequence: int) -> None:
-        reply = session.replies.pop(sequence)
-        self._add_kept(session, -len(reply.results or b""))
+    def _set_reply(self, session: Session, sequence: int, reply: StoredReply | None) -> None:
+        before_bytes = session.answer_bytes
+        if (former := session.replies.pop(sequence, None)) is not None:
+            session.kept_bytes -= len(former.results or b"")
+        if reply is not None:
+            session.replies[sequence] = reply
+            session.kept_bytes += len(reply.results or b"")
+        _add(self._answer_bytes, session, session.answer_bytes - before_bytes)
         self._changed[_reply_key(session.number, sequence)] = None
 
-    def _add_kept(self, session: Session, size_bytes: int) -> None:
-        session.kept_bytes += size_bytes
-        self._kept_bytes += size_bytes
-
     def _limit_all_replies(self) -> None:
-        """While all answers are too large, halve a session: by largest site, client and session."""
-        while self._kept_bytes > self._half_budget_bytes:
-            by_client: Counter[bytes] = Counter()
-            by_site: Counter[bytes] = Counter()
-            for one in self._open.values():
-                by_client[one.client] += one.kept_bytes
-                by_site[one.site] += one.kept_bytes
-            # The order of `_open` is not the same after a restart, so the number breaks ties.
-            session = max(
-                self._open.values(),
-                key=lambda one: (
-                    by_site[one.site],
-                    by_client[one.client],
-                    one.kept_bytes,
-                    -one.number,
-                ),
-            )
-            self._will_change(session)
-            self._limit_reply_bytes(session, session.kept_bytes // 2)
+        """Halve the largest sessions of the largest client of the largest site, until all fit."""
+        sizes = self._answer_bytes
+        # This reads all sessions of a client, so it makes room for many further requests.
+        while sizes[_ALL] > self._half_budget_bytes * 7 // 8:
+            owner = max(self._by_owner, key=lambda o: (sizes[o[0]], sizes[o[0] + o[1]], o))
+            sessions = self._by_owner[owner].values()
+            half_bytes = max(one.answer_bytes for one in sessions) // 2
+            for session in (one for one in sessions if one.answer_bytes > half_bytes):
+                self._will_change(session)
+                if session.kept_bytes:
+                    self._limit_reply_bytes(session, session.kept_bytes // 2)
+                else:  # only markers are left. Repeated requests are then refused.
+                    self._raise_low(session, max(session.replies))
 
     def _limit_reply_bytes(self, session: Session, bytes_max: int) -> None:
         """Shorten answers, then delete them, until the rest fits: reads first, the oldest first."""
@@ -470,10 +412,7 @@ class Sessions:
             for sequence in order:
                 if session.kept_bytes <= bytes_max:
                     return
-                before = replies[sequence]
-                after = replies[sequence] = shrink(before)
-                self._add_kept(session, len(after.results or b"") - len(before.results or b""))
-                self._changed[_reply_key(session.number, sequence)] = None
+                self._set_reply(session, sequence, shrink(replies[sequence]))
 
     def _shortened(self, reply: StoredReply) -> StoredReply:
         """Keep the small results of an answer, above all those of writes: reads can be repeated."""
@@ -503,44 +442,26 @@ class Sessions:
         changed, self._changed = self._changed, {}
         return ((key, self._record_bytes(key)) for key in changed)
 
-    def load(self, records: Reading, next_number: int) -> None:
+    def load(self, records: Reading, next_number: int, known_from_ms: int) -> None:
         """Load all sessions from these records. The next new one gets `next_number`."""
-        self.next_number = next_number
-        sessions: list[tuple[Session, bool]] = []
-        for key, value in records.scan(_SESSION, _REPLY):
-            assert len(key) == 9, f"a session's key is {key.hex()}"
-            sessions.append(_session_of(value))
-        by_number = {session.number: session for session, _ in sessions}
+        self.next_number, self.known_from_ms = next_number, known_from_ms
+        by_number = {
+            int.from_bytes(key[1:], "big"): msgspec.msgpack.decode(value, type=Session)
+            for key, value in records.scan(_SESSION, _REPLY)
+        }
         for key, value in records.scan(_REPLY, bytes((_REPLY[0] + 1,))):
             session = by_number[int.from_bytes(key[1:9], "big")]
             reply = msgspec.msgpack.decode(value, type=StoredReply)
             session.replies[int.from_bytes(key[9:], "big")] = reply
             session.kept_bytes += len(reply.results or b"")
-        self._replace_all(sessions)
-
-    def _replace_all(self, sessions: list[tuple[Session, bool]]) -> None:
-        """Replace all sessions. Each comes with whether it is closed."""
-        self._clear()
-        # Sessions with equal times expire together, so their order doesn't matter.
-        for session, is_closed in sorted(sessions, key=lambda pair: pair[0].active_ms):
-            self._by_nonce[(session.client, session.nonce)] = session
-            if is_closed:
-                self._remember_closed(session)
-            else:
-                self._open[session.number] = session
-                _add(self._open_count, session, 1)
-                self._kept_bytes += session.kept_bytes
-
-    def _touch(self, session: Session) -> None:
-        self._changed[_session_key(session.number)] = None
+        self._replace_all(by_number.values())
 
     def _record_bytes(self, key: bytes) -> bytes | None:
-        number = int.from_bytes(key[1:9], "big")
-        session = self._open.get(number) or self._closed.get(number)
+        session = self._all.get(int.from_bytes(key[1:9], "big"))
         if session is None:
             return None
-        if key.startswith(_SESSION):
-            return _session_bytes(session, is_closed=number in self._closed)
+        if key.startswith(_SESSION):  # the answers have their own records
+            return msgspec.msgpack.encode(structs.replace(session, replies={}, kept_bytes=0))
         reply = session.replies.get(int.from_bytes(key[9:], "big"))
         return None if reply is None else msgspec.msgpack.encode(reply)
 
@@ -557,64 +478,24 @@ def _reply_key(number: int, sequence: int) -> bytes:
     return b"".join((_REPLY, number.to_bytes(8, "big"), sequence.to_bytes(8, "big")))
 
 
-class _SessionRecord(Struct, frozen=True, array_like=True):
-    """A session without its answers, which have their own records."""
-
-    number: int
-    client: bytes
-    nonce: bytes
-    time_ms: int
-    opened: StoredReply
-    active_ms: int
-    low: int
-    closing: tuple[int, StoredReply] | None
-    is_closed: bool
-    site: bytes = b""
+def _oldest(sessions: OrderedDict[int, Session]) -> Session:
+    return next(iter(sessions.values()))
 
 
-def _session_bytes(session: Session, *, is_closed: bool) -> bytes:
-    fields = structs.astuple(
-        _SessionRecord(
-            session.number,
-            session.client,
-            session.nonce,
-            session.time_ms,
-            session.opened,
-            session.active_ms,
-            session.low,
-            session.closing,
-            is_closed,
-            session.site,
-        )
-    )
-    return msgspec.msgpack.encode(fields if session.site else fields[:-1])  # keeps older digests
-
-
-def _session_of(value: bytes) -> tuple[Session, bool]:
-    """Decode a session's record. Returns the session, and whether it is closed."""
-    record = msgspec.msgpack.decode(value, type=_SessionRecord)
-    session = Session(
-        number=record.number,
-        client=record.client,
-        nonce=record.nonce,
-        time_ms=record.time_ms,
-        opened=record.opened,
-        active_ms=record.active_ms,
-        low=record.low,
-        closing=record.closing,
-        site=record.site,
-    )
-    return session, record.is_closed
-
-
-def _add(counts: dict[bytes, int], session: Session, change: int) -> None:
-    for owner in filter(None, (session.client, session.site)):
-        count = counts.get(owner, 0) + change
-        assert count >= 0, "a count of sessions fell below 0"
-        if count:
-            counts[owner] = count
-        else:
+def _add(counts: Counter[bytes], session: Session, change: int) -> None:
+    for owner in (session.site + session.client, session.site, _ALL):
+        counts[owner] += change
+        if not counts[owner]:
             del counts[owner]
+
+
+def _wrong_time(time_ms: int, stamp_ms: int) -> Refused:
+    message = (
+        f"the request names the time {time_ms} ms, but the cluster's agreed time is {stamp_ms} ms: "
+        "connect again to learn the time, then open a session with a new nonce"
+    )
+    failure = Failure(Code.FAILED_PRECONDITION, message)
+    return Refused(RefusalReason.CLOCK, failure, final=time_ms < stamp_ms)
 
 
 def _reused(body: EnvelopeBody) -> Refused:

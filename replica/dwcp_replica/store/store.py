@@ -128,6 +128,7 @@ class Root(Struct, frozen=True, array_like=True):
     spent: tuple[tuple[bytes, int], ...]
     start_ms: int
     wall_ms: int
+    sessions_known_from_ms: int
 
 
 class ForeignStateError(Exception):
@@ -374,7 +375,8 @@ class Store:
             self.storage.set(ROOT, root)
 
     def _root(self) -> bytes:
-        next_session, times = self._sessions.next_number, (self.start_ms, self.wall_ms)
+        next_session = self._sessions.next_number
+        times = (self.start_ms, self.wall_ms, self._sessions.known_from_ms)
         spent = tuple(sorted(self._spent.items()))
         root = Root(self._genesis, self.applied_index, self.stamp_ms, next_session, spent, *times)
         return msgspec.msgpack.encode(root)
@@ -403,7 +405,7 @@ class Store:
             self.applied_index = root.applied_index
             self.stamp_ms, self.start_ms, self.wall_ms = root.stamp_ms, root.start_ms, root.wall_ms
             self._spent = dict(root.spent)
-            self._sessions.load(self.storage, root.next_session)
+            self._sessions.load(self.storage, root.next_session, root.sessions_known_from_ms)
         if self._machine is not None:
             self._machine.load()
 
@@ -514,7 +516,7 @@ class Store:
             operation = body.operations[0]
             if isinstance(operation, OpenSession):
                 return self._sessions.judge_open(client, operation, request, self.stamp_ms)
-        return self._sessions.judge(client, body, request)
+        return self._sessions.judge(client, body, request, self.stamp_ms)
 
     def _open(self, client: bytes, body: EnvelopeBody, request: bytes) -> Outcome:
         operation = body.operations[0]
@@ -540,10 +542,7 @@ class Store:
         outcome = self._outcome(client, body, request, encode_results(results))
         read_only = all(map(reads_only, body.operations))
         reply = _stored(outcome, read_only=read_only)
-        if body.operations and isinstance(body.operations[-1], CloseSession):
-            self._sessions.close(fresh, body, reply)
-        else:
-            self._sessions.record(fresh, body, reply, self.stamp_ms)
+        self._sessions.record(fresh, body, reply, self.stamp_ms)
         self._spent[payer] = self._spent.get(payer, 0) + cost
         return outcome
 

@@ -75,6 +75,7 @@ class Setting:
     store: SmallStore | None = None
     connected: bool = False
     bulk: bool = False
+    evicting: bool = False
     sites: SitePlan | None = None
 
     def scenario(self, seed: int) -> Scenario:
@@ -109,6 +110,7 @@ class Setting:
             store=self.store,
             connected=self.connected,
             bulk=self.bulk,
+            evicting=self.evicting,
             answer_ms_max=self.answer_ms_max,
             late_answers_ms_max=self.late_answers_ms_max,
         )

@@ -9,12 +9,15 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
+from msgspec import structs
+
 from dwcp._session import pages
 from dwcp._session.epoch_follower import RecordRequests
 from dwcp._session.reply_checker import results_of
 from dwcp._watches import watch_core
 from dwcp.wire.codes import ANSWER_DROPPED
 from dwcp.wire.operations import EnvelopeFailure
+from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
 from dwcp_sim.scenario import Refresh
@@ -66,6 +69,19 @@ def page_not_compared_with_hashes(patches: Patches) -> None:
     patches.set(pages._PendingPage, "agreeing", agreeing)
 
 
+def evicted_request_always_sent_again(patches: Patches) -> None:
+    """Members say that an evicted session never executed a request, however old that is."""
+    original = Sessions._judge_gone
+
+    def judge_gone(self: Sessions, body: Any) -> Any:
+        return original(self, structs.replace(body, time_ms=self.known_from_ms))
+
+    patches.set(Sessions, "_judge_gone", judge_gone)
+
+
+EVICTING: Final = Setting(
+    n=4, operations=40, liars={}, faults=(), network=Link(1, 20, 0.2), evicting=True
+)
 HUNG_AT_AN_EPOCH: Final = Setting(
     n=4,
     liars={0: "silent"},
@@ -84,6 +100,7 @@ FALSE_PAGES: Final = Setting(n=4, liars={1: "mixed-reads"}, fast_reads=True, bul
 
 BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = (
     ("dropped-answer-not-reported", dropped_answer_not_reported, LOSSY, 60),
+    ("evicted-request-always-sent-again", evicted_request_always_sent_again, EVICTING, 60),
     ("records-asked-of-one-member", records_asked_of_one_member, HUNG_AT_AN_EPOCH, 20),
     ("watch-accuses-after-compaction", watch_accuses_after_compaction, COMPACTING, 100),
     ("page-not-compared-with-hashes", page_not_compared_with_hashes, FALSE_PAGES, 20),

@@ -251,7 +251,7 @@ def retries_executed_twice(patches: Patches) -> None:
 
     def judge(self: Store, client: bytes, body: Any, request: bytes) -> Any:
         verdict = original(self, client, body, request)
-        session = self._sessions._open.get(body.session) if body.session else None
+        session = self._sessions._all.get(body.session) if body.session else None
         if isinstance(verdict, Answered) and session is not None:
             return Fresh(session)
         return verdict

@@ -13,14 +13,21 @@ from collections.abc import Sequence
 
 from msgspec import structs
 
-from dwcp._session.outcomes import Answered
+from dwcp._session.outcomes import Answered, Declined
 from dwcp._session.reply_checker import Lie
 from dwcp.wire.envelope import decode_batch, decode_results
 from dwcp.wire.epochs import EpochReady
 from dwcp.wire.members.peer import Append, Appended, Commit, Entry, Header, PeerMessage, Prepare
 from dwcp.wire.members.switch import SwitchRequest
 from dwcp.wire.members.volume import checkpoint_bytes
-from dwcp.wire.operations import EnvelopeFailure, PageRequest, RangeRequest
+from dwcp.wire.operations import (
+    DeleteRangeResponse,
+    EnvelopeFailure,
+    PageRequest,
+    PutResponse,
+    RangeRequest,
+    SessionOpened,
+)
 from dwcp.wire.query import Read, may_be_old
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.watch import LAST, Pull
@@ -430,6 +437,7 @@ class Checker:
 
     def history(self, calls: Sequence[Call]) -> None:
         """Check that the clients' history is linearizable, by the log's order and by a search."""
+        self._check_once(calls)
         returned = [call for call in calls if _ordered(call)]
         for call in returned:
             self._check_answer(call)
@@ -502,6 +510,23 @@ class Checker:
         for host in hosts:
             if host.retired and not isinstance(host.signer, ErasedKey):
                 self._fail(host, "keys: it was removed, and its old key still signs")
+
+    def _check_once(self, calls: Sequence[Call]) -> None:
+        """No envelope is executed twice, and no write in two envelopes."""
+        effects = (PutResponse, DeleteRangeResponse, SessionOpened)
+        executed = Counter(
+            outcome.request
+            for outcomes in self._outcomes.values()
+            for outcome in outcomes
+            if not outcome.duplicate
+            and any(isinstance(one, effects) for one in decode_results(outcome.results))
+        )
+        if max(executed.values(), default=0) > 1:
+            raise Violation("once: an envelope was executed twice")
+        for call in calls:
+            times = sum(executed[request] for request in call.requests)
+            if times > (0 if isinstance(call.outcome, Declined) else 1):
+                raise Violation(f"once: {call.client}'s write was executed {times} times")
 
     def _check_answer(self, call: Call) -> None:
         outcome = call.outcome

@@ -67,6 +67,8 @@ def _action(call: Call) -> tuple[str, Hashable] | None:
             response = _response(call)
             assert isinstance(response, DeleteRangeResponse), "a delete is answered by a delete"
             return ("delete", response.deleted > 0)
+        case DeleteRangeRequest():
+            return ("put", None)
     return None
 
 

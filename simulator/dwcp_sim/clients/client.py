@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 
 from dwcp._session.epoch_follower import ASK_S_MAX, RecordRequests
 from dwcp._session.operation_queue import Limits
-from dwcp._session.outcomes import Answered, TicketOutcome
+from dwcp._session.outcomes import Answered, Declined, TicketOutcome, Unknown
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.reply_checker import Lie, ReplicaMessage
 from dwcp._session.session import SessionCore
 from dwcp.client import DEADLINE_MS
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.operations import Operation, reads_only
+from dwcp.wire.operations import OpenSession, Operation, reads_only
 from dwcp.wire.query import Query
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, Verifier
@@ -38,6 +38,8 @@ class Call:
     invoked_ms: int
     returned_ms: int | None = None
     outcome: TicketOutcome | None = None
+    requests: set[bytes] = field(default_factory=set)
+    """The envelopes that carried it."""
 
 
 class SimClient:
@@ -87,6 +89,7 @@ class SimClient:
         self._asking = False
         self._questions = RecordRequests(self.session.checker)
         self._revision = 0
+        self._shares_key = False
 
     def connect(self, hosts: Sequence[Host]) -> None:
         """Connect to all members and start."""
@@ -104,6 +107,17 @@ class SimClient:
         """Start to watch all keys."""
         checker = self.session.checker
         self.watcher = Watcher(self._world, self._key, checker, self._hosts, self._fetch_records)
+
+    def share_key(self, programs: int = 30) -> None:
+        """Start programs with this client's key, which open a session and are then killed."""
+        self._shares_key = True
+        if programs and self._held:
+            self._hear_times()
+            opening = OpenSession(self._random.randbytes(16), self.session.stamp_ms)
+            envelope = self.session._sign(0, 0, 0, (opening,))
+            for member in self.session.checker.current:
+                self._send(member, envelope)
+            self._world.after(self._random.randint(1, 300), self.share_key, programs - 1)
 
     def has_seen(self, revision: int) -> bool:
         """True if the client's watch, if any, has reached this revision."""
@@ -207,18 +221,25 @@ class SimClient:
 
     def _poll_session(self) -> None:
         now = self._world.now_ms
+        self._hear_times()
         if self.session.wants_session(now):
-            self._hear_times()
             self.session.open(self._random.randbytes(16), now)
         out = self.session.poll(now)
         for member, envelope in out.send:
             self._send(member, envelope)
+            for ticket in self.session.tickets_of(envelope.digest()):
+                self._tickets[ticket].requests.add(envelope.digest())
         for ticket, outcome in out.outcomes:
             call = self._tickets.pop(ticket)
             call.outcome = outcome
-            call.returned_ms = now
-            assert isinstance(outcome, Answered), f"{self.name}: {outcome}"
-            self._revision = max(self._revision, outcome.revision)
+            if isinstance(outcome, Answered):
+                call.returned_ms = now
+                self._revision = max(self._revision, outcome.revision)
+            else:  # sessions are protected only briefly here, so a slow request can outlive its own
+                is_late = self._shares_key and isinstance(outcome, Unknown | Declined)
+                assert is_late, f"{self.name}: {outcome}"
+                if self._left == 0:
+                    self._left = 1  # the last operation must be answered
             self._world.after(self._random.randint(0, self._think_ms), self._next)
         self.lies += out.lies
         self._plan_tick()

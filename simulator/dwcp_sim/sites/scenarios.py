@@ -49,6 +49,7 @@ def derive_sites(
         liars=liars,
         faults=(*faults, *_updates(rng, base.n)),
         store=None,
+        evicting=False,
         sites=SitePlan(owners, suspect, attacks, is_grown, is_old),
     )
 

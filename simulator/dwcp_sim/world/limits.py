@@ -59,7 +59,7 @@ STORE: Final = StoreLimits(
     envelope_bytes=REQUEST_BYTES_MAX,
     answer_bytes=16 * 1024,
     shared_bytes=2048,
-    sessions=SessionLimits(reply_bytes=2048, closing_reply_bytes=256),
+    sessions=SessionLimits(reply_bytes=2048, per_client=2, protected_ms=100),
 )
 
 

@@ -26,7 +26,7 @@ from dwcp.wire.operations import (
     SessionOpened,
 )
 from support.client.members import OK, results
-from support.client.sessions import PUT, answer, body_of, opened, put
+from support.client.sessions import PUT, answer, body_of, opened, opening, put
 from support.client.world import World
 
 # --- the discipline of one session ----------------------------------------------------------
@@ -37,8 +37,8 @@ def test_a_session_is_opened_once_there_is_something_to_send() -> None:
     world.connect()
     assert world.poll() == []
     world.submit(PUT)
-    ((member, envelope),) = world.poll()
-    assert member == world.members.genesis.primary(1)
+    envelope = opening(world)
+    assert [member for member, _ in world.sends] == [0, 1, 2, 3]
     body = body_of(envelope)
     assert (body.session, body.sequence, body.acked) == (0, 0, 0)
     (operation,) = body.operations
@@ -284,7 +284,7 @@ def test_a_lost_session_gives_an_unknown_outcome_and_a_new_session_is_opened() -
     assert world.core.session == 5, "one member's word is not enough"
     gone(world, 2, envelope)
     later = world.submit(put(2))
-    ((_, again),) = world.poll()
+    again = opening(world)
     assert isinstance(world.outcomes[lost], Unknown)
     assert isinstance(body_of(again).operations[0], OpenSession)
     answer(world, again, SessionOpened(6), members=(1, 2))
@@ -367,7 +367,7 @@ def test_an_idle_session_is_replaced_before_it_is_used() -> None:
     answer(world, envelope, PutResponse(), members=(0, 1))
     world.now_ms += 60_001
     world.submit(PUT)
-    ((_, envelope),) = world.poll()
+    envelope = opening(world)
     assert isinstance(body_of(envelope).operations[0], OpenSession)
 
 
@@ -377,7 +377,7 @@ def test_opening_a_session_is_retried_before_its_failure_is_reported() -> None:
     ticket = world.submit(PUT)
     requests = set()
     for attempt in range(3):
-        ((_, envelope),) = world.poll()
+        envelope = opening(world)
         requests.add(envelope.digest())
         answer(
             world,
@@ -398,7 +398,7 @@ def test_an_invalid_answer_to_opening_a_session_is_reported() -> None:
     world = World()
     world.connect()
     ticket = world.submit(PUT)
-    ((_, envelope),) = world.poll()
+    envelope = opening(world)
     answer(world, envelope, PutResponse(), members=(0, 1))
     world.poll()
     assert isinstance(world.outcomes[ticket], Broken)

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Busy, Envelope, Rejected, Reply
+from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Busy, ClaimSession, Envelope, Rejected, Reply
 from dwcp.wire.operations import PutResponse, RangeRequest
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.api import reply_routes
@@ -68,7 +68,26 @@ async def _reply(ws: aiohttp.ClientWebSocketResponse) -> Reply:
     return answer
 
 
-async def test_a_reply_is_sent_over_all_connections_of_its_client(
+async def _assert_nothing_arrived(ws: aiohttp.ClientWebSocketResponse) -> None:
+    await ws.send_bytes(b"junk")
+    assert isinstance(await _receive(ws), Rejected)
+
+
+async def test_the_reply_to_an_opening_goes_only_to_the_connection_that_asked(
+    shared_cluster: Tasks,
+) -> None:
+    client, place = await shared_cluster.open_session(), shared_cluster.places[0]
+    async with (
+        _connection(shared_cluster, place, client.signer) as one,
+        _connection(shared_cluster, place, client.signer) as other,
+    ):
+        for asking, quiet in (one, other), (other, one), (one, other):
+            await _send(asking, opening := client.opening())
+            assert (await _reply(asking)).request == opening.digest()
+            await _assert_nothing_arrived(quiet)
+
+
+async def test_a_reply_is_sent_over_all_connections_of_its_session(
     shared_cluster: Tasks,
 ) -> None:
     client = await shared_cluster.open_session()
@@ -78,6 +97,9 @@ async def test_a_reply_is_sent_over_all_connections_of_its_client(
         _connection(shared_cluster, second, client.signer) as far,
         _connection(shared_cluster, second, client.signer) as further,
     ):
+        for ws in near, far, further:
+            await ws.send_bytes(msgspec.msgpack.encode(ClaimSession(client.session)))
+            await _assert_nothing_arrived(ws)
         envelope = client.put(b"k")
         await _send(near, envelope)
         replies = [await _reply(near), await _reply(far)]
@@ -184,7 +206,8 @@ async def test_a_client_that_does_not_read_is_dropped(
         await cluster.http.post(place, client.put(b"k", bytes(1_000_000)))
         dropped = 'dwcp_refusals_total{limit="slow-reader",owner="other"}'
         # more answers than the sockets' buffers and the outlet can hold
-        async with _connection(cluster, place, client.signer):
+        async with _connection(cluster, place, client.signer) as ws:
+            await ws.send_bytes(msgspec.msgpack.encode(ClaimSession(client.session)))
             for _ in range(50):
                 await cluster.http.post(place, client.envelope(RangeRequest(b"k")))
                 if await cluster.http.metric(place, dropped):

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dwcp.wire.codes import ANSWER_DROPPED, Code
+from dwcp.wire.codes import ANSWER_DROPPED, SESSION_EVICTED, Code
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.operations import (
     CloseSession,
@@ -19,11 +19,20 @@ from dwcp.wire.operations import (
     SessionClosed,
     SessionOpened,
 )
-from dwcp_replica.store import Outcome, Refusal, RefusalReason, SessionLimits, StoreLimits
+from dwcp_replica.store import (
+    Outcome,
+    Refusal,
+    RefusalReason,
+    SessionLimits,
+    Store,
+    StoreLimits,
+    sessions,
+)
 from dwcp_replica.store.store import REFUSED_REMEMBERED_MAX
 from support.store.driver import (
     ALICE,
     BOB,
+    GENESIS,
     NOW_MS,
     ROOT,
     SESSION,
@@ -65,21 +74,11 @@ def test_session_numbers_are_never_reused() -> None:
     assert driver.open() == 3
 
 
-@pytest.mark.parametrize("off_ms", [-10 * MINUTE_MS, 10 * MINUTE_MS])
-def test_a_session_opens_with_a_time_within_the_tolerance(off_ms: int) -> None:
+def test_no_request_is_executed_before_the_time_that_it_names() -> None:
     driver = Driver()
-    assert results_of(driver.one(open_envelope(1, NOW_MS + off_ms))) == (SessionOpened(1),)
-
-
-@pytest.mark.parametrize(
-    ("off_ms", "final"), [(-10 * MINUTE_MS - 1, True), (10 * MINUTE_MS + 1, False)]
-)
-def test_no_session_opens_with_a_time_beyond_the_tolerance(off_ms: int, final: bool) -> None:
-    driver = Driver()
-    item = open_envelope(1, NOW_MS + off_ms)
-    assert "agreed time" in assert_refused(driver, item, Code.FAILED_PRECONDITION).message
-    answer = driver.lookup(item)
-    assert isinstance(answer, Refusal if final else Outcome), "a lost answer can be asked for"
+    for item in (open_envelope(9, NOW_MS + 1), envelope(driver.open(), 1, PUT, time_ms=NOW_MS + 1)):
+        assert driver.lookup(item) is None, "this member may be behind"
+        assert "agreed time" in assert_refused(driver, item, Code.FAILED_PRECONDITION).message
 
 
 def test_a_replayed_open_finds_its_session_or_is_too_old() -> None:
@@ -94,7 +93,7 @@ def test_a_replayed_open_finds_its_session_or_is_too_old() -> None:
     assert not other.duplicate
     driver.one(envelope(1, 1, CloseSession()))
     assert driver.one(item) == again
-    driver.stamp_ms += 10 * MINUTE_MS + 1
+    driver.stamp_ms += 60 * MINUTE_MS + 1
     assert_refused(driver, item, Code.FAILED_PRECONDITION)
     assert not [name for name, _ in driver.store.records() if name.startswith(SESSION)]
 
@@ -105,31 +104,82 @@ def test_two_clients_may_use_the_same_nonce() -> None:
     assert results_of(driver.one(open_envelope(1, signer=BOB))) == (SessionOpened(2),)
 
 
-def test_a_clients_open_and_closed_sessions_are_limited() -> None:
-    limits = SessionLimits(per_client=3, closed_per_client=2)
-    driver = Driver(StoreLimits(sessions=limits))
-    for _ in range(3):
-        driver.open()
-    assert (
-        "3 open sessions"
-        in assert_refused(driver, open_envelope(99), Code.RESOURCE_EXHAUSTED).message
-    )
-    assert driver.open(BOB) == 4
-    for session in (1, 2):
-        driver.one(envelope(session, 1, CloseSession()))
-    assert (
-        "keep a session open"
-        in assert_refused(driver, open_envelope(99), Code.RESOURCE_EXHAUSTED).message
-    )
-    driver.stamp_ms += 10 * MINUTE_MS + 1
-    assert driver.open() == 5
+def stored(driver: Driver) -> list[int]:
+    names = (name for name, _ in driver.store.records() if name.startswith(SESSION))
+    return [int.from_bytes(name[1:], "big") for name in names]
 
 
-def test_a_client_may_have_256_open_sessions_by_default() -> None:
+def restart(driver: Driver, limits: StoreLimits) -> None:
+    driver.store.commit()
+    driver.store = Store(GENESIS, limits, driver.store.storage)
+
+
+TWO_SESSIONS = StoreLimits(sessions=SessionLimits(per_client=2))
+
+
+def test_a_new_session_replaces_the_longest_idle_one_of_its_own_client() -> None:
+    driver = Driver(TWO_SESSIONS)
+    foreign, used, _idle = driver.open(BOB), driver.open(), driver.open()
+    driver.stamp_ms += 1
+    driver.one(envelope(used, 1, PUT))
+    driver.stamp_ms += 2 * MINUTE_MS
+    assert [foreign, used, driver.open()] == stored(driver)
+
+
+def test_clients_that_are_all_active_do_not_evict_each_other() -> None:
+    driver = Driver(TWO_SESSIONS)
+    opened = [driver.open() for _ in range(5)]
+    driver.stamp_ms += MINUTE_MS
+    assert [*opened, driver.open()] == stored(driver)
+
+
+def test_only_a_request_that_an_evicted_session_cannot_have_executed_may_be_sent_again() -> None:
+    driver = Driver(TWO_SESSIONS)
+    session, _ = driver.open(), driver.open()
+    executed = envelope(session, 1, PUT, time_ms=NOW_MS)
+    driver.one(executed)
+    driver.stamp_ms += MINUTE_MS + 1
+    driver.open()
+    restart(driver, TWO_SESSIONS)
+    assert_refused(driver, executed, Code.NOT_FOUND)
+    assert_refused(driver, envelope(session, 2, PUT, time_ms=NOW_MS + 1), SESSION_EVICTED)
+    assert_refused(driver, open_envelope(1), Code.FAILED_PRECONDITION)
+
+
+def test_dead_programs_of_one_client_make_room_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "SESSION_BYTES", 8 * 1024**2)  # 12 are shared, and 4 reserved
     driver = Driver()
-    for _ in range(256):
-        driver.open()
-    assert_refused(driver, open_envelope(999), Code.RESOURCE_EXHAUSTED)
+    for signer in [ALICE] * 12 + [BOB] * 2:
+        driver.stamp_ms += 1
+        driver.open(signer)
+    assert_refused(driver, open_envelope(99, signer=BOB), Code.RESOURCE_EXHAUSTED)
+    driver.stamp_ms += 2 * MINUTE_MS
+    for signer in [BOB] * 4 + [ALICE]:
+        driver.open(signer)
+    assert stored(driver) == list(range(6, 20))
+
+
+def test_markers_of_unacknowledged_answers_fit_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "RECORD_BYTES", 8 * 1024**2)
+    driver = Driver()
+    spared, session = envelope(driver.open(BOB), 1, PUT, signer=BOB), driver.open()
+    items = [spared, *(envelope(session, sequence, PUT) for sequence in range(1, 65))]
+    driver.apply(*items)
+    assert sum(name[0] == 2 for name, _ in driver.store.records()) <= 16
+    assert results_of(driver.apply(*items)[0]) == (PutResponse(),)
+    assert driver.store.revision == 1 + len(items), "nothing was executed twice"
+
+
+@given(st.lists(st.tuples(st.integers(0, 6), st.sampled_from([0, 0, 1, 2 * MINUTE_MS]))))
+def test_a_restarted_member_evicts_the_same_sessions(steps: list[tuple[int, int]]) -> None:
+    steady, restarted = Driver(TWO_SESSIONS), Driver(TWO_SESSIONS)
+    for sequence, (session, later_ms) in enumerate([(0, 0)] * 4 + steps, start=1):
+        for driver in steady, restarted:
+            driver.stamp_ms += later_ms
+            opening = open_envelope(sequence, driver.stamp_ms)
+            driver.one(envelope(session, sequence, PUT) if session else opening)
+        restart(restarted, TWO_SESSIONS)
+        assert steady.store.digest() == restarted.store.digest()
 
 
 def test_a_repeated_request_gets_the_first_answer() -> None:
@@ -215,16 +265,15 @@ def test_a_client_cannot_push_out_the_refusals_of_another() -> None:
     assert driver.lookup(item) == outcome
 
 
-def test_unknown_foreign_and_closed_sessions_get_the_same_refusal() -> None:
+def test_foreign_and_closed_sessions_get_the_same_refusal() -> None:
     driver = Driver()
     session = driver.open(BOB)
-    foreign = assert_refused(driver, envelope(session, 1, PUT), Code.NOT_FOUND)
-    unknown = assert_refused(driver, envelope(7, 1, PUT), Code.NOT_FOUND)
-    assert foreign.message.replace("1", "7") == unknown.message
+    foreign = assert_refused(driver, envelope(session, 1, PUT), SESSION_EVICTED)
+    assert_refused(driver, envelope(7, 1, PUT), Code.NOT_FOUND)
     assert driver.lookup(envelope(7, 2, PUT)) is None, "session 7 may be opened yet"
     assert isinstance(driver.lookup(envelope(session, 1, PUT)), Refusal)
     driver.one(envelope(session, 1, CloseSession(), signer=BOB))
-    assert assert_refused(driver, envelope(session, 2, PUT, signer=BOB), Code.NOT_FOUND) == foreign
+    assert assert_refused(driver, envelope(session, 2, PUT, signer=BOB), SESSION_EVICTED) == foreign
 
 
 def test_a_repeated_close_is_answered() -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dwcp.wire.operations import Deferred, PutRequest, PutResponse, RangeRequest, SessionOpened
-from dwcp_replica.store import StoreLimits
+from dwcp_replica.store import StoreLimits, sessions
 from support.store.driver import results_of
 from support.store.sites import SITES, SitesStore, client
 
@@ -14,7 +16,8 @@ def open_all(log: SitesStore, name: str) -> int:
     return next(n for n in range(1000) if not isinstance(log.try_open(name), SessionOpened))
 
 
-def test_new_client_keys_give_a_site_no_more_sessions() -> None:
+def test_new_client_keys_give_a_site_no_more_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "SESSION_BYTES", 16 * 1024)
     alone = open_all(SitesStore().change(), "paris")
     log = SitesStore().change(perth=list(map(client, MANY)))
     opened = [open_all(log, name) for name in MANY]
@@ -22,6 +25,17 @@ def test_new_client_keys_give_a_site_no_more_sessions() -> None:
     assert sum(opened) <= alone * 4 // 3 + 1
     log.store = log.change().restarted()
     assert [open_all(log, name) for name in SITES] == [alone, alone, alone, 0]
+
+
+def test_a_site_evicts_only_its_own_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "SESSION_BYTES", 64 * 1024)
+    log = SitesStore().change()
+    request = log.request("paris", PutRequest(b"paris/a"))
+    open_all(log, "paris")
+    for _ in range(2):
+        log.stamp_ms += 120_000
+        assert open_all(log, "perth") > 0
+    assert results_of(log.one(request)) == (PutResponse(),)
 
 
 def test_many_clients_of_one_site_cannot_push_out_the_answers_of_another() -> None:

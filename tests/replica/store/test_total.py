@@ -140,7 +140,7 @@ STEPS: dict[str, tuple[type, str, Callable[[Log], Envelope]]] = {
     "open": (Sessions, "open", lambda _log: open_envelope(2, signer=BOB)),
     "record": (Sessions, "record", lambda log: log.signed(PutRequest(b"bad"), Command(b"a"))),
     "rights": (Sessions, "record", lambda log: log.signed(LOCK_OUT, EVERYTHING)),
-    "close": (Sessions, "close", lambda log: log.signed(PutRequest(b"bad"), CloseSession())),
+    "close": (Sessions, "record", lambda log: log.signed(PutRequest(b"bad"), CloseSession())),
     "member": (ModeTable, "take", lambda _log: of_member(0, NetworkReport(NOW_MS, 1, 1, 1, 1))),
 }
 

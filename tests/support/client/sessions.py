@@ -31,6 +31,13 @@ def answer(world: World, envelope: Envelope, *content: Result, members: tuple[in
         world.receive(member, world.members.reply(member, envelope.digest(), content=packed))
 
 
+def opening(world: World) -> Envelope:
+    """The only envelope that the client sends now. It opens a session."""
+    (envelope,) = {envelope for _, envelope in world.poll()}
+    assert envelope.opens_session
+    return envelope
+
+
 def opened(limits: Limits | None = None, n: int = 4) -> World:
     """A world whose client has session 5 open and no requests in flight.
 
@@ -39,7 +46,7 @@ def opened(limits: Limits | None = None, n: int = 4) -> World:
     world = World(n=n, limits=limits or Limits(apart_ms=0))
     world.connect()
     ticket = world.submit(PUT)
-    ((_, envelope),) = world.poll()
+    envelope = opening(world)
     answer(world, envelope, SessionOpened(5), members=tuple(range(world.members.f + 1)))
     ((_, first),) = world.poll()
     answer(world, first, PutResponse(), members=tuple(range(world.members.f + 1)))

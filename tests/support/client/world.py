@@ -105,11 +105,11 @@ class World:
     def poll(self) -> list[tuple[int, Envelope]]:
         """Step the client, and return the messages that it sends."""
         self.core.tick(self.now_ms)
+        for member in range(self.members.n):
+            self.core.heard_time(member, START_MS + self.now_ms)
         if self.core.wants_session(self.now_ms):
             self._nonces += 1
             nonce = self._nonces.to_bytes(16, "big")
-            for member in range(self.members.n):
-                self.core.heard_time(member, START_MS + self.now_ms)
             self.core.open(nonce, self.now_ms)
         out = self.core.poll(self.now_ms)
         for ticket, outcome in out.outcomes:

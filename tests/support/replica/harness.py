@@ -491,7 +491,7 @@ class RawClient:
         return self.records.current.epoch
 
     def opening(self) -> Envelope:
-        operation = OpenSession(secrets.token_bytes(16), 0)  # valid for ten minutes after genesis
+        operation = OpenSession(secrets.token_bytes(16), 0)  # valid until a session is forgotten
         return self.sign(msgspec.msgpack.encode(EnvelopeBody(0, 0, 0, (operation,))))
 
     def opened(self, reply: Reply) -> None:

@@ -63,9 +63,10 @@ def envelope(
     sequence: int,
     *operations: Operation,
     acked: int = 0,
+    time_ms: int = 0,
     signer: Ed25519Signer = ALICE,
 ) -> Envelope:
-    return seal(EnvelopeBody(session, sequence, acked, operations), signer)
+    return seal(EnvelopeBody(session, sequence, acked, operations, time_ms), signer)
 
 
 class Driver:

@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "118859d49ba4832b0902cc7b271f8adfae072633111fe985b1fe4edd80fa1614"
+GOLDEN = "abf95a065c06b629eb5e1470bd2d8921403a91895f65040b73725205c3bbdcec"
 """The digest of the state after `scenario`."""
 
 

@@ -36,11 +36,11 @@ async def open_sessions(
     for client, opening in zip(clients, openings, strict=True):
         client.opened((await cluster.http.post_all(cluster.places, opening))[0])
     url, sessions = f"{cluster.places[0].url}/dwcp/v1/connect", []
-    for client, opening, wanted in zip(clients, openings, shared, strict=True):
+    for client, wanted in zip(clients, shared, strict=True):
         socket = await stack.enter_async_context(cluster.http.session.ws_connect(url))
         hello = msgspec.msgpack.decode(await socket.receive_bytes(), type=ServerHello)
         answer = client_hello(cluster.genesis.record.hash(), cluster.client, hello)
-        for frame in (answer, ClaimSession(client.session, wanted), opening):
+        for frame in (answer, ClaimSession(client.session, wanted), "junk"):
             await socket.send_bytes(msgspec.msgpack.encode(frame))
         await receive(socket, 1)  # so the claim has arrived
         sessions.append((client, socket))

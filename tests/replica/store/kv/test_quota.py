@@ -195,14 +195,13 @@ def test_the_answers_of_many_sessions_fit_their_budget_and_spare_other_clients()
     assert log.one(others).results == answer
 
 
+@pytest.mark.slow
 def test_one_client_cannot_use_up_the_room_for_sessions() -> None:
     log = SmallStore(quota_bytes=MIB)
-    outcomes = log.apply(*(open_envelope(100 + n, log.stamp_ms) for n in range(255)))
-    assert "no room for more sessions" in str(results_of(outcomes[-1]))
-    before = session_bytes(log)
-    log.apply(*(envelope(2, sequence, RangeRequest(b"none")) for sequence in range(1, 65)))
-    sessions = sum("SessionOpened" in str(results_of(outcome)) for outcome in outcomes)
-    assert before + sessions * (session_bytes(log) - before) < BUDGET_BYTES_MIN // 2
+    outcomes = log.apply(*(open_envelope(100 + n, log.stamp_ms) for n in range(6200)))
+    assert "SessionOpened" in str(results_of(outcomes[5000]))
+    assert "too many sessions" in str(results_of(outcomes[-1]))
+    assert session_bytes(log) < BUDGET_BYTES_MIN // 2 * 3 // 4
     assert log.open(BOB)
 
 
