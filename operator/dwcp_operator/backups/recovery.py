@@ -39,6 +39,7 @@ from dwcp_operator.backups.volumes import Volumes
 from dwcp_operator.resource.cluster import APPLIED_ANNOTATION
 from dwcp_operator.resource.sites import HOW_TO
 from dwcp_replica.node.restore_backup import pieces_of
+from dwcp_runtime.files import PUBLIC, replace_file
 
 LOSS_LENGTH_MAX: Final = 1024
 _KEY_FILES: Final = ("client.key", "clients")
@@ -98,7 +99,7 @@ class Recovery:
                 "acceptedLoss": self.loss,
             }
         }
-        self.manifest.write_text(yaml.safe_dump(tree, sort_keys=False))
+        replace_file(self.manifest, yaml.safe_dump(tree, sort_keys=False).encode(), mode=PUBLIC)
 
 
 @contextmanager

@@ -60,7 +60,7 @@ from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventKind, EventReason
 from dwcp_runtime.addresses import split_address
-from dwcp_runtime.files import PUBLIC, replace_file, sync_directory, write_once
+from dwcp_runtime.files import PUBLIC, make_directory, replace_file, sync_directory, write_once
 
 IDENTITY_FILE: Final = "identity.key"
 WRITTEN_LAST: Final = "member.json"
@@ -291,7 +291,7 @@ class LocalPlatform:
             client, peer, own = ports.choose(3, taken=self._file.taken_ports)
             new_ports = MemberPorts(name, client, peer, listen_port=own if proxied else 0)
             self._store(members=(*self._file.members, new_ports))
-        self._layout.volume(name).mkdir(parents=True, exist_ok=True, mode=0o700)
+        make_directory(self._layout.volume(name), 0o700)
 
     def _store(self, **changes: object) -> None:
         self._file = msgspec.structs.replace(self._file, **changes)
@@ -426,14 +426,14 @@ class LocalPlatform:
     async def create_keys(self) -> None:
         """Create the keys and tokens that are missing; what exists stays."""
         for path in self._first_keys():
-            path.parent.mkdir(exist_ok=True, mode=0o700)
+            make_directory(path.parent, 0o700)
             write_once(path, _new_key())
         for name in self._everyone():
             self._create_token(name)
 
     def _create_token(self, name: str) -> None:
         path = self._layout.token(name)
-        path.parent.mkdir(exist_ok=True, mode=0o700)
+        make_directory(path.parent, 0o700)
         write_once(path, secrets.token_hex(TOKEN_BYTES).encode())
 
     async def restore_client_keys(self, named: Mapping[str, bytes]) -> None:
@@ -442,7 +442,7 @@ class LocalPlatform:
     async def replace_client_key(self, client: str) -> None:
         """Write another key, and remember which annotation asked for it."""
         path = self._key_files()[client]
-        path.parent.mkdir(exist_ok=True, mode=0o700)
+        make_directory(path.parent, 0o700)
         replace_file(path, _new_key())
         asked = rotations(self._cluster.metadata.annotations, client)
         self._store(key_requests={**self._file.key_requests, **asked})

@@ -31,7 +31,7 @@ from dwcp_replica.durable.segment import (
     encode_record,
     read_payloads,
 )
-from dwcp_runtime.files import replace_file, sync_directory
+from dwcp_runtime.files import make_directory, replace_file
 
 _SUFFIX: Final = ".kept"
 
@@ -72,9 +72,7 @@ class Archive:
                 header = SegmentHeader(number, 1, binding, secrets.token_bytes(SALT_BYTES))
                 data = header.encode() + encode_record(header, 1, msgspec.msgpack.encode(kept))
                 name = f"{epoch:016d}-{number:016d}{_SUFFIX}"
-                if not self.path.is_dir():
-                    self.path.mkdir(exist_ok=True)
-                    sync_directory(self.path.parent)
+                make_directory(self.path)
                 replace_file(self.path / name, data)
                 self._sizes[name] = len(data)
         except OSError as error:

@@ -44,7 +44,7 @@ from dwcp_replica.durable.rekey import MEMBER as _MEMBER
 from dwcp_replica.durable.rekey import MemberFile, write_member
 from dwcp_replica.durable.space import SPARE
 from dwcp_runtime import self_signed
-from dwcp_runtime.files import DRAFTS, PUBLIC, replace_file, sync_directory
+from dwcp_runtime.files import DRAFTS, PUBLIC, make_directory, replace_file, sync_directory
 
 _LOCK: Final = "LOCK"
 _REFUSALS: Final = "refusals"
@@ -74,6 +74,7 @@ class DataDirectory:
         self.name = name
         self.cluster = cluster
         self._lock_fd = lock_fd
+        sync_directory(path)  # a killed process may have left a file whose name is not durable
         self._member = _open_member(path, name, cluster)
         self._signer, self._fingerprint = _read_keys(path, self._member)
         self._next = rekey.next_key(path)
@@ -359,8 +360,7 @@ def _make_member(path: Path, name: str, cluster: str) -> MemberFile:
     if not (path / "tls.crt").exists():
         pem = self_signed.make_certificate_pem((path / "tls.key").read_bytes(), name)
         replace_file(path / "tls.crt", pem, mode=PUBLIC)
-    (path / _WAL).mkdir(exist_ok=True)
-    sync_directory(path)
+    make_directory(path / _WAL)
     signer, fingerprint = _load_keys(path)
     member = MemberFile(
         format=1,

@@ -9,7 +9,7 @@ import msgspec
 
 from dwcp.wire.status import EvidenceView
 from dwcp_replica.durable.faults import DiskFailure
-from dwcp_runtime.files import DirectorySyncError, replace_file, sync_directory
+from dwcp_runtime.files import DirectorySyncError, make_directory, replace_file
 
 PROOFS_MAX: Final = 256
 """Proofs against this many members are kept. The oldest are against members that left long ago."""
@@ -32,9 +32,8 @@ class ProofArchive:
         """Save a proof against the member with this key. Raises OSError and DiskFailure."""
         if proof.member not in self.by_member:
             self.by_member[proof.member] = proof
-            self._archive.mkdir(exist_ok=True)
             try:
-                sync_directory(self._archive.parent)
+                make_directory(self._archive)
                 replace_file(self._archive / f"{identity.hex()}.proof", msgspec.json.encode(proof))
             except DirectorySyncError as error:
                 raise DiskFailure(str(error)) from error

@@ -56,7 +56,7 @@ from dwcp_replica.durable.faults import DiskFailure, DiskFull
 from dwcp_replica.durable.files import NO_SPACE
 from dwcp_replica.durable.lmdb_records import DATA, MAP_BYTES, LmdbRecords
 from dwcp_replica.durable.scrubber import Scrubber
-from dwcp_runtime.files import replace_file, sync_directory
+from dwcp_runtime.files import make_directory, replace_file, sync_directory
 
 CHECK_AT_START_S: Final = 0.25
 CHECK_EVERY_S: Final = 24 * 3600.0
@@ -107,8 +107,7 @@ class StateDirectory:
         Raises DiskFailure, and DiskFull if there is no room for an empty state.
         """
         try:
-            path.mkdir(exist_ok=True)
-            sync_directory(path.parent)
+            make_directory(path)
             shutil.rmtree(path / _COPY, ignore_errors=True)
             directory = cls(path, _open_live(path, map_bytes))
         except OSError as error:
@@ -308,6 +307,7 @@ def _open_live(path: Path, map_bytes: int) -> LmdbRecords:
         raise DiskFull(f"cannot create the state in {path}: {error}") from error
     with (path / _LIVE / DATA).open("rb") as file:
         system.sync_file(file.fileno())
+    make_directory(path / _LIVE)
     replace_file(path / _HEADER, bytes(_HASH_BYTES + _SIZE_BYTES + 2 * records.page_bytes))
     return records
 

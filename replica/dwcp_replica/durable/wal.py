@@ -68,7 +68,7 @@ from dwcp_replica.durable.recovery import (
 from dwcp_replica.durable.retained_log import retire
 from dwcp_replica.durable.segment import HEADER_BYTES, SALT_BYTES, SegmentHeader, encode_record
 from dwcp_replica.durable.sync_mark import SyncMark
-from dwcp_runtime.files import replace_file, sync_directory
+from dwcp_runtime.files import make_directory, replace_file, sync_directory
 
 SEGMENT_BYTES: Final = 64 * 1024 * 1024
 DROPPED_FILES_MAX: Final = 2
@@ -125,9 +125,7 @@ class Wal:
         open the log, and ForeignDirectory if another program wrote it.
         """
         try:
-            if not directory.is_dir():
-                directory.mkdir()
-                sync_directory(directory.parent)
+            make_directory(directory)
             recovered = recover(directory, binding)
             records = _decode(recovered)
             wal = cls(directory, binding, recovered, segment_bytes)
@@ -281,8 +279,11 @@ class Wal:
             fd = os.open(path, os.O_WRONLY | os.O_APPEND)
         except OSError as error:
             if error.errno in NO_SPACE:
-                path.unlink(missing_ok=True)
-                raise DiskFull(f"no room for a new segment in {self._directory}") from error
+                # The old segment will grow, so a power failure must not bring this one back.
+                with suppress(OSError):
+                    path.unlink(missing_ok=True)
+                    sync_directory(self._directory)
+                    raise DiskFull(f"no room for a new segment in {self._directory}") from error
             raise self._fail(f"cannot begin segment {number}: {error}") from error
         if self._tail is not None:
             self._other_bytes += self._tail.end
@@ -310,6 +311,7 @@ class Wal:
             os.ftruncate(tail.fd, tail.end)
         except OSError as error:
             raise self._fail(f"cannot cut off an unfinished write: {error}") from error
+        self._sync()  # or a power failure could mix its sectors with those of the next write
 
     def _check_usable(self) -> None:
         if self._broken is not None:
