@@ -9,7 +9,6 @@ wrong key from a damaged file.
 from __future__ import annotations
 
 import hashlib
-import os
 import secrets
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -18,7 +17,7 @@ from typing import Final
 from nacl import bindings as sodium
 from nacl.exceptions import CryptoError
 
-from dwcp import system
+from dwcp.identity import Ed25519Signer
 from dwcp_operator.backups.errors import BackupError
 
 MAGIC: Final = b"DWCPENC\x01"
@@ -32,10 +31,7 @@ _FINAL: Final = sodium.crypto_secretstream_xchacha20poly1305_TAG_FINAL
 
 def write_key(path: Path) -> None:
     """Write a new key that only its owner can read. Raises OSError, also if the file exists."""
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-        file.write(secrets.token_hex(KEY_BYTES) + "\n")
-        file.flush()
-        system.sync_file(file.fileno())
+    Ed25519Signer(secrets.token_bytes(KEY_BYTES)).save(path)  # all key files have one format
 
 
 def read_key(path: Path | None) -> bytes | None:

@@ -32,14 +32,13 @@ from dwcp.wire.records import OlderFormatError, SignedGenesis, decode_genesis, v
 from dwcp_replica.durable import rekey
 from dwcp_replica.durable.faults import (
     DirectoryLocked,
-    DiskFailure,
     ForeignDirectory,
     GenesisConflict,
     LostIdentity,
     MissingDirectory,
     RemovedMember,
 )
-from dwcp_replica.durable.files import write_all
+from dwcp_replica.durable.files import disk_errors, write_all
 from dwcp_replica.durable.rekey import MEMBER as _MEMBER
 from dwcp_replica.durable.rekey import MemberFile, write_member
 from dwcp_replica.durable.space import SPARE
@@ -97,7 +96,7 @@ class DataDirectory:
                 f"there is no directory {path}: mount the member's volume there, or make an "
                 "empty directory for a new member"
             )
-        try:
+        with disk_errors(f"use the data directory {path}"):
             _check_ours(path)
             check_version(path)
             lock_fd = _lock(path)
@@ -106,8 +105,6 @@ class DataDirectory:
             except BaseException:
                 os.close(lock_fd)
                 raise
-        except OSError as error:
-            raise DiskFailure(f"cannot use the data directory {path}: {error}") from error
 
     def close(self) -> None:
         """Unlock the directory."""
@@ -135,19 +132,15 @@ class DataDirectory:
 
     def make_next_key(self) -> Ed25519Signer:
         """Create the member's next key, or return it if it exists. Raises DiskFailure."""
-        try:
+        with disk_errors(f"make a key in {self.path}"):
             self._next = rekey.make_next_key(self.path)
-        except OSError as error:
-            raise DiskFailure(f"cannot make a key in {self.path}: {error}") from error
         return self._next
 
     def adopt_next_key(self) -> None:
         """Replace the member's key by the next one, and erase the old one. Raises DiskFailure."""
         assert self._next is not None, "a key is made before it is adopted"
-        try:
+        with disk_errors(f"change the key in {self.path}"):
             self._member = rekey.adopt(self.path, self._member)
-        except OSError as error:
-            raise DiskFailure(f"cannot change the key in {self.path}: {error}") from error
         self._signer, self._next = self._next, None
 
     @property
@@ -181,11 +174,12 @@ class DataDirectory:
         self._mark(f"{_VERSION}{version}")
 
     def _mark(self, name: str) -> None:
-        try:
-            if not (self.path / name).exists():
-                replace_file(self.path / name, b"")
-        except OSError as error:
-            raise DiskFailure(f"cannot write to {self.path}: {error}") from error
+        if not (self.path / name).exists():
+            self._store(name, b"")
+
+    def _store(self, name: str, data: bytes) -> None:
+        with disk_errors(f"write {self.path / name}"):
+            replace_file(self.path / name, data)
 
     @property
     def state_path(self) -> Path:
@@ -215,10 +209,7 @@ class DataDirectory:
         """
         merged = signed if self._genesis is None else _merge(self._genesis, signed)
         if merged != self._genesis:
-            try:
-                replace_file(self.path / _GENESIS, msgspec.msgpack.encode(merged))
-            except OSError as error:
-                raise DiskFailure(f"cannot store the genesis in {self.path}: {error}") from error
+            self._store(_GENESIS, msgspec.msgpack.encode(merged))
             self._genesis = merged
         return merged
 
@@ -232,24 +223,19 @@ class DataDirectory:
 
     def store_invitation(self, encoded: bytes) -> None:
         """Store this replica's invitation on disk. Raises DiskFailure."""
-        try:
-            replace_file(self.path / _INVITATION, encoded)
-        except OSError as error:
-            raise DiskFailure(f"cannot store the invitation in {self.path}: {error}") from error
+        self._store(_INVITATION, encoded)
 
     def retire(self, epoch: int) -> None:
         """Erase the identity keys, because `epoch` no longer includes this member.
 
         Raises DiskFailure.
         """
-        try:
+        with disk_errors(f"erase the key in {self.path}"):
             # Stolen keys of removed members could sign another successor for their epoch
             # (epochs.md, Changing members). The marker comes first, so that a start after a crash
             # finishes the erasing.
             replace_file(self.path / _REMOVED, msgspec.json.encode(RemovedFile(epoch)) + b"\n")
             rekey.erase_all(self.path)
-        except OSError as error:
-            raise DiskFailure(f"cannot erase the key in {self.path}: {error}") from error
 
     def refusals(self) -> int:
         """The number of processes that were refused since the directory was opened."""
@@ -271,8 +257,8 @@ def _check_ours(path: Path) -> None:
     """Refuse a directory that contains something else, before writing to it."""
     if (path / _MEMBER).exists():
         return
-    names = {entry.name.removesuffix(".tmp") for entry in path.iterdir() if not entry.match(DRAFTS)}
-    if foreign := sorted(names - _BEFORE_MEMBER - {_MEMBER}):
+    names = {entry.name for entry in path.iterdir() if not entry.match(DRAFTS)}
+    if foreign := sorted(names - _BEFORE_MEMBER):
         raise ForeignDirectory(
             f"{path} holds {foreign[0]!r} but no {_MEMBER}, so it is not a member's directory: "
             f"name the right one, or an empty one for a new member"
@@ -292,7 +278,8 @@ def _lock(path: Path) -> int:
     except BlockingIOError:
         text = os.pread(fd, 32, 0).strip()
         os.close(fd)
-        _note_refusal(path)
+        with (path / _REFUSALS).open("ab") as refusals:
+            refusals.write(b"%d\n" % os.getpid())
         raise DirectoryLocked(str(path), int(text) if text.isdigit() else None) from None
     line = b"%d\n" % os.getpid()
     write_all(fd, line)  # over the old line, which works on a full disk too
@@ -300,14 +287,6 @@ def _lock(path: Path) -> int:
     (path / SPARE).unlink(missing_ok=True)  # a start needs room, and the disk may be full
     (path / _REFUSALS).unlink(missing_ok=True)
     return fd
-
-
-def _note_refusal(path: Path) -> None:
-    fd = os.open(path / _REFUSALS, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-    try:
-        write_all(fd, b"%d\n" % os.getpid())
-    finally:
-        os.close(fd)
 
 
 def _open_member(path: Path, name: str, cluster: str) -> MemberFile:

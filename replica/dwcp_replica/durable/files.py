@@ -1,17 +1,31 @@
-"""Writing all bytes to a file descriptor, and erasing a file."""
+"""Reporting errors of the disk, writing all bytes to a file descriptor, and erasing a file."""
 
 from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 from dwcp import system
+from dwcp_replica.durable.faults import DiskFailure, DiskFull
 from dwcp_runtime.files import sync_directory
 
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 """The error numbers that mean that the disk is full."""
+
+
+@contextmanager
+def disk_errors(action: str, *, can_wait: bool = False) -> Iterator[None]:
+    """Raise DiskFailure for an OSError, or DiskFull if the action can wait for space."""
+    try:
+        yield
+    except OSError as error:
+        if can_wait and error.errno in NO_SPACE:
+            raise DiskFull(f"no room to {action}: free some") from error
+        raise DiskFailure(f"cannot {action}: {error}") from error
 
 
 def write_all(fd: int, data: bytes) -> None:

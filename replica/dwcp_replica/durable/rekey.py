@@ -64,12 +64,8 @@ def make_next_key(path: Path) -> Ed25519Signer:
 
 def create_key(file: Path) -> Ed25519Signer:
     """Create an identity key atomically and durably. Raises OSError."""
-    temporary = file.with_name(f"{file.name}.tmp")
-    temporary.unlink(missing_ok=True)
     signer = Ed25519Signer.generate()
-    signer.save(temporary)
-    temporary.rename(file)
-    sync_directory(file.parent)
+    replace_file(file, signer.seed.hex().encode() + b"\n")
     return signer
 
 

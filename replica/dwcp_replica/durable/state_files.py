@@ -53,7 +53,7 @@ import lmdb
 
 from dwcp import system
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
-from dwcp_replica.durable.files import NO_SPACE
+from dwcp_replica.durable.files import NO_SPACE, disk_errors
 from dwcp_replica.durable.lmdb_records import DATA, MAP_BYTES, LmdbRecords
 from dwcp_replica.durable.scrubber import Scrubber
 from dwcp_runtime.files import make_directory, replace_file, sync_directory
@@ -107,13 +107,10 @@ class StateDirectory:
         Raises DiskFailure, and DiskFull if there is no room for an empty state.
         """
         try:
-            make_directory(path)
-            shutil.rmtree(path / _COPY, ignore_errors=True)
-            directory = cls(path, _open_live(path, map_bytes))
-        except OSError as error:
-            if error.errno in NO_SPACE:
-                raise DiskFull(f"no room for the state in {path}: free some") from error
-            raise DiskFailure(f"cannot open the state in {path}: {error}") from error
+            with disk_errors(f"open the state in {path}", can_wait=True):
+                make_directory(path)
+                shutil.rmtree(path / _COPY, ignore_errors=True)
+                directory = cls(path, _open_live(path, map_bytes))
         except lmdb.DiskError as error:
             raise DiskFull(f"no room for the state in {path}: free some") from error
         except lmdb.Error as error:
@@ -248,12 +245,9 @@ class StateDirectory:
                     # Both files are synced. Neither may get the other's header after a crash.
                     self._is_synced, self._is_copied = False, True
                     self._write_header(bytes(_HASH_BYTES))
-        except OSError as error:
+        except (OSError, DiskFull) as error:
             self.is_copying = False
             raise DiskFull(f"cannot copy the state in {self.path}: {error}") from error
-        except DiskFull:
-            self.is_copying = False
-            raise
 
     def end_copy(self) -> bool:
         """Continue with the copy, unless it was given up. Call `remove_copy` afterwards.

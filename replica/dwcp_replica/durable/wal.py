@@ -56,7 +56,7 @@ from dwcp import system
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import Record
 from dwcp_replica.durable.faults import DiskFailure, DiskFull, ForeignDirectory, LogDamaged
-from dwcp_replica.durable.files import NO_SPACE, write_all
+from dwcp_replica.durable.files import NO_SPACE, disk_errors, write_all
 from dwcp_replica.durable.recovery import (
     SYNC_FAILED,
     Damage,
@@ -124,7 +124,7 @@ class Wal:
         DiskFailure if the disk cannot be read, written or synced, DiskFull if there is no space to
         open the log, and ForeignDirectory if another program wrote it.
         """
-        try:
+        with disk_errors(f"open the log in {directory}", can_wait=True):
             make_directory(directory)
             recovered = recover(directory, binding)
             records = _decode(recovered)
@@ -133,10 +133,6 @@ class Wal:
                 wal._make_ready()
             else:
                 wal._broken = LogDamaged(str(recovered.damage))
-        except OSError as error:
-            if error.errno in NO_SPACE:
-                raise DiskFull(f"no room to open the log in {directory}: free some") from error
-            raise DiskFailure(f"cannot open the log in {directory}: {error}") from error
         return wal, records, recovered.damage
 
     def append(self, records: Iterable[Record]) -> None:
@@ -184,11 +180,11 @@ class Wal:
 
     def clear_damage(self) -> None:
         """Forget the damage, because the replica may sign again. Raises DiskFailure."""
+        self._state = msgspec.structs.replace(self._state, damage=None)
         try:
-            store_state(self._directory, msgspec.structs.replace(self._state, damage=None))
+            store_state(self._directory, self._state)
         except OSError as error:
             raise self._fail(f"cannot store the log's state: {error}") from error
-        self._state = msgspec.structs.replace(self._state, damage=None)
 
     def close(self) -> None:
         """Sync and close the log. Raises DiskFailure."""
@@ -218,7 +214,6 @@ class Wal:
         Returns the segment's number. Earlier segments can be removed once the corresponding state
         is on disk as well. Raises DiskFull, and then leaves the log unchanged. Raises DiskFailure.
         """
-        self._check_usable()
         self.sync()
         assert self._tail is not None, "an open log has a segment to write"
         tail = self._begin_segment(self._tail.header.segment + 1)

@@ -167,7 +167,6 @@ def test_an_unfinished_first_start_is_finished_with_the_same_keys(
             (tmp_path / name).rmdir()
         else:
             (tmp_path / name).unlink()
-    (tmp_path / f"{steps[done]}.tmp").write_bytes(b"half")
     draft = tmp_path / f"{steps[done]}.0123abcd.tmp"
     draft.write_bytes(b"half")
     make(tmp_path)
