@@ -1,0 +1,35 @@
+"""Restarts, late saves, reads and state transfers change nothing that the log determines."""
+
+from __future__ import annotations
+
+import secrets
+from collections import Counter
+
+import pytest
+
+from dwcp_replica.store.checkpoint_store import CheckpointStore
+from support.planting import leave_out
+from support.store.differential import compare
+
+
+def test_a_disturbed_store_equals_an_undisturbed_one() -> None:
+    assert compare(seed=1)["revisions"]
+
+
+@pytest.mark.parametrize(
+    "logs", [pytest.param(20, marks=pytest.mark.slow), pytest.param(500, marks=pytest.mark.long)]
+)
+def test_the_stores_stay_equal_with_random_logs(logs: int) -> None:
+    counts = sum((compare(secrets.randbits(32)) for _ in range(logs)), Counter[str]())
+    assert set(counts) == {"revisions", "events", "restarts", "transfers", "interrupted transfers"}
+
+
+@pytest.mark.slow
+@pytest.mark.planted
+def test_checkpoint_counters_that_survive_a_transfer_are_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    reset = "self._log_bytes, self._before = 0, self._measure()"
+    leave_out(monkeypatch, CheckpointStore, "end_transfer", reset)
+    with pytest.raises(AssertionError, match="differ in their checkpoints"):
+        all(compare(seed) for seed in range(20))
