@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from dwcp.limits import transfer_ms
 from dwcp.wire.members.peer import (
     AnyElection,
     Certificate,
@@ -25,7 +26,7 @@ from dwcp.wire.members.peer import (
 from dwcp.wire.quorum import liars
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer, Verifier
-from dwcp_replica.consensus.budget import Budget
+from dwcp_replica.consensus.budget import SMALL_BYTES, Budget
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import (
     BranchRecord,
@@ -50,7 +51,7 @@ from dwcp_replica.consensus.state.execution import Execution
 from dwcp_replica.consensus.state.output import Output
 from dwcp_replica.consensus.state.peers import ANSWER_BYTES_PER_MS, Peers
 from dwcp_replica.consensus.state.phase import EpochPhase, Phase, Step
-from dwcp_replica.consensus.state.timers import Suspicion, Timers
+from dwcp_replica.consensus.state.timers import TRANSFER_MS_MAX, Suspicion, Timers
 from dwcp_replica.consensus.state.view import View
 from dwcp_replica.consensus.state_tree import StateTree
 
@@ -178,6 +179,35 @@ class Core:
         """Adapt the timeouts to this replica's own delay. A dead leader gets no extra time."""
         self.peers.set_connected(connected)
         self.timers.allow_for(delay_ms if self.is_leader_connected else 0)
+
+    def note_traffic(
+        self, passed_ms: int, arriving: set[int | None], leaving: set[int | None]
+    ) -> None:
+        """Extend the timeouts while large messages are under way (limits.md, Slow links)."""
+        timers, leader = self.timers, self.view.primary
+        self.peers.note_traffic(arriving, leaving, self.now_ms + timers.heartbeat_every_ms)
+        # Entries that are here may still be on their way to the rest of a quorum.
+        size_bytes = self.log.bytes_after(self.certificates.final)
+        is_awaited = (
+            timers.heartbeat_every_ms < self.now_ms - timers.progress_ms < transfer_ms(size_bytes)
+        )
+        is_sending = bool(leaving) if leader == self.me else leader in leaving
+        silent_ms = self.now_ms - self.peers.heard_ms.get(leader, 0)
+        # Heartbeats overtake large messages, so these are no excuse for silence.
+        if (
+            leader != self.me
+            and not self.phase.sealed
+            and silent_ms > timers.timeout_ms() - timers.transfer_ms
+        ):
+            timers.end_transfer()
+        else:
+            is_busy = bool(arriving) or is_sending or (is_awaited and size_bytes > SMALL_BYTES)
+            timers.allow_for_transfer(passed_ms if is_busy else 0, self.now_ms)
+
+    def awaits(self, peer: int, since_ms: int, patience_ms: int) -> bool:
+        """True if it is too early to ask again. A peer whose data is arriving gets more time."""
+        extra_ms = TRANSFER_MS_MAX if self.peers.is_arriving(peer, self.now_ms) else 0
+        return self.now_ms - since_ms < patience_ms + extra_ms
 
     def hear(self, member: int) -> None:
         """Note that a member has sent a message.

@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from dwcp.wire.envelope import Envelope
 from dwcp_replica.consensus.core import Core, Setup
 from dwcp_replica.consensus.draw import Draw
 
@@ -31,7 +30,6 @@ class Driver(Generic[CoreT]):
     - `begin`: called at the first tick
     - `on_tick`: do what is due
     - `deadline_ms`: when the next tick is needed, in core time
-    - `submitted`: a client's request was added to the pool
     - `restored`: a missing state has been fetched
     - `read`: a ReadIndex has arrived
     - `hand_over`: give up the lead, to a certain member or to any
@@ -45,7 +43,6 @@ class Driver(Generic[CoreT]):
     begin: Callable[[CoreT], None]
     on_tick: Callable[[CoreT], None]
     deadline_ms: Callable[[CoreT], int]
-    submitted: Callable[[CoreT, Envelope], None]
     restored: Callable[[CoreT], None]
     read: Callable[[CoreT, bytes], None]
     hand_over: Callable[[CoreT, int | None], None]

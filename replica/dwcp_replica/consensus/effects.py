@@ -450,6 +450,10 @@ class Tick(Struct, frozen=True):
     """The longest recent delay of this process, by its own work, its disk or other processes."""
     connected: frozenset[int] = frozenset()
     """The peers with an open connection, as in `Received`. That of a dead process is closed."""
+    arriving: frozenset[int] = frozenset()
+    """The peers whose large messages are arriving, at least at the slowest supported rate."""
+    leaving: frozenset[int] = frozenset()
+    """The peers that have not yet confirmed all large messages to them (net/channel.py)."""
 
 
 class Received(Struct, frozen=True):

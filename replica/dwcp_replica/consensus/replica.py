@@ -337,9 +337,7 @@ class Replica:
             return
         match event:
             case Tick():
-                core.set_time(event.now_ms, event.wall_ms)
-                positions = map(self._manager.directory.position_of, event.connected)
-                core.note_load(event.delay_ms, frozenset(positions))
+                self._note_time(event)
                 self._tick()
             case Submit(envelope, timing) if core.execution.has_state:
                 # Without the state, this replica cannot tell whether the request was executed long
@@ -374,7 +372,7 @@ class Replica:
             is_timed = self._judge.start(envelope, timing, backlog)
             must_send |= is_timed and not core.pool.is_in_log(envelope.digest())
         if must_send and not self._is_idle:
-            self._driver.submitted(core, envelope)
+            peers.forward_new(core, envelope)
 
     def _on_shell_request(self, event: Alarm | Order | ReadIndex | Learners | Stopping) -> None:
         core = self._core
@@ -451,6 +449,14 @@ class Replica:
     def _resume_driver(self) -> None:
         if not self._is_idle:
             self._driver.restored(self._core)
+
+    def _note_time(self, tick: Tick) -> None:
+        core, position = self._core, self._manager.directory.position_of
+        passed_ms = tick.now_ms - core.now_ms
+        core.set_time(tick.now_ms, tick.wall_ms)
+        core.note_load(tick.delay_ms, frozenset(map(position, tick.connected)))
+        arriving, leaving = set(map(position, tick.arriving)), set(map(position, tick.leaving))
+        core.note_traffic(passed_ms, arriving, leaving)
 
     def _tick(self) -> None:
         core = self._core

@@ -28,7 +28,10 @@ from dwcp.wire.members.peer import (
     Fetch,
     FetchBodies,
     FetchElections,
+    FetchRequests,
     Fork,
+    Forward,
+    Offer,
     Status,
     ViewChange,
 )
@@ -39,13 +42,16 @@ from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.driver import Handler
 from dwcp_replica.consensus.epochs import epoch_switch, idle, slot, version
 from dwcp_replica.consensus.epochs.manager import EpochManager
-from dwcp_replica.consensus.rules import election_store, evidence
+from dwcp_replica.consensus.rules import election_store, evidence, peers
 from dwcp_replica.consensus.transfer import catchup, checkpoints, state_transfer
 
 SHARED: Final[dict[type[Any], Handler]] = {
     Equivocation: evidence.on_evidence,
     DoubleVote: evidence.on_evidence,
     Fork: evidence.on_evidence,
+    Forward: peers.on_forward,
+    Offer: peers.on_offer,
+    FetchRequests: peers.on_fetch_requests,
     Fetch: catchup.on_fetch,
     Entries: catchup.on_entries,
     StableCheckpoint: checkpoints.on_stable_checkpoint,

@@ -18,14 +18,12 @@ from dwcp.limits import Backoff
 from dwcp.wire.members.peer import MAX_FRAME_BYTES, PeerMessage, encode_message
 from dwcp.wire.records import Member
 from dwcp_replica.consensus.modes.meter import TcpSample
+from dwcp_replica.net.channel import QUEUE_BYTES_MAX, Channel, is_proposal
 from dwcp_replica.net.counters import PeerCounters
 from dwcp_replica.net.hello import HEARTBEAT_S, HELLO_TIMEOUT_S, PEER_PATH, answer, is_from
-from dwcp_replica.net.queue import FrameQueue
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.tcp_info import sample
 
-QUEUE_FRAMES_MAX: Final = 4096
-QUEUE_BYTES_MAX: Final = 2 * MAX_FRAME_BYTES
 REDIAL: Final = Backoff(50, 2000)
 FRESH_S: Final = 5.0
 """A connection older than this may use a member's outdated address."""
@@ -33,8 +31,12 @@ FRESH_S: Final = 5.0
 _log = logging.getLogger(__name__)
 
 
+def _now_ms() -> float:
+    return time.monotonic() * 1000
+
+
 class LowPriorityFrames(Protocol):
-    """Low-priority frames, sent only when the engine has none. They never delay the engine."""
+    """Low-priority frames, sent only when the engine has none. They never delay a vote."""
 
     def connected(self, number: int) -> None:
         """A connection to this peer was established."""
@@ -66,7 +68,7 @@ class _NoFrames:
 class PeerLink:
     """The connection to one peer: dials, authenticates, sends frames, and redials.
 
-    Frames are written at once while the peer takes them. Otherwise they wait in a queue.
+    Its `channel` decides what is written when.
     """
 
     def __init__(
@@ -82,20 +84,17 @@ class PeerLink:
         self._roster = roster
         self._peer = peer
         self._counters = counters
-        self._queue = FrameQueue(QUEUE_FRAMES_MAX, QUEUE_BYTES_MAX)
+        self.channel = Channel(self._low_priority_frame, counters.frames_dropped)
         self._last_reason = ""
         self._redial = asyncio.Event()
         self._connected_s = 0.0
         self._socket: FrameSocket | None = None
         self.connected = False
 
-    def send(self, frames: Sequence[bytes]) -> None:
-        """Send frames at once, or queue them. A full queue drops its oldest frames."""
-        socket = self._socket
-        if socket is not None and socket.is_open and not (self._queue or socket.unsent_bytes):
-            socket.send(*frames)
-        elif dropped := sum(map(self._queue.put, frames)):
-            self._counters.frames_dropped(dropped)
+    def write(self, frame: bytes) -> None:
+        """Write a frame now, if there is a connection. Drop one that the peer does not read."""
+        if self._socket is not None and self._socket.send(frame) > QUEUE_BYTES_MAX:
+            self._socket.abort()
 
     @property
     def name(self) -> str:
@@ -109,10 +108,6 @@ class PeerLink:
                 self._low_priority.lost(self._number)
                 self._low_priority.connected(number)
             self._number = number
-
-    def wake(self) -> None:
-        """Signal that a low-priority frame is ready."""
-        self._queue.wake()
 
     def sample(self) -> TcpSample | None:
         """The kernel's statistics of the connection; None while disconnected."""
@@ -208,21 +203,18 @@ class PeerLink:
         self._socket = socket
         self._low_priority.connected(self._number)
         _log.info("peer-connected", extra={"peer": self._peer.name})
-        writer = asyncio.create_task(self._write(socket))
         try:
-            await socket.serve(lambda _frame: socket.abort())  # the server has nothing to send
+            self.channel.connect(self.write)
+            self.channel.flush(_now_ms())
+            await socket.serve(self._take_receipt)
         finally:
-            writer.cancel()
+            self.channel.connect(None)
             self._socket = None
             self._low_priority.lost(self._number)
 
-    async def _write(self, socket: FrameSocket) -> None:
-        try:
-            while True:
-                socket.send(await self._queue.get(self._low_priority_frame))
-                await socket.drain()
-        except Exception as error:  # noqa: BLE001 - raised by `serve`
-            socket.abort(error if socket.is_open else None)
+    def _take_receipt(self, _frame: bytes) -> None:
+        if not self.channel.confirm(_now_ms()):
+            raise FrameError("malformed-frame")
 
     def _low_priority_frame(self) -> bytes | None:
         return self._low_priority.next_frame(self._number)
@@ -287,15 +279,12 @@ class PeerDialer:
     def send_all(self, messages: Sequence[tuple[int | None, PeerMessage]]) -> None:
         """Send messages. Each is encoded once."""
         encoded: dict[int, bytes] = {}
-        outgoing: dict[PeerLink, list[bytes]] = {}
         for to, message in messages:
             frame = encoded.get(id(message))
             if frame is None:
                 frame = encoded[id(message)] = encode_message(message)
             for link in self._links_to(to, frame):
-                outgoing.setdefault(link, []).append(frame)
-        for link, frames in outgoing.items():
-            link.send(frames)
+                link.channel.put(frame, _now_ms(), is_ordered=is_proposal(message))
 
     def _links_to(self, to: int | None, frame: bytes) -> Collection[PeerLink]:
         """The links for a frame. A frame that cannot be sent gets none, and is counted."""
@@ -309,9 +298,9 @@ class PeerDialer:
         return ()
 
     def send_frame(self, to: int, frame: bytes) -> None:
-        """Send a frame to one peer."""
+        """Send a frame that measures the link, and so must not wait for the window."""
         if (link := self._numbers.get(to)) is not None:
-            link.send((frame,))
+            link.write(frame)
 
     def sample(self, number: int) -> TcpSample | None:
         """The kernel's statistics of our connection to this peer."""
@@ -321,7 +310,7 @@ class PeerDialer:
     def wake(self, number: int) -> None:
         """Signal that a low-priority frame is ready for this peer."""
         if (link := self._numbers.get(number)) is not None:
-            link.wake()
+            link.channel.flush(_now_ms())
 
     def peer_is_up(self, number: int) -> None:
         """The peer is up. Redial immediately instead of waiting on an old address."""
@@ -332,6 +321,11 @@ class PeerDialer:
         """True while our connection to this peer is open."""
         link = self._numbers.get(number)
         return link is not None and link.connected
+
+    @property
+    def leaving(self) -> frozenset[int]:
+        """The peers that have not confirmed all large messages."""
+        return frozenset(number for number, link in self._numbers.items() if link.channel.is_busy)
 
     @property
     def outbound(self) -> frozenset[int]:

@@ -39,6 +39,9 @@ from dwcp_replica.net.counters import PeerCounters
 PINGS_PER_ROUND: Final = 5
 FIRST_ROUND_S: Final = 1.0
 PROBE_ROUNDS: Final = 3
+TRIAL_BYTES: Final = 64 * 1024
+TRIAL_US_MAX: Final = 20_000
+"""Votes wait behind a probe. So only its start is sent, unless the link carries that quickly."""
 SILENT_ROUNDS_MAX: Final = 3
 """Measurements of a member expire if it answers no ping for this long."""
 OUTSTANDING_MAX: Final = 64
@@ -49,7 +52,7 @@ class PeerConnections(Protocol):
     """The outgoing connections (net.dialer.PeerDialer)."""
 
     def send_frame(self, to: int, frame: bytes) -> None:
-        """Queue a frame for one member."""
+        """Send a frame to one member."""
         ...
 
     def connected(self, member: int) -> bool:
@@ -231,7 +234,7 @@ class LinkMonitor:
         settings = self._settings()
         if near and due and settings.probe_bytes and settings.rate_bps:
             neighbour.probed_round = self._round
-            self._ping(member, bytes(settings.probe_bytes))
+            self._ping(member, bytes(min(settings.probe_bytes, TRIAL_BYTES)))
 
     def _ping(self, member: int, probe: bytes, row: tuple[ReportedRoundTrip, ...] = ()) -> None:
         nonce = secrets.token_bytes(NONCE_BYTES)
@@ -259,6 +262,9 @@ class LinkMonitor:
         if not ping.probe_bytes:
             return neighbour.meter.ping(took_us, max(self._lateness_us))
         rtt_us = neighbour.meter.link().rtt_us
+        rest_bytes = self._settings().probe_bytes - TRIAL_BYTES
+        if ping.probe_bytes == TRIAL_BYTES < rest_bytes and took_us - (rtt_us or 0) < TRIAL_US_MAX:
+            self._ping(sender, bytes(rest_bytes))
         if rtt_us is not None and took_us > rtt_us:
             rate_bps = ping.probe_bytes * 8 * 1_000_000 // (took_us - rtt_us)
             neighbour.meter.probed(rate_bps, max(self._lateness_us))

@@ -21,6 +21,7 @@ from dwcp.wire.hello import NONCE_BYTES
 from dwcp.wire.members.links import LinkMessage
 from dwcp.wire.members.peer import MAX_FRAME_BYTES
 from dwcp.wire.signing import Verifier
+from dwcp_replica.net.channel import PART_BYTES, Assembler
 from dwcp_replica.net.counters import PeerCounters
 from dwcp_replica.net.hello import HEARTBEAT_S, HELLO_TIMEOUT_S, PEER_PATH, check
 from dwcp_replica.net.roster import Roster
@@ -36,6 +37,12 @@ Deliver = Callable[[int, PeerFrame, int], Awaitable[None] | None]
 """Gets a peer's number, its message, and the message's size in bytes."""
 
 _log = logging.getLogger(__name__)
+
+
+def _confirm(socket: FrameSocket) -> None:
+    """Send a receipt. A liar that reads none must not make them pile up."""
+    if socket.send(b"") > PART_BYTES:
+        socket.abort()
 
 
 class PeerServer:
@@ -61,6 +68,7 @@ class PeerServer:
         self._on_connect = on_connect
         self._on_disconnect = on_disconnect
         self._sockets: dict[int, FrameSocket] = {}
+        self._busy_until_ms: dict[int, float] = {}
         self._contact_s: dict[int, float] = {}
         self._reported_s: dict[str, float] = {}
         self.throttle = Throttle()
@@ -87,6 +95,12 @@ class PeerServer:
     def inbound(self) -> frozenset[int]:
         """The peers that are connected to us."""
         return frozenset(self._sockets)
+
+    @property
+    def arriving(self) -> frozenset[int]:
+        """The peers whose large messages are arriving."""
+        now_ms = time.monotonic() * 1000
+        return frozenset(n for n in self._sockets if now_ms < self._busy_until_ms.get(n, 0))
 
     async def dismiss(self) -> None:
         """Close the connections of former members.
@@ -141,12 +155,19 @@ class PeerServer:
         for one in older:
             await one.close(WSCloseCode.GOING_AWAY, "replaced")
         try:
-            await socket.serve(partial(self._take, member))
+            await socket.serve(
+                partial(self._assemble, member, Assembler(partial(_confirm, socket)))
+            )
         finally:
             if self._sockets.get(member) is socket:
                 del self._sockets[member]
                 self._on_disconnect(member)
             _log.info("peer-gone", extra={"peer": name})
+
+    def _assemble(self, member: int, assembler: Assembler, frame: bytes) -> Awaitable[None] | None:
+        whole = assembler.take(frame, time.monotonic() * 1000)
+        self._busy_until_ms[member] = assembler.busy_until_ms
+        return None if whole is None else self._take(member, whole)
 
     def _take(self, member: int, frame: bytes) -> Awaitable[None] | None:
         """Deliver a frame, and charge for it. Its time in the engine is counted by `Intake`."""

@@ -477,9 +477,9 @@ class RunningReplica:
 
     # --- runner.Effects -------------------------------------------------------------------------
 
-    def connected(self) -> frozenset[int]:
-        """The peers with an open connection."""
-        return self.mesh.present
+    def links(self) -> tuple[frozenset[int], frozenset[int], frozenset[int]]:
+        """The peers for a `Tick`: connected, arriving and leaving."""
+        return self.mesh.present, self.mesh.server.arriving, self.mesh.dialer.leaving
 
     def send(self, messages: list[Outbound]) -> None:
         """Send to peers."""

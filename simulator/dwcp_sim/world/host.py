@@ -66,6 +66,7 @@ from dwcp_replica.consensus.epochs.keyring import ErasedKey
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.restore import OwnState
+from dwcp_replica.net.channel import is_proposal
 from dwcp_replica.net.throttle import Throttle
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.checkpoint_store import CheckpointStore
@@ -74,6 +75,7 @@ from dwcp_replica.store.records import MemoryRecords, MemoryView
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_sim.world import limits
+from dwcp_sim.world.connection import Connection
 from dwcp_sim.world.crypto import member_of
 from dwcp_sim.world.disk import Disk
 from dwcp_sim.world.liar import Liar
@@ -140,6 +142,8 @@ class Host:
         self.honest = liar is None
         self.liar = liar
         self.peers: list[Host] = []
+        self.outbound: dict[Host, Connection] = {}
+        self.inbound: dict[Host, Connection] = {}
         self.reply_to: dict[bytes, Callable[[bytes, ReplicaMessage], None]] = {}
         self._proving: dict[bytes, Query] = {}
         self.frames = False
@@ -221,6 +225,8 @@ class Host:
         self._queue.clear()
         self._draining = False
         self.reads.clear()
+        for connection in (*self.outbound.values(), *self.inbound.values()):
+            connection.close()
         self.disk.crash()
         self.committed = self.records.committed
         if self._random.random() < 0.5:
@@ -276,7 +282,9 @@ class Host:
                 self._stepped_ms = clock
                 wall_ms = WALL_START_MS + clock + self._machine.skew_ms
                 now_ms = self._process.engine_time_ms(clock)
-                tick = Tick(now_ms, wall_ms, self._process.delay_ms, self._connected())
+                tick = Tick(
+                    now_ms, wall_ms, self._process.delay_ms, self._connected(), *self._busy()
+                )
                 self._enqueue(self.core.step(tick))
             if event is not None and self.up:
                 ready = self.core.step(event)
@@ -294,6 +302,15 @@ class Host:
         """The peers with an open connection. A crash closes it, a hang or a partition does not."""
         running = (peer.identity for peer in self.peers if self.world.connected and peer.up)
         return frozenset(self.places[key] for key in running if key in self.places)
+
+    def _busy(self) -> tuple[frozenset[int], frozenset[int]]:
+        """The peers from which large messages are arriving, and those to which some are leaving."""
+        arriving = (peer.identity for peer, one in self.inbound.items() if one.is_arriving)
+        leaving = (peer.identity for peer, one in self.outbound.items() if one.channel.is_busy)
+        return (
+            frozenset(self.places[key] for key in arriving if key in self.places),
+            frozenset(self.places[key] for key in leaving if key in self.places),
+        )
 
     def receive(self, sender: bytes, frame: PeerMessage | bytes) -> None:
         """A message arrives from the member with this key."""
@@ -548,12 +565,7 @@ class Host:
 
     def _send(self, out: Outbound) -> None:
         message = out.message
-        frame: PeerMessage | bytes = message
-        size = 0
-        if self.frames or self.world.narrow:
-            encoded = encode_message(message)
-            size = len(encoded)
-            frame = encoded if self.frames else message
+        frame = encode_message(message) if self.frames or self.world.narrow else b""
         if (self.name, type(message).__name__) in self.world.lost_kinds:
             return
         self._learn_peers()
@@ -561,7 +573,21 @@ class Host:
             place = self.places.get(peer.identity)
             if place is not None and out.to in (EVERYONE, place):
                 pair = (self.name, peer.name)
-                self.world.deliver(pair, size, peer.receive, self.identity, frame)
+                if not self.world.narrow:
+                    self.world.deliver(
+                        pair, len(frame), peer.receive, self.identity, frame or message
+                    )
+                elif peer.up and not self.world.loses(pair):
+                    channel = self._connection_to(peer).channel
+                    channel.put(frame, self.world.now_ms, is_ordered=is_proposal(message))
+
+    def _connection_to(self, peer: Host) -> Connection:
+        if peer not in self.outbound or not self.outbound[peer].is_open:
+            # As an event of its own, which waits if the peer hangs.
+            deliver = partial(self.world.after, 0, peer.receive, self.identity)
+            connection = Connection(self.world, (self.name, peer.name), deliver)
+            self.outbound[peer] = peer.inbound[self] = connection
+        return self.outbound[peer]
 
     def _send_lie(self, out: Outbound) -> None:
         """Send a liar's message, if it can be encoded, and with the delay that the liar chooses."""

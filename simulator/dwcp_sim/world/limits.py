@@ -15,6 +15,7 @@ from types import ModuleType
 from typing import Final
 
 from dwcp_replica import consensus
+from dwcp_replica.net import channel
 from dwcp_replica.store.kv import mvcc, pending_deletes
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
@@ -38,6 +39,7 @@ SCALED: Final = {
     "OFFER_MS": 600,
     "PAGE_RANGES": 4,
     "PARTS_AT_ONCE": 16,
+    "PART_BYTES": 2048,
     "PENDING_KEYS_MAX": 4,
     "RANGE_SIZE_MAX": 2048,
     "RECENT_MAX": 1,
@@ -49,7 +51,7 @@ SCALED: Final = {
     "STAGED_BYTES_MAX": 128 * 1024,
     "TRIAL_MS": 200,
 }
-"""The reduced constants. They can be in any module of the engine, or in those that delete keys."""
+"""The reduced constants. They can be in any of `_modules`."""
 LONG_TAILS: Final = {"UNCERTIFIED_MAX": 4}
 """In half of the runs, a Raft leader sends more entries at once.
 
@@ -68,7 +70,7 @@ def _modules() -> list[ModuleType]:
         module.name
         for module in pkgutil.walk_packages(consensus.__path__, f"{consensus.__name__}.")
     ]
-    return [*map(importlib.import_module, names), mvcc, pending_deletes]
+    return [*map(importlib.import_module, names), channel, mvcc, pending_deletes]
 
 
 _USUAL: Final = [

@@ -18,7 +18,7 @@ class Link:
     """The quality of a link in one direction. Probabilities are from 0 to 1, delays in ms.
 
     `bytes_per_ms` is the bandwidth (0: unlimited). `free_ms` is the time until which earlier
-    messages occupy the link.
+    messages occupy the link. Directions that use the same object share its bandwidth.
     """
 
     delay_ms_min: int = 1
@@ -27,6 +27,7 @@ class Link:
     duplicate: float = 0.0
     bytes_per_ms: int = 0
     free_ms: float = 0.0
+    carried_bytes: int = field(default=0, repr=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +50,7 @@ class World:
     slow: dict[str, int] = field(default_factory=dict)
     lost_kinds: set[tuple[str, str]] = field(default_factory=set)
     narrow: bool = False
+    """Whether members talk over ordered connections with flow control (connection.py)."""
     connected: bool = False
     """Whether running members count as connected. If not, their timeouts are the shortest."""
     steps: int = 0
@@ -129,14 +131,24 @@ class World:
         """
         link = self.links.get(pair, self.link)
         chance = self.random.random
-        if pair in self._cut or (link.drop and chance() < link.drop):
+        if self.loses(pair):
             return
         copies = 2 if link.duplicate and chance() < link.duplicate else 1
         for _ in range(copies):
-            spread = link.delay_ms_max - link.delay_ms_min + 1
-            delay = link.delay_ms_min + int(chance() * spread) + self.slow.get(pair[0], 0)
-            if link.bytes_per_ms:
-                link.free_ms = max(link.free_ms, self.now_ms) + size / link.bytes_per_ms
-                delay += int(link.free_ms) - self.now_ms
-            self._order += 1
-            heapq.heappush(self._queue, (self.now_ms + delay, self._order, action, args))
+            self.after(int(self.travel_ms(pair, size)), action, *args)
+
+    def loses(self, pair: Pair) -> bool:
+        """Decide whether the next message in this direction is lost."""
+        drop = self.links.get(pair, self.link).drop
+        return pair in self._cut or bool(drop and self.random.random() < drop)
+
+    def travel_ms(self, pair: Pair, size: int) -> float:
+        """Occupy the link with a message, and return the time until the message arrives."""
+        link = self.links.get(pair, self.link)
+        spread = link.delay_ms_max - link.delay_ms_min + 1
+        delay = link.delay_ms_min + int(self.random.random() * spread) + self.slow.get(pair[0], 0)
+        link.carried_bytes += size
+        if not link.bytes_per_ms:
+            return delay
+        link.free_ms = max(link.free_ms, self.now_ms) + size / link.bytes_per_ms
+        return delay + link.free_ms - self.now_ms

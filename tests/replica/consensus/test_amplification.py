@@ -10,6 +10,7 @@ from dwcp.wire.members.peer import Append, Appended
 from dwcp.wire.members.state import FetchState, WantedRange
 from dwcp.wire.members.switch import AdminSwitch
 from dwcp_replica.consensus.state.epoch_end import ORDERS_MAX
+from dwcp_replica.consensus.state.peers import ANSWER_BURST_BYTES, ANSWER_BYTES_PER_MS
 from support.consensus.conversation import Conversation
 from support.consensus.stateful import Stateful
 
@@ -23,7 +24,7 @@ def test_resending_entries_to_a_follower_is_rate_limited() -> None:
     for _ in range(4):
         talk.submit(0, "key", "v" * (MIB // 2))
         talk.deliver()
-    for _ in range(2):  # heartbeats renew the limit
+    for allowed_bytes in (ANSWER_BURST_BYTES, 100 * ANSWER_BYTES_PER_MS):
         for number in range(100):
             lie = Appended(
                 0, 1, number % 2, rejected=True, hint_term=1, prepared=0, final=0, beat=0
@@ -31,7 +32,7 @@ def test_resending_entries_to_a_follower_is_rate_limited() -> None:
             talk.receive(0, LIAR, lie)
         sent = [message for _, _, message in talk.step() if isinstance(message, Append)]
         sent_bytes = sum(len(entry.body) for message in sent for entry in message.entries)
-        assert 4 * MIB < sent_bytes < 16 * MIB
+        assert allowed_bytes / 2 < sent_bytes < allowed_bytes + 5 * MIB, "plus two messages"
         talk.wait(100)
 
 

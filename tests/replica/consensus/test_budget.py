@@ -72,7 +72,7 @@ def test_requested_bodies_are_bounded_in_bytes() -> None:
     core = talk.replicas[1]._core
     for number in range(20):
         body = number.to_bytes(4, "big") + bytes(8 * MIB)
-        core.bodies.want((batch_digest(body),))
+        core.bodies.want((batch_digest(body),), 0)
         talk.receive(1, LIAR, Bodies((body,)))
         assert core.bodies.get(batch_digest(body)) == body, "the newest one is there"
     assert kept_bytes(talk.replicas[1]) < SHARE_BYTES_MAX + MIB

@@ -13,8 +13,10 @@ from dwcp.wire.members.peer import (
     ElectionRef,
     Entries,
     Fetch,
+    FetchRequests,
     Forward,
     NewView,
+    Offer,
     Status,
     encode_message,
 )
@@ -76,6 +78,8 @@ def test_a_forward_fits_a_frame() -> None:
         talk.now_ms += 50
         talk._act(1, Tick(talk.now_ms, WALL_MS + talk.now_ms))
         for _, _, message in talk.step():
+            if isinstance(message, Offer):
+                talk.receive(1, 0, FetchRequests(message.digests))
             if isinstance(message, Forward):
                 longest = max(longest, len(encode_message(message)))
     assert 0 < longest <= MAX_FRAME_BYTES

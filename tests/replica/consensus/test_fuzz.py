@@ -30,7 +30,9 @@ QUESTIONS = {
     "FetchBodies",
     "FetchCheckpoint",
     "FetchElections",
+    "FetchRequests",
     "FetchState",
+    "Offer",
     "PreVote",
     "Status",
 }

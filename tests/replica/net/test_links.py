@@ -127,6 +127,17 @@ def test_no_probe_is_sent_on_a_long_link_or_without_a_budget(settings: MeasureSe
     assert Two(settings).measure().rate_bps is None
 
 
+@pytest.mark.parametrize("is_quick", [False, True])
+def test_only_a_quick_link_gets_the_whole_probe(
+    is_quick: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(links, "TRIAL_US_MAX", 10**9 if is_quick else -(10**9))
+    two = Two(MeasureSettings(probe_bytes=1_000_000, probe_below_us=10**9))
+    two.measure()
+    rest = [len(ping.probe) for ping in two.wires[0].taken() if isinstance(ping, Ping)]
+    assert rest == [1_000_000 - links.TRIAL_BYTES] * is_quick
+
+
 def test_probes_stay_within_their_budget() -> None:
     two = Two(MeasureSettings(probe_bytes=1000))
     sizes = []

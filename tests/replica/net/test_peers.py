@@ -259,18 +259,19 @@ async def test_the_newer_connection_of_a_member_replaces_the_older(pair: Pair) -
 async def test_the_oldest_frames_for_a_peer_that_does_not_read_are_dropped(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(dialing, "QUEUE_FRAMES_MAX", 8)
+    monkeypatch.setattr("dwcp_replica.net.channel.QUEUE_FRAMES_MAX", 8)
     async with pair.listener() as listener, Dialing(pair.client) as dialer:
         await until(lambda: dialer.dialer.connected(0), what="connected")
         listener.gate.clear()
-        body = Bodies((bytes(1024 * 1024),))
-        for _ in range(40):
+        for number in range(40):
+            body = Bodies((bytes([number]) * 1024 * 1024,))
             dialer.dialer.send(0, body)
             await asyncio.sleep(0)
         dialer.dialer.send(0, STATUS)
         assert dialer.seen.dropped > 0
         listener.gate.set()
-        await until(lambda: (1, STATUS) in listener.received, what="the newest frame")
+        await until(lambda: (1, body) in listener.received, what="the newest frame")
+        assert (1, STATUS) in listener.received[:3], "it overtakes those that wait"
         assert len(listener.received) + dialer.seen.dropped == 41
 
 
@@ -304,7 +305,8 @@ async def test_votes_do_not_wait_behind_a_burst_of_documents(pair: Pair) -> None
     frame = msgspec.msgpack.encode(SyncMessage("notes", None, ()))
 
     async with pair.listener() as listener, Dialing(pair.client) as dialer:
-        for total in (4000, 8000):  # the dialer's queue holds 4,096 frames
+        await until(lambda: dialer.dialer.connected(0), what="connected")
+        for total in (4000, 8000):
             for _ in range(4000):
                 dialer.dialer.send_frame(0, frame)
             await until(lambda total=total: len(listener.received) == total, what="all frames")

@@ -255,6 +255,14 @@ def silence_and_catch_up(hear: Hear) -> None:
     all_have(talk, [b"1", b"2", b"lost", b"3"])
 
 
+def a_large_request_is_offered(hear: Hear) -> None:
+    """Only a backup has a request that is too large to forward unasked."""
+    talk = cluster(hear, 2)
+    talk.submit(1, "a", "x" * 20_000)
+    talk.deliver()
+    all_have(talk, [b"x" * 20_000])
+
+
 def a_body_is_missing(hear: Hear) -> None:
     """A new primary must start from an entry whose body it never got."""
     talk = cluster(hear, 2)
@@ -518,6 +526,7 @@ SCRIPTS = (
     a_tail_is_lost,
     a_view_starts_twice,
     silence_and_catch_up,
+    a_large_request_is_offered,
     a_body_is_missing,
     elections_are_missing,
     a_primary_equivocates,

@@ -74,12 +74,14 @@ __all__ = [
     "Fetch",
     "FetchBodies",
     "FetchElections",
+    "FetchRequests",
     "Fork",
     "Forward",
     "Header",
     "Index",
     "MemberId",
     "NewView",
+    "Offer",
     "PeerMessage",
     "PrePrepare",
     "PreVote",
@@ -347,6 +349,19 @@ class Forward(Struct, frozen=True, array_like=True, tag="forward"):
     overdue: Count = 0
 
 
+class Offer(Struct, frozen=True, array_like=True, tag="offer"):
+    """Like `Forward`, but with the requests' digests, since the primary may have them already."""
+
+    digests: Annotated[tuple[Hash, ...], Meta(max_length=256)]
+    overdue: Count = 0
+
+
+class FetchRequests(Struct, frozen=True, array_like=True, tag="fetch-requests"):
+    """Ask a backup to forward these requests of its `Offer`."""
+
+    digests: Annotated[tuple[Hash, ...], Meta(max_length=256)]
+
+
 class Status(Struct, frozen=True, array_like=True, tag="status"):
     """The position of a replica's log. Serves as a heartbeat and a hint, and is never trusted.
 
@@ -433,6 +448,8 @@ PeerMessage = (
     | ViewChange
     | NewView
     | Forward
+    | Offer
+    | FetchRequests
     | Equivocation
     | DoubleVote
     | Fork

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.members.peer import Bodies, Elections, FetchBodies, Forward, Status
+from dwcp.wire.members.peer import Bodies, Elections, FetchBodies, Status
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.driver import Handler
 from dwcp_replica.consensus.epochs import epoch_switch, slot
@@ -65,7 +65,6 @@ HANDLERS: Final[dict[type[object], Handler]] = {
     FetchBodies: adoption.on_fetch_bodies,
     Bodies: on_bodies,
     Elections: on_elections,
-    Forward: peers.on_forward,
     Status: on_status,
 }
 """These handlers replace the driver's."""

@@ -227,7 +227,9 @@ class EpochManager:
         """Ask one member after the other for missing entries before the epoch's start."""
         if not core.phase.waiting or self.past.is_complete:
             return  # only the state can still be missing, see catchup.py
-        if self._fetch_ms is not None and core.now_ms - self._fetch_ms < FETCH_AGAIN_MS:
+        if self._fetch_ms is not None and core.awaits(
+            self._fetch_from, self._fetch_ms, FETCH_AGAIN_MS
+        ):
             return
         # Members take turns, so a silent liar costs only one timeout. Former members are asked too,
         # because after a change of members they may be the only ones with the entries.

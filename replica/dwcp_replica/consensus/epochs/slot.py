@@ -64,7 +64,7 @@ def timeout_ms(core: Core) -> int:
     base = core.record.parameters.request_timeout_ms
     # With a fixed timeout, a network that is slower than it would end every view before it decides
     # (Castro and Liskov 1999, section 4.5.2).
-    whole = Backoff(base, TIMEOUT_MS_MAX).wait_ms(core.ending.slot.view)
+    whole = Backoff(base, TIMEOUT_MS_MAX).wait_ms(core.ending.slot.view) + core.timers.transfer_ms
     return whole if primary(core, core.ending.slot.view) in core.ending.seals else whole // 8
 
 
@@ -135,7 +135,10 @@ def _own_value(core: Core) -> SlotValue | None:
         case values.Invalid(_, header) if header is not None:
             _exclude_seals_showing(core, header)
         case values.Waiting(headers) if headers:
-            if slot.wait_for_bodies(core.now_ms) > timeout_ms(core) // 2:
+            if (
+                slot.wait_for_bodies(core.now_ms)
+                > (timeout_ms(core) + core.timers.transfer_ms) // 2
+            ):
                 slot.stop_waiting_for_bodies()
                 # an honest member that showed this entry would have sent its body by now
                 _exclude_seals_showing(core, headers[0])

@@ -151,6 +151,10 @@ class RequestPool:
         """True if this request is in an entry that is not final yet."""
         return digest in self._in_log
 
+    def find(self, digests: Iterable[bytes]) -> list[Envelope]:
+        """Those of these requests that wait."""
+        return [self._waiting[digest].envelope for digest in digests if digest in self._waiting]
+
     def was_executed(self, digest: bytes) -> bool:
         """True if this request was executed recently, even if the store refused it."""
         return digest in self._executed

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from dwcp.wire.envelope import Envelope
 from dwcp.wire.members.peer import (
     Bodies,
     Commit,
     Elections,
     FetchBodies,
-    Forward,
     NewView,
     Prepare,
     PrePrepare,
@@ -20,7 +18,7 @@ from dwcp_replica.consensus.driver import Driver
 from dwcp_replica.consensus.effects import ViewChangeReason
 from dwcp_replica.consensus.pbft import normal, restart, timers, view_change
 from dwcp_replica.consensus.pbft.state import PbftCore
-from dwcp_replica.consensus.rules import adoption, peers
+from dwcp_replica.consensus.rules import adoption
 
 
 def driver() -> Driver[PbftCore]:
@@ -33,7 +31,6 @@ def driver() -> Driver[PbftCore]:
             Commit: normal.on_commit,
             ViewChange: view_change.on_view_change,
             NewView: view_change.on_new_view,
-            Forward: peers.on_forward,
             Status: timers.on_status,
             FetchBodies: adoption.on_fetch_bodies,
             Bodies: view_change.on_bodies,
@@ -43,21 +40,12 @@ def driver() -> Driver[PbftCore]:
         begin=restart.begin,
         on_tick=timers.on_tick,
         deadline_ms=timers.deadline_ms,
-        submitted=submitted,
         restored=restored,
         read=read,
         hand_over=hand_over,
         learners_changed=lambda _core: None,  # they fetch the entries themselves
         follow_up=follow_up,
     )
-
-
-def submitted(core: PbftCore, envelope: Envelope) -> None:
-    """Forward a client's request to the primary."""
-    # This replica now times the request. A client that sent it only to the backups could otherwise
-    # get an honest primary replaced (Castro and Liskov 1999, §4.1).
-    if core.phase.active and core.view.primary != core.me:
-        core.out.send(core.view.primary, Forward((envelope,)))
 
 
 def restored(core: PbftCore) -> None:

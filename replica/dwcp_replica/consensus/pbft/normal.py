@@ -48,6 +48,8 @@ def on_pre_prepare(core: PbftCore, sender: int, message: PrePrepare) -> None:
     # starts.
     if header.term != core.view.number or not core.phase.active:
         return keep_early(core, sender, message, header.term)
+    if sender == core.view.primary:
+        core.catch_up.note_proposal(header.index)
     # A final entry is never replaced. Without the upper limit, a lying primary could make the log
     # grow forever while no checkpoint becomes stable (Castro and Liskov 1999, §4.2).
     if header.index <= core.certificates.final or header.index > core.high:

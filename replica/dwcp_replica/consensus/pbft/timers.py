@@ -175,13 +175,24 @@ def resend_votes(core: PbftCore) -> None:
             if header.index == core.view.start and core.new_view is not None:
                 core.out.broadcast(core.new_view)
             else:
-                core.out.broadcast(PrePrepare(logged.entry))
+                resend_proposal(core, PrePrepare(logged.entry))
         else:
             core.out.broadcast(core.vote_prepare(header))
         # A COMMIT promises that this replica can show a prepared certificate of this view
         # (epochs.md, CERT-ACK).
         if core.certificates.prepared >= header.index and prepared_covers(core, header):
             core.out.broadcast(core.vote_commit(header))
+
+
+def resend_proposal(core: PbftCore, proposal: PrePrepare) -> None:
+    """Repeat a proposal to the backups that lack it although nothing is on its way to them."""
+    index = proposal.entry.header.index
+    voters = core.certificates.prepares.votes.get(index, {})
+    for member in sorted(set(range(core.n)) - {core.me, *voters}):
+        status = core.peers.statuses.get(member)
+        has_it = status is not None and status.view == core.view.number and status.last >= index
+        if not has_it and not core.peers.is_leaving(member, core.now_ms):
+            core.out.send(member, proposal)
 
 
 def prepared_covers(core: PbftCore, header: Header) -> bool:

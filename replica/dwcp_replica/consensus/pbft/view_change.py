@@ -243,7 +243,7 @@ def lead(core: PbftCore) -> None:
         case adoption.MissingEntries(headers):
             adoption.ask_bodies(core, core.me, headers)
             waited_ms = core.now_ms - core.pbft.changes.elected_ms
-            if headers and waited_ms > core.timers.timeout_ms() // 2:
+            if headers and waited_ms > (core.timers.timeout_ms() + core.timers.transfer_ms) // 2:
                 # A liar can show a header and withhold its body, which would block every view. An
                 # honest member would have sent it by now. The other half of the timeout is left
                 # for starting the view from other VIEW-CHANGEs.

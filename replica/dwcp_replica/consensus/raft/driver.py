@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from dwcp.wire.envelope import Envelope
 from dwcp.wire.members.peer import (
     Append,
     Appended,
     Commit,
     Elections,
     Entries,
-    Forward,
     Prepare,
     PreVote,
     Status,
@@ -21,7 +19,6 @@ from dwcp_replica.consensus.driver import Driver
 from dwcp_replica.consensus.raft import election, follower_role, leader_role, reads, role, timers
 from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.restore import STARTING_TIMEOUTS
-from dwcp_replica.consensus.rules import peers
 
 
 def driver() -> Driver[RaftCore]:
@@ -39,14 +36,12 @@ def driver() -> Driver[RaftCore]:
             Transfer: election.on_transfer,
             Elections: election.on_elections,
             Entries: follower_role.on_entries,
-            Forward: peers.on_forward,
             Status: timers.on_status,
         },
         resume=resume,
         begin=begin,
         on_tick=timers.on_tick,
         deadline_ms=timers.deadline_ms,
-        submitted=submitted,
         restored=restored,
         read=read,
         hand_over=leader_role.hand_over,
@@ -91,12 +86,6 @@ def begin(core: RaftCore) -> None:
         # It takes a while to connect to new processes, so don't count them as silent yet.
         patience_ms = STARTING_TIMEOUTS * core.record.parameters.request_timeout_ms
         core.raft.leader.expect_answers(core.n, core.now_ms + patience_ms)
-
-
-def submitted(core: RaftCore, envelope: Envelope) -> None:
-    """Forward a client's request to the leader."""
-    if core.phase.active and core.view.primary != core.me:
-        core.out.send(core.view.primary, Forward((envelope,)))
 
 
 def restored(core: RaftCore) -> None:

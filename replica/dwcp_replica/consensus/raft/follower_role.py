@@ -47,6 +47,8 @@ def on_append(core: RaftCore, sender: int, message: Append) -> None:
         return None
     if core.phase.active:  # a leader that cannot start its term does not count as working
         core.raft.hear_leader(core.now_ms)
+    if message.entries:
+        core.catch_up.note_proposal(message.entries[-1].header.index)
     # Entries must continue a prefix that both logs share (Ongaro 2014, section 3.5). Raft compares
     # index and term, but a lying leader can sign two entries with the same index and term, so the
     # hash is compared.
@@ -461,5 +463,7 @@ def answer(core: RaftCore, sender: int, message: Append, index: int, *, rejected
 
 def answer_with_hint(core: RaftCore, sender: int, message: Append) -> None:
     """The previous entry is missing here: tell the leader where the logs may still be equal."""
+    # A heartbeat may have overtaken entries. Its certificates can be for earlier ones.
+    take_certificates(core, sender, message.certificates)
     near = core.log.nearest(message.prev_index - 1, message.prev_term)
     answer(core, sender, message, near.index, rejected=True)

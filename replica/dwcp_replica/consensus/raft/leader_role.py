@@ -33,6 +33,7 @@ from dwcp.wire.members.peer import (
     Prepare,
     Transfer,
 )
+from dwcp_replica.consensus.budget import SMALL_BYTES
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import SteppedDown, ViewChangeReason
 from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX
@@ -189,10 +190,17 @@ def flush(core: RaftCore) -> None:
     early = may_send_early(core)
     for member, progress in raft.leader.progress.items():
         unsent = tuple([one for one in newest if needs_certificate(core, member, one)])
+        is_repeated = progress.next <= progress.sent_upto
         message = append_for(core, progress, unsent, shared)
         if message is not None:
             core.out.send(member, message, early=early)
             progress.note_message(core.now_ms)
+            size_bytes = sum([len(entry.body) for entry in message.entries])
+            if size_bytes > SMALL_BYTES:
+                core.peers.note_leaving(member, core.now_ms + core.timers.heartbeat_every_ms)
+            # A rejection costs a liar a few bytes, and makes the leader send megabytes again.
+            if is_repeated and not core.afford(member, size_bytes):
+                progress.pause()
 
 
 def may_send_early(core: RaftCore) -> bool:
@@ -238,7 +246,7 @@ def append_for(
     if key not in shared or len(shared[key].entries) != len(entries):
         shared[key] = append(core, progress, entries, unsent, beat=0)
     if entries:
-        progress.sent(entries[-1].header.index, sum(len(entry.body) for entry in entries))
+        progress.sent(entries[-1].header.index)
     return shared[key]
 
 
@@ -335,7 +343,6 @@ def beat(core: RaftCore) -> None:
     raft.transfer.repeat()
     latest = certificates(core)
     for member, progress in raft.leader.progress.items():
-        progress.begin_round()
         is_in_contact = min(progress.sent_ms, raft.leader.answered_ms.get(member, 0)) > since_ms
         # A waiting read needs answers to this very heartbeat, and a paused follower is resumed only
         # here.
@@ -385,9 +392,11 @@ def on_appended(core: RaftCore, sender: int, message: Appended) -> None:
         return core.out.refuse(sender, message, "beat")  # this member never sent such a heartbeat
     core.raft.leader.note_answer(sender, core.now_ms)
     progress.reported(message.prepared, message.final, message.beat)
-    if message.rejected:
+    # A heartbeat overtakes large entries, so its answer does not show that they were lost.
+    is_early = message.beat and progress.is_awaited and core.peers.is_leaving(sender, core.now_ms)
+    if message.rejected and not is_early:
         back_up(core, progress, message)
-    elif message.index <= core.log.last:
+    elif not is_early and message.index <= core.log.last:
         # The follower got entries and accepted none. Sending them again at once would only bring
         # the same answer, in a busy loop.
         if message.beat == 0 and message.index <= progress.match:

@@ -13,8 +13,6 @@ from typing import Final
 
 UNANSWERED_MAX: Final = 64
 """The maximum number of unanswered entries, so that a slow follower's queue stays short."""
-RESENT_BYTES_MAX: Final = 4 * 1024 * 1024
-"""After this many resent bytes, a follower has to wait for the next heartbeat."""
 
 
 @dataclass(slots=True)
@@ -32,7 +30,7 @@ class Progress:
     - `beat`: the last heartbeat that it answered.
     - `sent_ms`: when it was last sent entries or certificates.
     - `sent_upto`: the highest index that it was ever sent.
-    - `resent_bytes`: the size of the entries that it was sent again since the last heartbeat.
+    - `is_awaited`: it has neither confirmed nor rejected the entries that were sent last.
     """
 
     next: int
@@ -46,7 +44,7 @@ class Progress:
     beat: int = 0
     sent_ms: float = -math.inf
     sent_upto: int = 0
-    resent_bytes: int = 0
+    is_awaited: bool = False
 
     @property
     def upto(self) -> int:
@@ -57,13 +55,9 @@ class Progress:
             return self.match + UNANSWERED_MAX
         return self.next - 1 + (UNANSWERED_MAX if self.due else 0)
 
-    def sent(self, upto: int, size_bytes: int = 0) -> None:
+    def sent(self, upto: int) -> None:
         """Note that entries up to `upto` were sent."""
-        # A rejection costs a liar a few bytes, and makes the leader send megabytes again. The
-        # allowance keeps one follower from using up the leader's bandwidth.
-        if self.next <= self.sent_upto:
-            self.resent_bytes += size_bytes
-            self.paused |= self.resent_bytes >= RESENT_BYTES_MAX
+        self.is_awaited = True
         self.sent_upto = max(self.sent_upto, upto)
         if self.probing:
             self.due = False
@@ -73,10 +67,6 @@ class Progress:
     def note_message(self, now_ms: int) -> None:
         """Note that entries or certificates were sent, so that no heartbeat is needed."""
         self.sent_ms = now_ms
-
-    def begin_round(self) -> None:
-        """Renew the allowance for repeated entries, once for each round of heartbeats."""
-        self.resent_bytes = 0
 
     def pause(self) -> None:
         """Send no entries until the next heartbeat. A liar could refuse them again and again."""
@@ -98,6 +88,7 @@ class Progress:
         self.match = index
         self.next = index + 1 if self.probing else max(self.next, index + 1)
         self.probing = self.behind = False
+        self.is_awaited &= index < self.sent_upto
 
     def rejected(self, next_index: int, *, behind: bool) -> None:
         """The follower lacks the entry before the ones that were sent.
@@ -110,6 +101,7 @@ class Progress:
         # A second rejection for the same position brings no news. Answering each one with entries
         # would keep both sides in a busy loop.
         self.due = not self.probing or self.next != next_index
+        self.is_awaited &= not self.due
         self.match = min(self.match, next_index - 1)
         self.next = next_index
         self.probing = True

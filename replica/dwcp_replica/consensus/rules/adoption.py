@@ -17,6 +17,7 @@ from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.chain import Branch, LogEntry
 from dwcp_replica.consensus.rules import proposals
+from dwcp_replica.consensus.state.timers import TRANSFER_MS_MAX
 
 BODIES_BYTES_MAX = 8 * 1024 * 1024
 
@@ -159,7 +160,15 @@ def ask_bodies(core: Core, to: int, headers: tuple[Header, ...]) -> None:
     if not headers:
         return
     batches = tuple(header.batch for header in headers)
-    core.bodies.want(batches)
+    core.bodies.want(batches, core.now_ms)
+    # On busy links, all members would send the same megabytes, so they take turns. A liar can cause
+    # this state, and gains no more time than with any other large message.
+    if core.timers.transfer_ms and core.now_ms - core.bodies.since_ms < TRANSFER_MS_MAX:
+        holders = [m for m, one in core.peers.statuses.items() if one.last >= headers[0].index]
+        if any(core.peers.is_arriving(member, core.now_ms) for member in holders):
+            return
+        if to == core.me and holders:
+            to = holders[core.now_ms // core.timers.heartbeat_every_ms % len(holders)]
     if to == core.me:
         core.out.broadcast(FetchBodies(batches))
     else:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Envelope, envelope_signing_bytes
-from dwcp.wire.members.peer import Forward, Status
+from dwcp.wire.members.peer import FetchRequests, Forward, Offer, Status
 from dwcp.wire.quorum import quorum
+from dwcp_replica.consensus.budget import SMALL_BYTES
 from dwcp_replica.consensus.core import Core
 
 FORWARD_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -46,8 +47,21 @@ def quorum_silent_ms(core: Core) -> int:
     return max(0, core.now_ms - heard_ms)
 
 
+def forward_new(core: Core, envelope: Envelope) -> None:
+    """Pass a client's request on to the leader."""
+    # This replica now times the request. A client that sent it only to the backups could otherwise
+    # get an honest leader replaced (Castro and Liskov 1999, §4.1).
+    leader = core.view.primary
+    if not core.phase.active or leader == core.me:
+        return
+    # The leader would fetch a large request from everybody who offers it. So one backup goes first,
+    # and the others follow in `forward_overdue`.
+    if len(envelope.body) <= SMALL_BYTES or core.me == (leader + 1) % core.n:
+        _forward(core, [], [envelope])
+
+
 def forward_waiting(core: Core) -> None:
-    """Forward the oldest waiting requests to a new leader, as many as fit into one message."""
+    """Forward the oldest waiting requests to a new leader."""
     if _prepare_to_forward(core):
         _forward(core, [], core.pool.waiting(FORWARD_MAX))
 
@@ -76,17 +90,44 @@ def _prepare_to_forward(core: Core) -> bool:
 
 
 def _forward(core: Core, overdue: list[Envelope], others: list[Envelope]) -> None:
-    envelopes: list[Envelope] = []
-    room = FORWARD_BYTES_MAX
-    for envelope in {request.digest(): request for request in (*overdue, *others)}.values():
-        room -= len(envelope.body) + 256
-        if len(envelopes) == FORWARD_MAX or (envelopes and room < 0):
-            break
-        envelopes.append(envelope)
-    if envelopes:
-        core.out.send(
-            core.view.primary, Forward(tuple(envelopes), min(len(overdue), len(envelopes)))
-        )
+    """Forward the requests that fit into a small message, and offer the rest."""
+    timed = {request.digest(): request for request in overdue}
+    requests = timed | {request.digest(): request for request in others}
+    small: dict[bytes, Envelope] = {}
+    offered: list[bytes] = []
+    room = SMALL_BYTES
+    for digest, envelope in list(requests.items())[:FORWARD_MAX]:
+        if len(envelope.body) <= room:
+            room -= len(envelope.body)
+            small[digest] = envelope
+        else:
+            offered.append(digest)
+    if small:
+        core.out.send(core.view.primary, Forward(tuple(small.values()), len(timed.keys() & small)))
+    if offered:
+        core.out.send(core.view.primary, Offer(tuple(offered), len(timed.keys() & offered)))
+
+
+def on_offer(core: Core, sender: int, message: Offer) -> None:
+    """As the leader, ask for the offered requests that are not here."""
+    if not core.leads:
+        return
+    for envelope in core.pool.find(message.digests[: message.overdue]):
+        core.pool.hurry(envelope)
+    if missing := tuple(digest for digest in message.digests if not core.pool.knows(digest)):
+        core.out.send(sender, FetchRequests(missing))
+
+
+def on_fetch_requests(core: Core, sender: int, message: FetchRequests) -> None:
+    """Forward the requests that the leader lacks, unless earlier ones are still on their way."""
+    if sender != core.view.primary or sender in core.peers.leaving:
+        return
+    overdue = core.pool.overdue(core.now_ms - core.timers.heartbeat_every_ms)
+    timed, room = {request.digest() for request in overdue}, FORWARD_BYTES_MAX
+    for envelope in core.pool.find(message.digests):
+        room -= len(envelope.body)
+        if room >= 0 and core.afford(sender, len(envelope.body)):
+            core.out.send(sender, Forward((envelope,), int(envelope.digest() in timed)))
 
 
 def on_forward(core: Core, sender: int, message: Forward) -> None:

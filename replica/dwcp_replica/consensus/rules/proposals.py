@@ -50,6 +50,13 @@ def next_batch(core: Core) -> Batch | None:
     """
     if core.log.switches or not core.has_room(PROPOSED_INTERVALS):
         return None
+    # One batch keeps the links busy while the votes for the one before return. More would only
+    # wait in queues, in front of every later request.
+    if (
+        core.log.bytes_after(max(core.certificates.prepared, core.certificates.final))
+        > BATCH_BYTES_MAX
+    ):
+        return None
     if core.ending.switch_wanted is not None:
         return _switch_batch(core)
     if not (core.pool.has_unproposed or empty_entries.wants_entry(core)):

@@ -23,6 +23,8 @@ class BodyCache:
     def __init__(self, budget: Budget) -> None:
         self._bodies: BudgetedDict[bytes, bytes] = BudgetedDict(budget)
         self._wanted: set[bytes] = set()
+        self.since_ms = 0
+        """Since when bodies have been missing."""
 
     def __len__(self) -> int:
         return len(self._bodies)
@@ -35,12 +37,14 @@ class BodyCache:
         """Keep a body. If necessary, it replaces older ones from the same sender."""
         self._bodies.replace_oldest(batch, body, sender, len(body) + OBJECT_BYTES)
 
-    def want(self, batches: tuple[bytes, ...]) -> None:
+    def want(self, batches: tuple[bytes, ...], now_ms: int) -> None:
         """Note that these bodies are being fetched.
 
         Answers to earlier requests still count. Several possible starts may wait for bodies, and
         those of a lying member's start may never come.
         """
+        if not self._wanted:
+            self.since_ms = now_ms
         wanted = self._wanted.union(batches)
         self._wanted = wanted if len(wanted) <= WANTED_MAX else set(batches)
 

@@ -22,6 +22,19 @@ class CatchUp:
         """The members whose answers are accepted."""
         self.failed: set[int] = set()
         """The members that have not answered since a request to them timed out."""
+        self.proposed = 0
+        """The index of the last proposal that arrived. If the log is shorter, there is a gap."""
+        self.checkpoint_request: tuple[int, int] | None = None
+        """The member that was last asked for its checkpoint, and when."""
+
+    def note_proposal(self, index: int) -> None:
+        """Note that the leader's proposal has arrived, whether or not it fits the log."""
+        self.proposed = index
+
+    def ask_checkpoint(self, member: int, now_ms: int) -> None:
+        """Give the turn to a member that is asked for its checkpoint."""
+        self.checkpoint_request = member, now_ms
+        self.ask(member)
 
     def begin_round(self, now_ms: int) -> None:
         """Begin a round of requests. If the last one is still open, its source has failed."""

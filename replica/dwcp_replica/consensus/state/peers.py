@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp.limits import Allowance
 from dwcp.wire.members.peer import Status
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.request_pool import PENDING_PER_MEMBER_MAX
@@ -39,8 +40,15 @@ class Peers:
         """The replicas with an open connection."""
         self.is_leader_missing = False
         """True if the epoch's first leader has not sealed the last epoch nor been heard since."""
-        self._allowance: dict[int, tuple[int, int]] = {}
-        self._turn_ms: dict[int, int] = {}
+        self.leaving: set[int | None] = set()
+        """The replicas that have not confirmed all large messages to them."""
+        self._arriving_ms: dict[int | None, int] = {}
+        self._leaving_ms: dict[int | None, int] = {}
+        self._answers: Allowance[int] = Allowance(ANSWER_BYTES_PER_MS * 1000, ANSWER_BURST_BYTES)
+        self._turns: Allowance[int] = Allowance(
+            1000 / MEMBER_REQUEST_EVERY_MS, PENDING_PER_MEMBER_MAX
+        )
+        self._sent_ranges: dict[int, set[int]] = {}
 
     def note_status(self, member: int, status: Status) -> None:
         """Keep the latest status of a member."""
@@ -78,6 +86,28 @@ class Peers:
         """Note that the leader is up after all."""
         self.is_leader_missing = False
 
+    # --- large messages --------------------------------------------------------------------------
+
+    def note_traffic(
+        self, arriving: set[int | None], leaving: set[int | None], until_ms: int
+    ) -> None:
+        """Count these links as busy until `until_ms`, since checks and answers take a moment."""
+        self.leaving = leaving
+        self._arriving_ms |= dict.fromkeys(arriving, until_ms)
+        self._leaving_ms |= dict.fromkeys(leaving, until_ms)
+
+    def note_leaving(self, peer: int, until_ms: int) -> None:
+        """Count a link as busy before the next tick reports it."""
+        self._leaving_ms[peer] = until_ms
+
+    def is_arriving(self, peer: int, now_ms: int) -> bool:
+        """True if a large message from this peer is under way, or just was."""
+        return now_ms < self._arriving_ms.get(peer, 0)
+
+    def is_leaving(self, peer: int, now_ms: int) -> bool:
+        """True if a large message to this peer is under way, or just was."""
+        return now_ms < self._leaving_ms.get(peer, 0)
+
     # --- limits ----------------------------------------------------------------------------------
 
     def afford(self, peer: int, size_bytes: int, now_ms: int) -> bool:
@@ -86,22 +116,21 @@ class Peers:
         A question of a few bytes can cost megabytes. Without the limit, one liar could fill this
         replica's uplink and delay its votes.
         """
-        left, since_ms = self._allowance.get(peer, (ANSWER_BURST_BYTES, now_ms))
-        left = min(ANSWER_BURST_BYTES, left + (now_ms - since_ms) * ANSWER_BYTES_PER_MS)
-        granted = left > 0
+        granted = self._answers.take(peer, size_bytes, now_ms)
         if not granted:
             sometimes("a member had used up its allowance of large answers")
-        self._allowance[peer] = (left - size_bytes if granted else left, now_ms)
         return granted
+
+    def note_ranges(self, peer: int, numbers: set[int]) -> bool:
+        """Note that a peer gets these ranges of the state. True if it had none in this epoch."""
+        sent = self._sent_ranges.setdefault(peer, set())
+        is_first = bool(numbers) and sent.isdisjoint(numbers)
+        sent |= numbers
+        return is_first
 
     def take_turn(self, member: int, now_ms: int) -> bool:
         """True if the leader takes one more of this member's own requests now.
 
         A member can sign any number of valid requests, and could crowd out those of clients.
         """
-        burst_ms = PENDING_PER_MEMBER_MAX * MEMBER_REQUEST_EVERY_MS
-        due_ms = max(self._turn_ms.get(member, -burst_ms), now_ms - burst_ms)
-        if due_ms >= now_ms:
-            return False
-        self._turn_ms[member] = due_ms + MEMBER_REQUEST_EVERY_MS
-        return True
+        return self._turns.take(member, 1, now_ms)

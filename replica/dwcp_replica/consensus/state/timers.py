@@ -14,6 +14,8 @@ DELAYS_PER_REQUEST: Final = 8
 """A request can be delayed at each step: about this often, if it waits for an earlier entry."""
 EXTRA_TIMEOUTS_MAX: Final = 3
 TIMEOUT_MS_MAX: Final = 60_000
+TRANSFER_MS_MAX: Final = 20_000
+"""The most that large messages add to any timeout, and so the most that a liar gains with them."""
 READMIT_FACTOR_MAX: Final = 1024
 FORGIVEN_AFTER_MS: Final = 24 * 3600 * 1000
 
@@ -29,6 +31,7 @@ class Timers:
       timeout would change views forever.
     - A busy replica waits longer, by at most EXTRA_TIMEOUTS_MAX request timeouts. Only its own
       delays count. If the leader's did, a liar could earn more time by being slow.
+    - Time in which large messages are under way is added too, up to TRANSFER_MS_MAX.
     """
 
     def __init__(self, request_timeout_ms: int) -> None:
@@ -45,11 +48,14 @@ class Timers:
         """The number of views that have failed since an entry last became final."""
         self.extra_ms = 0
         """How much longer the leader may take, because this replica is busy too."""
+        self.transfer_ms = 0
+        """For how long large messages have been under way, since the links were last idle."""
+        self._busy_ms = 0
 
     def timeout_ms(self) -> int:
         """The current request timeout."""
         backoff = Backoff(self._request_timeout_ms, TIMEOUT_MS_MAX)
-        return backoff.wait_ms(self.attempts) + self.extra_ms
+        return backoff.wait_ms(self.attempts) + self.extra_ms + self.transfer_ms
 
     @property
     def delay_ms(self) -> int:
@@ -60,6 +66,18 @@ class Timers:
         """Assume that the other members are delayed by this much from time to time."""
         limit_ms = EXTRA_TIMEOUTS_MAX * self._request_timeout_ms
         self.extra_ms = min(DELAYS_PER_REQUEST * delay_ms, limit_ms)
+
+    def allow_for_transfer(self, busy_ms: int, now_ms: int) -> None:
+        """Add time in which the links were busy. It expires once they were idle for a timeout."""
+        if busy_ms:
+            self.transfer_ms = min(self.transfer_ms + busy_ms, TRANSFER_MS_MAX)
+            self._busy_ms = now_ms
+        elif now_ms - self._busy_ms > self.timeout_ms() - self.transfer_ms:
+            self.end_transfer()
+
+    def end_transfer(self) -> None:
+        """Take back the time that large messages have added."""
+        self.transfer_ms = 0
 
     def start(self, now_ms: int) -> None:
         """Start all timers, in a new process or a new epoch. A status is due at once."""

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final
 
 from dwcp.wire.members.peer import Certificate
@@ -16,12 +17,12 @@ SAVE_BYTES: Final = 4 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class PartsRequest:
-    """The parts that one member was asked for, each with its expected hash, and when."""
+    """The numbers of the parts that one member was asked for, and when."""
 
     since_ms: int
     root: bool
-    pages: Mapping[int, bytes]
-    ranges: Mapping[int, StateRange]
+    pages: tuple[int, ...]
+    ranges: tuple[int, ...]
 
 
 class StateTransfer:
@@ -29,8 +30,8 @@ class StateTransfer:
 
     Invariants:
 
-    - Each part that is known to be missing is either in `root`, `pages` or `ranges`, or in one
-      request in `asked`. A member that stays silent or lies cannot make a part disappear.
+    - A missing part stays in `root`, `pages` or `ranges` until it has arrived, whoever was asked
+      for it. So a late answer can be checked, and a liar cannot make a part disappear.
     - Each expected hash comes from a verified parent. The root has none, and is checked
       against the digest in the certificate.
     - A member has at most one open request.
@@ -42,11 +43,11 @@ class StateTransfer:
         self.walking = False
         """True while parts are fetched: the shell has stopped executing, and some are missing."""
         self.root = False
-        """True if the root is missing, and nobody is being asked for it."""
+        """True if the root is missing."""
         self.pages: dict[int, bytes] = {}
-        """The hashes of the pages that nobody is being asked for, by number."""
+        """The hashes of the missing pages, by number."""
         self.ranges: dict[int, StateRange] = {}
-        """The ranges that nobody is being asked for, by number."""
+        """The missing ranges, by number."""
         self.asked: dict[int, PartsRequest] = {}
         self.liars = set(liars)
         """The members that sent an invalid part."""
@@ -54,15 +55,9 @@ class StateTransfer:
         self._unsaved_bytes = 0
 
     @property
-    def unasked(self) -> int:
-        """The number of missing parts that nobody is being asked for."""
-        return self.root + len(self.pages) + len(self.ranges)
-
-    @property
     def left(self) -> int:
         """The number of parts that are known to be missing."""
-        asked = sum(one.root + len(one.pages) + len(one.ranges) for one in self.asked.values())
-        return self.unasked + asked
+        return self.root + len(self.pages) + len(self.ranges)
 
     def begin_walk(self) -> None:
         """Begin with the root."""
@@ -81,25 +76,33 @@ class StateTransfer:
         pairs = enumerate(zip(page.ranges, mine, strict=True), page_span(page.number).start)
         self.ranges.update({number: wanted for number, (wanted, own) in pairs if wanted != own})
 
-    def ask(self, member: int, count: int, now_ms: int) -> PartsRequest:
-        """Assign up to `count` parts to a member.
+    def ask(self, member: int, count: int, now_ms: int) -> PartsRequest | None:
+        """Assign up to `count` parts to a member, if there are any that nobody is asked for.
 
         Ranges go first, which keeps their list short. A member gets at most one page, because
         aligning a page can mean reading all its records.
         """
         assert member not in self.asked, "one request for each member"
-        ranges = dict(self.ranges.popitem() for _ in range(min(count, len(self.ranges))))
-        pages = dict([self.pages.popitem()] if self.pages and len(ranges) < count else [])
-        request = self.asked[member] = PartsRequest(now_ms, self.root, pages, ranges)
-        self.root = False
-        return request
+        others = self.asked.values()
+        root = self.root and not any(one.root for one in others)
+        free = (n for n in reversed(self.ranges) if not any(n in one.ranges for one in others))
+        ranges = tuple(islice(free, count))
+        free = (n for n in reversed(self.pages) if not any(n in one.pages for one in others))
+        pages = tuple(islice(free, int(len(ranges) < count)))
+        if root or pages or ranges:
+            self.asked[member] = PartsRequest(now_ms, root, pages, ranges)
+        return self.asked.get(member)
 
     def cancel(self, member: int) -> None:
-        """End a member's request without an answer, so that others are asked for its parts."""
-        request = self.asked.pop(member)
-        self.root |= request.root
-        self.pages.update(request.pages)
-        self.ranges.update(request.ranges)
+        """End a member's request, so that others are asked for the parts that are still missing."""
+        self.asked.pop(member, None)
+
+    def missing_of(self, answer: StateChunk) -> StateChunk:
+        """An answer without the parts that are not needed, because others were quicker."""
+        pages = tuple(page for page in answer.pages if page.number in self.pages)
+        ranges = tuple(part for part in answer.ranges if part.number in self.ranges)
+        root = answer.root if self.root else b""
+        return StateChunk(answer.index, answer.state, root, pages, ranges)
 
     def complete(self, member: int, answer: StateChunk) -> None:
         """End a member's request with a verified answer. Parts that it left out are asked again."""

@@ -27,6 +27,8 @@ ENTRIES_MAX: Final = 512
 ENTRIES_BYTES_MAX: Final = 4 * 1024 * 1024
 LINKS_MAX: Final = 16_384
 FETCH_AGAIN_MS: Final = 500
+LAG_MS_MAX: Final = 30_000
+"""A replica whose last final entry is this old fetches entries even while proposals arrive."""
 
 
 def fetch_missing_state(core: Core) -> None:
@@ -39,7 +41,7 @@ def fetch_missing_state(core: Core) -> None:
         state_transfer.begin_at_stable(core)
 
 
-def fetch_missing(core: Core) -> None:
+def fetch_missing(core: Core, *, is_continued: bool = False) -> None:
     """Ask a member that is ahead for missing entries. If it does not answer, ask another one."""
     fetch_missing_state(core)
     # Statuses are unsigned, so they only decide whom to ask. A liar that claims to be ahead and
@@ -49,7 +51,9 @@ def fetch_missing(core: Core) -> None:
     if not starts:
         core.catch_up.forget_failures()
         return
-    if waited is not None and core.now_ms - waited < patience_ms(core):
+    if waited is not None and core.awaits(core.catch_up.source, waited, patience_ms(core)):
+        return
+    if not is_continued and are_proposals_arriving(core):
         return
     core.catch_up.begin_round(core.now_ms)
     for member in sorted(starts, key=lambda m: (m <= core.catch_up.source, m)):
@@ -57,6 +61,15 @@ def fetch_missing(core: Core) -> None:
         core.out.send(member, Fetch(core.record.epoch, starts[member]))
         if member not in core.catch_up.failed:
             break
+
+
+def are_proposals_arriving(core: Core) -> bool:
+    """True if the missing entries seem to be on their way, and statuses have overtaken them."""
+    has_gap = not (core.phase.active or core.phase.sealed) or core.catch_up.proposed > core.log.last
+    # Without this limit, a lying leader could keep a member behind by sending to it slowly.
+    is_recent = core.clock.ms - core.log.stamp_at(core.certificates.final) < LAG_MS_MAX
+    is_leader_sending = core.peers.is_arriving(core.view.primary, core.now_ms)
+    return is_leader_sending and is_recent and not has_gap
 
 
 def patience_ms(core: Core) -> int:
@@ -217,7 +230,8 @@ def on_entries(core: Core, sender: int, message: Entries) -> None:
     if (core.certificates.final, core.checkpoints.low) == before:
         # Keep the timer, or a liar that claims to be ahead would be asked again and again.
         core.catch_up.resume_round(waited_since_ms)
-    fetch_missing(core)
+    # If the leader has answered, its large message was this one and no proposal.
+    fetch_missing(core, is_continued=sender == core.view.primary)
     return None
 
 

@@ -54,7 +54,9 @@ def on_fetch_state(core: Core, sender: int, message: FetchState) -> None:
     if not core.afford(sender, 0):
         return
     chunk, size = build_chunk(state, message)
-    if core.afford(sender, size) and (chunk.root or chunk.pages or chunk.ranges):
+    # The first copy of the state is free, so that only the hardware limits an honest transfer.
+    is_first = core.peers.note_ranges(sender, {part.number for part in chunk.ranges})
+    if (is_first or core.afford(sender, size)) and (chunk.root or chunk.pages or chunk.ranges):
         core.out.send(sender, chunk)
 
 

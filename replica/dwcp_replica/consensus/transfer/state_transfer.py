@@ -47,7 +47,7 @@ from dwcp_replica.consensus.effects import (
 )
 from dwcp_replica.consensus.log.chain import Point
 from dwcp_replica.consensus.rules import evidence
-from dwcp_replica.consensus.state.transfer import PartsRequest, StateTransfer
+from dwcp_replica.consensus.state.transfer import StateTransfer
 from dwcp_replica.consensus.state_ranges import (
     hashes_in,
     listing_hash,
@@ -68,9 +68,10 @@ ASK_AGAIN_MS: Final = 1000
 def ask_checkpoint(core: Core) -> None:
     """This replica has neither a usable state nor a checkpoint: ask a member for one."""
     ahead = [m for m, status in sorted(core.peers.statuses.items()) if status.stable > 0]
-    if ahead:
+    last = core.catch_up.checkpoint_request
+    if ahead and not (last and core.awaits(*last, core.timers.heartbeat_every_ms)):
         to = min(ahead, key=lambda m: (m <= core.catch_up.source, m))
-        core.catch_up.ask(to)
+        core.catch_up.ask_checkpoint(to, core.now_ms)
         core.out.send(to, FetchCheckpoint(core.record.epoch))
 
 
@@ -141,15 +142,16 @@ def fetch_missing(core: Core) -> None:
     transfer = core.execution.transfer
     if transfer is None or not transfer.walking:
         return
+    # Members whose requests expire now come last, so that others get their parts.
+    members = sorted(sources(core, transfer), key=transfer.asked.__contains__)
     for member in sorted(transfer.asked):
         # A silent liar must not hold on to its parts, or the transfer would never end.
-        if core.now_ms - transfer.asked[member].since_ms >= ASK_AGAIN_MS:
+        if not core.awaits(member, transfer.asked[member].since_ms, ASK_AGAIN_MS):
             sometimes("a member did not answer in time with its part of the state")
             transfer.cancel(member)
-    idle = [member for member in sources(core, transfer) if member not in transfer.asked]
-    for left, member in zip(range(len(idle), 0, -1), idle, strict=True):
-        if wanted := transfer.unasked:
-            ask(core, transfer, member, min(PARTS_AT_ONCE, -(-wanted // left)))
+    for member in members:
+        if member not in transfer.asked:
+            ask(core, transfer, member, min(PARTS_AT_ONCE, -(-transfer.left // len(members))))
 
 
 def sources(core: Core, transfer: StateTransfer) -> list[int]:
@@ -165,9 +167,11 @@ def sources(core: Core, transfer: StateTransfer) -> list[int]:
 def ask(core: Core, transfer: StateTransfer, member: int, count: int) -> None:
     """Ask a member for up to `count` parts."""
     request = transfer.ask(member, count, core.now_ms)
+    if request is None:
+        return
     index, state, own = transfer.index, transfer.certificate.state, core.execution.state.own()
-    ranges = tuple(WantedRange(number, known(own, one)) for number, one in request.ranges.items())
-    core.out.send(member, FetchState(index, state, request.root, tuple(request.pages), ranges))
+    ranges = tuple(WantedRange(n, known(own, transfer.ranges[n])) for n in request.ranges)
+    core.out.send(member, FetchState(index, state, request.root, request.pages, ranges))
 
 
 def known(own: RangeReader, range_: StateRange) -> bytes:
@@ -181,28 +185,27 @@ def known(own: RangeReader, range_: StateRange) -> bytes:
 def on_state_chunk(core: Core, sender: int, message: StateChunk) -> None:
     """Check all parts of an answer against their expected hashes, and write those that differ."""
     transfer = core.execution.transfer
-    # The expected hashes are kept with the request, so an answer without one cannot be checked.
-    if transfer is None or not transfer.walking or sender not in transfer.asked:
+    if transfer is None or not transfer.walking:
         return core.out.refuse(sender, message, "not-asked")
     # A late answer for an earlier checkpoint would fail the hash checks, and an honest member would
     # be reported as a liar.
     if (message.index, message.state) != (transfer.index, transfer.certificate.state):
         return core.out.refuse(sender, message, "checkpoint")
-    asked = transfer.asked[sender]
+    missing = transfer.missing_of(message)
+    if missing != message and not (missing.root or missing.pages or missing.ranges):
+        return core.out.refuse(sender, message, "not-asked")
+    message = missing
     # The whole answer is checked before anything is written, because the state is changed in place.
-    reason = fault(core.execution.state.own(), transfer, asked, message)
+    reason = fault(core.execution.state.own(), transfer, message)
     if reason is not None:
         transfer.cancel(sender)
-        # perhaps only late: another member may have been asked in the meantime
-        if reason == "not-asked":
-            return core.out.refuse(sender, message, reason)
         transfer.exclude(sender)
         sometimes("a member lied about the state that it showed")
         core.out.emit(SourceLied(sender, transfer.index))
         core.out.refuse(sender, message, reason)
         return fetch_missing(core)
     core.out.note_progress()
-    size_bytes = take(core.execution.state, transfer, asked, message)
+    size_bytes = take(core.execution.state, transfer, message)
     transfer.complete(sender, message)
     if transfer.count_received(size_bytes):
         core.execution.state.save()
@@ -212,29 +215,24 @@ def on_state_chunk(core: Core, sender: int, message: StateChunk) -> None:
     return finish(core, transfer)
 
 
-def fault(
-    own: RangeReader, transfer: StateTransfer, asked: PartsRequest, message: StateChunk
-) -> str | None:
+def fault(own: RangeReader, transfer: StateTransfer, message: StateChunk) -> str | None:
     """Check an answer. Returns None if all parts are valid."""
     # An empty answer would end the request without progress, and its sender be asked again at once.
     if not (message.root or message.pages or message.ranges):
         return "empty"
     pages, ranges = [one.number for one in message.pages], [one.number for one in message.ranges]
-    # Each part is crossed off the request once, so it may appear only once.
+    # Each part is crossed off once, so it may appear only once.
     if any(len(set(some)) != len(some) for some in (pages, ranges)):
         return "twice"
-    is_asked = set(pages) <= asked.pages.keys() and set(ranges) <= asked.ranges.keys()
-    if not is_asked or (message.root and not asked.root):
-        return "not-asked"
     # The root must match the certified digest, and every other part the hash in its parent. This
     # chain is all that keeps a lying source from changing the state.
     if message.root and state_digest(message.root) != transfer.certificate.state:
         return "node-hash"
     for page in message.pages:
-        if page_hash(map(range_hash, page.ranges)) != asked.pages[page.number]:
+        if page_hash(map(range_hash, page.ranges)) != transfer.pages[page.number]:
             return "node-hash"
     for part in message.ranges:
-        range_ = asked.ranges[part.number]
+        range_ = transfer.ranges[part.number]
         if listing_hash(part.listing) != range_.listing:
             return "node-hash"
         if not has_missing_records(part, known(own, range_)):
@@ -252,9 +250,7 @@ def has_missing_records(part: RangeRecords, known_hashes: bytes) -> bool:
     return [record_hash(key, value) for key, value in part.records] == missing
 
 
-def take(
-    state: StateTree, transfer: StateTransfer, asked: PartsRequest, message: StateChunk
-) -> int:
+def take(state: StateTree, transfer: StateTransfer, message: StateChunk) -> int:
     """Write the records of a checked answer, and note further missing parts. Returns its size."""
     size = len(message.root)
     if message.root:
@@ -267,7 +263,7 @@ def take(
         size += sum(RANGE_BYTES + len(one.low) for one in page.ranges)
     for part in message.ranges:
         state.write(dict(part.records))
-        remove_deleted(state, asked.ranges[part.number], part.listing)
+        remove_deleted(state, transfer.ranges[part.number], part.listing)
         size += len(part.listing) + sum(len(key) + len(value) for key, value in part.records)
     return size
 

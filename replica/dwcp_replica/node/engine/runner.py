@@ -104,8 +104,8 @@ class Effects(Protocol):
         """Send to peers."""
         ...
 
-    def connected(self) -> frozenset[int]:
-        """The peers with an open connection."""
+    def links(self) -> tuple[frozenset[int], frozenset[int], frozenset[int]]:
+        """The peers for a `Tick`: connected, arriving and leaving."""
         ...
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
@@ -406,7 +406,7 @@ class Engine:
             if self._releasing:  # new messages wait for the disk, or for execution
                 self._clock.note_delay(now_s - self._releasing_since_s)
             now_ms, wall_ms = int(self._core_s * 1000), int(time.time() * 1000)
-            tick = Tick(now_ms, wall_ms, self._clock.delay_ms, self._effects.connected())
+            tick = Tick(now_ms, wall_ms, self._clock.delay_ms, *self._effects.links())
             self._merge(self._core.step(tick))
             self._has_changed = True
 

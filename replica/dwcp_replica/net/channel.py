@@ -1,0 +1,156 @@
+"""Flow control for a connection between two members (docs/design/limits.md, Slow links).
+
+Small messages are written at once. Large ones wait in a queue, and leave in parts. The receiver
+confirms each part with a receipt, and only a window of bytes may be unconfirmed. So the buffers of
+the kernel, of proxies and of routers stay almost empty, and a vote waits behind little data.
+
+This module does no I/O and reads no clock, so the simulator uses it too.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from dwcp.limits import transfer_ms
+from dwcp.wire.members.peer import MAX_FRAME_BYTES, Append, NewView, PeerMessage, PrePrepare
+
+PART_BYTES: Final = 32 * 1024
+QUEUE_FRAMES_MAX: Final = 4096
+QUEUE_BYTES_MAX: Final = 2 * MAX_FRAME_BYTES
+QUEUE_MS_MAX: Final = 10_000
+"""A frame that has waited this long is dropped. Members refuse a proposal of twice this age."""
+BUFFERED_MS: Final = 100
+"""The window holds what the link carries in a round trip and this time, and one more part."""
+
+PART, LAST_PART, LAST_OF_QUEUE = _MARKS = b"\0", b"\1", b"\2"
+"""The first byte of a part. No message begins with one of these."""
+
+
+def is_proposal(message: PeerMessage) -> bool:
+    """True if a message extends the log. If it overtook another, the receiver would see a gap."""
+    if type(message) is Append:
+        return not message.beat  # the leader knows that a numbered heartbeat can be early
+    return type(message) in (PrePrepare, NewView)
+
+
+class Channel:
+    """The sending end. `spare` returns a frame of low priority, if there is one.
+
+    Invariants:
+
+    - Proposals and large frames keep their order. Other frames overtake them only while they wait.
+    - A frame is not queued again until it is confirmed or dropped, or the connection was lost.
+    - A peer that confirms late or falsely changes only its own window.
+    """
+
+    def __init__(self, spare: Callable[[], bytes | None], on_drop: Callable[[int], None]) -> None:
+        self._spare, self._on_drop = spare, on_drop
+        self._queue: deque[tuple[bytes, float]] = deque()
+        self._queue_bytes = 0
+        self.connect(None)
+
+    def connect(self, write: Callable[[bytes], object] | None) -> None:
+        """Use a new connection, or none. What the old one carried may be lost."""
+        self._write = write
+        self._under_way = {frame for frame, _ in self._queue}
+        self._frame, self._offset = b"", 0
+        self._parts: deque[tuple[float, int, bytes]] = deque()
+        """Each unconfirmed part: when it left, `_sent_bytes` then, and the frame that it ends."""
+        self._sent_bytes = self._marked_bytes = self._confirmed_bytes = 0
+        self._window_bytes = 4 * PART_BYTES
+        self._round_trip_ms = inf
+
+    @property
+    def is_busy(self) -> bool:
+        """True while frames that were `put` wait for the link, or for their last receipt."""
+        return self._write is not None and bool(self._under_way)
+
+    def put(self, frame: bytes, now_ms: float, *, is_ordered: bool = False) -> None:
+        """Send a frame, or queue it. A full queue drops its oldest frames."""
+        if self._write is not None and not is_ordered and len(frame) <= PART_BYTES:
+            self._write(frame)
+        elif frame not in self._under_way:
+            self._under_way.add(frame)
+            self._queue.append((frame, now_ms))
+            self._queue_bytes += len(frame)
+            self.flush(now_ms)
+
+    def confirm(self, now_ms: float) -> bool:
+        """Process a receipt. Returns False if no part was waiting for one."""
+        if not self._parts:
+            return False
+        sent_ms, self._confirmed_bytes, frame = self._parts.popleft()
+        self._under_way.discard(frame)
+        took_ms, window = now_ms - sent_ms, self._window_bytes
+        self._round_trip_ms = min(self._round_trip_ms, took_ms)
+        # As in TCP Vegas, the extra part gives connections that share a link equal rates.
+        if (window - PART_BYTES) * took_ms > window * (self._round_trip_ms + BUFFERED_MS):
+            self._window_bytes = max(2 * PART_BYTES, window - PART_BYTES // 2)
+        elif 2 * (self._sent_bytes - self._confirmed_bytes + PART_BYTES) >= window:
+            self._window_bytes = min(MAX_FRAME_BYTES, window + PART_BYTES)
+        self.flush(now_ms)
+        return True
+
+    def flush(self, now_ms: float) -> None:
+        """Write as much as the window allows."""
+        while self._queue and (
+            len(self._queue) > QUEUE_FRAMES_MAX
+            or self._queue_bytes > QUEUE_BYTES_MAX
+            or now_ms - self._queue[0][1] > QUEUE_MS_MAX
+        ):
+            self._under_way.discard(self._pop())
+            self._on_drop(1)
+        while self._write and self._sent_bytes - self._confirmed_bytes < self._window_bytes:
+            self._frame = self._frame or (self._pop() if self._queue else self._spare() or b"")
+            if not self._frame:
+                return
+            self._write(self._next_part(now_ms))
+
+    def _pop(self) -> bytes:
+        frame, _ = self._queue.popleft()
+        self._queue_bytes -= len(frame)
+        return frame
+
+    def _next_part(self, now_ms: float) -> bytes:
+        frame, data = self._frame, self._frame[self._offset : self._offset + PART_BYTES]
+        self._offset += len(data)
+        self._sent_bytes += len(data)
+        if self._offset == len(frame):
+            self._frame, self._offset = b"", 0
+        if len(frame) <= PART_BYTES and self._sent_bytes - self._marked_bytes < PART_BYTES:
+            self._under_way.discard(frame)
+            return frame  # small frames share the receipt of a later one
+        self._marked_bytes = self._sent_bytes
+        self._parts.append((now_ms, self._sent_bytes, b"" if self._frame else frame))
+        return (PART if self._frame else LAST_PART if self._queue else LAST_OF_QUEUE) + data
+
+
+class Assembler:
+    """The receiving end of one connection. It calls `confirm` to send a receipt."""
+
+    def __init__(self, confirm: Callable[[], object]) -> None:
+        self._confirm = confirm
+        self._parts: list[bytes] = []
+        self.busy_until_ms = -inf
+        """Until then, more data counts as arriving: the slowest link brings its next part."""
+
+    def take(self, frame: bytes, now_ms: float) -> bytes | None:
+        """Return the message that this frame completes, if any.
+
+        An invalid part is returned as it is, and is then refused like any malformed message.
+        """
+        mark = frame[:1]
+        size_bytes = len(self._parts) * PART_BYTES + len(frame) - 1
+        is_odd = mark == PART and len(frame) != PART_BYTES + 1
+        if mark not in _MARKS or is_odd or size_bytes > MAX_FRAME_BYTES:
+            return frame
+        self._confirm()
+        self._parts.append(frame[1:])
+        self.busy_until_ms = -inf if mark == LAST_OF_QUEUE else now_ms + transfer_ms(PART_BYTES)
+        if mark == PART:
+            return None
+        parts, self._parts = self._parts, []
+        return b"".join(parts)

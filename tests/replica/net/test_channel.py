@@ -1,0 +1,87 @@
+"""The flow control of one connection. tests/simulator/test_slow_links.py has whole clusters."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from dwcp.wire.members.peer import MAX_FRAME_BYTES
+from dwcp.wire.records import Protocol
+from dwcp_replica.net.channel import PART, PART_BYTES, QUEUE_MS_MAX, Assembler, Channel
+from support.replica.slow_links import measure
+
+LARGE = b"large" * 100_000
+
+
+class Ends:
+    def __init__(self) -> None:
+        self.wire: list[bytes] = []
+        self.spare: list[bytes] = []
+        self.drops: list[int] = []
+        self.channel = Channel(lambda: self.spare.pop() if self.spare else None, self.drops.append)
+        self.channel.connect(self.wire.append)
+
+    def carry(self, now_ms: int = 0) -> list[bytes]:
+        assembler, frames = Assembler(lambda: self.channel.confirm(now_ms)), []
+        while self.wire:
+            frames.append(assembler.take(self.wire.pop(0), now_ms))
+        return [frame for frame in frames if frame is not None]
+
+
+def test_votes_overtake_proposals_and_documents_come_last() -> None:
+    ends = Ends()
+    ends.spare.append(b"document")
+    ends.channel.put(LARGE, 0)
+    ends.channel.put(b"proposal", 0, is_ordered=True)
+    ends.channel.put(b"vote", 0)
+    assert ends.channel.is_busy
+    assert ends.carry() == [b"vote", LARGE, b"proposal", b"document"]
+    assert not ends.channel.is_busy
+    assert not ends.channel.confirm(0)
+
+
+def test_small_documents_count_towards_the_window() -> None:
+    ends = Ends()
+    ends.spare += [b"d" * 1000] * 1000
+    ends.channel.flush(0)
+    assert len(ends.wire) < 200
+    assert len(ends.carry()) == 1000
+
+
+def test_a_frame_is_repeated_only_after_its_receipt_or_on_a_new_connection() -> None:
+    ends = Ends()
+    ends.channel.put(LARGE, 0)
+    ends.wire.clear()
+    ends.channel.connect(ends.wire.append)
+    for _ in range(2):
+        ends.channel.put(LARGE, 0)
+        ends.channel.put(LARGE, 0)
+        assert ends.carry() == [LARGE]
+
+
+def test_an_old_frame_is_dropped_unless_it_has_begun_to_leave() -> None:
+    ends = Ends()
+    ends.channel.put(LARGE, 0)
+    ends.channel.put(LARGE + b"2", 0)
+    assert ends.carry(QUEUE_MS_MAX + 1) == [LARGE]
+    assert ends.drops == [1]
+
+
+def test_a_liar_can_send_neither_tiny_parts_nor_endless_ones() -> None:
+    assembler, full = Assembler(lambda: None), PART + bytes(PART_BYTES)
+    assert assembler.take(PART + b"x", 0) == PART + b"x"
+    assert assembler.busy_until_ms < 0
+    for _ in range(MAX_FRAME_BYTES // PART_BYTES):
+        assert assembler.take(full, 0) is None
+    assert assembler.take(full, 0) == full
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", ["pbft", "raft"])
+async def test_processes_on_slow_links_keep_their_leader_and_repeat_little(
+    tmp_path: Path, protocol: Protocol
+) -> None:
+    for cost in await measure(tmp_path, protocol, mbit=20, rtt_ms=20):
+        assert cost.has_same_leader
+        assert 1 <= cost.size <= 1.5

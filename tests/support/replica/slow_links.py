@@ -1,0 +1,129 @@
+"""Measures a burst of large values, and a member's catching up, on processes with slow links."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import time
+from collections import defaultdict
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from dwcp import Client
+from dwcp.wire.records import ModePolicy, Parameters, Protocol
+from dwcp_torture.links import Links, Pair
+from support.replica.harness import Http, Operator, Processes, free_port
+
+MB = 1_000_000
+
+
+class Cost(NamedTuple):
+    """Time and bytes as multiples of what the links need."""
+
+    time: float
+    size: float
+    has_same_leader: bool
+
+
+class Downlinks(Links):
+    """Proxies whose rate is shared by all connections to a member."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._free_s: dict[Pair, float] = defaultdict(float)
+
+    async def _carry(
+        self, source: asyncio.StreamReader, target: asyncio.StreamWriter, pair: Pair
+    ) -> None:
+        is_inbound = (
+            target.get_extra_info("sockname") != self._servers[pair[1]].sockets[0].getsockname()
+        )
+        waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
+
+        async def deliver() -> None:
+            while True:
+                due_s, data = await waiting.get()
+                await asyncio.sleep(due_s - time.monotonic())
+                if not target.is_closing():
+                    target.write(data)
+
+        task = asyncio.create_task(deliver())
+        try:
+            while data := await source.read(65_536):
+                self.carried_bytes += len(data)
+                sent_s = time.monotonic()
+                if is_inbound:
+                    sent_s = max(sent_s, self._free_s[pair]) + 8 * len(data) / self.rate_bps
+                    self._free_s[pair] = sent_s
+                waiting.put_nowait((sent_s + self.delay_s, data))
+        except OSError:
+            pass  # the member was killed
+        finally:
+            task.cancel()
+            target.close()
+
+
+async def measure(
+    root: Path, protocol: Protocol, mbit: int, rtt_ms: int, puts: int = 16
+) -> tuple[Cost, Cost]:
+    """The cost of `puts` values of 1 MB: written at once, and fetched by a member that was down."""
+    with Processes(root) as processes:
+        places = processes.places
+        async with Downlinks() as links, Http() as http:
+            for place in places:
+                place.proxy_port = free_port()
+                await links.add(place.name, place.proxy_port, place.peer_port)
+            processes.start_all()
+            operator = Operator(http, [processes.client])
+            operator.protocol = protocol
+            modes = ModePolicy(detect=False, probe_bytes=0)
+            genesis = await operator.bootstrap(places, Parameters(modes=modes))
+            (root / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
+            processes.client.save(root / "client.key")
+            await http.all_ready(places)
+
+            async def reported(*fields: str) -> set[tuple[object, ...]]:
+                statuses = [await http.status(place) for place in places]
+                return {tuple(status[field] for field in fields) for status in statuses}
+
+            async def are_level() -> bool:
+                return len(await reported("revision")) == 1
+
+            async def cost(began_s: float, copies: int) -> Cost:
+                await http.eventually(are_level, what="all members have the values", seconds=90)
+                took = (time.monotonic() - began_s) / (8 * puts / mbit)
+                await asyncio.sleep(1)  # needless copies count, also if they come late
+                size = links.carried_bytes / (copies * puts * MB)
+                return Cost(took, size, await reported("epoch", "view") == views)
+
+            def shape(rate_bps: float, delay_s: float) -> None:
+                links.rate_bps, links.delay_s, links.carried_bytes = rate_bps, delay_s, 0
+
+            async with Client.from_directory(root, documents=False, deadline_ms=90_000) as client:
+
+                async def write(prefix: str) -> None:
+                    await asyncio.gather(
+                        *(client.put(f"{prefix}{n}", os.urandom(MB)) for n in range(puts))
+                    )
+
+                shape(mbit * MB, rtt_ms / 2000)
+                await client.put("first", "1")
+                views, began_s = await reported("epoch", "view"), time.monotonic()
+                await write("a")
+                burst = await cost(began_s, 3)
+                leaders = await reported("primary")
+                away = next(place for place in places if (place.name,) not in leaders)
+                processes.kill(away)
+                shape(math.inf, 0)
+                await write("b")
+            shape(mbit * MB, rtt_ms / 2000)
+            processes.start(away)
+
+            async def has_started() -> bool:
+                return bool((await http.status(away)).get("revision"))
+
+            await http.eventually(has_started, what="the member runs again", seconds=60)
+            return burst, await cost(time.monotonic(), 1)
