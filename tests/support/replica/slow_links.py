@@ -87,9 +87,10 @@ async def measure(
 
             async def reported(*fields: str) -> set[tuple[object, ...]]:
                 statuses = [await http.status(place) for place in places]
-                return {tuple(status[field] for field in fields) for status in statuses}
+                return {tuple(status.get(field) for field in fields) for status in statuses}
 
             async def are_level() -> bool:
+                await asyncio.sleep(0.05)  # a status costs the members time
                 return len(await reported("revision")) == 1
 
             async def cost(began_s: float, copies: int) -> Cost:
@@ -112,6 +113,7 @@ async def measure(
                 shape(mbit * MB, rtt_ms / 2000)
                 await client.put("first", "1")
                 views, began_s = await reported("epoch", "view"), time.monotonic()
+                assert views == {(0, 1)}
                 await write("a")
                 burst = await cost(began_s, 3)
                 leaders = await reported("primary")
@@ -121,9 +123,5 @@ async def measure(
                 await write("b")
             shape(mbit * MB, rtt_ms / 2000)
             processes.start(away)
-
-            async def has_started() -> bool:
-                return bool((await http.status(away)).get("revision"))
-
-            await http.eventually(has_started, what="the member runs again", seconds=60)
+            await http.all_up([away])
             return burst, await cost(time.monotonic(), 1)

@@ -56,6 +56,8 @@ def on_fetch_state(core: Core, sender: int, message: FetchState) -> None:
     chunk, size = build_chunk(state, message)
     # The first copy of the state is free, so that only the hardware limits an honest transfer.
     is_first = core.peers.note_ranges(sender, {part.number for part in chunk.ranges})
+    if is_first:
+        core.out.note_progress()
     if (is_first or core.afford(sender, size)) and (chunk.root or chunk.pages or chunk.ranges):
         core.out.send(sender, chunk)
 
