@@ -183,7 +183,7 @@ class Core:
     def note_traffic(
         self, passed_ms: int, arriving: set[int | None], leaving: set[int | None]
     ) -> None:
-        """Extend the timeouts while large messages are under way (limits.md, Slow links)."""
+        """Extend the timeouts while large messages are under way (limits.md)."""
         timers, leader = self.timers, self.view.primary
         self.peers.note_traffic(arriving, leaving, self.now_ms + timers.heartbeat_every_ms)
         # Entries that are here may still be on their way to the rest of a quorum.

@@ -1,4 +1,4 @@
-"""Flow control for a connection between two members (docs/design/limits.md, Slow links).
+"""Flow control for a connection between two members (docs/design/limits.md).
 
 Small messages are written at once. Large ones wait in a queue, and leave in parts. The receiver
 confirms each part with a receipt, and only a window of bytes may be unconfirmed. So the buffers of
