@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
@@ -19,8 +20,11 @@ from aiohttp import WSCloseCode, web
 
 from dwcp._net.frame_errors import FrameError, HelloError
 from dwcp._net.frame_socket import FrameSocket
+from dwcp.limits import Allowance
+from dwcp.limits.transfer import SLOWEST_LINK_BYTES_PER_S
+from dwcp.wire.committed_reply import Committed
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope
+from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope, Reply
 from dwcp.wire.hello import (
     NONCE_BYTES,
     ClientHello,
@@ -44,6 +48,10 @@ HELLO_TIMEOUT_S: Final = 5.0
 HEARTBEAT_S: Final = 10.0
 CONNECTIONS_MAX: Final = 4096
 SITE_UNSENT_BYTES_MAX: Final = 64 * 1024 * 1024
+BACKLOG_BYTES: Final = 1024 * 1024
+"""While a connection has this much unsent data, its watches get no further pages."""
+_REPLY_HEAD_BYTES: Final = 64
+"""The start of a reply's frame, which names its request."""
 TOO_MANY: Final = "too-many-connections"
 
 Serve = Callable[[FrameSocket, bytes], Awaitable[None]]
@@ -167,16 +175,32 @@ class _AnswerWriter:
         self._overflowed = False
         self._frames: list[bytes] = []
         self._closing: asyncio.Task[None] | None = None
+        self._queued_bytes = 0
+        self.forget_replies()
+
+    def forget_replies(self) -> None:
+        """Repeat any reply from now on, because the client may have discarded it."""
+        self._under_way = Allowance[bytes](per_s=SLOWEST_LINK_BYTES_PER_S, burst=0)
+
+    def has_room(self) -> bool:
+        """False while much data waits to be sent."""
+        return self._queued_bytes + self._socket.unsent_bytes < BACKLOG_BYTES
 
     def put(self, frame: bytes) -> None:
         """See Receiver."""
         if not self._frames:
             asyncio.get_running_loop().call_soon(self._flush)
         self._frames.append(frame)
+        self._queued_bytes += len(frame)
+        if len(frame) > SLOWEST_LINK_BYTES_PER_S:  # a client repeats its request after a second
+            self._under_way.charge(frame[:_REPLY_HEAD_BYTES], len(frame), time.monotonic() * 1000)
 
     def answer(self, answer: Answer) -> None:
-        """Send an answer."""
-        self.put(encode_answer(answer))
+        """Send an answer, unless it repeats a large reply that may still be on its way."""
+        frame, now_ms = encode_answer(answer), time.monotonic() * 1000
+        is_reply = isinstance(answer, Reply | Committed)
+        if not (is_reply and self._under_way.wait_ms(frame[:_REPLY_HEAD_BYTES], now_ms)):
+            self.put(frame)
 
     def end(self) -> None:
         """See Receiver."""
@@ -185,7 +209,7 @@ class _AnswerWriter:
         self._closing = asyncio.create_task(close)
 
     def _flush(self) -> None:
-        frames, self._frames = self._frames, []
+        frames, self._frames, self._queued_bytes = self._frames, [], 0
         if not frames or self._overflowed:
             return
         if not (unsent_bytes := self._socket.send(*frames)):
@@ -264,10 +288,11 @@ class ConnectHandler:
                 service.admit(envelope, answers.answer, client)
             case ClaimSession(session, shared):
                 service.replies.claim(client, session, answers, shared=shared)
+                answers.forget_replies()
             case Query() as query:
                 service.ask(query, answers.answer, client)
             case Pull() as pull:
-                service.watch(client, pull, answers.answer)
+                service.watch(client, pull, answers.answer, answers.has_room)
             case TraceNote() as note if self._on_trace is not None:
                 self._on_trace(client, note)
             case (reason, message):

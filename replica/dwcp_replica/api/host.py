@@ -95,7 +95,13 @@ class ClientService(Protocol):
         """Accept a decoded query. Never waits; `answer` is called at most once, now or later."""
         ...
 
-    def watch(self, client: bytes, pull: Pull, answer: Callable[[Answer], None]) -> None:
+    def watch(
+        self,
+        client: bytes,
+        pull: Pull,
+        answer: Callable[[Answer], None],
+        has_room: Callable[[], bool],
+    ) -> None:
         """Answer a pull when something matches, or after a while. Never waits.
 
         A connection's pulls are forgotten by `unwatch`.

@@ -135,9 +135,15 @@ class LoopbackMember:
         members = self.cluster.members
         answer(members.query_reply(self.me, query, content, revision=revision, index=index))
 
-    def watch(self, client: bytes, pull: Pull, answer: Callable[[Answer], None]) -> None:
+    def watch(
+        self,
+        client: bytes,
+        pull: Pull,
+        answer: Callable[[Answer], None],
+        has_room: Callable[[], bool],
+    ) -> None:
         if not self.deaf:
-            assert self.pulls.enter(client, pull, answer)
+            assert self.pulls.enter(client, pull, answer, has_room)
 
     def unwatch(self, answer: Callable[[Answer], None]) -> None:
         self.pulls.leave(answer)

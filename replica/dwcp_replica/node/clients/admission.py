@@ -210,9 +210,15 @@ class Admission:
         self._metrics.refused("read-queue", sender)
         answer(self._busy(query.digest(), query.sig))
 
-    def watch(self, client: bytes, pull: Pull, answer: Callable[[Answer], None]) -> None:
+    def watch(
+        self,
+        client: bytes,
+        pull: Pull,
+        answer: Callable[[Answer], None],
+        has_room: Callable[[], bool],
+    ) -> None:
         """Accept a pull; see ClientService."""
-        if not self.pulls.enter(client, pull, answer):
+        if not self.pulls.enter(client, pull, answer, has_room):
             self._metrics.refused("watches", client)
             answer(self._busy(pull.digest(), bytes(SIGNATURE_BYTES)))
 

@@ -35,6 +35,8 @@ from dwcp_replica.store.kv.watch_events import (
 )
 
 PROGRESS_S: Final = 5.0
+AGAIN_S: Final = 0.05
+"""How often pulls that cannot be answered yet are looked at."""
 SLICE_S_MAX: Final = 0.01
 """Matching yields to the event loop after this long."""
 PULLS_MAX: Final = 16_384
@@ -57,6 +59,7 @@ class _Waiting:
     pull: Pull
     request: bytes
     answer: OnAnswer
+    has_room: Callable[[], bool]
     since_s: float
     quiet: Place
     queued_as: Owner | None = None
@@ -87,7 +90,6 @@ class PendingPulls:
         self._waiting: dict[tuple[OnAnswer, int], _Waiting] = {}
         self._held: Counter[bytes] = Counter()
         self._seen_revision = store.revision
-        self._timer_fired = False
         self._arrived: list[_Waiting] = []
         self._queue: FairQueue[Owner, _Waiting] = FairQueue()
         self._filled = asyncio.Event()
@@ -95,15 +97,25 @@ class PendingPulls:
     def __len__(self) -> int:
         return len(self._waiting)
 
-    def enter(self, client: bytes, pull: Pull, answer: OnAnswer) -> bool:
-        """Add a pull, replacing the same watch's older one. False if there are too many."""
+    def enter(
+        self,
+        client: bytes,
+        pull: Pull,
+        answer: OnAnswer,
+        has_room: Callable[[], bool] = lambda: True,
+    ) -> bool:
+        """Add a pull, replacing the same watch's older one. False if there are too many.
+
+        It is answered only while its connection `has_room`. Otherwise many watches behind a slow
+        link would overflow the connection, and start again on the next one.
+        """
         request = pull.digest()
         slot = (answer, pull.watch)
         pull, old = trimmed(pull), self._waiting.get(slot)
         added = _weight(pull) - (0 if old is None else _weight(old.pull))
         if added > max(0, shares_of(self._store.record).room(self._held, client, PULLS_MAX)):
             return False
-        waiting = _Waiting(client, pull, request, answer, time.monotonic(), pull.after)
+        waiting = _Waiting(client, pull, request, answer, has_room, time.monotonic(), pull.after)
         if old and replace(old.pull, prompt_at=pull.prompt_at, resumes=pull.resumes) == pull:
             # the same question again: what was examined may be compacted by now
             waiting.pull = replace(pull, resumes=pull.resumes or old.pull.resumes)
@@ -129,33 +141,34 @@ class PendingPulls:
     async def run(self) -> None:
         """Answer what can be answered, until cancelled."""
         loop = asyncio.get_running_loop()
-        self._on_timer()  # work may be left from before a restart
-        timer: asyncio.TimerHandle | None = None
+        timer = loop.call_later(0, self._filled.set)  # work may be left from before a restart
+        due_s = 0.0
         try:
             while True:
                 await self._filled.wait()
                 self._filled.clear()
                 await self._serve()
-                if self._timer_fired:  # new pulls are due later, so the timer never has to move
-                    self._timer_fired = False
-                    timer = loop.call_later(self._until_next_progress_s(), self._on_timer)
+                # New pulls are due later, so the timer rarely has to move.
+                if self._arrived or loop.time() + AGAIN_S / 2 > due_s:
+                    timer.cancel()
+                    due_s = loop.time() + self._until_next_s()
+                    timer = loop.call_at(due_s, self._filled.set)
         finally:
-            if timer is not None:
-                timer.cancel()
+            timer.cancel()
 
-    def _on_timer(self) -> None:
-        self._timer_fired = True
-        self._filled.set()
-
-    def _until_next_progress_s(self) -> float:
+    def _until_next_s(self) -> float:
         oldest = next(iter(self._waiting.values()), None)
         waited_s = 0.0 if oldest is None else time.monotonic() - oldest.since_s
-        return max(0.05, PROGRESS_S - waited_s)
+        return AGAIN_S if self._arrived else max(AGAIN_S, PROGRESS_S - waited_s)
 
     async def _serve(self) -> None:
         while self._store.target is None:
-            for waiting in self._due():
-                if waiting.queued_as is None and self._is_waiting(waiting):
+            for waiting in dict.fromkeys(self._due()):
+                if waiting.queued_as is not None or not self._is_waiting(waiting):
+                    continue
+                if not waiting.has_room():
+                    self._arrived.append(waiting)
+                else:
                     waiting.queued_as = shares_of(self._store.record).owner(waiting.client)
                     self._queue.put(waiting.queued_as, waiting)
             until_s = time.monotonic() + SLICE_S_MAX
@@ -204,6 +217,9 @@ class PendingPulls:
 
     def _answer(self, waiting: _Waiting) -> None:
         """Answer a pull, unless nothing matches and it has not waited long."""
+        if not waiting.has_room():
+            self._arrived.append(waiting)
+            return
         pull = waiting.pull
         access = self._store.key_store.access
         # Checked for every page, because the client may have lost its permission while the pull
