@@ -98,6 +98,8 @@ class Driver:
         self._confirmations = Confirmations(checker)
         self._usable = frozenset[int]()
         self._connections = [self._connection(n) for n in range(checker.n)]
+        assert self._core.reads is not None, "created with a seed"
+        self._core.reads.is_sending = lambda member: self._connections[member].is_receiving
         self._connection_tasks: dict[int, asyncio.Task[None]] = {}
         self._watches = Subscriptions(checker, self._send_pull, self._history, self._on_lie)
         self._document_file, self._via = document_file, None if via is None else frozenset(via)

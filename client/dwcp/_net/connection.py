@@ -91,6 +91,11 @@ class Connection(Generic[MessageT]):
         self._decode: Callable[[bytes], MessageT] = decode or _decode_message
         self._socket: FrameSocket | None = None
 
+    @property
+    def is_receiving(self) -> bool:
+        """True if a part of the next frame has arrived."""
+        return self._socket is not None and self._socket.held_bytes > 0
+
     def send(self, frame: bytes) -> None:
         """Send a frame, if connected. Dropped frames are counted, and the session resends them."""
         if self._socket is None:

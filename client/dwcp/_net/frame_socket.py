@@ -68,7 +68,7 @@ class FrameSocket(asyncio.Protocol):
         """Gets the number of bytes that were read but not yet handled. It may raise FrameError."""
         self._ws, self._size_max, self._heartbeat_s = ws, size_max, heartbeat_s
         self._loop = asyncio.get_running_loop()
-        self._held_bytes = self._silent_heartbeats = 0
+        self.held_bytes = self._silent_heartbeats = 0
         self._pings: Allowance[None] = Allowance(per_s=10, burst=100)
         self._hello_timeout: asyncio.Timeout | None = None
         self.error: Exception | None = None
@@ -204,11 +204,11 @@ class FrameSocket(asyncio.Protocol):
         return None
 
     def _hold(self, more_bytes: int) -> None:
-        self._held_bytes = max(0, self._held_bytes + more_bytes)
-        if self._held_bytes > self._size_max + READ_AHEAD_BYTES_MAX:
+        self.held_bytes = max(0, self.held_bytes + more_bytes)
+        if self.held_bytes > self._size_max + READ_AHEAD_BYTES_MAX:
             raise FrameError("malformed-frame")
         if self.on_held is not None:
-            self.on_held(self._held_bytes)
+            self.on_held(self.held_bytes)
 
     # --- asyncio.Protocol -----------------------------------------------------------------------
 

@@ -40,7 +40,7 @@ Sans-IO, like session.py, which owns a `Reads`.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 import msgspec
@@ -173,6 +173,8 @@ class Reads:
         self._is_crash_trust = genesis.trust == "Crash"
         self._needs_all = not (genesis.parameters.fast_reads or self._is_crash_trust)
         self._failures = self._resume_ms = self._now_ms = 0
+        self.is_sending: Callable[[int], bool] = lambda _member: False
+        """Tells whether a part of a member's next message has arrived. The shell sets it."""
         self._signer = signer
         self._checker = checker
         self._limits = limits
@@ -269,7 +271,10 @@ class Reads:
         for asked in list(self._asked.values()):
             if asked.others and now_ms >= asked.widen_ms:
                 self._widen(asked)
-            if now_ms >= asked.deadline_ms:
+            # Under Crash trust only the leader sends the result, so the others' speed says nothing.
+            if self._is_crash_trust and any(map(self.is_sending, asked.waits_for)):
+                asked.deadline_ms = now_ms + self._limits.read_ms
+            elif now_ms >= asked.deadline_ms:
                 self._fall_back(asked, "late")
 
     def received(self, member: int, message: ReplicaMessage) -> Finding | None:
