@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -32,6 +31,7 @@ from dwcp.wire.backup import (
     framed,
     parts_of,
 )
+from dwcp.wire.quorum import faults
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.sites import owner_key
 from dwcp_console.maintenance import LAST_BACKUP_FILE
@@ -94,8 +94,9 @@ class Attempt:
         self._other_sites: dict[bytes, Path] = {}
         self._warnings: list[str] = []
 
-    @cached_property
+    @property
     def _permit(self) -> bytes:
+        """A new one for each request, if we have the key: a download can outlast a permit."""
         if self._permit_file is not None:
             return self._permit_file.read_bytes()
         return download.make_permit(self._genesis, load_admin_key(self._data_dir, self._record))
@@ -247,7 +248,7 @@ class Attempt:
             # They are asked first, so that our own members have their edits by then.
             others = [member for member in record.filled if member not in sources]
             self._other_sites = await download.download_witnesses(
-                http, others, self._permit, folder, self._trust
+                http, others, self._permit, folder, self._trust, faults(len(record.members))
             )
             # A site that answers late must not delay the state once we have the documents. It could
             # have one compacted meanwhile, and our members alone cannot vouch for the older image.

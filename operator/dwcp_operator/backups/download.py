@@ -8,6 +8,7 @@ import math
 import os
 import random
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -32,7 +33,6 @@ SUFFIX: Final = ".dwcpbackup"
 PIECE_BYTES: Final = 1024 * 1024
 DOCUMENTS_BYTES_MAX: Final = 512 * 1024**2
 """More than a member holds, even with the largest quota."""
-DOCUMENTS_S_MAX: Final = 240.0
 WITNESS_BYTES_MAX: Final = 16 * 1024**2
 STRAGGLERS_S: Final = 5.0
 PATIENCE_S: Final = 2.0
@@ -67,54 +67,64 @@ async def download_documents(
 ) -> dict[bytes, Path]:
     """Save the documents of every member that answers, by its key. Raises NotTakenError.
 
-    A quorum is not enough: an edit may be confirmed by f liars and one slow member. So the last f
-    members get extra time, up to a limit.
+    A quorum is not enough: an edit may be confirmed by f liars and one slow member.
     """
-    began_s, count = time.monotonic(), len(record.members)
-    files: dict[bytes, Path] = {}
-    problems: list[str] = []
-
-    async def save(member: Member) -> None:
-        file = folder / f"documents-{member.name}"
-        try:
-            await _save(http, member, "/documents", permit, file, trust, DOCUMENTS_BYTES_MAX)
-        except NotTakenError as error:
-            problems.append(str(error))
-        else:
-            files[member.identity] = file
-
-    with suppress(TimeoutError):
-        async with (
-            asyncio.timeout(DOCUMENTS_S_MAX) as limit,
-            as_answered(map(save, record.members)) as answers,
-        ):
-            for answer in answers:
-                await answer
-                if len(files) >= count - faults(count):
-                    more_s = STRAGGLERS_S + 3 * (time.monotonic() - began_s)
-                    ends_s = asyncio.get_running_loop().time() + more_s
-                    limit.reschedule(min(ends_s, limit.when() or ends_s))
+    files, problems = await _save_all(
+        http, record.members, faults(len(record.members)), "documents", permit, folder, trust
+    )
     if not files:
-        raise NotTakenError(f"no member sent its documents: {'; '.join(problems) or 'timed out'}")
+        raise NotTakenError(f"no member sent its documents: {'; '.join(problems)}")
     return files
 
 
 async def download_witnesses(
-    http: aiohttp.ClientSession, members: list[Member], permit: bytes, folder: Path, trust: Trust
+    http: aiohttp.ClientSession,
+    members: list[Member],
+    permit: bytes,
+    folder: Path,
+    trust: Trust,
+    f: int = 0,
 ) -> dict[bytes, Path]:
-    """Save which versions of the documents these members of other sites have, by their keys."""
+    """Save which versions of the documents these members of other sites have, by their keys.
+
+    `f` of them may lie. The backup warns if too few answer.
+    """
+    whole = msgspec.msgpack.decode(permit, type=Permit)
+    shown = msgspec.msgpack.encode(msgspec.structs.replace(whole, sig=bytes(64)))
+    return (await _save_all(http, members, f, "witness", shown, folder, trust))[0]
+
+
+async def _save_all(
+    http: aiohttp.ClientSession,
+    members: Sequence[Member],
+    f: int,
+    what: str,
+    permit: bytes,
+    folder: Path,
+    trust: Trust,
+) -> tuple[dict[bytes, Path], list[str]]:
+    """Download from all at once. The last f get three times as long again as the others needed."""
+    began_s = time.monotonic()
+    bytes_max = WITNESS_BYTES_MAX if what == "witness" else DOCUMENTS_BYTES_MAX
     files: dict[bytes, Path] = {}
+    problems: list[str] = []
 
     async def save(member: Member) -> None:
-        whole, file = msgspec.msgpack.decode(permit, type=Permit), folder / f"witness-{member.name}"
-        shown = msgspec.msgpack.encode(msgspec.structs.replace(whole, sig=bytes(64)))
-        with suppress(NotTakenError, TimeoutError):  # the backup warns if too few answer
-            async with asyncio.timeout(STRAGGLERS_S):
-                await _save(http, member, "/witness", shown, file, trust, WITNESS_BYTES_MAX)
-            files[member.identity] = file
+        file = folder / f"{what}-{member.name}"
+        await _save(http, member, f"/{what}", permit, file, trust, bytes_max)
+        files[member.identity] = file
 
-    await asyncio.gather(*map(save, members))
-    return files
+    with suppress(TimeoutError):
+        async with asyncio.timeout(None) as limit, as_answered(map(save, members)) as answers:
+            for answer in answers:
+                if limit.when() is None and len(files) >= len(members) - f:
+                    more_s = STRAGGLERS_S + 3 * (time.monotonic() - began_s)
+                    limit.reschedule(asyncio.get_running_loop().time() + more_s)
+                try:
+                    await answer
+                except NotTakenError as error:
+                    problems.append(str(error))
+    return files, problems
 
 
 async def _save(

@@ -22,6 +22,7 @@ import msgspec
 from aiohttp import web
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.limits import transfer_ms
 from dwcp.wire.backup import (
     FORMAT,
     PERMIT_MS_MAX,
@@ -46,7 +47,7 @@ from dwcp_runtime.http_server import take_turn, trust
 PERMIT_HEADER: Final = "DWCP-Permit"
 OCTETS: Final = "application/octet-stream"
 WITNESS_S_MAX: Final = 10.0
-"""Twice as long as a backup waits for a witness."""
+"""The time for a witness, in addition to the time for its bytes."""
 _LIST_DOCUMENT_S: Final = 0.00001
 """About what the documents' thread takes to list one document."""
 _PERMIT_CHARACTERS_MAX: Final = 1024
@@ -125,12 +126,12 @@ class BackupHandler:
         self._asking_sites.add(site)
         try:
             # A caller that replays a permit and never reads would keep that site out forever.
-            async with asyncio.timeout(WITNESS_S_MAX):
+            async with asyncio.timeout(WITNESS_S_MAX) as limit:
                 await take_turn(request, 0, documents.count() * _LIST_DOCUMENT_S)
                 holdings, witness = await documents.holdings(site)
                 versions = (Holding(one.name, one.versions, None, ()) for one in holdings)
                 parts = itertools.chain(document_parts((witness,), versions), (BackupEnd(None),))
-                return await _send(request, parts, takes_turns=True)
+                return await _send(request, parts, limit)
         except TimeoutError:
             if request.transport is not None:
                 request.transport.abort()  # the answer may have begun
@@ -214,16 +215,18 @@ def _permit_problem(
 
 
 async def _send(
-    request: web.Request, parts: Iterator[BackupPart], *, takes_turns: bool = False
+    request: web.Request, parts: Iterator[BackupPart], limit: asyncio.Timeout | None = None
 ) -> web.StreamResponse:
+    """Stream the parts. An untrusted caller has a `limit`, which grows with each of them."""
     response = web.StreamResponse(headers={"Content-Type": OCTETS})
     await response.prepare(request)
     try:
-        for part in parts:
-            await response.write(framed(part))
-            await asyncio.sleep(0)  # `write` lets the engine run only if the reader is slow
-            if takes_turns:
+        for frame in map(framed, parts):
+            if limit is not None:
                 await take_turn(request, 0)
+                limit.reschedule((limit.when() or 0) + transfer_ms(len(frame)) / 1000)
+            await response.write(frame)
+            await asyncio.sleep(0)  # `write` lets the engine run only if the reader is slow
     except ViewLostError:
         response.force_close()
         return response  # without BackupEnd, the reader knows that the backup is incomplete
