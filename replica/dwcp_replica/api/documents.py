@@ -41,7 +41,7 @@ from dwcp.wire.documents.gossip import (
     read_token,
 )
 from dwcp.wire.documents.listing import ListQuery
-from dwcp.wire.documents.operations import MAX_OPERATION_BYTES, SyncMessage
+from dwcp.wire.documents.operations import MAX_OPERATION_BYTES, SyncMessage, decode_sync_message
 from dwcp_replica.api.connect import ClientSockets, serve_frames
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.api.envelopes import MESSAGE_PACK
@@ -72,7 +72,6 @@ QUOTA: Final = (
     "older edits are deleted (keepEditsDays)"
 )
 
-_decode_sync: Callable[[bytes], SyncMessage] = decoder_of(SyncMessage)
 _decode_query: Callable[[bytes], ListQuery] = decoder_of(ListQuery)
 
 
@@ -223,7 +222,7 @@ class DocumentsHandler:
         if self._host.documents() is None:
             return self._not_running()
         try:
-            message = _decode_sync(await read_body(request, FRAME_BYTES_MAX))
+            message = decode_sync_message(await read_body(request, FRAME_BYTES_MAX))
         except BodyTooLargeError:
             return self._problems.json(413, "too-large", f"at most {FRAME_BYTES_MAX} bytes")
         except msgspec.DecodeError as error:

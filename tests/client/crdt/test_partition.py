@@ -12,7 +12,9 @@ from random import Random
 import pytest
 
 from dwcp.crdt import Document
-from dwcp.crdt.replication.sync import SyncState, decode, encode, generate, is_equal, receive
+from dwcp.crdt.replication.sync import SyncState, generate, is_equal, receive
+from dwcp.wire.documents.gossip import encode_gossip
+from dwcp.wire.documents.operations import decode_sync_message
 from support.crdt.people import document, rules, signers
 
 ONE_WAY_MS = 50.0
@@ -55,7 +57,7 @@ class Wan:
         """Send all pending messages to a peer now."""
         source, target = link
         while (message := generate(self.replicas[source], self.states[link])) is not None:
-            data = encode(message)
+            data = encode_gossip(message)
             self.size += len(data)
             self.operations += len(message.operations)
             begin = max(self.now_ms, self.free_ms.get(link, 0.0))
@@ -69,7 +71,7 @@ class Wan:
     def hear(self, link: tuple[int, int], data: bytes) -> None:
         self.heard_ms[link] = self.now_ms
         replica = self.replicas[link[0]]
-        result = receive(replica, self.states[link], decode(data))
+        result = receive(replica, self.states[link], decode_sync_message(data))
         self.talk(link)
         if result.applied:  # new operations: forward them at once
             for other in range(len(self.replicas)):

@@ -28,8 +28,6 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Final
 
-import msgspec
-
 from dwcp.crdt.document import Document, Received
 from dwcp.crdt.replication.bloom import ENTRIES_MAX, filter_of, may_hold
 from dwcp.wire.documents.operations import (
@@ -38,7 +36,6 @@ from dwcp.wire.documents.operations import (
     Operation,
     Summary,
     SyncMessage,
-    decode_sync_message,
 )
 from dwcp.wire.signing import ZERO_HASH
 
@@ -138,16 +135,6 @@ def receive(
             _drop_flights(state, message.summary)
         _take_summary(document, state, message.summary)
     return SyncResult(tuple(applied), tuple(refused))
-
-
-def encode(message: SyncMessage) -> bytes:
-    """Encode a message."""
-    return msgspec.msgpack.encode(message)
-
-
-def decode(data: bytes) -> SyncMessage:
-    """Decode a peer's message. Raises msgspec.DecodeError, which names the invalid field."""
-    return decode_sync_message(data)
 
 
 def _queue_new_operations(document: Document, state: SyncState) -> None:

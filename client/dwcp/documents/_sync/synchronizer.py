@@ -59,6 +59,8 @@ from dwcp.wire.records import Member, scope_of
 PATH: Final = "/dwcp/v1/docs/connect"
 TICK_S: Final = 0.1
 CLAIM_AGAIN_TICKS: Final = 10
+CLAIMED_AGAIN_MAX: Final = 64
+"""Members remember a claim, so only the oldest are repeated. All could fill a slow link."""
 REASONS_MAX: Final = 32
 FOLLOW_MS: Final = 2_000
 """The timeout for fetching agreed values. After it, the request is retried later."""
@@ -138,9 +140,8 @@ class Documents:
             )
         self.update_members()
         self._wakeup.set()
-        for member, connection in self._connections.items():
-            if connection.up:
-                self._begin_sync(member, name)
+        for member in self.connected_members():
+            self._begin_sync(member, name)
 
     def update_members(self) -> None:
         """Connect to exactly the members, and count receipts according to the newest record."""
@@ -149,9 +150,10 @@ class Documents:
             self._authors.add(record)
         for document in list(self.store):
             self._store_received(document.name, document.epoch_known(records.current.epoch))
-        for outbox in self._outboxes.values():
+        for name, outbox in self._outboxes.items():
             if outbox.voters.epoch != records.current.epoch:
                 outbox.change_epoch(self._voters())
+                self._request_receipts(name, outbox.unsafe())
         checker = self._hooks.checker
         for former in self._connections.keys() - checker.members:
             self._connecting.pop(former).cancel()
@@ -270,7 +272,7 @@ class Documents:
             self._sending.add(task)
             task.add_done_callback(self._sending.discard)
         else:
-            self._gossip(name)
+            self._gossip(name, operations)
 
     def connected_members(self) -> list[int]:
         """The members that are connected."""
@@ -308,11 +310,10 @@ class Documents:
             self._file.replace(document.parts(), gone, [one.hash() for one in repeated])
         if name in self.foreign:
             self.foreign.remove(name)
-            for member, connection in self._connections.items():
-                if connection.up:
-                    self._begin_sync(member, name)
+            for member in self.connected_members():
+                self._begin_sync(member, name)
         self._changed(name)
-        self._gossip(name)
+        self._gossip(name, outbox.unsafe())
 
     def listen(self, name: str) -> asyncio.Event:
         """An event that is set whenever the document's state changes."""
@@ -392,24 +393,28 @@ class Documents:
             except errors.DWCPError:
                 self.log_route.missed(self.now_ms())
                 self.by_gossip += 1
-                return self._gossip(name)
+                return self._gossip(name, operations)
             self.log_route.confirmed(self.now_ms() - began_ms)
             self.by_log += 1
-        return self._request_receipts(name)
+        return self._request_receipts(name, operations)
 
-    def _gossip(self, name: str) -> None:
+    def _gossip(self, name: str, operations: Sequence[Operation]) -> None:
         if name not in self.foreign:
             self.exchanges.announce(name, self._connections)
-            self._request_receipts(name)
+            self._request_receipts(name, operations)
 
-    def _request_receipts(self, name: str) -> None:
-        hashes = [operation.hash() for operation in self.outbox(name).unsafe()]
-        is_far = len(self.connected_members()) <= self.f
+    @property
+    def _needs_relay(self) -> bool:
+        """True if the connected members must fetch the receipts of others, once for each claim."""
+        return len(self.connected_members()) <= self.f
+
+    def _request_receipts(self, name: str, operations: Sequence[Operation], *only: int) -> None:
+        """Ask all members, or `only` these."""
+        hashes = tuple(operation.hash() for operation in operations)
         for at in range(0, len(hashes), CLAIMS_MAX):
-            frame = encode_gossip(Claim(name, tuple(hashes[at : at + CLAIMS_MAX]), is_far))
-            for connection in self._connections.values():
-                if connection.up:
-                    connection.send(frame)
+            frame = encode_gossip(Claim(name, hashes[at : at + CLAIMS_MAX], self._needs_relay))
+            for member in only or self._connections:
+                self._send(member, frame)
 
     def _on_change(self, member: int, up: bool) -> None:
         if not up:
@@ -421,12 +426,11 @@ class Documents:
             self._wakeup.set()
         for name in sorted(self._open):
             self._begin_sync(member, name)
-            self._request_receipts(name)
+            self._request_receipts(name, self.outbox(name).unsafe(), member)
 
     def _send(self, member: int, frame: bytes) -> None:
-        connection = self._connections.get(member)
-        if connection is not None and connection.up:
-            connection.send(frame)
+        if member in self._connections:
+            self._connections[member].send(frame)
 
     def _begin_sync(self, member: int, name: str) -> None:
         if name not in self.foreign:
@@ -511,12 +515,8 @@ class Documents:
             event.set()
 
     def _send_pending(self, member: int) -> None:
-        connection = self._connections.get(member)
-        while connection is not None and connection.up:
-            frame = self.exchanges.next_frame(member, self.now_ms())
-            if frame is None:
-                return
-            connection.send(frame)
+        while (frame := self.exchanges.next_frame(member, self.now_ms())) is not None:
+            self._send(member, frame)
 
     async def _run(self) -> None:
         """Detect lost messages, request receipts again, and save received operations."""
@@ -527,11 +527,11 @@ class Documents:
             if self._ticks % CLAIM_AGAIN_TICKS == 0:
                 if self._behind:
                     self._wakeup.set()
+                count = CLAIMS_MAX if self._needs_relay else CLAIMED_AGAIN_MAX
                 for name, outbox in self._outboxes.items():
-                    if outbox.unsafe():
-                        self._request_receipts(name) if self._waiting_for_log[
-                            name
-                        ] else self._gossip(name)
+                    repeat = self._request_receipts if self._waiting_for_log[name] else self._gossip
+                    if oldest := outbox.unsafe()[:count]:
+                        repeat(name, oldest)
             if self._unsaved and self._file is not None:
                 self._saving, self._unsaved = self._unsaved, []
                 await asyncio.to_thread(self._file.append, self._saving)

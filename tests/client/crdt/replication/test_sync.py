@@ -13,12 +13,11 @@ from dwcp.crdt.replication.bloom import may_hold
 from dwcp.crdt.replication.sync import (
     MESSAGE_BYTES,
     SyncState,
-    decode,
-    encode,
     generate,
     is_equal,
     receive,
 )
+from dwcp.wire.documents.gossip import encode_gossip
 from dwcp.wire.documents.operations import (
     MAX_NEEDED,
     Filter,
@@ -26,6 +25,7 @@ from dwcp.wire.documents.operations import (
     OperationBody,
     Summary,
     SyncMessage,
+    decode_sync_message,
     operation_signing_bytes,
 )
 from support.crdt.histories import typed
@@ -46,8 +46,8 @@ class Pair:
         message = generate(self.documents[side], self.states[side])
         if message is not None:
             self.sent.append((side, message))
-            data = encode(message)
-            receive(self.documents[1 - side], self.states[1 - side], decode(data))
+            data = encode_gossip(message)
+            receive(self.documents[1 - side], self.states[1 - side], decode_sync_message(data))
         return message
 
     def run(self) -> int:
@@ -138,7 +138,7 @@ def test_messages_are_bounded() -> None:
     pair = Pair(a, b)
     pair.run()
     assert_equal(a, b)
-    sizes = [len(encode(message)) for _, message in pair.sent]
+    sizes = [len(encode_gossip(message)) for _, message in pair.sent]
     assert len(sizes) >= 4
     assert max(sizes) < MESSAGE_BYTES + 100_000
 
@@ -245,13 +245,13 @@ class TestLiars:
 
     def test_a_damaged_message_raises_only_decode_error(self) -> None:
         random = Random(7)
-        good = encode(self.summary(branches(3, 0, 0)[0]))
+        good = encode_gossip(self.summary(branches(3, 0, 0)[0]))
         for _ in range(500):
             data = bytearray(good)
             for _ in range(random.randint(1, 4)):
                 data[random.randrange(len(data))] = random.randrange(256)
             try:
-                message = decode(bytes(data[: random.randint(1, len(data))]))
+                message = decode_sync_message(bytes(data[: random.randint(1, len(data))]))
             except msgspec.DecodeError:
                 continue
             receive(document(), SyncState(), message)
@@ -373,4 +373,4 @@ def test_a_summary_is_short_when_one_side_only_lags() -> None:
     message = pair.turn(0)
     assert message is not None
     assert isinstance(message.summary, Summary)
-    assert len(encode(message)) < 1000
+    assert len(encode_gossip(message)) < 1000
