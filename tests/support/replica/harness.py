@@ -102,6 +102,8 @@ class Place:
     peer_port: int = field(default_factory=free_port)
     proxy_port: int | None = None
     """The port that other members dial if a proxy is in front of its peer port."""
+    client_proxy_port: int | None = None
+    """The same for its client port."""
     client_tls: bool = False
     client_tls_files: TlsFiles | None = None
     restore: str | None = None
@@ -126,7 +128,9 @@ class Place:
     @property
     def url(self) -> str:
         tls = self.client_tls or self.client_tls_files is not None
-        return f"{'https' if tls else 'http'}://127.0.0.1:{self.client_port}"
+        return (
+            f"{'https' if tls else 'http'}://127.0.0.1:{self.client_proxy_port or self.client_port}"
+        )
 
     def config(self, log_bytes: int | None = None) -> NodeConfig:
         return NodeConfig(
