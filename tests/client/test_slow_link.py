@@ -104,7 +104,7 @@ async def test_edits_travel_once_to_and_from_each_member(tmp_path: Path) -> None
     async with behind_proxy(tmp_path) as (client, links):
         doc = client.doc("notes")
         await doc.synced()
-        async with carrying(client, links, 4 * 200 * 2700):
+        async with carrying(client, links, 4 * 200 * 3200):  # with two summaries and a receipt each
             for number in range(200):
                 with doc.edit() as edit:
                     edit.set(f"k{number}", "x" * 2000)

@@ -22,7 +22,7 @@ from dwcp._net.ask import as_answered
 from dwcp._net.tls import Trust
 from dwcp._session.epoch_follower import ASK_S_MAX
 from dwcp.identity import Ed25519Verifier
-from dwcp.limits import transfer_ms
+from dwcp.limits.transfer import TLS_RECORD_BYTES, transfer_ms
 from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord, Records
@@ -42,7 +42,6 @@ BRIEF_BYTES_MAX: Final = 64 * 1024
 """For a status, a confirmation or an error. Bytes buy time, and callers wait for these."""
 PROOFS_MAX: Final = 256
 """A member keeps no more. Each takes time to check, and a liar can publish thousands."""
-_TLS_RECORD_BYTES: Final = 16 * 1024
 
 T = TypeVar("T")
 ClientT = TypeVar("ClientT", bound="MemberClient")
@@ -166,7 +165,7 @@ class MemberClient:
         """
         now_s, silent = asyncio.get_running_loop().time, f"{self.name} does not answer"
         ends_s = now_s() + self.timeout_s + transfer_ms(len(data)) / 1000
-        pause_s_max = self.timeout_s + transfer_ms(_TLS_RECORD_BYTES) / 1000
+        pause_s_max = self.timeout_s + transfer_ms(TLS_RECORD_BYTES) / 1000
 
         async def in_time(step: Awaitable[T]) -> T:
             with contained(silent):

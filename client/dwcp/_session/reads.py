@@ -59,6 +59,7 @@ from dwcp._session.reply_checker import (
 )
 from dwcp._session.request_pacer import FULL_QUERY, RequestPacer
 from dwcp.limits import Backoff
+from dwcp.limits.transfer import TLS_RECORD_BYTES, transfer_ms
 from dwcp.wire.accounts import AccountsResponse
 from dwcp.wire.envelope import Busy, Rejected, Reply
 from dwcp.wire.operations import (
@@ -175,6 +176,7 @@ class Reads:
         self._failures = self._resume_ms = self._now_ms = 0
         self.is_sending: Callable[[int], bool] = lambda _member: False
         """Tells whether a part of a member's next message has arrived. The shell sets it."""
+        self._read_ms = limits.read_ms + self._is_crash_trust * transfer_ms(TLS_RECORD_BYTES)
         self._signer = signer
         self._checker = checker
         self._limits = limits
@@ -273,7 +275,7 @@ class Reads:
                 self._widen(asked)
             # Under Crash trust only the leader sends the result, so the others' speed says nothing.
             if self._is_crash_trust and any(map(self.is_sending, asked.waits_for)):
-                asked.deadline_ms = now_ms + self._limits.read_ms
+                asked.deadline_ms = now_ms + self._read_ms
             elif now_ms >= asked.deadline_ms:
                 self._fall_back(asked, "late")
 
@@ -368,7 +370,7 @@ class Reads:
             if not asked.others and self._checker.may_be_faulty(asked.waits_for):
                 until_ms = now_ms + max(GRACE_MS_MIN, now_ms - asked.began_ms)
                 if not (asked.fast and self._needs_all):
-                    until_ms = max(until_ms, asked.began_ms + self._limits.read_ms)
+                    until_ms = max(until_ms, asked.began_ms + self._read_ms)
                 asked.deadline_ms = min(asked.deadline_ms, until_ms)
 
     def _sign(self, operations: Iterable[bytes]) -> Query:

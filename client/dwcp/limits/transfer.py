@@ -4,6 +4,8 @@ from __future__ import annotations
 
 SLOWEST_LINK_BYTES_PER_S = 25_000
 """What one connection must carry. It is a fifth of 1 Mbit/s, since connections share a link."""
+TLS_RECORD_BYTES = 16 * 1024
+"""A receiver sees nothing until this much has arrived."""
 
 
 def transfer_ms(size: int) -> int:
