@@ -104,7 +104,7 @@ class LoopbackMember:
 
     async def stop(self) -> None:
         if self.runner is not None:
-            await self.handler.close()
+            await self.handler.sockets.close()
             await self.runner.cleanup()
             await self.rest()
             self.runner = None

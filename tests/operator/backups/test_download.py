@@ -1,0 +1,39 @@
+"""A backup waits for a slow link, but not for f members that never finish."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from dwcp._net.http import http_session
+from dwcp._net.tls import pinned
+from dwcp_operator.backups import download
+from support.client.members import Members
+
+
+async def serve(request: web.Request) -> web.StreamResponse:
+    """Send 100 kB/s. Member 0 never stops."""
+    response = web.StreamResponse()
+    await response.prepare(request)
+    for _ in range(10**6 if request.match_info["member"] == "0" else 10):
+        await response.write(bytes(1000))
+        await asyncio.sleep(0.01)
+    return response
+
+
+async def test_only_the_last_f_members_have_a_time_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(download, "STRAGGLERS_S", 0.01)
+    app = web.Application()
+    app.router.add_get("/{member}/dwcp/v1/backup/witness", serve)
+    async with TestServer(app) as server, http_session() as http, asyncio.timeout(30):
+        cluster = Members(urls=[str(server.make_url(f"/{n}")) for n in range(4)])
+        members = list(cluster.genesis.members)
+        permit = download.make_permit(cluster.genesis, cluster.client)
+        files = await download.download_witnesses(http, members, permit, tmp_path, pinned, 1)
+    assert files.keys() == {member.identity for member in members[1:]}
