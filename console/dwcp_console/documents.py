@@ -39,6 +39,7 @@ from dwcp.crdt.sequence import ElementSequence
 from dwcp.documents.doc import Doc
 from dwcp.keys import prefix_end
 from dwcp.wire.codes import Code
+from dwcp.wire.documents.operations import NAME_MAX
 from dwcp.wire.operations import PutRequest, RangeRequest
 from dwcp_console.session import session_of
 from dwcp_gateway.backend import Backend
@@ -49,7 +50,6 @@ VERSIONS_MAX: Final = 200
 OPEN_MAX: Final = 100
 """Documents that each client keeps in memory."""
 SYNC_MS: Final = 5_000
-NAME_MAX: Final = 256
 NAMES_MAX: Final = 100
 
 Path = Annotated[tuple[str, ...], Meta(min_length=1, max_length=32)]

@@ -13,10 +13,10 @@ from importlib.metadata import EntryPoint, entry_points
 from typing import Final
 
 from dwcp.crdt import BadValue, Custom
+from dwcp.wire.documents.strategies import EXPRESSION_MAX
 
 GROUP: Final = "dwcp.resolvers"
 STEPS_MAX: Final = 40_000
-EXPRESSION_BYTES_MAX: Final = 4096
 
 
 class ResolverError(ValueError):
@@ -52,8 +52,8 @@ def cel_resolver(name: str, expression: str, steps_max: int = STEPS_MAX) -> Cust
         from dwcp.documents._metered_cel import Expression
     except ImportError:
         raise ResolverError("CEL is not installed: pip install cel-python") from None
-    if len(expression.encode()) > EXPRESSION_BYTES_MAX:
-        raise ResolverError(f"a CEL expression has at most {EXPRESSION_BYTES_MAX} bytes")
+    if len(expression.encode()) > EXPRESSION_MAX:
+        raise ResolverError(f"a CEL expression has at most {EXPRESSION_MAX} bytes")
     try:
         return Custom(name, Expression(expression, steps_max).evaluate)
     except BadValue as error:

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from dwcp.wire.accounts import AccountsGetRequest
 from dwcp.wire.decoders import canonical_decoder_of
-from dwcp.wire.envelope import MAX_ENVELOPE_OPERATIONS, envelope_scope
+from dwcp.wire.envelope import envelope_scope
 from dwcp.wire.operations import (
     Nonce,
     Operation,
@@ -27,7 +27,6 @@ from dwcp.wire.signing import Count, Hash, PublicKey, Scope, Signature, digest
 
 MAX_QUERY_BYTES: Final = 256 * 1024
 """The maximum size of a query's body. Queries contain only keys, so this is enough for many."""
-MAX_QUERY_OPERATIONS: Final = MAX_ENVELOPE_OPERATIONS
 
 
 Read = RangeRequest | PageRequest | TxnRequest | AccountsGetRequest

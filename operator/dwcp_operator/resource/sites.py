@@ -11,7 +11,8 @@ from typing import Annotated, Final, Literal, Self
 from pydantic import Field, model_validator
 
 from dwcp.wire import sites as wire
-from dwcp.wire.members.site_rules import QUOTA_BYTES_MAX, is_address, policy_problem
+from dwcp.wire.members.site_rules import is_address, policy_problem
+from dwcp.wire.members.volume import QUOTA_BYTES_MAX
 from dwcp.wire.records import Origin
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.fields import DURATION, EMPTY, Label, Model, Size, cel, checked, refuse

@@ -41,7 +41,12 @@ from dwcp.wire.documents.gossip import (
     read_token,
 )
 from dwcp.wire.documents.listing import ListQuery
-from dwcp.wire.documents.operations import MAX_OPERATION_BYTES, SyncMessage, decode_sync_message
+from dwcp.wire.documents.operations import (
+    MAX_OPERATION_BYTES,
+    NAME_MAX,
+    SyncMessage,
+    decode_sync_message,
+)
 from dwcp_replica.api.connect import ClientSockets, serve_frames
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.api.envelopes import MESSAGE_PACK
@@ -64,7 +69,6 @@ OPERATIONS_MAX: Final = 256
 _CHECK_S: Final = 0.0001
 """About what the documents' thread takes to check a signature, which anybody can ask for."""
 TOKEN_MS_MAX: Final = 3_600_000
-NAME_MAX: Final = 256
 QUERY_BYTES_MAX: Final = 4096
 KEEP_ALIVE_S: Final = 15.0
 QUOTA: Final = (

@@ -49,6 +49,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct, field, structs
 
+from dwcp._session.operation_queue import REPLICA_WINDOW
 from dwcp._session.outcomes import writes
 from dwcp.wire.codes import SESSION_EVICTED, Code
 from dwcp.wire.envelope import EnvelopeBody, decode_results
@@ -101,7 +102,7 @@ class SessionLimits:
     protected_ms: int = 60 * 1000
     idle_ms: int = 60 * 60 * 1000
     per_client: int = 1024
-    window: int = 64
+    window: int = REPLICA_WINDOW
     reply_bytes: int = 1024 * 1024
 
 

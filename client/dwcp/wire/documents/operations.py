@@ -38,7 +38,8 @@ ROOT: Final = -1
 Kind = Literal[
     "lww", "mv", "g-counter", "pn-counter", "g-set", "2p-set", "or-set", "map", "list", "text"
 ]
-DocumentName = Annotated[str, Meta(min_length=1, max_length=256)]
+NAME_MAX: Final = 256
+DocumentName = Annotated[str, Meta(min_length=1, max_length=NAME_MAX)]
 Key = Annotated[str, Meta(max_length=256)]
 Path = Annotated[tuple[Key, ...], Meta(min_length=1, max_length=MAX_DEPTH)]
 """The keys from the root map down to the object that an edit changes."""

@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from dwcp.wire.members.volume import QUOTA_BYTES_MAX
 from dwcp.wire.quorum import faults, quorum
 from dwcp.wire.records import NO_ADMIN, EpochRecord, members_problem
 from dwcp.wire.signing import ZERO_HASH, Verifier
@@ -36,7 +37,6 @@ CHANGES_PER_POLICY: Final = 100
 """Invitations and backups contain all these records, and must not outgrow their limits."""
 LIST_BYTES_MAX: Final = 4096
 POLICY_BYTES_MAX: Final = 8192
-QUOTA_BYTES_MAX: Final = 8 * 1024**3
 
 _LABEL: Final = r"(?!xn--)[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 _HOST: Final = re.compile(rf"(?:{_LABEL}\.)*(?=[a-z]){_LABEL}")

@@ -17,10 +17,10 @@ from typing import Final
 import msgspec
 
 from dwcp.limits import FairQueue, Owner
+from dwcp.wire.envelope import MAX_ENVELOPE_OPERATIONS
 from dwcp.wire.operations import TxnRequest, reads_only
 from dwcp.wire.query import (
     MAX_QUERY_BYTES,
-    MAX_QUERY_OPERATIONS,
     Query,
     QueryBody,
     decode_query_body,
@@ -138,8 +138,8 @@ def read_query(query: Query) -> QueryBody | tuple[RefusalReason, str]:
     except msgspec.DecodeError as error:
         message = f"the body is not valid MessagePack for a QueryBody: {error}"
         return RefusalReason.MALFORMED, message
-    if not 1 <= len(body.operations) <= MAX_QUERY_OPERATIONS:
-        message = f"a query has 1 to {MAX_QUERY_OPERATIONS} reads, this one {len(body.operations)}"
+    if not 1 <= len(body.operations) <= MAX_ENVELOPE_OPERATIONS:
+        message = f"a query has 1 to {MAX_ENVELOPE_OPERATIONS} reads, not {len(body.operations)}"
         return RefusalReason.TOO_LARGE, message
     # A query bypasses the log. A write in it would change only this member, and its state would
     # diverge.
