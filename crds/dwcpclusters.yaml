@@ -7455,6 +7455,7 @@ spec:
                       - ZonesSpread
                       - NodesSpread
                       - StoreFull
+                      - LimitReached
                       - Encrypted
                       - SitesIndependent
                       - Ready

@@ -56,6 +56,9 @@ export function health(seen: Overview, conditions: Condition[]): Omit<Banner, "n
       message: `Reads and writes go on: ${votes}. ${more}`,
     };
   }
+  if (conditions.some((one) => one.reason === "LastingRefusals")) {
+    return { tone: "warn", title: "At a limit", message: `${votes}, but some requests are refused.` };
+  }
   return { tone: "good", title: "Healthy", message: `${total > 1 ? `All ${total} members vote` : "The only member votes"}. ${more}` };
 }
 
@@ -86,6 +89,11 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     title: "Nobody repairs this cluster",
     next: "Members that fail are not restarted, and actions wait. See what to do:",
     command: "dwcp status",
+  },
+  "LimitReached True": {
+    tone: "warn",
+    title: "Some requests are refused",
+    next: "That page says what to do about each limit. This ends by itself when the refusals stop.",
   },
   "Encrypted False": {
     tone: "warn",

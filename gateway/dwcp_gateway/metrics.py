@@ -16,6 +16,8 @@ from prometheus_client.registry import Collector
 
 from dwcp._client.calls import driver_of
 from dwcp.client import Client
+from dwcp_gateway.auth.tokens import TOO_MANY_LOGINS
+from dwcp_gateway.backend import TOO_LARGE
 from dwcp_runtime.certificates import TlsMonitor
 from dwcp_runtime.refusals import Refusals
 
@@ -87,6 +89,13 @@ class GatewayMetrics:
             registry=self.registry,
         )
         self.refusals = Refusals(self.registry)
+
+    def failed(self, text: str) -> None:
+        """Count an error if it comes from one of the gateway's own limits."""
+        if text == TOO_MANY_LOGINS:
+            self.refusals.count("logins")
+        elif text == TOO_LARGE or "larger than max" in text:
+            self.refusals.count("too-large")
 
     def answered(self, path: str, code: str, began_s: float) -> None:
         """Count a request that arrived at `began_s` of the monotonic clock."""

@@ -40,6 +40,7 @@ PROBLEMS: Final = (
     ("Available", "False"),
     ("Available", "Unknown"),
     ("Degraded", "True"),
+    ("LimitReached", "True"),
     ("ByzantineFault", "True"),
 )
 """Conditions whose messages are shown."""

@@ -155,6 +155,9 @@ class Connection(Generic[MessageT]):
             )
             return False
         else:
+            if socket.close_reason == "too-many-connections":
+                self.problem = "it has too many connections: close some clients, or use a gateway"
+                return True
             if socket.close_reason not in REFUSALS:
                 self.problem = "the member closed the connection, or went silent"
                 return False

@@ -409,7 +409,8 @@ class WatchCore:
         self._forget(member, claims)
         claims.is_denied = True
         if sum(not c.is_denied for c in watch.claims.values()) < self._needed:
-            code = Code.INTERNAL if message.reason == "internal" else Code.PERMISSION_DENIED
+            codes = {"internal": Code.INTERNAL, "watches": Code.RESOURCE_EXHAUSTED}
+            code = codes.get(message.reason, Code.PERMISSION_DENIED)
             self._end(watch, code, message.message or message.reason)
 
     def _end(self, watch: _Watch, code: Code, message: str) -> None:

@@ -281,6 +281,8 @@ class Mirror:
         except errors.Refused as refused:
             if refused.code != Code.RESOURCE_EXHAUSTED:  # a scan passes a revision of any size
                 raise
+            if "too many watches" in refused.message:  # poll until there is room
+                await asyncio.sleep(self._max_age_ms / CHECKS_PER_MAX_AGE / 1000)
         finally:
             self._watch = None
 

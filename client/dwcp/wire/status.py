@@ -201,6 +201,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
       `illness` gives the reason.
     - `commit_age_ms`: the time since an entry last became final in this process
     - `clock_skew_ms`: how far its wall clock is ahead of those of most members (negative: behind)
+    - `refusing`: the limits that keep refusing an owner, as in "leases (client/web)"
     - `clock_ms`: its reading of the cluster's clock
     - `leader_changes`: the number of new terms, views and epochs in this process, by reason
     - `started_at`: UTC, in the format of RFC 3339
@@ -248,6 +249,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     revision: Count = 0
     store: StoreView | None = None
     pending_requests: int = 0
+    refusing: tuple[str, ...] = ()
     ready: bool = False
     healthy: bool = False
     illness: str | None = None

@@ -126,7 +126,8 @@ class RpcServer:
                     timeout_s(timeout), _expire, stream
                 )
         except errors.Refused as refused:
-            self.metrics.answered(method.path, _fail(stream, method, refused), time.monotonic())
+            code = _fail(self.metrics, stream, method, refused)
+            self.metrics.answered(method.path, code, time.monotonic())
             return
         if method.server_streams:
             stream.reserve(_CALL_BYTES)
@@ -142,7 +143,7 @@ class RpcServer:
             if not (stream.ended and self._call_directly(stream, method, began_s)):
                 _start(self.metrics, stream, method, partial(self._unary, stream, method))
         except Exception as error:  # noqa: BLE001 the caller gets the error
-            self.metrics.answered(method.path, _fail(stream, method, error), began_s)
+            self.metrics.answered(method.path, _fail(self.metrics, stream, method, error), began_s)
 
     def _call_directly(self, stream: Stream, method: Method, began_s: float) -> bool:
         """Start a call without a task. Returns False if it needs one."""
@@ -250,7 +251,7 @@ class _DirectCall:
 
     def set_exception(self, error: Exception) -> None:
         """See Waiter."""
-        code = _fail(self._stream, self._method, error)
+        code = _fail(self._metrics, self._stream, self._method, error)
         self._metrics.answered(self._method.path, code, self._began_s)
 
     def _handle_failure(self, result: object) -> None:
@@ -297,7 +298,7 @@ def _start(
             await work()
             code = _SUCCEEDED
         except Exception as error:  # noqa: BLE001 the caller gets the error
-            code = _fail(stream, method, error)
+            code = _fail(metrics, stream, method, error)
         finally:
             metrics.answered(method.path, code, began_s)
 
@@ -305,12 +306,13 @@ def _start(
     stream.work = asyncio.create_task(run())
 
 
-def _fail(stream: Stream, method: Method, error: Exception) -> str:
+def _fail(metrics: GatewayMetrics, stream: Stream, method: Method, error: Exception) -> str:
     """End a call with an error. Returns its code for the metrics."""
     failure = code_of(error)
     if failure is None:
         _log.error("%s failed", method.name, exc_info=error)
         failure = Code.INTERNAL, "internal error: see the gateway's log"
+    metrics.failed(failure[1])
     _refuse(stream, *failure)
     return f"grpc-{failure[0]}"
 

@@ -209,12 +209,14 @@ class JsonServer:
                 Code.PERMISSION_DENIED, "requests from web pages of another origin aren't allowed"
             )
         else:
-            response = await _with_etcd_errors(request, handler)
+            response = await _with_etcd_errors(request, handler, self._metrics)
         self._metrics.answered(path, str(response.status), began_s)
         return response
 
 
-async def _with_etcd_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _with_etcd_errors(
+    request: web.Request, handler: Handler, metrics: GatewayMetrics
+) -> web.StreamResponse:
     """Run the handler, and return its answer or its error in etcd's format."""
     try:
         return await handler(request)
@@ -222,6 +224,7 @@ async def _with_etcd_errors(request: web.Request, handler: Handler) -> web.Strea
         # Never read: the client has disconnected.
         return web.Response(status=HTTP_STATUS[Code.CANCELLED])
     except web.HTTPRequestEntityTooLarge:
+        metrics.failed(TOO_LARGE)
         return _error(Code.INVALID_ARGUMENT, TOO_LARGE)
     except web.HTTPException as error:
         code = Code.NOT_FOUND if error.status == 404 else Code.UNIMPLEMENTED
@@ -231,6 +234,7 @@ async def _with_etcd_errors(request: web.Request, handler: Handler) -> web.Strea
         failure = code_of(error)
         if failure is None:
             raise
+        metrics.failed(failure[1])
         return _error(*failure)
 
 

@@ -199,6 +199,7 @@ def _report(status: StatusView, now: str) -> Report | None:
         },
         switch=_switch(status),
         store=status.store,
+        refusing=frozenset(status.refusing),
         disk=status.disk,
         epoch_reason=status.epoch_reason and status.epoch_reason[:64],
         view_reason=_view_reason(status),

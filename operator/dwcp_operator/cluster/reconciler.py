@@ -50,7 +50,7 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_operator.status.cluster_status import cluster_status, has_quorum, is_available
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.conditions import Reason, Situation, situation
+from dwcp_operator.status.conditions import WORKING, Reason, Situation, situation
 from dwcp_operator.status.confirmation import QuorumLossFilter
 from dwcp_operator.status.event_reasons import EventReason
 from dwcp_operator.status.failures import FailureClock, failing_since, observed_at, with_failing
@@ -391,7 +391,7 @@ class Reconciler:
         if votes and self._quorum_since is None:
             self._stale = True  # clients and their rights can be brought up to date from now on
         self._quorum_since = (self._quorum_since or time.monotonic()) if votes else None
-        if after.summary.startswith("Healthy") and (trouble or self._failed_rounds > 1):
+        if after.summary.startswith(WORKING) and (trouble or self._failed_rounds > 1):
             # A single failure is usually a conflict with another writer.
             after = after.model_copy(
                 update={"summary": "Action failed" if trouble else "Repairing"}
@@ -448,7 +448,7 @@ class Reconciler:
         concerns = (*self._admin_key.concerns(admin_key), *refused, *lost, *expiring)
         for concern in (*concerns, *state.concerns):
             status = _with_trouble(before, status, concern.message, concern.reason)
-            if status.summary.startswith("Healthy") or concern.reason is Reason.SITE_EVICTED:
+            if status.summary.startswith(WORKING) or concern.reason is Reason.SITE_EVICTED:
                 status = status.model_copy(update={"summary": concern.summary})
         return self._readiness.added(
             before,

@@ -47,7 +47,14 @@ from dwcp_operator.status.sites import site_status
 
 CHECK_EVERY_S: Final = 10.0
 """How long a request that got through counts. Each one opens a session and adds log entries."""
-_KNOWN_CONDITIONS: Final = ("Available", "Degraded", "QuorumAtRisk", "ByzantineFault", "StoreFull")
+_KNOWN_CONDITIONS: Final = (
+    "Available",
+    "Degraded",
+    "QuorumAtRisk",
+    "ByzantineFault",
+    "StoreFull",
+    "LimitReached",
+)
 _UNKNOWN_FIELDS: Final = ("observedGeneration", "selector", "replicas", "access", "modeChanges")
 
 

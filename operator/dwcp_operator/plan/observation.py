@@ -232,6 +232,7 @@ class Report:
     disk: DiskView | None = None
     epoch_reason: str | None = None
     view_reason: str | None = None
+    refusing: frozenset[str] = frozenset()
     version: str = ""
     round_trips_us: Mapping[str, int] = field(default_factory=dict)
     clock_ms: int | None = None

@@ -104,6 +104,7 @@ ConditionType = Literal[
     "ZonesSpread",
     "NodesSpread",
     "StoreFull",
+    "LimitReached",
     "Encrypted",
     "SitesIndependent",
     "Ready",

@@ -17,7 +17,7 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_operator.resource.modes import ModeChangeStatus
 from dwcp_operator.resource.store import DiskStatus, StoreStatus
-from dwcp_operator.status.conditions import Reason, Situation, conditions, summary, with_planned
+from dwcp_operator.status.conditions import Reason, Situation, conditions, summary, with_history
 from dwcp_operator.status.mode_reason import mode_reason, switch_status
 
 SELECTOR_LABEL = "dwcp.dev/cluster"
@@ -48,7 +48,7 @@ def cluster_status(
 
     `before` is the last one, `now` the time (RFC 3339); `failing` says since when members fail.
     """
-    seen = with_planned(seen, before.conditions if before else ())
+    seen = with_history(seen, before.conditions if before else ())
     genesis, agreed = seen.observed.genesis, seen.agreed
     reason = mode_reason(seen.desired.mode, agreed.mode, agreed.round_trip_us)
     members = tuple(

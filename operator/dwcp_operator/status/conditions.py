@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final, Literal
 
+from dwcp.wire.quorum import agreed_values
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.agreement import (
     Agreement,
@@ -88,6 +89,8 @@ class Reason(StrEnum):
     NEARLY_FULL = "NearlyFull"
     NO_SPACE = "NoSpace"
     DISK_LOW = "DiskLow"
+    WITHIN_LIMITS = "WithinLimits"
+    LASTING_REFUSALS = "LastingRefusals"
     ALL_USE_TLS = "AllMembersUseTls"
     PLAIN_TEXT = "PlainText"
     INDEPENDENT = "NoSiteHoldsTooMany"
@@ -103,6 +106,8 @@ class Reason(StrEnum):
 _STARTING: Final = (Reason.BOOTSTRAPPING, Reason.HIBERNATED, Reason.STARTING_MEMBERS)
 PLANNED: Final = (*_STARTING, Reason.ROLLING)
 """The reasons with which Degraded is False although members are missing."""
+WORKING: Final = ("Healthy", "At a limit")
+"""The summaries that any problem of the cluster itself replaces."""
 REJOIN_MS_MAX: Final = 10_000
 """How long a running member may need to follow the others into a new term or epoch."""
 
@@ -119,6 +124,8 @@ class Situation:
     """Members that vote in the agreed view and are not known to be faulty."""
     planned: Reason | None = None
     """Why it is no fault that members do not vote: all are starting, or one is restarted."""
+    refusing: tuple[str, ...] = ()
+    """The limits that keep refusing an owner."""
 
     @property
     def n(self) -> int:
@@ -149,7 +156,26 @@ def situation(desired: Desired, observed: Observed, steps: tuple[Step, ...]) -> 
     return Situation(desired, observed, steps, agreed, tuple(sorted(good)))
 
 
-def with_planned(seen: Situation, previous: tuple[Condition, ...]) -> Situation:
+def with_history(seen: Situation, previous: tuple[Condition, ...]) -> Situation:
+    """Add what depends on the conditions of the previous status."""
+    return replace(_with_planned(seen, previous), refusing=_refusing(seen, previous))
+
+
+def _refusing(seen: Situation, previous: tuple[Condition, ...]) -> tuple[str, ...]:
+    """The lasting refusals that a quorum has reported, until at most f members still do.
+
+    With one threshold, a liar could turn the condition on and off while honest members disagree.
+    """
+    claims = [one for r in verified_reports(seen.observed).values() for one in r.refusing]
+    shown = "".join(c.message for c in previous if c.type == "LimitReached")
+    names = {one for one in agreed_values(claims, faulty_max(seen.n)) if one in shown}
+    names.update(agreed_values(claims, quorum(seen.n) - 1))
+    # Another site can run into its own limits whenever it likes.
+    site = seen.desired.site if seen.desired.has_policy else None
+    return tuple(sorted(one for one in names if not site or one.endswith(f"/{site.name})")))
+
+
+def _with_planned(seen: Situation, previous: tuple[Condition, ...]) -> Situation:
     """Decide whether members are missing on purpose.
 
     The reason of Degraded carries this from one status to the next, until all members vote, or one
@@ -179,7 +205,7 @@ def conditions(
 ) -> tuple[Condition, ...]:
     """All but Ready and Stalled. `now` (RFC 3339) is the transition time of those that changed."""
     before = {c.type: c for c in previous}
-    verdicts = _all(with_planned(seen, previous))
+    verdicts = _all(with_history(seen, previous))
     return tuple(condition(kind, one, generation, before.get(kind), now) for kind, one in verdicts)
 
 
@@ -241,7 +267,8 @@ def _summary_while_available(seen: Situation, down: int) -> str:
     if acts:
         return "Updating"
     is_whole = len(seen.good) == len(seen.filled)
-    return f"Healthy{_vacancies(seen)}" if is_whole else _votes(seen)
+    health = "At a limit" if seen.refusing else "Healthy"
+    return f"{health}{_vacancies(seen)}" if is_whole else _votes(seen)
 
 
 def _votes(seen: Situation) -> str:
@@ -270,6 +297,7 @@ def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
     yield "ZonesSpread", _spread(seen, "zone")
     yield "NodesSpread", _spread(seen, "node")
     yield "StoreFull", _store_full(seen)
+    yield "LimitReached", _limit_reached(seen)
     yield "Encrypted", _encrypted(seen)
 
 
@@ -529,6 +557,13 @@ def _store_full(seen: Situation) -> Verdict:
     if low:
         return "False", Reason.DISK_LOW, on_disks
     return "False", Reason.HAS_SPACE, f"the data takes less than {share}"
+
+
+def _limit_reached(seen: Situation) -> Verdict:
+    if not seen.refusing:
+        return "False", Reason.WITHIN_LIMITS, "no limit keeps refusing requests"
+    message = f"limits keep refusing requests: {', '.join(seen.refusing)}"
+    return "True", Reason.LASTING_REFUSALS, f"{message}. See docs/reference/limits.md"
 
 
 def _encrypted(seen: Situation) -> Verdict:

@@ -98,10 +98,8 @@ async def _authenticate(service: ClientService, socket: FrameSocket, *, traces: 
 class ClientSockets:
     """The WebSockets of one path, each with frames of at most `size_max` bytes."""
 
-    def __init__(
-        self, host: Host, problems: Problems, metrics: ReplicaMetrics, count_max: int, size_max: int
-    ) -> None:
-        self._host, self._problems, self._metrics = host, problems, metrics
+    def __init__(self, host: Host, metrics: ReplicaMetrics, count_max: int, size_max: int) -> None:
+        self._host, self._metrics = host, metrics
         self._limit, self._size_max = ConnectionLimit(count_max), size_max
         self._sockets: set[FrameSocket] = set()
 
@@ -113,9 +111,6 @@ class ClientSockets:
         self, request: web.Request, serve: Serve, *, traces: bool = False
     ) -> web.StreamResponse:
         """Authenticate the client, call `serve`, and close the socket."""
-        if self._limit.is_full:  # only authenticated connections count
-            message = "this replica has too many connections: try another"
-            return self._problems.json(503, TOO_MANY, message)
         converse = partial(self._converse, serve, traces=traces)
         return await serve_websocket(request, self._size_max, HEARTBEAT_S, converse)
 
@@ -237,7 +232,7 @@ class ConnectHandler:
         self._problems = problems
         self._metrics = metrics
         self._backlogs: dict[bytes, set[FrameSocket]] = {}
-        self.sockets = ClientSockets(host, problems, metrics, CONNECTIONS_MAX, MAX_ENVELOPE_BYTES)
+        self.sockets = ClientSockets(host, metrics, CONNECTIONS_MAX, MAX_ENVELOPE_BYTES)
 
     async def get(self, request: web.Request) -> web.StreamResponse:
         """Serve one connection until it ends."""
@@ -258,7 +253,7 @@ class ConnectHandler:
         exempt(request)
         site = service.shares.owners.get(client)
         backlog = set() if site is None else self._backlogs.setdefault(site, set())
-        answers = _AnswerWriter(socket, partial(self._drop, request), backlog)
+        answers = _AnswerWriter(socket, partial(self._drop, request, client), backlog)
         if (notice := _notice(service)) != greeted:  # it was announced during the handshake
             answers.put(encode_answer(notice))
         with service.replies.connected(client, answers):
@@ -269,12 +264,12 @@ class ConnectHandler:
             finally:
                 service.unwatch(answers.answer)
                 if site is not None and socket.unsent_bytes:  # or it would stay, uncounted
-                    self._drop(request)
+                    self._drop(request, client)
                 backlog.discard(socket)
 
-    def _drop(self, request: web.Request) -> None:
+    def _drop(self, request: web.Request, client: bytes) -> None:
         """Abort a connection whose client does not read. A close frame would not reach it."""
-        self._metrics.refused("slow-reader")
+        self._metrics.refused("slow-reader", client)
         _log.warning("client-too-slow", extra={"from": request.remote})
         if request.transport is not None:
             request.transport.abort()

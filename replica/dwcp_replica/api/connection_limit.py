@@ -28,17 +28,12 @@ class ConnectionLimit:
         self._held: Counter[Owner] = Counter()
         self._unread_bytes: Counter[Owner] = Counter()
 
-    @property
-    def is_full(self) -> bool:
-        """True if no client may connect."""
-        return self._count >= self._count_max
-
     def has_room(self, client: bytes, shares: Shares) -> bool:
         """True if this client may open another connection."""
         held = self._held[shares.owner(client)]
         if shares.sites:
             share = min(SITE_CONNECTIONS_MAX, self._count_max // shares.sites)
-            return not self.is_full and held < share
+            return self._count < self._count_max and held < share
         # Without a reserve, one client that leaks connections would lock all others out.
         reserved = self._count_max // RESERVED_PART if held >= FEW_CONNECTIONS else 0
         return self._count < self._count_max - reserved

@@ -30,6 +30,7 @@ from dwcp.crdt import document_of
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.gossip import (
     MAY_NOT_READ,
+    OPENED_MAX,
     Claim,
     ClientGossip,
     Denied,
@@ -64,7 +65,6 @@ from dwcp_runtime.http_server import exempt, take_turn, trust
 
 FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288
 CONNECTIONS_MAX: Final = 1024
-OPENED_MAX: Final = 4096
 OPERATIONS_MAX: Final = 256
 _CHECK_S: Final = 0.0001
 """About what the documents' thread takes to check a signature, which anybody can ask for."""
@@ -109,7 +109,7 @@ class DocumentsHandler:
         self._host = host
         self._problems = problems
         self._metrics = metrics
-        self.sockets = ClientSockets(host, problems, metrics, CONNECTIONS_MAX, FRAME_BYTES_MAX)
+        self.sockets = ClientSockets(host, metrics, CONNECTIONS_MAX, FRAME_BYTES_MAX)
         self._streams = ConnectionLimit(CONNECTIONS_MAX)
 
     def routes(self, app: web.Application) -> None:
@@ -140,10 +140,10 @@ class DocumentsHandler:
         client: bytes,
     ) -> None:
         exempt(request)
-        outlet = Outlet(partial(self._drop, request, "slow-reader"))
+        outlet = Outlet(partial(self._drop, request, client, "slow-reader"))
         link = documents.join(client, outlet.wake)
         if link is None:
-            self._drop(request, "documents-busy")
+            self._drop(request, client, "documents-busy")
             return
         opened: set[str] = set()
 
@@ -155,7 +155,7 @@ class DocumentsHandler:
                 return
             allowed = self._allowed(documents, client, outlet, opened, message)
             if allowed is not None and not documents.receive_from_client(link, allowed, len(frame)):
-                self._drop(request, "documents-busy")
+                self._drop(request, client, "documents-busy")
 
         frames = _FrameSource(documents, client, link)
         writer = asyncio.create_task(_write(socket, outlet, frames))
@@ -166,9 +166,9 @@ class DocumentsHandler:
             writer.cancel()
             await asyncio.wait((writer,))
 
-    def _drop(self, request: web.Request, reason: str) -> None:
+    def _drop(self, request: web.Request, client: bytes, reason: str) -> None:
         """Abort a connection that cannot keep up. Its client reconnects, and repeats everything."""
-        self._metrics.refused(reason)
+        self._metrics.refused(reason, client)
         if request.transport is not None:
             request.transport.abort()
 
@@ -188,7 +188,7 @@ class DocumentsHandler:
             return self._deny(outlet, name, "permission", MAY_NOT_READ)
         match message:
             case Open():
-                if len(opened) >= OPENED_MAX:
+                if len(opened) >= OPENED_MAX and name not in opened:
                     text = f"a connection opens at most {OPENED_MAX} documents"
                     return self._deny(outlet, name, "too-many-documents", text)
                 opened.add(name)
@@ -208,14 +208,14 @@ class DocumentsHandler:
                     self._deny(outlet, name, "permission", text)
                 within = documents.within_quota(permitted)
                 if len(within) < len(permitted):
-                    self._deny(outlet, name, "quota", QUOTA)
+                    self._deny(outlet, name, "documents-full", QUOTA, client)
                 return msgspec.structs.replace(message, operations=within)
 
     def _deny(
-        self, outlet: Outlet, document: str, reason: str, message: str
+        self, outlet: Outlet, document: str, reason: str, message: str, client: bytes | None = None
     ) -> ClientGossip | None:
         """Refuse a message: count the reason and send it to the client."""
-        self._metrics.refused(reason)
+        self._metrics.refused(reason, client)
         outlet.put(encode_gossip(Denied(document, reason, message[:1000])))
         return None
 
@@ -247,7 +247,7 @@ class DocumentsHandler:
                     "an author lacks write permission, or an operation is for another document",
                 )
         if len(documents.within_quota(message.operations)) < len(message.operations):
-            return self._problems.json(403, "quota", QUOTA)
+            return self._problems.json(507, "documents-full", QUOTA)
         await take_turn(request, 0, len(message.operations) * _CHECK_S)
         try:
             receipts = await documents.submit(message.document, message.operations)

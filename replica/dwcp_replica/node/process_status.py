@@ -209,6 +209,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "revision": running.store.revision,
         "store": running.store.key_store.quota.view(),
         "pending_requests": status.pending,
+        "refusing": running.refusals.lasting(),
         "commit_age_ms": running.health.commit_age_ms,
         "clock_skew_ms": running.engine.clock_skew_ms,
         "clock_ms": running.engine.clock_ms,

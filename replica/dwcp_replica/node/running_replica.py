@@ -129,7 +129,7 @@ class RunningReplica:
         self.damage = recovered.damage
         self.store = store
         self._directory = directory
-        self._metrics = metrics
+        self._metrics, self.refusals = metrics, metrics.refusals
         self._spans: MemberSpans | None = None
         self._journal = recovered.journal
         self.supervisor = TaskSupervisor(metrics.background_failures)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp.limits import Limit
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import MAX_KEY_BYTES, Failure
 
@@ -89,3 +90,10 @@ TOO_MANY_SESSIONS: Final = Failure(
     Code.RESOURCE_EXHAUSTED,
     "too many sessions were used in the last minute: try again, and keep clients open for longer",
 )
+
+
+def limit_of(failure: Failure) -> Limit:
+    """The limit behind a failure with the code RESOURCE_EXHAUSTED."""
+    if failure == NO_SPACE or failure.message.startswith("the prefix"):
+        return "store-quota"
+    return "leases" if "leases" in failure.message else "too-large"

@@ -31,7 +31,9 @@ from typing import Final, TypeVar, assert_never
 import msgspec
 from msgspec import Struct
 
+from dwcp.limits import Limit
 from dwcp.wire.chain import Entry
+from dwcp.wire.codes import Code
 from dwcp.wire.envelope import (
     Batch,
     Envelope,
@@ -167,6 +169,8 @@ class Store:
         self._spent: dict[bytes, int] = {}
         """The recent work of each client or site, see `StoreLimits.entry_budget`."""
         self._on_error: Callable[[Exception], None] = lambda _error: None
+        self.on_limit: Callable[[Limit, bytes], None] = lambda _limit, _client: None
+        """Hears of each operation that a limit refuses."""
         self._place = 0
         """The number of the current envelope or housekeeping task in its entry."""
         self._known_failures: dict[int, int] = {}
@@ -489,6 +493,8 @@ class Store:
         verdict = self._judge(envelope.client, body, request)
         match verdict:
             case Refused(_, failure):
+                if failure is failures.TOO_MANY_SESSIONS:
+                    self.on_limit("sessions", envelope.client)
                 return self._refuse(envelope.client, body, request, failure)
             case Answered(reply):
                 return self._repeat(envelope.client, body, reply)
@@ -583,6 +589,8 @@ class Store:
             size_bytes += used_bytes
             has_stopped = result is failures.INTERNAL or type(result) is Deferred
             results.append(_DEFERRED if is_small and result is failures.OVER_BUDGET else result)
+            if type(last := results[-1]) is Failure and last.code == Code.RESOURCE_EXHAUSTED:
+                self.on_limit(failures.limit_of(last), client)
         return tuple(results)
 
     def _run_one(

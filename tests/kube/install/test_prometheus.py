@@ -45,6 +45,7 @@ RAISED_BY = {
         "dwcp_documents_size_bytes": "81 0 0 0",
         "dwcp_documents_share_bytes": "100 100 100 100",
     },
+    "DWCPLimitReached": {"dwcp_refusals_total": "+1 +1 +1 0", "dwcp_ready": "1 1 1 1"},
     "DWCPInternalError": {"dwcp_internal_errors_total": "+1 +1 +1 +1"},
     "DWCPLeaderChanges": {"dwcp_elections_total": "+1 +1 +1 +1"},
 }

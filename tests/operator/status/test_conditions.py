@@ -97,6 +97,7 @@ def test_a_healthy_cluster_has_healthy_conditions() -> None:
         "ZonesSpread": ("Unknown", "ZonesUnknown"),
         "NodesSpread": ("Unknown", "NodesUnknown"),
         "StoreFull": ("False", "HasSpace"),
+        "LimitReached": ("False", "WithinLimits"),
         "Encrypted": ("Unknown", "Bootstrapping"),
     }
 
@@ -129,6 +130,17 @@ def test_the_store_is_full_or_nearly_full_if_more_than_f_members_say_so() -> Non
         ((full, None, None, None), ("Unknown", "NoAgreement")),
     ):
         assert verdicts(observed(*reports))["StoreFull"] == verdict
+
+
+def test_one_member_can_neither_raise_nor_end_nor_hide_lasting_refusals() -> None:
+    refusing, status, shown = report(refusing=frozenset({"leases (client/web)"})), None, []
+    for count in (1, 2, 1, 2, 3, 2, 3, 2, 1, 2):
+        seen = situation(DESIRED, observed(*[refusing] * count, *[report()] * (4 - count)), ())
+        status = cluster_status(seen, generation=3, cluster_id=None, before=status, now=NOW)
+        (limit,) = (c for c in status.conditions if c.type == "LimitReached")
+        shown.append((status.summary, limit.status, "leases (client/web)" in limit.message))
+    healthy, limited = ("Healthy", "False", False), ("At a limit", "True", True)
+    assert shown == [healthy] * 4 + [limited] * 4 + [healthy] * 2
 
 
 def test_the_alarm_corrupt_counts_if_more_than_f_members_report_it() -> None:

@@ -204,7 +204,7 @@ async def test_a_client_that_does_not_read_is_dropped(
         client = await cluster.bootstrap()
         place = cluster.places[0]
         await cluster.http.post(place, client.put(b"k", bytes(1_000_000)))
-        dropped = 'dwcp_refusals_total{limit="slow-reader",owner="other"}'
+        dropped = 'dwcp_refusals_total{limit="slow-reader",owner="client/client-0"}'
         # more answers than the sockets' buffers and the outlet can hold
         async with _connection(cluster, place, client.signer) as ws:
             await ws.send_bytes(msgspec.msgpack.encode(ClaimSession(client.session)))

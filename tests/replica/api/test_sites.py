@@ -189,7 +189,7 @@ async def test_connections_of_a_site_that_do_not_read_share_one_limit(
             )
             for query in queries:
                 await ws.send_bytes(msgspec.msgpack.encode(query))
-            dropped = 'dwcp_refusals_total{limit="slow-reader",owner="other"}'
+            dropped = 'dwcp_refusals_total{limit="slow-reader",owner="site/paris"}'
             await http.eventually(lambda: http.metric(place, dropped), what="the drop")
 
 

@@ -31,6 +31,7 @@ HEALTHY = {
     "ByzantineFault": "False",
     "ModeSettled": "True",
     "StoreFull": "False",
+    "LimitReached": "False",
     "Encrypted": "True",
     "Ready": "True",
     "Stalled": "False",

@@ -34,9 +34,11 @@ from dwcp.documents._sync.frontiers import Followed, FrontierFollower
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents._sync.log_route import LogRoute
 from dwcp.documents._sync.strategies import StrategyFollower
+from dwcp.wire.codes import Code
 from dwcp.wire.documents.gossip import (
     CLAIMS_MAX,
     MAY_NOT_READ,
+    OPENED_MAX,
     Claim,
     Denied,
     ImagePart,
@@ -131,6 +133,9 @@ class Documents:
         """Keep a document in sync from now on."""
         if name in self._open:
             return
+        if len(self._open) >= OPENED_MAX:  # the members would never sync it
+            message = f"a client opens at most {OPENED_MAX} documents: use a new client for more"
+            raise errors.Refused(Code.RESOURCE_EXHAUSTED, message)
         self._open.add(name)
         self._behind.add(name)
         if len(self._open) == 1:

@@ -37,6 +37,8 @@ from dwcp.wire.signing import (
 
 PARTS: Final = 64
 """The number of groups into which documents are divided, by the hash of their names."""
+OPENED_MAX: Final = 4096
+"""The documents that one connection may open."""
 VERSIONS_MAX: Final = 2048
 CLAIMS_MAX: Final = 1024
 IMAGE_PART_BYTES: Final = 262_144

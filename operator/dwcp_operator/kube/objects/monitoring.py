@@ -123,6 +123,7 @@ def prometheus_rule(subject: Subject) -> Object:
                         *_alerts(subject),
                         *_store_alerts(subject),
                         _clock_alert(subject),
+                        _limit_alert(subject),
                         _documents_alert(subject),
                         _internal_alert(subject),
                         _backup_alert(subject),
@@ -261,6 +262,23 @@ def _internal_alert(subject: Subject) -> Object:
         "0m",
         "warning",
         f"{subject.namespace}/{subject.name}: an operation has failed because of a bug.",
+    )
+
+
+def _limit_alert(subject: Subject) -> Object:
+    """Any gateway raises it, but neither a minority of the members nor another site."""
+    members, rate = _labels(subject), 'rate(dwcp_refusals_total{limit!="too-large",%s}[2m]) > 0'
+    site = subject.cluster.spec.site
+    own = members + (f',owner="site/{site.name}"' if site else ',owner!="other"')
+    gateways = f'namespace="{subject.namespace}",pod=~"{subject.name}-gateway-[^-]+-[^-]+"'
+    return _alert(
+        "DWCPLimitReached",
+        f"count by (limit, owner) ({rate % own}) > scalar(count(dwcp_ready{{{members}}})) / 2"
+        f" or count by (limit, owner) ({rate % gateways})",
+        "5m",
+        "warning",
+        f"{subject.namespace}/{subject.name}: the limit "
+        "{{ $labels.limit }} keeps refusing {{ $labels.owner }}.",
     )
 
 

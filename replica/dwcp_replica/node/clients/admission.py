@@ -11,7 +11,6 @@ from typing import Final
 import msgspec
 
 from dwcp.identity import Ed25519Verifier
-from dwcp.limits import Owner
 from dwcp.wire.codes import Code
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
@@ -42,7 +41,6 @@ from dwcp.wire.shared_replies import (
     sign_together,
 )
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH, Signer
-from dwcp.wire.sites import sites_of
 from dwcp.wire.watch import Page, Pull, page_signing_bytes
 from dwcp_replica.api.envelopes import SIGNATURE
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -92,6 +90,7 @@ class Admission:
         self._gate = gate
         self._engine = engine
         self._store = store
+        store.on_limit = metrics.refused
         self._reply_hook = reply_hook
         self._may_read = may_read
         self._supervisor = supervisor
@@ -107,11 +106,7 @@ class Admission:
         self.shares: Shares = shares_of(record)
         self._scope = scope_of(self.genesis, record)
         self._clients = frozenset(client.key for client in record.clients)
-        sites = dict(found.owners()) if (found := sites_of(record)) else {}
-        self._metrics.owners = {
-            one.key: Owner("site", sites[one.key]) if sites else Owner("client", one.name)
-            for one in record.clients
-        }
+        self._metrics.owners = {key: self.shares.owner(key) for key in self._clients}
         # A key is checked when it connects, so a revoked client would keep its connections.
         self.replies.dismiss(self.is_client)
 
@@ -220,7 +215,8 @@ class Admission:
         """Accept a pull; see ClientService."""
         if not self.pulls.enter(client, pull, answer, has_room):
             self._metrics.refused("watches", client)
-            answer(self._busy(pull.digest(), bytes(SIGNATURE_BYTES)))
+            message = "too many watches: end some, watch a common prefix, or use a gateway"
+            answer(self._rejected(pull.digest(), bytes(SIGNATURE_BYTES), "watches", message))
 
     def unwatch(self, answer: Callable[[Answer], None]) -> None:
         """Forget the pulls of a connection; see ClientService."""

@@ -372,8 +372,10 @@ class MemberDocuments:
             return
         fitting = self._fitting(message.document, message.operations, link)
         if len(fitting) < len(message.operations):
+            author = message.operations[-1].author
             message = msgspec.structs.replace(message, operations=fitting)
             if link >= CLIENTS:
+                self._metrics.refused("documents-full", author)
                 self.gossip.send_control(
                     link, Denied(message.document, "full", self.quotas.refusal)
                 )

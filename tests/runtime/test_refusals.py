@@ -1,0 +1,40 @@
+from __future__ import annotations
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from dwcp.limits import Owner
+from dwcp_runtime import refusals
+from dwcp_runtime.refusals import OWNERS_MAX, Refusals
+
+
+def test_owners_beyond_the_limit_and_addresses_share_one_series() -> None:
+    counted = Refusals(registry := CollectorRegistry())
+    for number in range(1000):
+        counted.count("watches", Owner("address", str(number)))
+        counted.count("watches", Owner("user", str(number)))
+    (metric,) = registry.collect()
+    series = {s.labels["owner"]: s.value for s in metric.samples if s.name.endswith("_total")}
+    assert series == {f"user/{n}": 1 for n in range(OWNERS_MAX)} | {"other": 2000 - OWNERS_MAX}
+
+
+@pytest.mark.parametrize(
+    ("times_s", "now_s", "lasts"),
+    [
+        ((0, 1, 29), 40, False),
+        ((0, 20, 40), 69, True),
+        ((0, 20, 40), 70, False),
+        ((0, 20, 60), 60, False),
+    ],
+)
+def test_only_refusals_that_go_on_are_lasting(
+    monkeypatch: pytest.MonkeyPatch, times_s: tuple[int, ...], now_s: int, lasts: bool
+) -> None:
+    counted = Refusals(CollectorRegistry())
+    for time_s in times_s:
+        monkeypatch.setattr(refusals, "monotonic", lambda time_s=time_s: time_s)
+        counted.count("leases", Owner("client", "web"))
+        counted.count("too-large", Owner("client", "web"))
+        counted.count("too-many-connections")
+    monkeypatch.setattr(refusals, "monotonic", lambda: now_s)
+    assert counted.lasting() == (("leases (client/web)",) if lasts else ())
