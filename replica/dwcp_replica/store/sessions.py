@@ -345,12 +345,12 @@ class Sessions:
             reply = self._shortened(reply)
         self._set_reply(session, body.sequence, reply)
         self._limit_reply_bytes(session, self._limits.reply_bytes)
-        if self._answer_bytes[_ALL] > self._half_budget_bytes:
-            self._limit_all_replies()
         session.active_ms = stamp_ms
         session.is_closed = CloseSession in map(type, body.operations[-1:])
         self._all.move_to_end(session.number)
         self._by_owner[session.site, session.client].move_to_end(session.number)
+        if self._answer_bytes[_ALL] > self._half_budget_bytes:
+            self._limit_all_replies()
         assert len(session.replies) <= self._limits.window, "more replies than the window"
 
     def _insert(self, session: Session) -> None:
@@ -390,13 +390,17 @@ class Sessions:
 
     def _limit_all_replies(self) -> None:
         """Halve the largest sessions of the largest client of the largest site, until all fit."""
-        sizes = self._answer_bytes
         # This reads all sessions of a client, so it makes room for many further requests.
-        while sizes[_ALL] > self._half_budget_bytes * 7 // 8:
+        sizes, bytes_max = self._answer_bytes, self._half_budget_bytes * 7 // 8
+        while sizes[_ALL] > bytes_max:
             owner = max(self._by_owner, key=lambda o: (sizes[o[0]], sizes[o[0] + o[1]], o))
             sessions = self._by_owner[owner].values()
             half_bytes = max(one.answer_bytes for one in sessions) // 2
-            for session in (one for one in sessions if one.answer_bytes > half_bytes):
+            large = (one for one in sessions if one.answer_bytes > half_bytes)
+            # Equal times are in another order after a restart, so the number breaks ties.
+            for session in sorted(large, key=lambda one: (one.active_ms, one.number)):
+                if sizes[_ALL] <= bytes_max:
+                    return
                 self._will_change(session)
                 if session.kept_bytes:
                     self._limit_reply_bytes(session, session.kept_bytes // 2)

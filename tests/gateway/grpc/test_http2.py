@@ -63,6 +63,8 @@ async def test_large_messages_work_up_to_etcds_limit() -> None:
                 with pytest.raises(grpc.aio.AioRpcError) as error:
                     await put(pb.PutRequest(key=b"k", value=bytes(size)).SerializeToString())
                 assert (error.value.code(), text in (error.value.details() or "")) == (code, True)
+            labels = {"limit": "too-large", "owner": "other"}
+            assert gateway.metrics.registry.get_sample_value("dwcp_refusals_total", labels) == 2
 
 
 async def test_a_request_can_be_split_into_any_valid_frames(gateway: Running) -> None:

@@ -23,6 +23,8 @@ async def test_a_reply_goes_only_to_its_clients_connections_and_to_waiting_reque
         replies.connected(b"b", other),
     ):
         assert replies.connections == 3
+        for client, outlet in (b"a", first), (b"a", second), (b"b", other):
+            replies.claim(client, 1, outlet)
         with replies.waiting(REPLY.request) as waiting:
             assert replies.wants(b"a", bytes(32))
             assert replies.wants(b"c", REPLY.request)
@@ -86,5 +88,8 @@ async def test_a_claim_ends_with_its_connection() -> None:
             replies.claim(b"a", 1, leaves)
             replies.deliver(b"a", 1, REPLY)
             assert await stays.get(lambda: b"nothing") == b"nothing"
+        replies.deliver(b"a", 1, REPLY)
+        assert await stays.get(lambda: b"nothing") == b"nothing", "it has asked for no session"
+        replies.claim(b"a", b"the digest of its opening", stays)
         replies.deliver(b"a", 1, REPLY)
         assert await stays.get(lambda: b"nothing") == encode_answer(REPLY)
