@@ -5,7 +5,7 @@ DWCPError
 │   ├── Refused            the cluster refused; `code` is a gRPC status `Code`, as etcd uses it
 │   │   ├── Compacted      the revision that a watch or a scan needs was compacted
 │   │   └── TooLarge       the operation is larger than the cluster accepts
-│   ├── Busy               this client's own queue is full
+│   ├── Busy               the cluster is overloaded, or this client's queue is full
 │   ├── NotAcquired        a lock or an election was not won in time
 │   ├── LockLost           the lock or the leadership that guards a write was lost
 │   ├── Conflict           other callers changed the keys during every attempt of `update`
@@ -73,7 +73,7 @@ class TooLarge(Refused):
 
 
 class Busy(NotExecuted):
-    """Too many operations are waiting in this client. Wait for some before you send more."""
+    """This client makes calls faster than the cluster executes them. Wait, and try again."""
 
 
 class TimedOut(NotExecuted):

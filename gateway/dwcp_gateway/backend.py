@@ -123,7 +123,7 @@ class Backend:
         """Execute one operation. Raises errors.DWCPError."""
         if not self.rights.permits_now(operation):
             await self.rights.permit(operation)
-        header, result = await self.driver.ask(operation, kind, self.timeout_ms)
+        header, result = await self.driver.ask(operation, kind, self.timeout_ms, self.rights.owner)
         self.newest = max(self.newest, header.revision)
         return header, await self.rights.visible(result)
 
@@ -182,7 +182,8 @@ def code_of(error: Exception) -> tuple[int, str] | None:
         case BadMessageError():
             return error.code, str(error)
         case errors.Busy():
-            return Code.RESOURCE_EXHAUSTED, f"etcdserver: too many requests: {error}"
+            # Not etcd's code, and not exactly its text: its Go client would never retry either.
+            return Code.UNAVAILABLE, f"etcdserver: too many requests: {error}"
         case errors.TimedOut() | errors.NotEnoughReplies():
             return Code.UNAVAILABLE, f"etcdserver: request timed out: {error}"
         case errors.DWCPError():

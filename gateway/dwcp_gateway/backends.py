@@ -25,6 +25,7 @@ from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.auth.user_file import UserFile
 from dwcp_gateway.backend import PROGRESS_NOTIFY_MS, Backend
 from dwcp_gateway.health import Health, check_backend
+from dwcp_runtime.refusals import Refusals
 
 _log = logging.getLogger(__name__)
 CLIENTS: Final = "clients"
@@ -93,6 +94,11 @@ class Backends:
             return base
         rights = AccountRights(caller, base.accounts, base.client, client, base.timeout_ms)
         return base.limited_to(rights)
+
+    def count_refusals(self, refusals: Refusals) -> None:
+        """Count the calls that the clients' queues refuse."""
+        for backend in {self.own, *self._by_client.values()}:
+            backend.driver.on_busy = partial(refusals.count, "gateway-queue")
 
     def set_address(self, address: str, *, dialed: bool = False) -> None:
         """See `Backend.set_address`."""

@@ -142,6 +142,7 @@ async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None])
             stack, options.source, options.timeout_ms, options.users, options.progress_notify_ms
         )
         metrics = GatewayMetrics()
+        backends.count_refusals(metrics.refusals)
         rpc = rpc_server(backends, metrics)
         runner = json_server(backends, metrics, mount(backends)).runner()
         port = await stack.enter_async_context(

@@ -12,7 +12,7 @@ import logging
 import math
 import secrets
 import ssl
-from collections.abc import Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -28,12 +28,13 @@ from dwcp._session.deadlines import Deadlines
 from dwcp._session.epoch_follower import Confirmations, EpochFollower, revoked
 from dwcp._session.in_flight import Output
 from dwcp._session.operation_queue import GROUP_BYTES_MAX, Limits, checked_value
-from dwcp._session.outcomes import Answered, Broken, Declined, TicketOutcome, Unknown, Waiter
+from dwcp._session.outcomes import Answered, Broken, Declined, Shed, TicketOutcome, Unknown, Waiter
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.session import SessionCore
 from dwcp._session.timeout_message import describe_timeout
 from dwcp._watches.subscription import Subscription, Subscriptions
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.limits import Owner
 from dwcp.results import DocumentList, Header
 from dwcp.wire.codes import Code
 from dwcp.wire.decoders import decoder_of
@@ -78,6 +79,8 @@ class Driver:
         records: tuple[CertifiedRecord, ...],
     ) -> None:
         import_module("dwcp._net.frame_socket")  # slow, so not during the first request
+        self.on_busy: Callable[[Owner | None], None] = lambda _owner: None
+        """Called for each call that fails with errors.Busy."""
         self._genesis = genesis
         self._deadline_ms = deadline_ms
         verifier, seed = Ed25519Verifier(), secrets.token_bytes(SEED_BYTES)
@@ -258,10 +261,14 @@ class Driver:
         )
 
     async def ask(
-        self, operation: Operation, kind: type[_Response], timeout_ms: int | None = None
+        self,
+        operation: Operation,
+        kind: type[_Response],
+        timeout_ms: int | None = None,
+        owner: Owner | None = None,
     ) -> tuple[Header, _Response]:
         """Execute one operation. Raises BrokenAnswer if its result is not of this kind."""
-        answered = await self.execute((operation,), timeout_ms)
+        answered = await self.execute((operation,), timeout_ms, owner)
         (result,) = answered.results
         if isinstance(result, Failure):
             raise _rights.refusal(result.code, result.message, operation, self.record)
@@ -269,10 +276,12 @@ class Driver:
             raise errors.BrokenAnswer(f"{operation!r:.100} was answered by {result!r:.100}")
         return self.header_of(answered), result
 
-    async def execute(self, operations: tuple[Operation, ...], timeout_ms: int | None) -> Answered:
+    async def execute(
+        self, operations: tuple[Operation, ...], timeout_ms: int | None, owner: Owner | None = None
+    ) -> Answered:
         """Send operations in one envelope, and wait for the answer."""
         future: asyncio.Future[Answered] = asyncio.Future()
-        ticket = self.submit(operations, future, timeout_ms)
+        ticket = self.submit(operations, future, timeout_ms, owner)
         if self._spans is not None:
             self._spans.start(ticket, operations, future)
         try:
@@ -286,7 +295,11 @@ class Driver:
         return Header(self._genesis.cluster_id, answered.revision, answered.index)
 
     def submit(
-        self, operations: tuple[Operation, ...], waiter: Waiter, timeout_ms: int | None = None
+        self,
+        operations: tuple[Operation, ...],
+        waiter: Waiter,
+        timeout_ms: int | None = None,
+        owner: Owner | None = None,
     ) -> int:
         """Like `execute`, but pass the outcome to `waiter`, so that the caller needs no task.
 
@@ -301,7 +314,11 @@ class Driver:
         deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms
         if math.isnan(deadline_ms):  # also raises TypeError, before anything is queued
             raise ValueError("timeout_ms is not a number")
-        ticket = self._core.submit(operations, deadline_ms)
+        try:
+            ticket = self._core.submit(operations, deadline_ms, self._now_ms(), owner)
+        except errors.Busy:
+            self.on_busy(owner)
+            raise
         self._waiters[ticket] = waiter
         self._deadlines.add(self._loop, ticket, deadline_ms)
         self._wake()
@@ -532,6 +549,9 @@ class Driver:
                 waiter.set_result(outcome)
             return
         match outcome:
+            case Shed(_, message, owner):
+                self.on_busy(owner)
+                self._fail(ticket, errors.Busy(message))
             case Declined(code, message):
                 self._fail(ticket, errors.Refused(code, message))
             case Unknown(message):

@@ -1,16 +1,27 @@
-"""The bounded queue of operations that wait for a place in an envelope."""
+"""The calls that wait for a place in a request. Their owners take turns.
+
+A burst may wait for as long as its callers do. But if calls keep coming faster than the members
+execute them, each would be sent just before its deadline, and answered too late. So an owner counts
+as *overloaded* once waiting endangers its calls. Then it gets a short queue, and further calls are
+refused at once (docs/design/limits.md).
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from math import inf
 from typing import Final, TypeVar, get_args
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
+from dwcp._session.outcomes import Shed, TicketOutcome
+from dwcp._session.send_window import SendWindow
 from dwcp.errors import Busy, Refused, TooLarge
+from dwcp.limits import Allowance, FairQueue, Owner
 from dwcp.wire.accounts import AccountsGetRequest
 from dwcp.wire.codes import Code
 from dwcp.wire.decoders import decoder_of
@@ -21,11 +32,13 @@ from dwcp.wire.operations import (
     Deferred,
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
+    LeaseTimeToLiveRequest,
     OpenSession,
     Operation,
     PutRequest,
     RangeRequest,
     Result,
+    StatusRequest,
     nests_too_deep,
 )
 
@@ -33,8 +46,17 @@ ENVELOPE_OVERHEAD_BYTES: Final = 256
 """An upper bound for an envelope without operations: key, signature, three counts, framing."""
 GROUP_BYTES_MAX: Final = MAX_ENVELOPE_BYTES - ENVELOPE_OVERHEAD_BYTES
 REPLICA_WINDOW: Final = 64
+WAIT_MS_MAX: Final = 500
+"""An overloaded owner's calls are refused while its oldest one has waited this long."""
+OVERLOAD_MS: Final = 2000
+"""An owner's overload ends when none of its calls was refused for this long."""
+SCAN_BYTES: Final = 1024
+"""A range of keys is short to ask for, and costs the members at least as much as this in puts."""
+OVERLOADED: Final = "the cluster is overloaded, and this call was not executed: try again later"
 _PLAIN: Final = (PutRequest, RangeRequest)
-_CHEAP: Final = (LeaseGrantRequest, LeaseKeepAliveRequest, AccountsGetRequest)
+_CHEAP: Final = (LeaseGrantRequest, LeaseKeepAliveRequest, AccountsGetRequest, StatusRequest)
+_VITAL: Final = {LeaseKeepAliveRequest, LeaseTimeToLiveRequest, AccountsGetRequest, StatusRequest}
+"""Renewals, what a gateway must read before it permits one, and health checks."""
 _KINDS: Final = frozenset(get_args(Operation))
 _T = TypeVar("_T")
 _decode_operations: Callable[[bytes], tuple[Operation, ...]] = decoder_of(tuple[Operation, ...])
@@ -45,7 +67,8 @@ class Limits(Struct, frozen=True):
     """The sizes of a client's queues, and its retry times. The defaults suit most programs.
 
     Attributes:
-        in_flight_max: How many envelopes may wait for their answers at the same time.
+        in_flight_max: How many envelopes may wait for their answers at the same time. One more
+            may carry lease renewals. Fewer are sent while answers are slow.
         window: How far sequence numbers may run ahead of the acknowledged ones. At most 64,
             because members keep that many replies of a session.
         envelope_operations_max: How many operations of concurrent calls share an envelope.
@@ -92,7 +115,7 @@ class Limits(Struct, frozen=True):
                 raise ValueError(f"Limits(): {name} must be {allowed}, not {value}")
 
 
-class Group(Struct, frozen=True):
+class Group(Struct):
     """Operations submitted together: they share an envelope, in order, under one ticket.
 
     `encoded` is the MessagePack of each. If the replicas have deferred some of the ticket's
@@ -106,6 +129,15 @@ class Group(Struct, frozen=True):
     done: tuple[Result, ...] = ()
     timeout_ms: int = 0
     """How long the caller waits. It limits the time that is allowed for a slow link."""
+    began_ms: int = 0
+    owner: Owner | None = None
+    """The user of a gateway who has made the call. None for the program's own calls."""
+    queued_ms: float = 0
+    """When it entered its queue, by that queue's `SendWindow.served_ms`."""
+    line: tuple[Owner | None, bool] = (None, False)
+    """Its owner, and whether it is vital. Vital calls have a turn of their own."""
+    weight_bytes: int = 0
+    """What it counts for in the window."""
 
     def deferred(self, results: Sequence[Result]) -> Group | None:
         """The operations that must be sent again after these results, or None."""
@@ -115,82 +147,175 @@ class Group(Struct, frozen=True):
         count = kinds.index(Deferred)
         encoded, done = self.encoded[count:], (*self.done, *results[:count])
         operations, size_bytes = self.operations[count:], sum(map(len, encoded))
-        return Group(self.ticket, operations, encoded, size_bytes, done, self.timeout_ms)
+        return replace(
+            self, operations=operations, encoded=encoded, size_bytes=size_bytes, done=done
+        )
 
 
 class OperationQueue:
-    """A bounded queue of groups."""
+    """A bounded queue of groups. Each request that `fold` makes must be removed from `window`."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
+        self.window = SendWindow()
         self.groups: dict[int, Group] = {}
-        """The waiting groups by ticket, oldest first. Only this class changes them."""
-        self._operations = 0
-        self._bytes = 0
+        """The waiting groups by ticket. Only this class changes them."""
+        self._turns: FairQueue[tuple[Owner | None, bool], int] = FairQueue()
+        self._overloaded: Allowance[Owner | None] = Allowance(1, 0, wait_ms_max=OVERLOAD_MS)
+        self._operations = self._bytes = self._weight_bytes = self._now_ms = self._overtaking = 0
         self._has_backlog = False
 
+    @property
+    def may_send(self) -> bool:
+        """True if groups wait that `fold` may take now."""
+        if self._room_bytes():
+            return bool(self.groups)
+        return self._overtaking not in self.window.sent and self._next(only_vital=True) is not None
+
+    @property
+    def load(self) -> tuple[float, int]:
+        """For the pacer: how many calls wait, and how many requests are in flight.
+
+        If more calls would not fit into the next request, there is nothing to wait for.
+        """
+        is_full = self._weight_bytes >= min(self._room_bytes(), self._limits.envelope_bytes_max)
+        return (inf, 0) if is_full else (len(self.groups), len(self.window.sent))
+
     def add(self, group: Group) -> None:
-        """Append a group. Raises Busy when the queue is full."""
-        count, held_bytes = self._operations + len(group.encoded), self._bytes + group.size_bytes
-        limits = self._limits
-        if count > limits.waiting_operations_max or held_bytes > limits.waiting_bytes_max:
+        """Append a group. Raises Busy if its owner is overloaded, or the queue is full."""
+        self._now_ms = max(self._now_ms, group.began_ms)
+        lines, limits = self._turns.lines, self._limits
+        is_vital = len(group.operations) == 1 and type(group.operations[0]) in _VITAL
+        is_scan = bool(getattr(group.operations[0], "range_end", b""))
+        group.line = group.owner, is_vital
+        group.weight_bytes = group.size_bytes + is_scan * SCAN_BYTES
+        own = lines.get(group.line, ())
+        if own and not is_vital and self._must_refuse(group, self.groups[own[0]], len(own)):
+            self._note_overload(group)
+            raise Busy(OVERLOADED)
+        # Whoever has filled the queue must not lock out those who have less than their share.
+        factor = 2 if len(own) * (len(lines) + 1) < len(self.groups) else 1
+        if (
+            self._operations + len(group.encoded) > factor * limits.waiting_operations_max
+            or self._bytes + group.size_bytes > factor * limits.waiting_bytes_max
+        ):
             raise Busy(
                 f"{self._operations} operations ({self._bytes} bytes) are waiting already: "
                 "wait for some of them, or send from fewer tasks"
             )
-        self.groups[group.ticket] = group
-        self._operations, self._bytes = count, held_bytes
+        group.queued_ms = self.window.served_ms
+        self._put(group)
 
     def put_back(self, groups: Sequence[Group]) -> None:
         """Return groups to the front, even if the queue is full: they were accepted before."""
-        self.groups = {group.ticket: group for group in groups} | self.groups
         self._has_backlog = True
-        self._operations += sum(len(group.operations) for group in groups)
-        self._bytes += sum(group.size_bytes for group in groups)
+        # An owner that has nothing else waiting keeps its rank, so the first deferred one is next.
+        ranks = {line: at for at, line in enumerate(dict.fromkeys(one.line for one in groups))}
+        for group in sorted(groups, key=lambda one: (ranks[one.line], -one.ticket)):
+            self._put(group, is_urgent=True)
 
     def withdraw(self, ticket: int) -> bool:
         """Remove a queued group. Returns True if it was queued and none of it was executed."""
-        group = self.groups.pop(ticket, None)
-        if group is not None:
-            self._operations -= len(group.operations)
-            self._bytes -= group.size_bytes
-        return group is not None and not group.done
+        if (group := self.groups.get(ticket)) is None:
+            return False
+        self._remove(group)
+        # Callers that cancel have deadlines too, which this queue is not told.
+        if self._waited_ms(group) > WAIT_MS_MAX:
+            self._note_overload(group)
+        return not group.done
 
-    def fold(self) -> tuple[Group, ...]:
-        """Take the groups of the next envelope: at least one, unless none waits.
+    def fold(
+        self, now_ms: int, outcomes: list[tuple[int, TicketOutcome]], count_max: int = 0
+    ) -> tuple[Group, ...]:
+        """Take the groups of the next request. Those that are too late go to `outcomes` instead.
+
+        If the window is full, vital calls get one more request, which overtakes large ones.
 
         Replicas defer whatever follows a few expensive operations. So while there is a backlog,
         cheap calls go first in their envelope. Otherwise a lease could end while its renewal waits.
         """
-        taken = self._take_oldest()
-        if not self._has_backlog:
-            return taken
-        self._has_backlog = bool(self.groups)
-        return tuple(sorted(taken, key=_may_be_expensive))
-
-    def _take_oldest(self) -> tuple[Group, ...]:
-        operations_max = self._limits.envelope_operations_max
-        bytes_max = self._limits.envelope_bytes_max
-        if self._operations <= operations_max and self._bytes <= bytes_max:
-            return self.drain()
+        self._now_ms, limits, room_bytes = now_ms, self._limits, self._room_bytes()
+        count_left = count_max or limits.envelope_operations_max
+        bytes_left, weight_bytes = limits.envelope_bytes_max, 0
         taken: list[Group] = []
-        operations = size_bytes = 0
-        for group in self.groups.values():
-            operations += len(group.operations)
-            size_bytes += group.size_bytes
-            if taken and (operations > operations_max or size_bytes > bytes_max):
+        while (group := self._next(only_vital=not room_bytes)) is not None:
+            is_full = len(group.encoded) > count_left or group.size_bytes > bytes_left
+            if taken and (is_full or 0 < room_bytes <= weight_bytes):
                 break
+            self._remove(group)
+            if self._is_too_late(group):
+                outcomes.append((group.ticket, shed(group, OVERLOADED)))
+                continue
             taken.append(group)
-        for group in taken:
-            self.withdraw(group.ticket)
+            self._turns.charge(group.line, group.weight_bytes)
+            count_left -= len(group.encoded)
+            bytes_left -= group.size_bytes
+            weight_bytes += group.weight_bytes
+        if self._has_backlog:
+            self._has_backlog = bool(self.groups)
+            taken.sort(key=_may_be_expensive)
+        if taken:
+            self.window.add(taken[0].ticket, weight_bytes, now_ms)
+            self._overtaking = self._overtaking if room_bytes else taken[0].ticket
         return tuple(taken)
 
     def drain(self) -> tuple[Group, ...]:
         """Take all groups."""
         taken = tuple(self.groups.values())
-        self.groups.clear()
-        self._operations = self._bytes = 0
+        for group in taken:
+            self._remove(group)
         return taken
+
+    def _room_bytes(self) -> float:
+        return self.window.room_bytes if len(self.window.sent) < self._limits.in_flight_max else 0
+
+    def _next(self, *, only_vital: bool) -> Group | None:
+        if only_vital:
+            heads = (own[0] for (_, is_vital), own in self._turns.lines.items() if is_vital)
+            return self.groups.get(min(heads, default=0))
+        return self.groups[self._turns.peek()[1]] if self.groups else None
+
+    def _put(self, group: Group, *, is_urgent: bool = False) -> None:
+        self.groups[group.ticket] = group
+        self._turns.put(group.line, group.ticket, is_urgent=is_urgent)
+        self._operations += len(group.encoded)
+        self._bytes += group.size_bytes
+        self._weight_bytes += group.weight_bytes
+
+    def _remove(self, group: Group) -> None:
+        del self.groups[group.ticket]
+        self._turns.remove(group.line, group.ticket)
+        self._operations -= len(group.encoded)
+        self._bytes -= group.size_bytes
+        self._weight_bytes -= group.weight_bytes
+
+    def _waited_ms(self, group: Group) -> float:
+        return self.window.served_ms - group.queued_ms
+
+    def _note_overload(self, group: Group) -> None:
+        self._overloaded.charge(group.owner, inf, self._now_ms)
+
+    def _must_refuse(self, group: Group, oldest: Group, count: int) -> bool:
+        """Decide about a call whose owner has `count` others waiting."""
+        waited_ms = self._waited_ms(oldest)
+        if not self._overloaded.wait_ms(group.owner, self._now_ms):
+            return waited_ms > WAIT_MS_MAX and 0 < oldest.timeout_ms < 2 * waited_ms
+        # The waiting time alone reacts too late: a flood would fill the queue in the meantime.
+        share_bytes = self.window.size_bytes / len(self._turns.lines)
+        return waited_ms > WAIT_MS_MAX or count * group.weight_bytes > share_bytes
+
+    def _is_too_late(self, group: Group) -> bool:
+        """True if its answer would probably be late, and younger calls need its place."""
+        left_ms = group.began_ms + (group.timeout_ms or inf) - self._now_ms
+        if left_ms > 2 * self.window.usual_ms or group.done or group.line[1]:
+            return False
+        is_overloaded = self._overloaded.wait_ms(group.owner, self._now_ms) > 0
+        return is_overloaded and left_ms < self._waited_ms(group)
+
+
+def shed(group: Group, message: str) -> Shed:
+    """The outcome of a call that a queue has refused."""
+    return Shed(Code.UNAVAILABLE, message, group.owner)
 
 
 def _may_be_expensive(group: Group) -> bool:

@@ -6,6 +6,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from dwcp.limits import Owner
 from dwcp.wire.operations import (
     DeleteRangeResponse,
     Dropped,
@@ -33,6 +34,12 @@ class Declined(Struct, frozen=True):
 
     code: int
     message: str
+
+
+class Shed(Declined, frozen=True):
+    """The operations were never sent, because too many of their owner's wait in this client."""
+
+    owner: Owner | None
 
 
 class Unknown(Struct, frozen=True):

@@ -29,7 +29,7 @@ import msgspec
 from msgspec import Struct, field
 
 from dwcp._session.operation_queue import Group, Limits, OperationQueue
-from dwcp._session.outcomes import Answered, TicketProgress
+from dwcp._session.outcomes import Answered, TicketOutcome, TicketProgress
 from dwcp._session.reply_checker import (
     NOTHING,
     Finding,
@@ -61,7 +61,7 @@ class ReadOutput(Struct):
     """The owner's work: queries to send, outcomes to deliver, and groups to put in the log."""
 
     send: list[tuple[int, Query]] = field(default_factory=list)
-    answers: list[tuple[int, Answered]] = field(default_factory=list)
+    answers: list[tuple[int, TicketOutcome]] = field(default_factory=list)
     ordered: list[Group] = field(default_factory=list)
     lies: list[Lie] = field(default_factory=list)
 
@@ -158,7 +158,8 @@ class Pages:
 
     def withdraw(self, ticket: int) -> bool:
         """Forget a ticket. Returns True if it had not been sent yet."""
-        self._asked.pop(ticket, None)
+        if self._asked.pop(ticket, None) is not None:
+            self._waiting.window.remove(ticket)
         return self._waiting.withdraw(ticket)
 
     def received(self, member: int, message: ReplicaMessage) -> Finding | None:
@@ -208,12 +209,13 @@ class Pages:
                 out.ordered.append(asked.group)
                 counts["late" if asked.waits_for else "different"] += 1
             del self._asked[ticket]
+            self._waiting.window.remove(ticket, now_ms if is_settled else None)
         # Members disconnect a client that leaves too many large replies unread.
-        while self._waiting.groups and len(self._asked) < self._limits.in_flight_max:
-            group = next(iter(self._waiting.groups.values()))
-            self._waiting.withdraw(group.ticket)
+        while self._waiting.may_send and (taken := self._waiting.fold(now_ms, out.answers, 1)):
+            (group,) = taken
             is_too_large = group.size_bytes > MAX_QUERY_BYTES // 2
             if is_too_large or len(members) <= self._checker.f:
+                self._waiting.window.remove(group.ticket)
                 out.ordered.append(group)
                 counts["too-large" if is_too_large else "too-few-connected"] += 1
             else:

@@ -221,9 +221,9 @@ class Reads:
             return None
         times = [a.widen_ms if a.others else a.deadline_ms for a in self._asked.values()]
         times += [
-            self._due_ms(fast=fast)
+            self._pacers[fast].due_ms(*queue.load)
             for fast, queue in self._waiting.items()
-            if queue.groups and self._has_room
+            if queue.may_send and self._has_room
         ]
         return min(times + self._pages.deadlines_ms(), default=None)
 
@@ -318,18 +318,21 @@ class Reads:
             self._pages.poll(now_ms, members, self._out, self.counts)
         for asked in self._answered:
             waiting, took_ms = len(self._waiting[asked.fast].groups), now_ms - asked.began_ms
+            self._waiting[asked.fast].window.remove(asked.groups[0].ticket, now_ms)
             self._pacers[asked.fast].answered(len(asked.groups), waiting, took_ms, now_ms)
         self._answered.clear()
         for fast, queue in self._waiting.items():
             self._pacers[fast].note_waiting(len(queue.groups), now_ms)
-            if queue.groups and self._due_ms(fast=fast) > now_ms:
+            if queue.groups and self._pacers[fast].due_ms(*queue.load) > now_ms:
                 continue
-            while queue.groups and self._has_room:
-                groups = queue.fold()
-                if len(members) < self._replies_needed(fast=fast):
-                    self._order(groups, "too-few-connected")
-                elif _too_large(groups):
-                    self._order(groups, "too-large")
+            while queue.may_send and self._has_room:
+                if not (groups := queue.fold(now_ms, self._out.answers)):
+                    break
+                if (is_cut_off := len(members) < self._replies_needed(fast=fast)) or _too_large(
+                    groups
+                ):
+                    queue.window.remove(groups[0].ticket)
+                    self._order(groups, "too-few-connected" if is_cut_off else "too-large")
                 else:
                     self._ask(groups, members, now_ms, fast=fast)
         self._limit_grace(now_ms)
@@ -341,11 +344,6 @@ class Reads:
     @property
     def _has_room(self) -> bool:
         return len(self._asked) < self._limits.in_flight_max
-
-    def _due_ms(self, *, fast: bool) -> int:
-        """When to send the next query of this kind."""
-        out = sum(asked.fast is fast for asked in self._asked.values())
-        return self._pacers[fast].due_ms(len(self._waiting[fast].groups), out)
 
     def _replies_needed(self, *, fast: bool) -> int:
         """How many replies a query needs. The newest record decides, also for queries in flight."""
@@ -398,7 +396,11 @@ class Reads:
         is_enough = len(fastest) >= self._replies_needed(fast=False)
         if not fast and is_enough and self._queries % ASK_ALL_EVERY:
             targets = fastest
-        read_ms = self._limits.read_ms
+        read_ms, queue = self._limits.read_ms, self._waiting[fast]
+        # With a backlog, all members are slow, and asking more of them would double the work.
+        slow_ms = (
+            round(min(2 * queue.window.usual_ms, self._limits.retry_ms)) if queue.groups else 0
+        )
         request = query.digest()
         self._asked[request] = _PendingQuery(
             query,
@@ -409,7 +411,7 @@ class Reads:
             targets,
             set(members) - targets,
             now_ms,
-            now_ms + read_ms // WIDEN_SHARE,
+            now_ms + max(read_ms // WIDEN_SHARE, slow_ms),
             now_ms + max(read_ms, *[group.timeout_ms for group in groups]),
         )
         self._out.send.extend((member, query) for member in sorted(targets))
@@ -532,6 +534,8 @@ class Reads:
 
     def _fall_back(self, asked: _PendingQuery, why: str) -> None:
         del self._asked[asked.request]
+        answered_ms = self._now_ms if asked.votes or asked.busy else None
+        self._waiting[asked.fast].window.remove(asked.groups[0].ticket, answered_ms)
         if asked.fast and self._needs_all:
             pause_ms = PAUSE.wait_ms(self._failures)
             self._resume_ms = self._now_ms + pause_ms

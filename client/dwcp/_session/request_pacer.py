@@ -77,7 +77,7 @@ class RequestPacer:
             self._extend_wait(now_ms)
         self._seen = waiting
 
-    def due_ms(self, waiting: int, out: int) -> int:
+    def due_ms(self, waiting: float, out: int) -> int:
         """When to send `waiting` operations while `out` requests are in flight."""
         if not self._apart_ms or (waiting >= self._full and out < OVERLAP_MAX):
             return 0

@@ -12,7 +12,7 @@ session has never executed, and reads whose answer was lost and that no replica 
 `acked` is the highest sequence number below which every outcome is known.
 
 An operation leaves at once when no envelope is out. While one is, operations gather and share the
-next envelope and its signature (request_pacer.py); at most `in_flight_max` are out. Envelopes of
+next envelope and its signature (request_pacer.py); send_window.py limits how many. Envelopes of
 one session may be executed in any order: a caller that needs one operation after another waits for
 the first.
 
@@ -53,7 +53,7 @@ from dwcp._session.in_flight import (
     ended,
     share_out,
 )
-from dwcp._session.operation_queue import Group, Limits, OperationQueue, group_of
+from dwcp._session.operation_queue import Group, Limits, OperationQueue, group_of, shed
 from dwcp._session.outcomes import Broken, Declined, TicketOutcome, TicketProgress, Unknown
 from dwcp._session.reads import Reads
 from dwcp._session.reply_checker import (
@@ -69,8 +69,8 @@ from dwcp._session.reply_checker import (
 from dwcp._session.request_pacer import FULL_ENVELOPE, RequestPacer
 from dwcp._session.request_sampler import SAMPLE_BYTES_MAX, RequestSampler
 from dwcp.errors import Busy as BusyError
-from dwcp.limits import Backoff, transfer_ms
-from dwcp.wire.codes import ANSWER_DROPPED, SESSION_EVICTED, Code
+from dwcp.limits import Backoff, Owner, transfer_ms
+from dwcp.wire.codes import ANSWER_DROPPED, SESSION_EVICTED
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
     Busy,
@@ -217,8 +217,8 @@ class SessionCore:
             times.append(self._reopen_at_ms)
         if self._session_wanted_ms is not None:
             times.append(self._session_wanted_ms)
-        if self._waiting.groups and self._has_room() and self._session is not None:
-            times.append(self._pacer.due_ms(len(self._waiting.groups), len(self._in_flight)))
+        if self._has_room() and self._session is not None:
+            times.append(self._pacer.due_ms(*self._waiting.load))
         if self.reads is not None and (read_ms := self.reads.deadline_ms()) is not None:
             times.append(read_ms)
         return min(times, default=None)
@@ -242,9 +242,16 @@ class SessionCore:
 
     # --- inputs ----------------------------------------------------------------------------
 
-    def submit(self, operations: Sequence[Operation], timeout_ms: int = 0) -> int:
+    def submit(
+        self,
+        operations: Sequence[Operation],
+        timeout_ms: int = 0,
+        now_ms: int = 0,
+        owner: Owner | None = None,
+    ) -> int:
         """Queue operations for one envelope. Returns a ticket. Raises Busy, Refused, TypeError."""
         group = group_of(self._next_ticket, operations, timeout_ms)
+        group.began_ms, group.owner = now_ms, owner
         fast = None if self.reads is None else self.reads.is_fast(group.operations)
         if self.reads is not None and fast is not None:
             self.reads.add(group, fast=fast)
@@ -347,10 +354,11 @@ class SessionCore:
         self._poll_reads(now_ms)
         waiting = self._waiting.groups
         self._pacer.note_waiting(len(waiting), now_ms)
-        is_due = waiting and self._pacer.due_ms(len(waiting), len(self._in_flight)) <= now_ms
+        is_due = waiting and self._pacer.due_ms(*self._waiting.load) <= now_ms
         while is_due and waiting and self._has_room() and self._usable(now_ms):
             assert self._session is not None, "only an open session is usable"
-            groups = self._waiting.fold()
+            if not (groups := self._waiting.fold(now_ms, self._out.outcomes)):
+                break
             operations = tuple([msgspec.Raw(one) for group in groups for one in group.encoded])
             self._sequence += 1
             self.envelopes += 1
@@ -381,16 +389,13 @@ class SessionCore:
         try:
             self._waiting.add(group)
         except BusyError as busy:
-            self._out.outcomes.append(ended(group, Declined(Code.RESOURCE_EXHAUSTED, str(busy))))
+            self._out.outcomes.append(ended(group, shed(group, str(busy))))
 
     # --- sending ---------------------------------------------------------------------------
 
     def _has_room(self) -> bool:
-        return (
-            len(self._in_flight) < self.limits.in_flight_max
-            # Replicas keep only so many replies for each session, and refuse envelopes beyond.
-            and self._sequence - self._acked < self.limits.window
-        )
+        # Replicas keep only so many replies for each session, and refuse envelopes beyond.
+        return self._waiting.may_send and self._sequence - self._acked < self.limits.window
 
     def _usable(self, now_ms: int) -> bool:
         """True if a session is open, and was used so recently that the replicas still know it."""
@@ -489,6 +494,7 @@ class SessionCore:
         self._last_used_ms = now_ms
         if item.session:
             took_ms = now_ms - item.started_ms
+            self._waiting.window.remove(item.groups[0].ticket, now_ms)
             self._pacer.answered(len(item.groups), len(self._waiting.groups), took_ms, now_ms)
             # A slow link is not the leader's fault. But the link is not slow if a large envelope is
             # answered as soon as the backups have it.

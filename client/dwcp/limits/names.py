@@ -3,6 +3,7 @@
 from typing import Literal
 
 Limit = Literal[
+    "gateway-queue",
     "write-queue",
     "read-queue",
     "watches",

@@ -18,13 +18,16 @@ from itertools import compress
 from typing import Final, NoReturn, TypeVar
 
 from dwcp import errors
+from dwcp._client.calls import driver_of
 from dwcp.client import Client
+from dwcp.limits import Owner
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
     DeleteRangeRequest,
     LeaseKeepAliveRequest,
     LeaseLeasesResponse,
     LeaseRevokeRequest,
+    LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
     Operation,
     PutRequest,
@@ -34,6 +37,7 @@ from dwcp.wire.operations import (
 from dwcp_gateway.auth.account_store import UNKNOWN, AccountStore
 from dwcp_gateway.auth.accounts import Accounts, refuse
 from dwcp_gateway.auth.tokens import INVALID_TOKEN, Caller
+from dwcp_gateway.auth.user_file import ANYBODY
 
 LISTED_LEASES_MAX: Final = 1000
 """To list leases for a user other than root, the gateway has to read the keys of each."""
@@ -101,6 +105,8 @@ class Rights:
     """
 
     caller = Caller()
+    owner: Owner | None = None
+    """Whose turn the caller's operations use, as of the last check of its rights."""
     client_name = ""
     """The client that the caller acts as, if the caller is a user from a user file."""
 
@@ -167,6 +173,7 @@ class AccountRights(Rights):
         self.caller, self._store = caller, store
         self._client, self._timeout_ms = client, timeout_ms
         self.client_name = client_name
+        self.owner = Owner("address", caller.address)
         self._accounts = Accounts()
         self._user: str | None = None
 
@@ -179,6 +186,8 @@ class AccountRights(Rights):
             if user is not None and self._store.client_of(user) != self.client_name:
                 raise errors.Refused(Code.UNAUTHENTICATED, INVALID_TOKEN)
             self._user, self._accounts = user, accounts
+            if user is not None and user != ANYBODY:
+                self.owner = Owner("user", user)
         return self._user
 
     def version(self) -> object | None:
@@ -211,7 +220,7 @@ class AccountRights(Rights):
             return
         # Revoking a lease deletes its keys, and renewing it or attaching a key affects them too.
         for lease in set(_leases_of(operation)) - {0}:
-            for key in await _keys_of(lease, self._client, self._timeout_ms):
+            for key in await self._keys_of(lease):
                 self._check(DeleteRangeRequest(key))
         self._check(operation)  # the caller's rights may have changed while we waited
 
@@ -225,7 +234,7 @@ class AccountRights(Rights):
     async def sees_lease(self, lease: int) -> bool:
         """See Rights."""
         try:
-            keys = await _keys_of(lease, self._client, self._timeout_ms)
+            keys = await self._keys_of(lease)
             for key in keys:
                 self._check(RangeRequest(key))
         except errors.Refused as refused:
@@ -233,6 +242,10 @@ class AccountRights(Rights):
                 raise
             return False
         return bool(keys)
+
+    async def _keys_of(self, lease: int) -> tuple[bytes, ...]:
+        ask, request = driver_of(self._client).ask, LeaseTimeToLiveRequest(lease, keys=True)
+        return (await ask(request, LeaseTimeToLiveResponse, self._timeout_ms, self.owner))[1].keys
 
     def _limited_user(self) -> str | None:
         """The caller's name if its roles limit it, and else None."""
@@ -265,10 +278,6 @@ class WatchRights:
         version = self._rights.version()
         await self._rights.permit(self._watched)
         self._checked = version
-
-
-async def _keys_of(lease: int, client: Client, timeout_ms: int) -> tuple[bytes, ...]:
-    return (await client.lease_time_to_live(lease, keys=True, timeout_ms=timeout_ms)).keys
 
 
 def _leases_of(operation: Operation) -> Iterator[int]:

@@ -71,6 +71,10 @@ _LARGE_BYTES: Final = 48 * 1024
 """More than a part of a snapshot, whose stream must wait so that it can be cancelled."""
 _TASK_S: Final = 0.0001
 """About the processor time for a call's task, or for one message of a stream."""
+_AFTER_DEADLINE_MS: Final = 20
+"""The stream's own timer must end a call first, so that the caller gets DEADLINE_EXCEEDED."""
+_BUSY_READ_S: Final = 0.25
+"""A read's refusal waits this long. etcd's Go client repeats it every 25 ms, up to 100 times."""
 
 _Work = Callable[[], Coroutine[Any, Any, None]]
 _log = logging.getLogger(__name__)
@@ -222,8 +226,11 @@ class _DirectCall:
 
     def submit(self) -> None:
         """Send the operation. Raises errors.DWCPError."""
-        backend = self._backend
-        self._ticket = backend.driver.submit((self._operation,), self, backend.timeout_ms)
+        backend, stream = self._backend, self._stream
+        timeout_ms, owner = backend.timeout_ms, backend.rights.owner
+        if (timeout := stream.headers.get(b"grpc-timeout")) is not None:
+            timeout_ms = min(timeout_ms, int(timeout_s(timeout) * 1000) + _AFTER_DEADLINE_MS)
+        self._ticket = backend.driver.submit((self._operation,), self, timeout_ms, owner)
         self._stream.work = self
 
     def cancel(self) -> None:
@@ -313,7 +320,10 @@ def _fail(metrics: GatewayMetrics, stream: Stream, method: Method, error: Except
         _log.error("%s failed", method.name, exc_info=error)
         failure = Code.INTERNAL, "internal error: see the gateway's log"
     metrics.failed(failure[1])
-    _refuse(stream, *failure)
+    if type(error) is errors.Busy and method.name == "KV.Range":
+        stream.work = stream.connection.loop.call_later(_BUSY_READ_S, _refuse, stream, *failure)
+    else:
+        _refuse(stream, *failure)
     return f"grpc-{failure[0]}"
 
 

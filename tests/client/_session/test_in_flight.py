@@ -69,11 +69,12 @@ def test_only_the_member_that_needs_it_gets_another_copy(event: str) -> None:
 
 def test_a_small_envelope_overtakes_a_large_one_and_the_leader_is_not_blamed() -> None:
     world = opened()
-    send(world)
+    large = send(world)
     small = send(world, PUT)
     world.now_ms += world.core.limits.retry_ms
     assert world.poll() == [(member, small) for member in range(4)]
     answer(world, small, PutResponse(), members=(1, 2))
+    answer(world, large, PutResponse(), members=(1, 2))  # the window is full until then
     send(world)
 
 

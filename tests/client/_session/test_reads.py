@@ -339,7 +339,7 @@ def test_a_full_queue_is_reported_to_the_caller() -> None:
     asking.poll()
     outcome = asking.outcomes[ticket]
     assert isinstance(outcome, Declined)
-    assert outcome.code == Code.RESOURCE_EXHAUSTED
+    assert outcome.code == Code.UNAVAILABLE
 
 
 def test_reads_sent_together_with_a_write_go_through_the_log() -> None:

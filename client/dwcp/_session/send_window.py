@@ -1,0 +1,64 @@
+"""Limits the work that a client has in flight, by how long answers take (docs/design/limits.md).
+
+A signed request cannot be taken back, and nothing overtakes it. So a backlog must stay in the
+client, where it can be dropped. The members get only as much as they execute in a short time.
+
+The rule is that of FAST TCP (Wei, Jin, Low and Hegde 2006): scale what was in flight by the ratio
+of the allowed time to the measured one, and add a constant. The constant makes clients that
+compete end up with equal windows.
+
+Sans-IO, like session.py.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Final
+
+BYTES_MIN: Final = 4096
+QUEUED_MS: Final = 250
+"""An answer may take this much longer than twice the quickest one."""
+QUICKEST_MS_MAX: Final = 500
+"""A client that starts during an overload never sees a quick answer."""
+NEWEST_SHARE: Final = 4
+
+
+class SendWindow:
+    """The requests in flight, each under the ticket of its first call."""
+
+    def __init__(self) -> None:
+        self.size_bytes = inf
+        self.usual_ms = 0.0
+        self.served_ms = 0.0
+        """A clock that runs only while the members answer, and so stops for a leader change."""
+        self.sent: dict[int, tuple[int, int, int]] = {}
+        """Each request's bytes, all bytes in flight when it left, and that time."""
+        self._used_bytes = self._answered_ms = 0
+        self._quickest_ms = QUICKEST_MS_MAX
+
+    @property
+    def room_bytes(self) -> float:
+        """How large the next request may be, or 0. Two requests overlap, so nobody is idle."""
+        left = self.size_bytes - self._used_bytes
+        return 0 if left < BYTES_MIN else min(left, max(self.size_bytes / 2, BYTES_MIN))
+
+    def add(self, ticket: int, size_bytes: int, now_ms: int) -> None:
+        """A request has left."""
+        self._used_bytes += size_bytes
+        self.sent[ticket] = size_bytes, self._used_bytes, now_ms
+
+    def remove(self, ticket: int, answered_ms: int | None = None) -> None:
+        """A request was answered at this time, or else given up."""
+        size_bytes, used_bytes, sent_ms = self.sent.pop(ticket)
+        self._used_bytes -= size_bytes
+        if answered_ms is None:
+            return
+        took_ms = max(1, answered_ms - sent_ms)
+        self.served_ms += min(answered_ms - self._answered_ms, took_ms, 2 * self.usual_ms)
+        self.usual_ms += (took_ms - self.usual_ms) / NEWEST_SHARE
+        self._answered_ms = answered_ms
+        # If even a small window is slow, a disk or a link may have become slower for good.
+        forgotten_ms = self.size_bytes < 4 * BYTES_MIN
+        self._quickest_ms = min(self._quickest_ms + forgotten_ms, took_ms, QUICKEST_MS_MAX)
+        ratio = (2 * self._quickest_ms + QUEUED_MS) / took_ms
+        self.size_bytes = max(used_bytes * ratio + BYTES_MIN, self.size_bytes if ratio > 1 else 0)

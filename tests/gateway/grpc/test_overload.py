@@ -1,0 +1,57 @@
+"""A gateway tells its client's queue who calls and for how long, and reports its refusals."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import grpc
+import pytest
+
+from dwcp import Client, Limits
+from dwcp.limits import Owner
+from dwcp_gateway.auth.tokens import Caller
+from dwcp_gateway.backends import Backends
+from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_gateway.services.methods import METHODS
+from support.gateway.guarded import cluster
+from support.gateway.harness import running, serving
+from support.replica.wait import until
+
+REQUEST = pb.RangeRequest(key=b"k").SerializeToString()
+"""A PutRequest with only a key is encoded alike."""
+
+
+@pytest.mark.parametrize("method", ["KV.Put", "KV.Range"])
+async def test_a_refused_call_may_be_retried_and_is_counted(method: str) -> None:
+    async with running() as gateway:
+        members, limits = gateway.loopback.members, Limits(waiting_operations_max=0)
+        async with (
+            Client.connect(members.genesis, members.client, limits=limits) as client,
+            serving(client, accounts=False) as (backend, metrics),
+            grpc.aio.insecure_channel(backend.address.removeprefix("http://")) as channel,
+        ):
+            Backends(backend).count_refusals(metrics.refusals)
+            call = channel.unary_unary(METHODS[method].path)(REQUEST, timeout=20)
+            assert await call.code() == grpc.StatusCode.UNAVAILABLE
+            assert (await call.details()).startswith("etcdserver: too many requests: ")
+    labels = {"limit": "gateway-queue", "owner": "other"}
+    assert metrics.registry.get_sample_value("dwcp_refusals_total", labels) == 1
+
+
+async def test_the_queue_knows_the_user_and_the_deadline_of_a_call(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as members:
+        gateway = await members.gateway(file=True)
+        root, _ = await gateway.enable()
+        backend = await gateway.backends.choose("KV.Put", Caller(root))
+        queue = backend.driver._core._waiting
+        await until(lambda: not queue.window.sent, what="nothing is in flight")
+        queue.window.sent.update(dict.fromkeys(range(-4, 0), (0, 0, 0)))  # no room
+        async with grpc.aio.insecure_channel(gateway.address) as channel:
+            put = channel.unary_unary(METHODS["KV.Put"].path)
+            call = put(REQUEST, timeout=backend.timeout_ms / 2000, metadata=(("token", root),))
+            await until(lambda: any(g.owner for g in queue.groups.values()), what="it waits")
+            (group,) = (one for one in queue.groups.values() if one.owner)
+            assert group.owner == Owner("user", "root")
+            assert 0 < group.timeout_ms < backend.timeout_ms
+            call.cancel()
+            await until(lambda: group.ticket not in queue.groups, what="it is dropped")
