@@ -384,14 +384,14 @@ class Host:
         checked = self._admission.check(envelope, is_client=is_client)
         decision: Outcome | Refusal | Verdict
         if isinstance(checked, EnvelopeBody):
-            forwards = self.core.followed is not None
+            is_timed = self.core.followed is not None
             was_executed = self.core.was_executed(envelope.digest())
             decision = self._admission.take(
-                envelope, checked, now_s, forwards=forwards, was_executed=was_executed
+                envelope, checked, now_s, is_timed=is_timed, was_executed=was_executed
             )
         else:
             decision = checked
-        if decision in (Verdict.SUBMIT, Verdict.SUBMITTED):
+        if decision is Verdict.SUBMIT:
             self.feed(Submit(envelope, self._timing()))
         elif isinstance(decision, Outcome):
             self._answer(decision)

@@ -47,3 +47,12 @@ def test_a_members_request_is_not_taken_from_a_client_connection() -> None:
     refusal = AdmissionRules(Store(GENESIS), RequestPool().has_room).check(report, is_client=False)
     assert isinstance(refusal, Refusal)
     assert "key of a member" in refusal.failure.message
+
+
+def test_copies_of_a_request_reach_the_engine_once_a_second_but_one_is_timed() -> None:
+    rules = AdmissionRules(Store(GENESIS), RequestPool().has_room)
+    body = EnvelopeBody(1, 1, 0, (PutRequest(b"k"),))
+    envelope = Envelope(GENESIS.clients[0].key, msgspec.msgpack.encode(body), bytes(64))
+    copies = [(0.0, False), (0.1, False), (0.2, True), (0.3, True), (1.5, True)]
+    verdicts = [rules.take(envelope, body, at_s, is_timed=timed) for at_s, timed in copies]
+    assert [one is Verdict.SUBMIT for one in verdicts] == [True, False, True, False, True]

@@ -273,21 +273,20 @@ class Admission:
         sender: bytes | None,
     ) -> None:
         engine = self._engine
-        forwards, now_s = engine.followed is not None, time.monotonic()
+        is_timed, now_s = (
+            engine.followed is not None and sender == envelope.client,
+            time.monotonic(),
+        )
         was_executed = engine.was_executed(envelope.digest())
-        match self._rules.take(envelope, body, now_s, forwards=forwards, was_executed=was_executed):
+        match self._rules.take(envelope, body, now_s, is_timed=is_timed, was_executed=was_executed):
             case Outcome() as known:
                 reply = self._reply(known)
                 if reply is not None:
                     answer(reply)
             case Refusal() as refusal:
                 self._refuse(envelope, refusal, answer)
-            case Verdict.WAIT:
-                pass  # the leader may not have it, so it must not be timed
-            case _ if forwards and sender == envelope.client:
-                engine.inbox.put(Submit(envelope, engine.timing()))
             case Verdict.SUBMIT:
-                engine.inbox.put(Submit(envelope))
+                engine.inbox.put(Submit(envelope, engine.timing() if is_timed else None))
 
     def _refuse(
         self, envelope: Envelope, refusal: Refusal, answer: Callable[[Answer], None]
