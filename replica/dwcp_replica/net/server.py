@@ -155,42 +155,39 @@ class PeerServer:
         for one in older:
             await one.close(WSCloseCode.GOING_AWAY, "replaced")
         try:
-            await socket.serve(
-                partial(self._assemble, member, Assembler(partial(_confirm, socket)))
-            )
+            await socket.serve(partial(self._take, member, Assembler(partial(_confirm, socket))))
         finally:
             if self._sockets.get(member) is socket:
                 del self._sockets[member]
                 self._on_disconnect(member)
             _log.info("peer-gone", extra={"peer": name})
 
-    def _assemble(self, member: int, assembler: Assembler, frame: bytes) -> Awaitable[None] | None:
-        whole = assembler.take(frame, time.monotonic() * 1000)
-        self._busy_until_ms[member] = assembler.busy_until_ms
-        return None if whole is None else self._take(member, whole)
-
-    def _take(self, member: int, frame: bytes) -> Awaitable[None] | None:
-        """Deliver a frame, and charge for it. Its time in the engine is counted by `Intake`."""
+    def _take(self, member: int, assembler: Assembler, frame: bytes) -> Awaitable[None] | None:
+        """Charge for a frame, and deliver what it completes. `Intake` counts the engine's time."""
         account, now_ms = self._roster.account(member), time.monotonic() * 1000
         if self.throttle.wait_ms(account, now_ms):
-            return self._take_later(member, frame)
+            return self._take_later(member, assembler, frame)
         self._contact_s[member] = now_ms / 1000
         began_s = time.thread_time()
         try:
-            message = decode_frame(frame)
+            whole = assembler.take(frame, now_ms)
+            self._busy_until_ms[member] = assembler.busy_until_ms
+            if whole is None:
+                return None
+            message = decode_frame(whole)
             if type(message) in _NOT_FOR_THE_ENGINE:
-                return self._deliver(member, message, len(frame))
+                return self._deliver(member, message, len(whole))
         except msgspec.DecodeError:
             self._counters.frame_refused("malformed")
             return None
         finally:
             self.throttle.charge(account, time.thread_time() - began_s, now_ms, len(frame))
-        return self._deliver(member, message, len(frame))
+        return self._deliver(member, message, len(whole))
 
-    async def _take_later(self, member: int, frame: bytes) -> None:
+    async def _take_later(self, member: int, assembler: Assembler, frame: bytes) -> None:
         self._counters.read_paused()
         account = self._roster.account(member)
         while wait_ms := self.throttle.wait_ms(account, time.monotonic() * 1000):  # noqa: ASYNC110
             await asyncio.sleep(max(wait_ms, _PAUSE_MS_MIN) / 1000)
-        if (pause := self._take(member, frame)) is not None:
+        if (pause := self._take(member, assembler, frame)) is not None:
             await pause

@@ -20,6 +20,7 @@ from dwcp.wire.hello import Challenge, Hello
 from dwcp.wire.members.links import Ping
 from dwcp.wire.members.peer import MAX_FRAME_BYTES, Bodies, Status, encode_message
 from dwcp_replica.net import dialer as dialing
+from dwcp_replica.net.channel import PART, PART_BYTES
 from dwcp_replica.net.hello import (
     PEER_PATH,
     check,
@@ -311,3 +312,19 @@ async def test_votes_do_not_wait_behind_a_burst_of_documents(pair: Pair) -> None
                 dialer.dialer.send_frame(0, frame)
             await until(lambda total=total: len(listener.received) == total, what="all frames")
         assert listener.seen.pauses == 0
+
+
+async def test_parts_count_even_if_their_message_never_ends(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dwcp_replica.net.throttle.BYTE_S", 10 / PART_BYTES)
+    async with (
+        pair.listener() as listener,
+        open_session() as session,
+        session.ws_connect(f"wss://127.0.0.1:{pair.port}{PEER_PATH}", ssl=client_context()) as ws,
+    ):
+        await ws.send_bytes(pair.hello(await ws.receive_bytes(timeout=20)))
+        for _ in range(2):
+            await ws.send_bytes(PART + bytes(PART_BYTES))
+        await until(lambda: listener.seen.pauses, what="a pause")
+        await listener.server._sockets[1].close()
