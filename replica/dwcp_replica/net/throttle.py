@@ -29,7 +29,7 @@ VOTES_BYTES: Final = 8192
 """More than the votes or certificates that a member sends for one entry."""
 FORGERY_REASONS: Final = frozenset({"signature", "header-signature", "client-signature"})
 """Reasons for a refusal that no honest member gives."""
-FORGERY_FACTOR: Final = 10
+FORGERY_FACTOR: Final = 50
 
 
 def peer_allowance() -> Allowance[int]:
@@ -57,7 +57,9 @@ class Throttle:
         """Count a message that the engine has handled, with these effects."""
         for entry in ready.apply:
             self._earned_ms += (2 * len(entry.body) + VOTES_BYTES) * BYTE_S / SHARE * 1000
-        if any(type(e) is MessageRefused and e.reason in FORGERY_REASONS for e in ready.events):
-            self.charge(member, took_s * FORGERY_FACTOR, now_ms)
-        elif ready.progress < 1:
-            self.charge(member, took_s * (1 - ready.progress), now_ms)
+        # Such a step can also refuse forgeries that others sent early, as when it begins a view.
+        if ready.progress >= 1:
+            return
+        reasons = {event.reason for event in ready.events if type(event) is MessageRefused}
+        factor = FORGERY_FACTOR if reasons & FORGERY_REASONS else 1 - ready.progress
+        self.charge(member, took_s * factor, now_ms)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from dwcp.wire.members.peer import Fetch, Forward, PeerMessage, Prepare, PrePrepare, encode_message
 from dwcp.wire.records import Protocol
-from dwcp_replica.consensus.effects import Input, Ready, Received, Submit
+from dwcp_replica.consensus.effects import Input, MessageRefused, Ready, Received, Submit
 from dwcp_replica.net import throttle
 from dwcp_replica.net.throttle import BURST_S, FORGERY_FACTOR, SHARE, Throttle
 from support.consensus.conversation import Conversation
@@ -107,3 +107,9 @@ def test_a_flood_gets_only_its_share(
     allowed_s = BURST_S + SHARE * talk.throttle_ms / 1000
     assert allowed_s == pytest.approx(100 * talk.step_s * factor, rel=0.05)
     assert talk.wait_ms(2, 3) == 0, "others are read as always"
+
+
+def test_a_new_leader_does_not_pay_for_forgeries_that_waited_for_its_view() -> None:
+    limit = Throttle()
+    limit.stepped(1, Ready(events=[MessageRefused(3, "Prepare", "signature")], progress=1), 1, 0)
+    assert limit.wait_ms(1, 0) == 0
