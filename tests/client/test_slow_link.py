@@ -90,11 +90,15 @@ async def test_most_pages_of_a_list_come_from_one_member(tmp_path: Path) -> None
             assert len([one async for one in client.scan("k/", "k0")]) == 100
 
 
-async def test_many_watches_of_large_values_keep_their_connections(tmp_path: Path) -> None:
+async def test_many_watches_of_large_values_keep_their_connections(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dwcp_torture.links.CHUNKS_MAX", 4)  # or the proxy would hold the pages
+    monkeypatch.setattr("dwcp_replica.api.reply_routes.OUTLET_BYTES_MAX", 2 * 1024**2)
     async with behind_proxy(tmp_path) as (client, links), AsyncExitStack() as stack:
-        watches = [await stack.enter_async_context(client.watch("w", f"x{n}")) for n in range(60)]
+        watches = [await stack.enter_async_context(client.watch("w", f"x{n}")) for n in range(30)]
         sockets = [one._socket for one in driver_of(client)._connections]
-        links.rate_bps = 100 * 10**6
+        links.rate_bps = 20 * 10**6
         await client.put("w", VALUE)
         for watch in watches:
             await take(watch, 1)
@@ -114,7 +118,10 @@ async def test_edits_travel_once_to_and_from_each_member(tmp_path: Path) -> None
             await doc.synced(timeout_ms=60_000)
         driver_of(client).close_documents()
         async with carrying(client, links, 4 * 200 * 2200):
-            await client.doc("notes").synced(timeout_ms=60_000)
+            doc = client.doc("notes")
+            await doc.synced(timeout_ms=60_000)
+            typed(doc, "last")  # its receipts come after any repeated edits
+            await doc.synced(timeout_ms=60_000)
 
 
 async def test_small_edits_do_not_close_the_window_of_a_member(

@@ -20,7 +20,7 @@ from aiohttp import WSCloseCode, web
 
 from dwcp._net.frame_errors import FrameError, HelloError
 from dwcp._net.frame_socket import FrameSocket
-from dwcp.limits import Allowance
+from dwcp.limits import Allowance, Owner
 from dwcp.limits.transfer import SLOWEST_LINK_BYTES_PER_S
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.decoders import decoder_of
@@ -231,7 +231,7 @@ class ConnectHandler:
         self._host = host
         self._problems = problems
         self._metrics = metrics
-        self._backlogs: dict[bytes, set[FrameSocket]] = {}
+        self._backlogs: dict[Owner, set[FrameSocket]] = {}
         self.sockets = ClientSockets(host, metrics, CONNECTIONS_MAX, MAX_ENVELOPE_BYTES)
 
     async def get(self, request: web.Request) -> web.StreamResponse:
