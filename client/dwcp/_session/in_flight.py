@@ -67,8 +67,6 @@ class InFlight(Struct):
     broadcast: bool = False
     sent_first_to: int | None = None
     """The leader that got the envelope first, or None if it went to all members at once."""
-    ask_primary: bool = False
-    busy_count: int = 0
     was_busy: set[int] = field(default_factory=set)
     withdrawn: set[int] = field(default_factory=set)
 

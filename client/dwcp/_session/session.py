@@ -17,7 +17,7 @@ one session may be executed in any order: a caller that needs one operation afte
 the first.
 
 An envelope goes to the believed primary first; every replica answers the connection of the
-session. After a time-out it goes to all, which makes backups watch the primary. Some envelopes go
+session. After a time-out or a refusal it goes to all, so that backups watch the primary. Some go
 to all at once, so that backups also notice a slow primary (request_sampler.py). The believed
 primary is that of the (f+1)-th highest view seen: at least one honest replica has reached it.
 
@@ -73,7 +73,6 @@ from dwcp.limits import Backoff, Owner, transfer_ms
 from dwcp.wire.codes import ANSWER_DROPPED, SESSION_EVICTED
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
-    Busy,
     Envelope,
     Reply,
     envelope_signing_bytes,
@@ -94,9 +93,6 @@ from dwcp.wire.signing import Signer, Verifier
 
 OPEN_ATTEMPTS_MAX: Final = 3
 REOPEN: Final = Backoff(100, 1000)
-BUSY_RETRIES_MAX: Final = 3
-"""How often a busy primary is retried before the envelope goes to all members."""
-BUSY_MS_MIN: Final = 20
 BUSY_MS_MAX: Final = 2000
 
 _CARRY_VIEW: Final = (Reply, Committed, QueryReply)
@@ -314,12 +310,7 @@ class SessionCore:
             if now_ms < item.resend_at_ms:
                 continue
             item.collector.forget_busy()
-            if item.ask_primary and self.primary in self._connected:
-                item.ask_primary = False
-                item.resend_at_ms = now_ms + self._retry.wait_ms(item.retries)
-                self._send_to(item, (self.primary,))
-            else:
-                self._resend(item, now_ms)
+            self._resend(item, now_ms)
 
     def received(self, member: int, message: ReplicaMessage, now_ms: int) -> bool:
         """Take a message from the connection to `member`. False if it needs no `poll`."""
@@ -342,10 +333,10 @@ class SessionCore:
             self.refused[finding.refused] += 1
             return False
         self._report(finding.lies)
-        if item is not None and isinstance(message, Busy):
-            self._back_off(item, message, now_ms)
-            return True
         is_settled = item is not None and self._settle_if_decided(item, now_ms)
+        if item is not None and not is_settled and not isinstance(message, _CARRY_VIEW):
+            self._on_refusal(item, member, now_ms)
+            return True
         return is_settled or collector is None or bool(finding.lies)
 
     def poll(self, now_ms: int) -> Output:
@@ -500,6 +491,8 @@ class SessionCore:
             # answered as soon as the backups have it.
             is_small = item.size_bytes <= SAMPLE_BYTES_MAX
             is_comparable = not item.is_behind_bulk if is_small else item.retries == 1
+            # Real overload is no reason to distrust the leader, and to send everything to all.
+            is_comparable &= len(item.was_busy) <= self.checker.f
             if item.sent_first_to is None:
                 self._sampler.broadcast_answered(took_ms)
             elif item.sent_first_to == self.primary and is_comparable:
@@ -608,22 +601,14 @@ class SessionCore:
     def _finish(self, item: InFlight, outcome: TicketOutcome) -> None:
         self._out.outcomes.extend(ended(group, outcome) for group in item.groups)
 
-    def _back_off(self, item: InFlight, message: Busy, now_ms: int) -> None:
-        """Back off if f+1 members are busy, or the only one asked. f liars cannot cause a delay."""
+    def _on_refusal(self, item: InFlight, member: int, now_ms: int) -> None:
+        """Wait only if f+1 members are busy. If the leader alone refuses, ask the others once."""
         collector = item.collector
         item.was_busy |= collector.busy
         if (busy_ms := collector.busy_ms) is not None:
-            item.resend_at_ms = now_ms + _clamp(max(busy_ms, self._retry.wait_ms(item.retries)))
+            wait_ms = max(busy_ms, self._retry.wait_ms(item.retries))
+            item.resend_at_ms = now_ms + min(wait_ms, BUSY_MS_MAX)
             collector.forget_busy()
-        elif not item.broadcast and item.sent_to <= collector.busy:
-            item.busy_count += 1
-            if item.busy_count > BUSY_RETRIES_MAX:
-                collector.forget_busy()
-                self._resend(item, now_ms)
-            else:
-                item.ask_primary = True
-                item.resend_at_ms = now_ms + _clamp(message.retry_after_ms)
-
-
-def _clamp(busy_ms: int) -> int:
-    return max(BUSY_MS_MIN, min(busy_ms, BUSY_MS_MAX))
+        elif not item.broadcast and member in item.sent_to:
+            item.broadcast = True
+            self._send_to(item, sorted(self._connected - item.sent_to))

@@ -222,20 +222,36 @@ def test_an_unsent_envelope_goes_to_the_first_members_that_connect() -> None:
     assert [m for m, _ in world.poll()] == [0]
 
 
-def test_one_busy_primary_is_asked_again_a_few_times_then_all_are() -> None:
+@pytest.mark.parametrize("is_busy", [True, False])
+def test_if_only_the_leader_refuses_the_others_are_asked_at_once_and_once(is_busy: bool) -> None:
     world = opened()
-    world.submit(PUT)
+    ticket = world.submit(PUT)
     ((_, envelope),) = world.poll()
-    asked = []
-    for _ in range(4):
-        world.receive(0, world.members.busy(0, envelope, 50))
-        if sends := world.poll():
-            asked.append([m for m, _ in sends])
-            continue
-        assert world.core.deadline_ms() == world.now_ms + 50
-        world.now_ms += 50
+    before, asked = world.core.deadline_ms(), []
+    for member in (0, 0, 0):
+        if is_busy:
+            world.receive(member, world.members.busy(member, envelope, 2000))
+        else:
+            gone(world, member, envelope)
         asked.append([m for m, _ in world.poll()])
-    assert asked == [[0], [0], [0], [0, 1, 2, 3]]
+    assert asked == [[1, 2, 3], [], []]
+    assert world.core.deadline_ms() == before
+    answer(world, envelope, PutResponse(), members=(1, 2))
+    world.poll()
+    assert isinstance(world.outcomes[ticket], Answered)
+
+
+def test_a_busy_cluster_does_not_make_the_client_send_everything_to_all() -> None:
+    world = opened()
+    for _ in range(2):
+        world.submit(put(1))
+        ((_, envelope),) = world.poll()
+        for member in (0, 1):
+            world.receive(member, world.members.busy(member, envelope, 100))
+        world.now_ms += 900
+        answer(world, envelope, PutResponse(), members=(1, 2))
+        world.poll()
+        world.core._sampler._unsampled = 0  # so that the next request is no sample
 
 
 def test_f_liars_that_are_busy_delay_nothing() -> None:
