@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, settings
 
 from dwcp import system
 from dwcp_runtime.garbage_collection import collect_rarely
-from support.faults import FaultHandler, faults_in
+from support.faults import AccusationHandler, FaultHandler, accusations_in, faults_in
 from support.peers.build import ensure
 from support.sandbox.shell import SandboxError
 
@@ -75,16 +75,25 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 def no_hidden_faults(request: pytest.FixtureRequest) -> Iterator[None]:
     """Fail a test in which a replica failed, unless it is marked with `faults`.
 
-    A cluster tolerates one faulty member, so a test could otherwise pass despite crashes.
+    A cluster tolerates one faulty member, so a test could otherwise pass despite crashes. Also fail
+    a test in which a member was accused of lying, unless it is marked with `liars`.
     """
     directory = request.getfixturevalue("tmp_path") if "tmp_path" in request.fixturenames else None
-    handler = FaultHandler()
-    loggers = [logging.getLogger(name) for name in ("dwcp_replica", "aiohttp.server")]
-    for logger in loggers:
-        logger.addHandler(handler)
+    handler, accused = FaultHandler(), AccusationHandler()
+    handlers: list[tuple[str, logging.Handler]] = [
+        ("dwcp_replica", handler),
+        ("aiohttp.server", handler),
+        ("dwcp_replica", accused),
+        ("dwcp", accused),
+    ]
+    for name, one in handlers:
+        logging.getLogger(name).addHandler(one)
     yield
-    for logger in loggers:
-        logger.removeHandler(handler)
+    for name, one in handlers:
+        logging.getLogger(name).removeHandler(one)
+    if request.node.get_closest_marker("liars") is None:
+        said = accused.accusations + (list(accusations_in(directory)) if directory else [])
+        assert not said, "a member was accused, in a test without the marker `liars`"
     if request.node.get_closest_marker("faults") is None:
         faults = handler.faults + (list(faults_in(directory)) if directory else [])
         assert not faults, "a replica failed, and the test did not expect it:\n" + "\n".join(faults)

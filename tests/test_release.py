@@ -146,6 +146,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installed]:
 @pytest.mark.programs
 @pytest.mark.processes
 @pytest.mark.timeout(900)
+@pytest.mark.liars
 def test_the_wheel_runs_in_an_empty_environment(installed: Installed) -> None:
     folder, dwcp, port = installed
     run_in(folder, dwcp, "put", "colour", "blue")

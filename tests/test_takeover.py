@@ -18,6 +18,7 @@ from support.cli.takeover import attack
 @pytest.mark.e2e
 @pytest.mark.timeout(400)
 @pytest.mark.linux
+@pytest.mark.liars
 def test_one_site_cannot_take_over_the_cluster(tmp_path: Path) -> None:
     with local_sites(tmp_path) as sites:
         *honest, hostile = everyone = sites.found()

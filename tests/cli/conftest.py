@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from support.cli.local import MANIFEST, Local, local_cluster
-from support.faults import faults_in
+from support.faults import accusations_in, faults_in
 
 STRATEGY = "  documents: {strategies: [{document: plan, path: [title], strategy: Manual}]}\n"
 
@@ -26,6 +26,7 @@ def started(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Local]:
         local.start(folder / "applied.yaml")
         yield local
     assert not list(faults_in(folder)), "tests/conftest.py sees only what one test started"
+    assert not list(accusations_in(folder))
 
 
 @pytest.fixture

@@ -136,6 +136,7 @@ async def test_many_tasks_share_one_client_and_few_envelopes(
     [altered(results=results(PutResponse(KeyValue(b"x", 1, 1, 1)))), altered(revision=77)],
     ids=["results", "revision"],
 )
+@pytest.mark.liars
 async def test_a_liar_changes_nothing_and_is_named(
     loopback: Loopback, client: Client, lie: Callable[..., object], caplog: pytest.LogCaptureFixture
 ) -> None:

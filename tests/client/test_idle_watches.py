@@ -62,6 +62,7 @@ async def test_after_all_connections_were_lost_only_a_missed_event_cancels(
             assert [response.revision for response in await take(watch, 1)] == [5]
 
 
+@pytest.mark.liars
 async def test_a_liar_and_a_restarted_member_cancel_nothing(
     loopback: Loopback, client: Client
 ) -> None:

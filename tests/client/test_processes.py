@@ -97,6 +97,7 @@ async def test_a_killed_primary_loses_and_repeats_nothing(tmp_path: Path) -> Non
             )
 
 
+@pytest.mark.liars
 async def test_a_liar_is_outvoted_and_named(tmp_path: Path) -> None:
     async with process_cluster(tmp_path, liar=2) as (processes, directory):
         async with Client.from_directory(directory) as client:

@@ -81,6 +81,7 @@ def backwards(page: Page) -> Page:
 
 
 @pytest.mark.parametrize("lie", [forge, withhold, reorder, run_ahead, compacted, backwards])
+@pytest.mark.liars
 async def test_one_liar_changes_nothing_that_is_delivered(
     loopback: Loopback, client: Client, lie: Callable[[Page], Page]
 ) -> None:

@@ -230,6 +230,7 @@ def test_a_conflict_shows_all_values_until_one_is_chosen(
     assert '"Ann"' in cluster.dwcp("doc get", "launch")
 
 
+@pytest.mark.liars
 def test_the_browser_verifies_the_proof_against_a_liar(
     page: Page, tmp_path: Path, axe: Check, picture: Keep
 ) -> None:

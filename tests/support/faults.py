@@ -1,12 +1,17 @@
-"""Finds members that failed during a test, in the logs that they left and in this process."""
+"""Finds members that failed or were accused during a test, in log files and in this process."""
 
 from __future__ import annotations
 
 import json
 import logging
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from dwcp_torture.logs import ACCUSATIONS
+
+ACCUSATION = re.compile("|".join((*ACCUSATIONS, r"member \S+ lied: ")))
+"""What a member, or a client in any program, logs about a liar."""
 TEXT_MAX = 4000
 TRACEBACK_LINES_MAX = 40
 
@@ -25,6 +30,25 @@ class FaultHandler(logging.Handler):
         if record.exc_info and not isinstance(record.exc_info[1], ConnectionError):
             text = logging.Formatter().formatException(record.exc_info)
             self.faults.append(f"{record.getMessage()}: {text[-TEXT_MAX:]}")
+
+
+class AccusationHandler(logging.Handler):
+    """Collects what the members and clients in this process say about liars."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.WARNING)
+        self.accusations: list[str] = []
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if ACCUSATION.search(message := record.getMessage()):
+            self.accusations.append(f"{message} {getattr(record, 'member', '')}")
+
+
+def accusations_in(directory: Path) -> Iterator[str]:
+    """What the processes with logs below this directory say about liars."""
+    for log in sorted(directory.rglob("*.log")):
+        for line in filter(ACCUSATION.search, log.read_text(errors="replace").splitlines()):
+            yield f"{log.name}: {line[:TEXT_MAX]}"
 
 
 def faults_in(directory: Path) -> Iterator[str]:

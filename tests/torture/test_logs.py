@@ -69,3 +69,11 @@ def test_a_damaged_log_is_reported_unless_we_damaged_it(tmp_path: Path) -> None:
     for name in ("m-0", "m-1"):
         (tmp_path / "logs" / f"{name}.log").write_text(f"{line}\n")
     assert logs.unplanned() == [line]
+
+
+@pytest.mark.liars
+@pytest.mark.parametrize("event", ["byzantine-evidence", "state-source-lied"])
+def test_an_accusation_is_reported_unless_the_member_lies(tmp_path: Path, event: str) -> None:
+    right, wrong = (record("warning", event, member=name) for name in ("m-1", "m-2"))
+    add(Layout(tmp_path).log("m-0"), right, wrong)
+    assert Logs(Layout(tmp_path)).unplanned({"m-1"}) == [wrong]

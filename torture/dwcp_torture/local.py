@@ -151,7 +151,7 @@ class LocalCluster:
 
     async def unplanned(self) -> list[str]:
         """The members' crashes since the last call."""
-        return self._logs.unplanned()
+        return self._logs.unplanned(self.liars)
 
     @property
     def _clocks(self) -> WallClocks:

@@ -1,4 +1,4 @@
-"""Finds unexpected exits of members in the logs of a local cluster."""
+"""Finds unexpected exits of members, and wrong accusations, in the logs of a local cluster."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import errno
 import json
 import re
 from collections import Counter
+from collections.abc import Container
 from contextlib import suppress
 from pathlib import Path
 from signal import SIGKILL, SIGTERM
@@ -17,6 +18,8 @@ STOPPED: Final = re.compile(r"^\S+ (\S+) stopped \((?:exit code (\d+)|signal (\d
 """The supervisor's log message for a member's exit, after the timestamp."""
 INJECTED_ERRORS: Final = (f"[Errno {errno.EFBIG}]", "ConnectionResetError")
 """Errors that we cause: a file that cannot grow, and a connection that was cut."""
+ACCUSATIONS: Final = ("byzantine-evidence", "state-source-lied")
+"""The events with which a member says that another one has lied."""
 
 
 class Logs:
@@ -42,8 +45,8 @@ class Logs:
         """Note that this member is about to be killed on purpose."""
         self._kills[name] += 1
 
-    def unplanned(self) -> list[str]:
-        """Unplanned exits of members, and unhandled errors, since the last call."""
+    def unplanned(self, liars: Container[str] = ()) -> list[str]:
+        """Unplanned exits, unhandled errors and wrong accusations since the last call."""
         problems = []
         for line in self._added(self._layout.supervisor_log):
             ended = STOPPED.match(line)
@@ -52,7 +55,7 @@ class Logs:
         for path in sorted((self._layout.root / "logs").glob("*.log")):
             if path.stem not in self._excused:
                 expected = "log-damaged" if path.stem in self._damaged else ""
-                problems += (line for line in self._added(path) if _is_fault(line, expected))
+                problems += (line for line in self._added(path) if _is_fault(line, expected, liars))
         return problems
 
     def _is_planned(self, ended: re.Match[str]) -> bool:
@@ -84,8 +87,8 @@ def _after(path: Path, offset: int) -> bytes:
     return b""
 
 
-def _is_fault(line: str, expected_event: str) -> bool:
-    """True for a critical message, and for an error that no code expected.
+def _is_fault(line: str, expected_event: str, liars: Container[str]) -> bool:
+    """True for a critical message, an accusation of an honest member, or an error nobody expected.
 
     A background task that fails is started again and logs its exception.
     """
@@ -95,6 +98,8 @@ def _is_fault(line: str, expected_event: str) -> bool:
         return False
     if not isinstance(event, dict) or event.get("event") == expected_event:
         return False
+    if event.get("event") in ACCUSATIONS:
+        return event.get("member", "") not in liars
     if event.get("level") == "critical":
         return True
     return "exception" in event and not any(error in line for error in INJECTED_ERRORS)

@@ -528,7 +528,9 @@ class RunningReplica:
             case EvidenceFound(member, kind, _):
                 metrics.evidence.labels(kind).inc()
                 self.supervisor.guard("proofs", self._keep_proof)(event)
-                self._report("byzantine-evidence", member=self._name(member), kind=kind)
+                self._report(
+                    "byzantine-evidence", logging.WARNING, member=self._name(member), kind=kind
+                )
             case MessageRefused(sender, kind, reason):
                 metrics.messages_refused.labels(kind, reason).inc()
                 extra = {"from": self._name(sender), "kind": kind, "reason": reason}
@@ -602,12 +604,17 @@ class RunningReplica:
                 self._report("state-transferred", checkpoint=index, bytes=received_bytes)
             case SourceLied(member, index):
                 metrics.state_lies.labels(self._name(member)).inc()
-                self._report("state-source-lied", member=self._name(member), checkpoint=index)
+                self._report(
+                    "state-source-lied",
+                    logging.WARNING,
+                    member=self._name(member),
+                    checkpoint=index,
+                )
 
-    def _report(self, event: str, **fields: object) -> None:
+    def _report(self, event: str, level: int = logging.INFO, /, **fields: object) -> None:
         status = self.engine.status
         extra = {"epoch": status.epoch, "index": status.final, **fields}
-        _log.info(event, extra=extra)
+        _log.log(level, event, extra=extra)
 
     def _peer_number(self, member: int) -> int | None:
         """The number of a peer's connection, from its number in the record."""

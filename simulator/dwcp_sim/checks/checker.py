@@ -42,6 +42,7 @@ from dwcp_replica.consensus.effects import (
     MessageRefused,
     Record,
     Retired,
+    SourceLied,
     StateDiverged,
     TransferDone,
     Unmuted,
@@ -53,6 +54,7 @@ from dwcp_replica.consensus.epochs.past_epochs import RECORDS_MAX
 from dwcp_replica.consensus.log.limits import ACCEPTED_INTERVALS, IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp_replica.consensus.log.request_pool import PENDING_PER_MEMBER_MAX
 from dwcp_replica.consensus.state.peers import MEMBER_REQUEST_EVERY_MS
+from dwcp_replica.net.throttle import FORGERY_REASONS
 from dwcp_replica.store.kv.watch_events import read_page
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_sim.checks.agreed_time import too_fast
@@ -376,14 +378,10 @@ class Checker:
             return
         self.events.append((host.me, event))
         self._check_membership_event(host, event)
+        self._check_accusation(host, event)
         match event:
             case MessageRefused(_, _, reason):
                 self.refused[reason] += 1
-            case EvidenceFound(member, _, proof):
-                record = self._records[proof.first.epoch]
-                who = self._host_by_key.get(record.members[member].identity)
-                if who not in self._liars:
-                    self._fail(host, f"integrity: convicted the honest member {who}")
             case StateDiverged(index):
                 self._fail(host, f"state: differs from the stable checkpoint {index}")
             case TransferDone():
@@ -401,6 +399,18 @@ class Checker:
                 ledgers = {m: one.of(epoch) for m, one in self._promises.items()}
                 asked = {m for m, o in ledgers.items() if view in o.changes or view in o.votes}
                 self._check_quorum(host, asked, f"view {view}", epoch)
+
+    def _check_accusation(self, host: Host, event: Event) -> None:
+        match event:
+            case EvidenceFound(member, _, proof):
+                record = self._records[proof.first.epoch]
+                who = self._host_by_key.get(record.members[member].identity)
+                if who not in self._liars:
+                    self._fail(host, f"integrity: convicted the honest member {who}")
+            case SourceLied(member) if not self._liars:
+                self._fail(host, f"integrity: called the state of the honest {member} false")
+            case MessageRefused(member, kind, why) if why in FORGERY_REASONS and not self._liars:
+                self._fail(host, f"integrity: took a {kind} of the honest {member} for a forgery")
 
     def _check_membership_event(self, host: Host, event: Event) -> None:
         """Check whether a mute member may sign again, and whether removed members may stop."""

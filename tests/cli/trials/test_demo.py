@@ -52,6 +52,7 @@ def run_demo(
 
 @pytest.mark.slow  # CI runs `make demo` itself
 @pytest.mark.parametrize("program", [MAIN, SLOW_TO_RECONNECT], ids=["plain", "slow client"])
+@pytest.mark.liars
 def test_the_demo_passes_its_checks_and_leaves_nothing_behind(tmp_path: Path, program: str) -> None:
     began = time.monotonic()
     done = run_demo(tmp_path, program=program)

@@ -19,6 +19,7 @@ COMMAND = [sys.executable, "-c", "from dwcp_cli import main; main()", "torture"]
 
 
 @pytest.mark.slow
+@pytest.mark.liars
 def test_a_short_run_passes_and_leaves_nothing_behind(tmp_path: Path) -> None:
     done = subprocess.run(
         [*COMMAND, "--minutes", "0.5", "--seed", "19", "--output", "json"],
@@ -39,6 +40,7 @@ def test_a_short_run_passes_and_leaves_nothing_behind(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.liars
 def test_ctrl_c_stops_everything(tmp_path: Path) -> None:
     data = tmp_path / "data"
     process = subprocess.Popen(

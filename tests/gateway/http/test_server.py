@@ -144,6 +144,7 @@ async def test_health_and_metrics_reflect_the_connected_replicas(
     assert late[2].startswith("etcdserver: request timed out")
 
 
+@pytest.mark.liars
 async def test_requests_of_many_users_share_envelopes_and_a_liar_is_outvoted(
     caller: Caller,
 ) -> None:

@@ -15,6 +15,7 @@ from support.sandbox.cluster import Sandbox
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(300)]
 
 
+@pytest.mark.liars
 def test_a_leader_that_lies_is_replaced_by_another_member(
     make: Make, sandbox: Sandbox, image: str
 ) -> None:

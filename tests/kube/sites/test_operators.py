@@ -88,6 +88,7 @@ def test_all_sites_drain_at_once(
 
 
 @pytest.mark.faults
+@pytest.mark.liars
 def test_one_namespace_cannot_take_over_the_cluster(
     sites: list[KubeSite], sandbox: Sandbox, tmp_path: Path, tell: Callable[[str], None]
 ) -> None:

@@ -194,6 +194,7 @@ async def test_without_lies_there_is_no_evidence(shared_cluster: Tasks) -> None:
     assert (code, body) == (200, b"[]")
 
 
+@pytest.mark.liars
 async def test_evidence_of_an_equivocation_is_served_and_saved(tmp_path: Path) -> None:
     """The first primary signs two entries for one index. Anyone who sees both can prove it."""
     async with Tasks(tmp_path, liars={0: "equivocate"}) as cluster:

@@ -94,6 +94,7 @@ async def test_a_query_has_the_same_size_limit_as_a_read_through_the_log(tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.liars
 async def test_fast_reads_return_the_right_values_despite_one_liar(tmp_path: Path) -> None:
     async with Tasks(tmp_path, liars={2: "wrong-replies"}) as cluster:
         genesis = await cluster.operator.bootstrap(cluster.places, FAST)

@@ -41,6 +41,7 @@ def answer_first(liars: list[Any], genesis: EpochRecord) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.liars
 async def test_no_client_believes_two_liars_among_seven(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster, AsyncExitStack() as clients:
         raw = await cluster.bootstrap(PATIENT)

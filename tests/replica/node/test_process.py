@@ -339,6 +339,7 @@ def test_the_replica_refuses_to_run_without_assertions(cluster: Processes) -> No
 
 
 @pytest.mark.slow
+@pytest.mark.liars
 async def test_one_liar_changes_no_answer(cluster: Processes) -> None:
     async with Http() as http:
         liar = cluster.places[3]

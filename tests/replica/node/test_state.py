@@ -118,6 +118,7 @@ async def test_a_member_that_was_away_fetches_the_state(
 
 
 @pytest.mark.slow
+@pytest.mark.liars
 async def test_a_lost_state_is_fetched_while_a_source_lies(tmp_path: Path) -> None:
     async with Tasks(tmp_path, liars={0: "lying-state"}, log_bytes=LOG_BYTES) as cluster:
         client = await cluster.bootstrap()

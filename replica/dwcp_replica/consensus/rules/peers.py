@@ -141,7 +141,10 @@ def on_forward(core: Core, sender: int, message: Forward) -> None:
     pool = core.pool
     for place, envelope in enumerate(message.envelopes[:FORWARD_MAX]):
         is_overdue = place < message.overdue
-        if not pool.knows(envelope.digest()):
+        # An honest sender can know a client that this replica does not: it may be an epoch ahead.
+        if envelope.client not in pool.signers:
+            core.out.refuse(sender, message, "client")
+        elif not pool.knows(envelope.digest()):
             # The rate comes before the signature, so a flood of a member's own requests costs no
             # checks.
             if envelope.client in pool.members and not _has_turn(core, sender, envelope):
@@ -161,8 +164,8 @@ def on_forward(core: Core, sender: int, message: Forward) -> None:
 
 
 def is_valid_envelope(core: Core, envelope: Envelope) -> bool:
-    """True if a known client signed the envelope and its size is allowed."""
-    if envelope.client not in core.pool.signers or len(envelope.body) > MAX_ENVELOPE_BYTES:
+    """True if its client signed the envelope and its size is allowed."""
+    if len(envelope.body) > MAX_ENVELOPE_BYTES:
         return False
     signed = envelope_signing_bytes(core.membership.scope.genesis, envelope.body)
     return core.membership.verifier.verify(envelope.client, signed, envelope.sig)

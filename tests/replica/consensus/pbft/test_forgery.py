@@ -163,6 +163,12 @@ def test_a_forwarded_forgery_is_refused() -> None:
     assert refusals(talk, 0, 1, Forward((forged,))) == ["client-signature"]
 
 
+def test_a_forwarded_request_of_a_client_that_is_not_known_yet_is_no_forgery() -> None:
+    talk = Conversation()
+    unknown = msgspec.structs.replace(talk.envelope("a", "1"), client=bytes(32))
+    assert refusals(talk, 0, 1, Forward((unknown,))) == ["client"]
+
+
 def test_two_proposals_for_one_index_convict_the_primary() -> None:
     talk = Conversation()
     first, second = proposal(talk, talk.signers[0]), proposal(talk, talk.signers[0])
