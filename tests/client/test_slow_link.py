@@ -58,9 +58,9 @@ async def carrying(
 
 
 async def test_large_writes_go_only_to_the_leader_and_a_small_one_overtakes(tmp_path: Path) -> None:
-    async with behind_proxy(tmp_path) as (client, links), carrying(client, links, 2 * len(VALUE)):
+    async with behind_proxy(tmp_path) as (client, links), carrying(client, links, 6 * len(VALUE)):
         lease = await client.lease_grant(60)
-        puts = asyncio.gather(client.put("a", VALUE), client.put("b", VALUE))
+        puts = asyncio.gather(*(client.put(key, VALUE, timeout_ms=60_000) for key in "abcdef"))
         await until(lambda: links.carried_bytes > 10_000, what="the first put is under way")
         await client.lease_keep_alive(lease.id)
         assert links.carried_bytes < len(VALUE)
@@ -96,10 +96,11 @@ async def test_many_watches_of_large_values_keep_their_connections(
     monkeypatch.setattr("dwcp_torture.links.CHUNKS_MAX", 4)  # or the proxy would hold the pages
     monkeypatch.setattr("dwcp_replica.api.reply_routes.OUTLET_BYTES_MAX", 2 * 1024**2)
     async with behind_proxy(tmp_path) as (client, links), AsyncExitStack() as stack:
-        watches = [await stack.enter_async_context(client.watch("w", f"x{n}")) for n in range(30)]
         sockets = [one._socket for one in driver_of(client)._connections]
+        await asyncio.gather(*(client.put(f"w{n}", VALUE) for n in range(30)))
         links.rate_bps = 20 * 10**6
-        await client.put("w", VALUE)
+        wanted = (client.watch(f"w{n}", start_revision=1) for n in range(30))
+        watches = await asyncio.gather(*map(stack.enter_async_context, wanted))
         for watch in watches:
             await take(watch, 1)
         assert sockets == [one._socket for one in driver_of(client)._connections]
