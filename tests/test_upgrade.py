@@ -25,8 +25,8 @@ from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
 
-PREVIOUS = "affb33679cd1623eb450982b53b3978758e02bdc"
-"""The first commit with a cluster version."""
+PREVIOUS = "HEAD"
+"""The last release. Until there is one, today's code stands in, with a lower cluster version."""
 OLDER_FORMAT = "a8bde43f48d2f1bb0b3a1d4ab760a6461d3e5493"
 FOLDERS = ("cli", "client", "console", "gateway", "operator", "replica", "runtime", "torture")
 WRITER = """
@@ -68,7 +68,13 @@ def cluster(tmp_path: Path) -> Iterator[Local]:
 
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return checked_out(PREVIOUS, tmp_path_factory.mktemp("previous"))
+    folder = tmp_path_factory.mktemp("previous")
+    python_path = checked_out(PREVIOUS, folder)
+    if PREVIOUS == "HEAD":
+        records, line = folder / "client/dwcp/wire/records.py", "CLUSTER_VERSION: Final = {}"
+        now, before = line.format(CLUSTER_VERSION), line.format(CLUSTER_VERSION - 1)
+        records.write_text(records.read_text().replace(now, before))
+    return python_path
 
 
 @contextmanager
@@ -149,7 +155,7 @@ def test_a_rolling_upgrade_loses_nothing(
         cluster.ok("restart")
         old.ok("restart")
         assert runs_previous(cluster, previous) == [True] * 6, "the update can be rolled back"
-        assert cluster_versions(cluster) == {1}
+        assert cluster_versions(cluster) == {CLUSTER_VERSION - 1}
         cluster.ok("restart")
         cluster.wait(
             "the version rises", lambda: cluster_versions(cluster) == {CLUSTER_VERSION}, 180
