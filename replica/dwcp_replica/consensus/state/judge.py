@@ -29,21 +29,21 @@ from dwcp.limits import Owner, transfer_ms
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.records import EpochRecord
+from dwcp_replica.consensus.budget import SMALL_BYTES
 from dwcp_replica.consensus.effects import Executed, Timing
 from dwcp_replica.consensus.log.limits import BATCH_ENVELOPES_MAX, IN_FLIGHT_MAX
 from dwcp_replica.consensus.log.shares import shares_of
 
 FACTOR: Final = 2
 """A request may take this multiple of the estimate."""
-SLACK_MS: Final = 3.0
+SLACK_MS: Final = 2.0
+"""Even the bytes of a tiny request earn about another millisecond."""
 ROUND_TRIPS: Final = {"pbft": 2, "raft": 3}
 """From a backup's forwarding until it executes the request (consensus/modes/predict.py)."""
 ENTRIES_AHEAD_MAX: Final = 3 * IN_FLIGHT_MAX
 """The work for this many new entries excuses a wait."""
 FULL_REQUESTS: Final = BATCH_ENVELOPES_MAX // 4
 """A batch with this many requests of other owners than the leader's counts as full."""
-SMALL_BYTES_MAX: Final = 16 * 1024
-"""Larger requests are not timed: the slowest link would excuse most of a timeout."""
 DEBT_MS_MIN: Final = 4000
 SLOW_REQUESTS_MIN: Final = 2.5
 """It takes more slow requests than this to reach the limit: any member can stall once."""
@@ -71,7 +71,7 @@ class _Wait:
             # What a fast link has saved excuses no later delay.
             self.work_ms = min(work_ms, timing.now_ms - self.since_ms)
         # A large entry may have had no room for the request.
-        self.entries_left -= size_bytes <= SMALL_BYTES_MAX
+        self.entries_left -= size_bytes <= SMALL_BYTES
         self.own_ms, self.rounds = timing.own_ms, min(2, self.rounds + 1)
 
 
@@ -109,7 +109,8 @@ class Judge:
     def start(self, envelope: Envelope, timing: Timing, backlog: int) -> bool:
         """Time a request, behind `backlog` entries. Returns True if its timing begins now."""
         owner, digest = shares_of(self._record).owner(envelope.client), envelope.digest()
-        fits = len(envelope.body) <= SMALL_BYTES_MAX and len(self.waits) < BATCH_ENVELOPES_MAX
+        # A large request is only offered to the leader, and perhaps not at once.
+        fits = len(envelope.body) <= SMALL_BYTES and len(self.waits) < BATCH_ENVELOPES_MAX
         if not fits or self._leader in (None, owner) or digest in self.waits:
             return False
         self.waits[digest] = _Wait(owner, timing.now_ms, timing.own_ms, backlog + ENTRIES_AHEAD_MAX)
