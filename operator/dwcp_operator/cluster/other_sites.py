@@ -12,7 +12,6 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from dwcp._net.ask import as_answered
 from dwcp._net.member_client import MemberError, ask_all, contained
 from dwcp._net.resolve import resolve
 from dwcp.identity import Ed25519Verifier
@@ -131,23 +130,17 @@ async def _connect(address: str) -> None:
 
 async def _first_notice(site: Site, probes: Iterable[Probe]) -> Heard:
     async def ask(probe: Probe) -> Heard:
+        if not (signed := await probe.notice()):
+            return Heard(problem="has a member, but its operator or `dwcp up` does not run")
         try:
-            if not (signed := await probe.notice()):
-                return Heard(problem="has a member, but its operator or `dwcp up` does not run")
             notice = read_notice(signed, site.key, Ed25519Verifier())
-        except MemberError:
-            return Heard()
         except msgspec.DecodeError:
             return Heard(problem="has left a notice that this version of DWCP cannot read")
         if notice is None:
             return Heard(problem="has another key than in the policy: ask for its line again")
         return Heard(notice, probe.url)
 
-    problems = []
-    async with as_answered(map(ask, probes)) as answers:
-        for answer in answers:
-            if (heard := await answer).notice is not None:
-                return heard
-            problems.append(heard.problem)
-    silent = f"does not answer at {site.address}"
-    return Heard(problem=max(filter(None, problems), default=silent))
+    answers, _ = await ask_all(probes, ask, lambda got: any(one.notice for one in got.values()))
+    problems = (one.problem for one in answers.values() if one.problem)
+    unheard = Heard(problem=max(problems, default=f"does not answer at {site.address}"))
+    return next((one for one in answers.values() if one.notice), unheard)

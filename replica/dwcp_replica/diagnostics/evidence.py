@@ -11,7 +11,7 @@ import base64
 import json
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -24,7 +24,7 @@ from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
 from dwcp.wire.epoch_chain import RecordChain, read_records, records_file, signer_name
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.members.peer import Evidence
-from dwcp.wire.records import SignedGenesis, decode_genesis, scope_of
+from dwcp.wire.records import EpochRecord, Member, SignedGenesis, decode_genesis, scope_of
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.evidence import kind_of, proven_liar
 
@@ -36,6 +36,25 @@ Proof = dict[str, Any]
 """A verified proof, as `dwcp evidence -o json` prints it."""
 
 _decode_proof = canonical_decoder_of(Evidence)
+
+
+class Conviction(NamedTuple):
+    """A verified proof, the record of its epoch, and the member that it convicts."""
+
+    proof: Evidence
+    record: EpochRecord
+    liar: Member
+
+
+class _Claim(msgspec.Struct):
+    member: str
+    proof: bytes
+    record: bytes = b""
+
+
+class _Exported(msgspec.Struct):
+    proofs: list[_Claim]
+    records: bytes = b""
 
 
 class EvidenceError(Exception):
@@ -67,12 +86,19 @@ async def fetch_proofs(chain: RecordChain) -> list[Proof]:
     """Ask the members for proofs, and return one valid proof for each liar. Extends `chain`."""
     async with open_session() as http:
         await follow_chain(chain, partial(clients_of, http))
+    convictions = await ask_convictions(chain, PATIENCE_S)
+    return [_described(chain, one) for one in convictions]
+
+
+async def ask_convictions(chain: RecordChain, patience_s: float) -> list[Conviction]:
+    """One for each key that has lied. Members that answer after a quorum get `patience_s`."""
+    async with open_session() as http:
         clients, enough = clients_of(http, chain.current.members), partial(is_quorum, chain.current)
-        published, _ = await ask_all(clients, MemberClient.evidence, enough, PATIENCE_S)
-    shown = msgspec.to_builtins([one for name in sorted(published) for one in published[name]])
+        published, _ = await ask_all(clients, MemberClient.evidence, enough, patience_s)
+    shown = sorted({(one.proof, one.record) for some in published.values() for one in some})
     # A liar can accuse an honest member, so no member's word counts: only the signatures do.
-    proofs = [_verify_proof(chain, one["proof"], one["record"]) for one in shown]
-    return list({proof["signer"]: proof for proof in proofs if proof is not None}.values())
+    by_key = {one.liar.identity: one for pair in shown if (one := _verified(chain, *pair))}
+    return sorted(by_key.values(), key=lambda one: one.liar.name)
 
 
 def export_proofs(chain: RecordChain, proofs: list[Proof], file: Path) -> None:
@@ -85,20 +111,18 @@ def export_proofs(chain: RecordChain, proofs: list[Proof], file: Path) -> None:
 def verify_file(chain: RecordChain, file: Path) -> list[Proof]:
     """Verify an exported file, and add its epoch records to `chain`. Raises EvidenceError."""
     try:
-        tree = json_decoder_of(Any)(file.read_bytes())
-        claims = [(one["member"], (one["proof"], one.get("record"))) for one in tree["proofs"]]
-        encoded = base64.b64decode(tree["records"], validate=True) if "records" in tree else None
-        records = () if encoded is None else read_records(encoded)
-    except (ValueError, KeyError, TypeError, msgspec.DecodeError):
+        exported: _Exported = json_decoder_of(_Exported)(file.read_bytes())
+        records = read_records(exported.records) if exported.records else ()
+    except msgspec.DecodeError:
         raise EvidenceError(f"{file} is not a file that `dwcp evidence --export` wrote") from None
     _extend(chain, records, file)
     proofs = []
-    for member, claim in claims:
-        proof = _verify_proof(chain, *claim)
+    for claim in exported.proofs:
+        member, conviction = claim.member, _verified(chain, claim.proof, claim.record)
         # The name in the file is not signed. It could pin a liar's proof on an honest member.
-        if proof is None or proof["member"] != member:
+        if conviction is None or conviction.liar.name != member:
             raise EvidenceError(f"a proof in {file} does not convict {member}: do not act on it")
-        proofs.append(proof)
+        proofs.append(_described(chain, conviction))
     if not proofs:
         raise EvidenceError(f"{file} holds no proof")
     return proofs
@@ -109,27 +133,29 @@ def _extend(chain: RecordChain, records: tuple[CertifiedRecord, ...], source: Pa
         raise EvidenceError(f"the epoch records in {source} are not valid: {fault}")
 
 
-def _verify_proof(chain: RecordChain, encoded: object, shown: object) -> Proof | None:
-    """Verify an encoded proof with its record, and describe it. None if it proves nothing."""
+def _verified(chain: RecordChain, encoded: bytes, shown: bytes) -> Conviction | None:
+    """Verify an encoded proof with its record. None if it proves nothing."""
     try:
-        proof: Evidence = _decode_proof(base64.b64decode(str(encoded), validate=True))
-        record = chain.record_for_proof(proof.first.epoch, base64.b64decode(str(shown or "")))
-    except (ValueError, msgspec.DecodeError):
+        proof: Evidence = _decode_proof(encoded)
+    except msgspec.DecodeError:
         return None
-    if record is None:
+    if (record := chain.record_for_proof(proof.first.epoch, shown)) is None:
         return None
     # Use the keys of the proof's own epoch: member numbers and keys change between epochs.
     membership = Membership(record, scope_of(chain.genesis, record), Ed25519Verifier())
     number = proven_liar(membership, proof)
-    if number is None:
-        return None
+    return None if number is None else Conviction(proof, record, record.members[number])
+
+
+def _described(chain: RecordChain, conviction: Conviction) -> Proof:
+    proof, record, liar = conviction
     return {
-        "member": record.members[number].name,
-        "signer": signer_name(record.members[number], chain.current),
+        "member": liar.name,
+        "signer": signer_name(liar, chain.current),
         "kind": kind_of(proof),
         "epoch": record.epoch,
         "term": proof.first.term,
         "index": proof.first.index,
-        "proof": str(encoded),
+        "proof": base64.b64encode(msgspec.msgpack.encode(proof)).decode(),
         "record": base64.b64encode(msgspec.msgpack.encode(record)).decode(),
     }
