@@ -31,7 +31,7 @@ class Proof(Struct, frozen=True, rename="camel"):
 
 async def proofs(cluster: Epochs) -> list[Proof]:
     """One valid proof for each convicted member."""
-    # Imported late: most gateways never see a proof, and need not load the engine.
+    # Imported late: few gateways are asked for proofs, and the others need not load the engine.
     from dwcp_replica.diagnostics.evidence import ask_convictions
 
     genesis, newest = cluster.genesis, cluster.record

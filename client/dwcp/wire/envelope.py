@@ -154,7 +154,6 @@ _Refusal = TypeVar("_Refusal", Busy, Rejected)
 _decode_batch: Callable[[bytes], Batch] = canonical_decoder_of(Batch)
 _decode_batch_cached = lru_cache(maxsize=8)(_decode_batch)
 _decode_body: Callable[[bytes], EnvelopeBody] = canonical_decoder_of(EnvelopeBody)
-_decode_results: Callable[[bytes], tuple[Result, ...]] = decoder_of(tuple[Result, ...])
 
 
 def envelope_scope(genesis: bytes) -> Scope:
@@ -228,9 +227,8 @@ def decode_batch(body: bytes) -> Batch:
     return _decode_batch_cached(body)
 
 
-def decode_results(results: bytes) -> tuple[Result, ...]:
-    """Decode the results of a reply. Raises msgspec.DecodeError, which names the invalid field."""
-    return _decode_results(results)
+decode_results: Callable[[bytes], tuple[Result, ...]] = decoder_of(tuple[Result, ...])
+"""Decode the results of a reply. Raises msgspec.DecodeError, which names the invalid field."""
 
 
 def batch_digest(body: bytes) -> bytes:

@@ -81,9 +81,6 @@ class Page(Struct, frozen=True, array_like=True, tag="page"):
     sig: Signature
 
 
-_decode_events: Callable[[bytes], tuple[WatchEvent, ...]] = decoder_of(tuple[WatchEvent, ...])
-
-
 def watched(key: bytes, range_end: bytes) -> tuple[bytes, bytes] | None:
     """The interval that etcd would watch, or None if it is empty.
 
@@ -109,9 +106,8 @@ def page_signing_bytes(scope: Scope, page: Page) -> bytes:
     return scope.signing_bytes("page", payload)
 
 
-def decode_events(events: bytes) -> tuple[WatchEvent, ...]:
-    """Decode a page's events. Raises msgspec.DecodeError, which names the invalid field."""
-    return _decode_events(events)
+decode_events: Callable[[bytes], tuple[WatchEvent, ...]] = decoder_of(tuple[WatchEvent, ...])
+"""Decode a page's events. Raises msgspec.DecodeError, which names the invalid field."""
 
 
 def encode_events(events: tuple[WatchEvent, ...]) -> bytes:

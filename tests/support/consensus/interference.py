@@ -22,7 +22,7 @@ from dwcp.wire.epochs import (
     SlotVote,
     SwitchProof,
 )
-from dwcp.wire.members.admin_orders import clients_order, settings_order
+from dwcp.wire.members.admin_orders import settings_order
 from dwcp.wire.members.peer import (
     Bodies,
     Certificate,
@@ -58,6 +58,7 @@ from support.consensus.messages import equivocation, signed_again
 from support.consensus.partly_valid import check_partly_valid, is_partly_valid
 from support.consensus.sites import HONEST, SitesConversation
 from support.replica.mutations import Tally, mutated
+from support.replica.orders import clients_order
 
 KINDS = {kind.__name__ for kind in get_args(PeerMessage)}
 RUNS_MAX = 20_000

@@ -150,9 +150,6 @@ PeerFrame = Frame | GossipMessage
 
 _TOKEN: Final = re.compile(r"DWCP ([0-9a-f]{64}) ([0-9]{1,16}) ([0-9a-f]{128})")
 _encoder = msgspec.msgpack.Encoder()
-_decode_frame: Callable[[bytes], PeerFrame] = canonical_decoder_of(PeerFrame)
-_decode_client: Callable[[bytes], ClientGossip] = decoder_of(ClientGossip)
-_decode_replica: Callable[[bytes], ReplicaGossip] = decoder_of(ReplicaGossip)
 
 
 def part_of(document: str) -> int:
@@ -165,19 +162,16 @@ def encode_gossip(message: GossipMessage | ClientGossip | ReplicaGossip) -> byte
     return _encoder.encode(message)
 
 
-def decode_frame(frame: bytes) -> PeerFrame:
-    """Decode a member's frame. Raises msgspec.DecodeError, which names the invalid field."""
-    return _decode_frame(frame)
+decode_frame: Callable[[bytes], PeerFrame] = canonical_decoder_of(PeerFrame)
+"""Decode a member's frame. Raises msgspec.DecodeError, which names the invalid field."""
 
 
-def decode_client_gossip(frame: bytes) -> ClientGossip:
-    """Decode a client's frame. Raises msgspec.DecodeError, which names the invalid field."""
-    return _decode_client(frame)
+decode_client_gossip: Callable[[bytes], ClientGossip] = decoder_of(ClientGossip)
+"""Decode a client's frame. Raises msgspec.DecodeError, which names the invalid field."""
 
 
-def decode_replica_gossip(frame: bytes) -> ReplicaGossip:
-    """Decode a replica's frame. Raises msgspec.DecodeError, which names the invalid field."""
-    return _decode_replica(frame)
+decode_replica_gossip: Callable[[bytes], ReplicaGossip] = decoder_of(ReplicaGossip)
+"""Decode a replica's frame. Raises msgspec.DecodeError, which names the invalid field."""
 
 
 class ReadToken(Struct, frozen=True, array_like=True):

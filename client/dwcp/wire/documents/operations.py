@@ -240,12 +240,6 @@ class SyncMessage(Struct, frozen=True, array_like=True, tag="sync"):
     operations: Annotated[tuple[Operation, ...], Meta(max_length=4096)] = ()
 
 
-_decode_header: Callable[[bytes], OperationHeader] = decoder_of(OperationHeader)
-_decode_body: Callable[[bytes], OperationBody] = canonical_decoder_of(OperationBody)
-_decode_operation: Callable[[bytes], Operation] = canonical_decoder_of(Operation)
-_decode_message: Callable[[bytes], SyncMessage] = decoder_of(SyncMessage)
-
-
 def operation_signing_bytes(genesis: bytes, body: bytes) -> bytes:
     """The bytes that an author signs.
 
@@ -261,30 +255,26 @@ def receipt_signing_bytes(scope: Scope, receipt: Receipt) -> bytes:
     return scope.signing_bytes("document-receipt", payload)
 
 
-def decode_operation_header(body: bytes) -> OperationHeader:
-    """Decode a body's header. Raises msgspec.DecodeError, which names the invalid field.
+decode_operation_header: Callable[[bytes], OperationHeader] = decoder_of(OperationHeader)
+"""Decode a body's header. Raises msgspec.DecodeError, which names the invalid field.
 
-    The edits are skipped unchecked, so this does not say that the operation is valid.
-    """
-    return _decode_header(body)
-
-
-def decode_operation_body(body: bytes) -> OperationBody:
-    """Decode the signed body. Raises msgspec.DecodeError, which names the invalid field.
-
-    Some bytes take minutes. Use dwcp.crdt.meter.decode_metered for a body that was not validated.
-    """
-    return _decode_body(body)
+The edits are skipped unchecked, so this does not say that the operation is valid.
+"""
 
 
-def decode_operation(data: bytes) -> Operation:
-    """Decode one operation. Raises msgspec.DecodeError, which names the invalid field."""
-    return _decode_operation(data)
+decode_operation_body: Callable[[bytes], OperationBody] = canonical_decoder_of(OperationBody)
+"""Decode the signed body. Raises msgspec.DecodeError, which names the invalid field.
+
+Some bytes take minutes. Use dwcp.crdt.meter.decode_metered for a body that was not validated.
+"""
 
 
-def decode_sync_message(data: bytes) -> SyncMessage:
-    """Decode a sync message. Raises msgspec.DecodeError, which names the invalid field."""
-    return _decode_message(data)
+decode_operation: Callable[[bytes], Operation] = canonical_decoder_of(Operation)
+"""Decode one operation. Raises msgspec.DecodeError, which names the invalid field."""
+
+
+decode_sync_message: Callable[[bytes], SyncMessage] = decoder_of(SyncMessage)
+"""Decode a sync message. Raises msgspec.DecodeError, which names the invalid field."""
 
 
 def encode_document(item: Operation | OperationBody | SyncMessage | Receipt) -> bytes:

@@ -34,22 +34,6 @@ def order(chain: RecordChain, members: Sequence[Member], admin: Signer) -> Admin
     return _signed(chain, unsigned, admin)
 
 
-def clients_order(
-    chain: RecordChain, clients: Mapping[str, bytes], admin: Signer, request_timeout_ms: int = 0
-) -> ClientsOrder:
-    """Sign an order that sets the clients (keys by name), and the timeout unless it is 0."""
-    record = chain.current
-    unsigned = ClientsOrder(
-        record.epoch,
-        record.protocol,
-        record.members,
-        bytes(64),
-        clients=tuple(ClientIdentity(name, key) for name, key in clients.items()),
-        request_timeout_ms=request_timeout_ms,
-    )
-    return _signed(chain, unsigned, admin)
-
-
 def settings_order(
     chain: RecordChain,
     clients: Mapping[str, bytes],

@@ -471,7 +471,6 @@ PeerMessage = (
 )
 
 _encoder = msgspec.msgpack.Encoder()
-_decode_message: Callable[[bytes], PeerMessage] = canonical_decoder_of(PeerMessage)
 
 
 def encode_message(message: PeerMessage) -> bytes:
@@ -479,6 +478,5 @@ def encode_message(message: PeerMessage) -> bytes:
     return _encoder.encode(message)
 
 
-def decode_message(frame: bytes) -> PeerMessage:
-    """Decode a frame. Raises msgspec.DecodeError, which names the invalid field."""
-    return _decode_message(frame)
+decode_message: Callable[[bytes], PeerMessage] = canonical_decoder_of(PeerMessage)
+"""Decode a frame. Raises msgspec.DecodeError, which names the invalid field."""

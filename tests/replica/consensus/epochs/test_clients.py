@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.members.admin_orders import clients_order, settings_order
+from dwcp.wire.members.admin_orders import settings_order
 from dwcp.wire.members.peer import Forward
 from dwcp.wire.records import ModePolicy, Protocol
 from dwcp.wire.signing import digest
@@ -16,6 +16,7 @@ from dwcp_replica.consensus.effects import Order, Submit
 from dwcp_replica.consensus.rules.triggers import switch_fault
 from dwcp_sim.world.crypto import HashSigner
 from support.consensus.conversation import Conversation
+from support.replica.orders import clients_order
 
 
 def key(name: str) -> HashSigner:

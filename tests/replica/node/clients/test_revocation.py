@@ -11,11 +11,11 @@ import pytest
 from dwcp import Client, errors
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import Rejected
-from dwcp.wire.members.admin_orders import clients_order
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.records import EpochRecord
 from support.replica.harness import Http, Place, RawClient, Tasks
 from support.replica.membership import reach
+from support.replica.orders import clients_order
 
 DEADLINE_MS = 10_000
 
