@@ -23,6 +23,7 @@ from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.store import failures
+from tools import limits_page
 from tools.python_reference import client_page
 
 FOLDER: Final = Path(__file__).resolve().parent.parent / "docs" / "reference"
@@ -140,7 +141,7 @@ def errors_page() -> Iterator[str]:
     yield "## Refused operations"
     yield (
         "An operation that fails with one of these messages has changed nothing. See also the\n"
-        "store's [limits](../concepts/store.md), and [etcd's API](etcd-api.md) for the gateway."
+        "[limits](limits.md), and [etcd's API](etcd-api.md) for the gateway."
     )
     known = [value for value in vars(failures).values() if isinstance(value, Failure)]
     rows = ((f"`{f.message}`", f"{f.code} {Code(f.code).name}", ADVICE[f]) for f in known)
@@ -151,7 +152,7 @@ def errors_page() -> Iterator[str]:
     yield (
         "An argument of the wrong type raises `TypeError`, and nothing is sent. An edit of a\n"
         "document raises `dwcp.crdt.BadEdit` if it is invalid or\n"
-        "[too large](documents.md#limits), and `dwcp.crdt.BadValue` if a value is not JSON.\n"
+        "[too large](limits.md), and `dwcp.crdt.BadValue` if a value is not JSON.\n"
         "The [Python reference](python.md) lists the errors of each method."
     )
     yield "## Exit codes"
@@ -160,6 +161,13 @@ def errors_page() -> Iterator[str]:
         "Other [commands](cli.md) and [replicas](replica.md) have their own."
     )
     yield _table(("code", "meaning"), re.findall(r"(\d+):? ([^;.]+)", EXIT_HELP))
+
+
+def limits() -> Iterator[str]:
+    """Yield the paragraphs of the page with the limits that users can meet."""
+    yield from limits_page.introduction()
+    rows = ((*row[:-1], f"`{row.name}`" if row.name else "") for row in limits_page.ROWS)
+    yield _table(limits_page.HEAD, rows)
 
 
 def _exceptions() -> Iterator[tuple[str, ...]]:
@@ -181,6 +189,7 @@ PAGES: Final[dict[str, Callable[[], Iterator[str]]]] = {
     "python.md": client_page,
     "metrics.md": metrics_page,
     "errors.md": errors_page,
+    "limits.md": limits,
 }
 
 

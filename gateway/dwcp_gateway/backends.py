@@ -96,9 +96,10 @@ class Backends:
         return base.limited_to(rights)
 
     def count_refusals(self, refusals: Refusals) -> None:
-        """Count the calls that the clients' queues refuse."""
+        """Count the calls and watches that the backends refuse."""
         for backend in {self.own, *self._by_client.values()}:
             backend.driver.on_busy = partial(refusals.count, "gateway-queue")
+            backend.watch_quota.on_refusal = partial(refusals.count, "watches")
 
     def set_address(self, address: str, *, dialed: bool = False) -> None:
         """See `Backend.set_address`."""

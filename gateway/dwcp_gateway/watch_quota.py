@@ -10,6 +10,8 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
+from dwcp.limits import Owner
+
 QUOTA_BYTES: Final = 192 * 1024 * 1024
 WATCH_BYTES: Final = 6 * 1024
 """About the memory of a watch and its task, without its keys."""
@@ -22,17 +24,20 @@ class WatchQuota:
     """The watches of each caller, the oldest first."""
 
     def __init__(self) -> None:
-        self._watches: dict[str, dict[Evict, int]] = {}
-        self._held_bytes: Counter[str] = Counter()
+        self._watches: dict[Owner, dict[Evict, int]] = {}
+        self._held_bytes: Counter[Owner] = Counter()
         self._total_bytes = 0
+        self.on_refusal: Callable[[Owner], None] = lambda _owner: None
 
-    def add(self, caller: str, evict: Evict, key_bytes: int) -> bool:
+    def add(self, caller: Owner, evict: Evict, key_bytes: int) -> bool:
         """Count a new watch, and end others to make room. False if the caller is at its share."""
         size_bytes, held = WATCH_BYTES + 2 * key_bytes, self._held_bytes
         while self._total_bytes + size_bytes > QUOTA_BYTES:
             largest = max(held, key=held.__getitem__, default=caller)
             if held[largest] <= held[caller] + size_bytes:
+                self.on_refusal(caller)
                 return False
+            self.on_refusal(largest)
             newest = next(reversed(self._watches[largest]))
             self.remove(largest, newest)
             newest()
@@ -41,7 +46,7 @@ class WatchQuota:
         self._total_bytes += size_bytes
         return True
 
-    def remove(self, caller: str, evict: Evict) -> None:
+    def remove(self, caller: Owner, evict: Evict) -> None:
         """Stop counting a watch, if it still counts."""
         if size_bytes := self._watches.get(caller, {}).pop(evict, 0):
             self._held_bytes[caller] -= size_bytes

@@ -9,6 +9,7 @@ import grpc
 import pytest
 
 from dwcp_gateway import watch_quota
+from dwcp_gateway.backends import Backends
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import watches
 from dwcp_gateway.watch_quota import WATCH_BYTES
@@ -32,6 +33,7 @@ async def test_the_watch_quota_covers_all_streams_of_a_caller() -> None:
         running(accounts=True) as gateway,
         grpc.aio.insecure_channel(gateway.address) as channel,
     ):
+        Backends(gateway.backend).count_refusals(gateway.metrics.refusals)
         first, second = WatchStream(channel), WatchStream(channel)
         await first.create(bytes(3 * WATCH_BYTES), watch_id=9)
         assert ended(await first.next()) == 9, "long keys count"
@@ -43,6 +45,8 @@ async def test_the_watch_quota_covers_all_streams_of_a_caller() -> None:
         await second.create(b"again", watch_id=7)
         await gateway.client.put(b"again", b"")
         assert (await second.next()).events, "a cancelled watch has made room"
+        labels = {"limit": "watches", "owner": "other"}
+        assert gateway.metrics.registry.get_sample_value("dwcp_refusals_total", labels) == 2
 
 
 @pytest.mark.usefixtures("room_for_four")

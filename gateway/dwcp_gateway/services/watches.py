@@ -20,6 +20,7 @@ from typing import Any, Final, Literal
 from dwcp import errors
 from dwcp._watches.subscription import Subscription
 from dwcp._watches.watch_core import size_bytes_of
+from dwcp.limits import Owner
 from dwcp.results import WatchResponse
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import StatusRequest, StatusResponse
@@ -122,7 +123,8 @@ class _Stream:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._caller = backend.rights.user() or backend.rights.caller.address
+        user, address = backend.rights.user(), backend.rights.caller.address
+        self._caller = Owner("user", user) if user else Owner("address", address)
         self._evicted: list[int] = []
         """Watches that the quota has ended, and whose cancellation has not been sent yet."""
         self._responses: asyncio.Queue[_Queued] = asyncio.Queue(RESPONSES_WAITING_MAX)

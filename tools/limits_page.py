@@ -1,0 +1,393 @@
+"""The reference page with the limits that users can meet. All values come from the code."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from dwcp._session import operation_queue
+from dwcp._watches import broadcast, watch_core
+from dwcp.crdt import coverage, merge3, meter, objects
+from dwcp.crdt.replication import receipts
+from dwcp.documents import resolvers
+from dwcp.limits import Limit, transfer
+from dwcp.wire import accounts, operations
+from dwcp.wire.documents import gossip, strategies
+from dwcp.wire.documents import operations as edits
+from dwcp.wire.members import volume
+from dwcp_console import documents as console_documents
+from dwcp_gateway import backend, json_mapping, watch_quota
+from dwcp_gateway.auth import rights, tokens
+from dwcp_gateway.grpc import http2, http2_headers
+from dwcp_gateway.services import messages
+from dwcp_operator.kube import platform
+from dwcp_operator.kube.console import site
+from dwcp_replica.api import connect, connection_limit, documents, reply_routes
+from dwcp_replica.consensus.log import request_pool, shares
+from dwcp_replica.documents import quotas
+from dwcp_replica.node.clients import pending_pulls, read_queue
+from dwcp_replica.store import StoreLimits, admission_rules, sessions
+from dwcp_replica.store.kv import access
+from dwcp_runtime import listener, refusals
+
+
+class Row(NamedTuple):
+    """One limit. `name` is its label in the metric, if its refusals are counted."""
+
+    what: str
+    value: str
+    who: str
+    sees: str
+    advice: str
+    name: Limit | None = None
+
+
+def _size(size_bytes: int) -> str:
+    power = (size_bytes.bit_length() - 1) // 10
+    return f"{size_bytes / 1024**power:.4g} {('bytes', 'KiB', 'MiB', 'GiB')[power]}"
+
+
+_STORE: Final = StoreLimits()
+_CLIENT: Final = operation_queue.Limits()
+_SHARE: Final = f"One owner gets at most 1/{shares.SHARES_MIN}"
+_RETRIES: Final = "The client retries. A timeout says `busy`"
+_LESS_LOAD: Final = "Reduce the load, or give the members [more CPU](sizing.md)"
+
+HEAD: Final = ("limit", "value", "who meets it", "what they see", "what to do", "in the metric")
+ROWS: Final = (
+    Row(
+        "request",
+        f"{_size(_STORE.envelope_bytes)}, and {_size(backend.REQUEST_BYTES_MAX)} on the wire to a "
+        "gateway",
+        "writers of large values",
+        "`TooLarge`, or etcd's errors",
+        "Split the value",
+        "too-large",
+    ),
+    Row(
+        "key",
+        _size(operations.MAX_KEY_BYTES),
+        "programs that use long paths as keys",
+        "Code 3",
+        "Hash a part of the key",
+    ),
+    Row(
+        "operations in a transaction",
+        f"{operations.MAX_TXN_OPERATIONS}, including nested ones",
+        "bulk imports",
+        "`too many operations in txn request`",
+        "Split the transaction",
+    ),
+    Row(
+        "one operation",
+        f"{_STORE.keys.operation_budget:,} [units of work](../concepts/store.md#limits), and an "
+        f"answer of {_size(_STORE.answer_bytes)}",
+        "large reads, and deletes with `prev_kv`",
+        "Code 8. A gateway reads a range in pages by itself",
+        "Use `scan` or a limit, or leave out `prev_kv`",
+        "too-large",
+    ),
+    Row(
+        "database",
+        f"the [quota](../concepts/store.md#size), at most {_size(volume.QUOTA_BYTES_MAX)}. "
+        "With sites, each prefix has one",
+        "writers, as the data grows",
+        "`database space exceeded`, or `would exceed its quota`",
+        "Delete keys, or raise the quota",
+        "store-quota",
+    ),
+    Row(
+        "a member's disk",
+        "its volume",
+        "writers, if other files fill the volume",
+        _RETRIES,
+        "[Free some space](../how-to/alerts.md#dwcpdiskfull)",
+        "disk-full",
+    ),
+    Row(
+        "leases",
+        f"{_STORE.keys.leases:,}, with a reserve for each client. "
+        "Sites get [equal shares](growth.md#replicated-data)",
+        "programs with a lease for each key",
+        "Code 8 for new leases",
+        "Share a lease among keys. Those of killed programs expire",
+        "leases",
+    ),
+    Row(
+        "idle sessions",
+        f"{_STORE.sessions.per_client:,} for each client",
+        "many programs with one key",
+        "The next write first opens a new session",
+        "Nothing",
+    ),
+    Row(
+        f"sessions used within {_STORE.sessions.protected_ms // 1000} s",
+        f"as many as fit [their budget](../concepts/store.md#size), at {sessions.SESSION_BYTES} "
+        "bytes each",
+        "services that create a client for each request",
+        "`too many sessions`, until older ones are idle",
+        "Keep one client open, or raise the quota",
+        "sessions",
+    ),
+    Row(
+        "stored answers",
+        f"{_size(_STORE.sessions.reply_bytes)} for each session",
+        "writers with large results, if a connection breaks",
+        "`Indeterminate`",
+        "Read before you repeat the write",
+    ),
+    Row(
+        "rights",
+        f"{operations.MAX_GRANTS:,} for each client, {_size(access.ENTRIES_BYTES_MAX)} for all. "
+        f"{_size(accounts.ACCOUNTS_BYTES_MAX)} of users and roles",
+        "administrators who grant single keys",
+        "The change is refused",
+        "Grant prefixes",
+        "too-large",
+    ),
+    Row(
+        "calls that wait in a client or gateway",
+        f"{_CLIENT.waiting_operations_max:,} and {_size(_CLIENT.waiting_bytes_max)}, and "
+        f"{operation_queue.WAIT_MS_MAX} ms "
+        "under [overload](../design/limits.md#overload)",
+        "callers who send more than the cluster can execute",
+        "`Busy`, or `too many requests`. The call was not executed",
+        f"Retry after a pause. {_LESS_LOAD}",
+        "gateway-queue",
+    ),
+    Row(
+        "requests that wait in a member",
+        f"{request_pool.PENDING_PER_CLIENT_MAX - admission_rules.SPARE_PLACES:,} and "
+        f"{_size(request_pool.PENDING_BYTES_PER_CLIENT_MAX)} for each owner, "
+        f"{request_pool.PENDING_MAX:,} and {_size(request_pool.PENDING_BYTES_MAX)} for all",
+        "hundreds of writers at once, and any writer while a member fetches the state",
+        _RETRIES,
+        _LESS_LOAD,
+        "write-queue",
+    ),
+    Row(
+        "reads that wait in a member",
+        f"{read_queue.WAIT_S_MAX:g} s, {read_queue.QUERIES_MAX} reads and "
+        f"{_size(read_queue.BYTES_MAX)}. {_SHARE} of the room",
+        "hundreds of readers at once",
+        "Slower reads",
+        _LESS_LOAD,
+        "read-queue",
+    ),
+    Row(
+        "watches at a member",
+        f"{pending_pulls.PULLS_MAX:,}. {_SHARE}. A client tries to merge its watches into "
+        f"{broadcast.STREAMS_MAX}. Each {_size(pending_pulls.SLOT_BYTES)} of keys counts as "
+        "another",
+        "hundreds of programs with many watches each",
+        "The watch ends with `too many watches`. A mirror polls instead",
+        "Watch a common prefix, or use a gateway",
+        "watches",
+    ),
+    Row(
+        "events of one revision",
+        _size(watch_core.REVISION_BYTES_MAX),
+        "watchers of a huge delete with `prev_kv`",
+        "That watch ends with code 8",
+        "Read the keys again, and watch from there",
+    ),
+    Row(
+        "connections to a member",
+        f"{connect.CONNECTIONS_MAX:,}, and {documents.CONNECTIONS_MAX:,} for documents. "
+        f"1/{connection_limit.RESERVED_PART} is reserved for clients with fewer than "
+        f"{connection_limit.FEW_CONNECTIONS}. A site gets at most "
+        f"{connection_limit.SITE_CONNECTIONS_MAX}",
+        "large fleets, and programs that never close their clients",
+        "A timeout says `too many connections`. The client connects once there is room",
+        "Close clients, or use a gateway",
+        "too-many-connections",
+    ),
+    Row(
+        "speed of a connection",
+        f"at least {transfer.SLOWEST_LINK_BYTES_PER_S // 1000} kB/s",
+        "large values and backups on a very slow link",
+        "Timeouts",
+        "Transfer less at once",
+    ),
+    Row(
+        "unread answers at a member",
+        f"{_size(reply_routes.OUTLET_BYTES_MAX)} for each connection, "
+        f"{_size(connect.SITE_UNSENT_BYTES_MAX)} for each site",
+        "several large reads at once over a slow link",
+        "The client connects again, and repeats its requests",
+        "Read less at once",
+        "slow-reader",
+    ),
+    Row(
+        "unfinished requests of a site",
+        _size(connection_limit.SITE_UNREAD_BYTES_MAX),
+        "dozens of large writes at once",
+        "The client connects again, and repeats its requests",
+        "Write less at once",
+        "too-much-memory",
+    ),
+    Row(
+        "connections [without a key](replica.md#callers-without-a-key)",
+        f"{listener.STRANGERS.connections:,} for each port, fewer if open files are limited. They "
+        f"share {listener.STRANGERS.share:.0%} of a core",
+        "thousands of programs that start at once",
+        "They wait. The address with the most connections loses its oldest",
+        "Spread the starts",
+        "too-many-connections",
+    ),
+    Row(
+        "connections to a gateway",
+        f"{listener.TRUSTED.connections:,}, fewer if open files are limited",
+        "large fleets",
+        "The address with the most connections loses its oldest",
+        "Add gateways",
+        "too-many-connections",
+    ),
+    Row(
+        "unfinished requests and unread answers at a port",
+        f"{_size(listener.TRUSTED.held_bytes)}, and {_size(listener.STRANGERS.held_bytes)} "
+        f"without a key. An answer counts as at most {_size(listener.ANSWER_BYTES_MAX)}",
+        "many large lists at once",
+        "The address that holds the most loses its largest connection",
+        "List in pages, or add gateways",
+        "too-much-memory",
+    ),
+    Row(
+        "open calls on one gRPC connection",
+        f"{http2.STREAMS_MAX:,} and {_size(http2.REQUESTS_BYTES_MAX)}",
+        "proxies, and bulk imports",
+        "Further calls are reset",
+        "Open more connections",
+    ),
+    Row(
+        "parts of a request to a gateway",
+        f"{json_mapping.ITEMS_MAX:,} items of JSON, {messages.ITEMS_MAX:,} items of a `Txn`, "
+        f"{http2_headers.FIELDS_MAX} headers with {_size(http2.HEADERS_BYTES_MAX)}. "
+        f"{_size(backend.SMALL_REQUEST_BYTES_MAX)} for a login or health check",
+        "generated requests",
+        "The request is refused",
+        "Make it smaller",
+    ),
+    Row(
+        "watches at a gateway",
+        f"{_size(watch_quota.QUOTA_BYTES)}, at {_size(watch_quota.WATCH_BYTES)} each, "
+        "plus their keys",
+        "programs with a watch for each key",
+        "The user or address with the most loses its newest: `too many watches`",
+        "Watch a prefix, or add gateways",
+        "watches",
+    ),
+    Row(
+        "logins that wait at a gateway",
+        f"{tokens.WAITING_MAX} for each of {tokens.ADDRESSES_MAX} addresses",
+        "hundreds of programs that start at once",
+        "`too many requests`",
+        "Retry, or use client certificates",
+        "logins",
+    ),
+    Row(
+        "leases that a gateway's user can list",
+        f"{rights.LISTED_LEASES_MAX:,} in the cluster",
+        "users other than root",
+        "`only root can list more`",
+        "List them as root",
+    ),
+    Row(
+        "one edit of a document",
+        f"{_size(edits.MAX_OPERATION_BYTES)}, {edits.MAX_DEPTH} levels, and "
+        f"{meter.OPERATION_STEPS_MAX:,} [steps](documents.md#limits)",
+        "imports in one `with doc.edit()` block",
+        "`BadEdit` or `BadValue`",
+        "Split the edit",
+    ),
+    Row(
+        "unconfirmed edits",
+        f"{receipts.OUTBOX_MAX:,} for each document",
+        "programs that are offline for long",
+        "Further edits raise an error",
+        "Connect to the members",
+    ),
+    Row(
+        "all documents",
+        "their [share of the quota](../concepts/documents.md#limit-what-is-stored), at most "
+        f"{_size(quotas.SHARE_BYTES_MAX)}, and `clientEditsMib` for each client",
+        "editors, as documents grow",
+        "Edits stay local. `safe` times out, and says why",
+        "Remove content, or raise the quota",
+        "documents-full",
+    ),
+    Row(
+        "messages about documents that wait in a member",
+        "a [share for each client](replica.md#memory-limits)",
+        "many editors that come online at once",
+        "The client connects again, and repeats its edits",
+        "Nothing",
+        "documents-busy",
+    ),
+    Row(
+        "open documents",
+        f"{gossip.OPENED_MAX:,} for each `Client`",
+        "programs that visit every document",
+        "`doc` raises `Refused`",
+        "Continue with a new `Client`",
+    ),
+    Row(
+        "runs of programs that edit one document with one key",
+        f"{coverage.SESSIONS_MAX:,} while an edit is held up",
+        "a program that is offline for long",
+        "Its edit is [dropped](../design/documents.md#known-limitations)",
+        "Give it a key of its own",
+    ),
+    Row(
+        "resolving a conflict",
+        f"CEL: {_size(strategies.EXPRESSION_MAX)} and {resolvers.STEPS_MAX:,} "
+        f"[steps](documents.md#limits). `ThreeWayMerge`: {merge3.MERGE_STEPS_MAX:,} steps, and a "
+        f"common base for {objects.BASE_VALUES_MAX:,} values",
+        "conflicts between large values",
+        "The last write shows, and the conflict counts as failed",
+        "Use smaller values",
+    ),
+    Row(
+        "documents in windows of the console",
+        f"{console_documents.OPEN_MAX // 2} to {console_documents.OPEN_MAX}",
+        "large teams",
+        "`too many documents are open`",
+        "Close some windows",
+    ),
+    Row(
+        "sign-ins to the operator's console",
+        f"{site.SESSIONS_PER_USER_MAX} for each user",
+        "teams that share an account",
+        "The oldest is signed out",
+        "Sign in again",
+    ),
+    Row(
+        "epoch records in a client's Secret",
+        f"{platform.EPOCHS_BYTES_MAX:,} bytes",
+        "clusters after very many changes of members, keys or clients",
+        "The condition Degraded says so",
+        "Restore a backup into a new cluster",
+    ),
+)
+
+
+def introduction() -> Iterator[str]:
+    """Yield the paragraphs above the table."""
+    yield "# Limits"
+    yield (
+        "These are the limits that you can meet in normal use. Each member, and each worker\n"
+        "of a gateway, has its own queues and connections. The limits of a manifest are listed\n"
+        "with [its fields](dwcpcluster.md). See also [what grows](growth.md)."
+    )
+    yield (
+        "Members and gateways count refusals in `dwcp_refusals_total{limit,owner}`. The last\n"
+        "column has the label `limit`. The *owner* is a client, a site or a gateway's user, as in\n"
+        f"`client/web`. It is `other` if it is unknown, and after {refusals.OWNERS_MAX} different\n"
+        "owners. What the Python client refuses by itself is not counted."
+    )
+    yield (
+        f"If the members keep refusing one owner for {refusals.LASTING_S:g} s, `dwcp status`, the\n"
+        "resource and the console show `At a limit`, and the [condition](conditions.md)\n"
+        "LimitReached names the limit and the owner. The status does not cover gateways, but the\n"
+        "[alert](../how-to/alerts.md#dwcplimitreached) does. Both ignore `too-large`."
+    )
