@@ -116,6 +116,7 @@ def test_one_volume_gives_the_same_first_state_each_time_it_is_read(
 
 
 @pytest.mark.slow
+@pytest.mark.liars
 async def test_a_leader_with_a_nested_entry_stops_neither_writes_nor_recovery(
     tmp_path: Path,
 ) -> None:
