@@ -453,7 +453,7 @@ class Tick(Struct, frozen=True):
     arriving: frozenset[int] = frozenset()
     """The peers whose large messages are arriving, at least at the slowest supported rate."""
     leaving: frozenset[int] = frozenset()
-    """The peers that have not yet confirmed all large messages to them (net/channel.py)."""
+    """The peers that have not yet confirmed all large messages to them (limits/channel.py)."""
 
 
 class Received(Struct, frozen=True):

@@ -16,12 +16,12 @@ from aiohttp import WSCloseCode, web
 
 from dwcp._net.frame_errors import FrameError
 from dwcp._net.frame_socket import CLOSE_S_MAX, FrameSocket
+from dwcp.limits.channel import PART_BYTES, Assembler
 from dwcp.wire.documents.gossip import GossipMessage, PeerFrame, decode_frame
 from dwcp.wire.hello import NONCE_BYTES
 from dwcp.wire.members.links import LinkMessage
 from dwcp.wire.members.peer import MAX_FRAME_BYTES
 from dwcp.wire.signing import Verifier
-from dwcp_replica.net.channel import PART_BYTES, Assembler
 from dwcp_replica.net.counters import PeerCounters
 from dwcp_replica.net.hello import HEARTBEAT_S, HELLO_TIMEOUT_S, PEER_PATH, check
 from dwcp_replica.net.roster import Roster

@@ -22,7 +22,7 @@ from dwcp.wire.envelope import (
     reply_signing_bytes,
     signed_refusal,
 )
-from dwcp.wire.members.peer import Entry, PeerMessage, decode_message, encode_message
+from dwcp.wire.members.peer import Entry, PeerMessage, decode_message, encode_message, is_proposal
 from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.members.volume import VOLUME_BYTES_MIN
 from dwcp.wire.query import (
@@ -66,7 +66,6 @@ from dwcp_replica.consensus.epochs.keyring import ErasedKey
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.restore import OwnState
-from dwcp_replica.net.channel import is_proposal
 from dwcp_replica.net.throttle import Throttle
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.checkpoint_store import CheckpointStore

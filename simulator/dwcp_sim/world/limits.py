@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from types import ModuleType
 from typing import Final
 
+from dwcp.limits import channel
 from dwcp_replica import consensus
-from dwcp_replica.net import channel
 from dwcp_replica.store.kv import mvcc, pending_deletes
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from dwcp.limits.channel import PART, PART_BYTES, QUEUE_MS_MAX, Assembler, Channel
 from dwcp.wire.members.peer import MAX_FRAME_BYTES
 from dwcp.wire.records import Protocol
-from dwcp_replica.net.channel import PART, PART_BYTES, QUEUE_MS_MAX, Assembler, Channel
 from support.replica.slow_links import measure
 
 LARGE = b"large" * 100_000

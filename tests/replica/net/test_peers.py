@@ -15,12 +15,12 @@ import pytest
 from dwcp._net.frame_socket import client_context
 from dwcp._net.http import open_session
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.limits.channel import PART, PART_BYTES
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp.wire.hello import Challenge, Hello
 from dwcp.wire.members.links import Ping
 from dwcp.wire.members.peer import MAX_FRAME_BYTES, Bodies, Status, encode_message
 from dwcp_replica.net import dialer as dialing
-from dwcp_replica.net.channel import PART, PART_BYTES
 from dwcp_replica.net.hello import (
     PEER_PATH,
     check,
@@ -260,7 +260,7 @@ async def test_the_newer_connection_of_a_member_replaces_the_older(pair: Pair) -
 async def test_the_oldest_frames_for_a_peer_that_does_not_read_are_dropped(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dwcp_replica.net.channel.QUEUE_FRAMES_MAX", 8)
+    monkeypatch.setattr("dwcp.limits.channel.QUEUE_FRAMES_MAX", 8)
     async with pair.listener() as listener, Dialing(pair.client) as dialer:
         await until(lambda: dialer.dialer.connected(0), what="connected")
         listener.gate.clear()

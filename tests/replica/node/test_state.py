@@ -97,7 +97,7 @@ async def test_a_member_that_was_away_fetches_the_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # If its peers still have every message in their queues, it may catch up without a transfer.
-    monkeypatch.setattr("dwcp_replica.net.channel.QUEUE_FRAMES_MAX", 16)
+    monkeypatch.setattr("dwcp.limits.channel.QUEUE_FRAMES_MAX", 16)
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
         away, others = cluster.places[3], cluster.places[:3]

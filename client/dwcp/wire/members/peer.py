@@ -480,3 +480,10 @@ def encode_message(message: PeerMessage) -> bytes:
 
 decode_message: Callable[[bytes], PeerMessage] = canonical_decoder_of(PeerMessage)
 """Decode a frame. Raises msgspec.DecodeError, which names the invalid field."""
+
+
+def is_proposal(message: PeerMessage) -> bool:
+    """True if a message extends the log. If it overtook another, the receiver would see a gap."""
+    if type(message) is Append:
+        return not message.beat  # the leader knows that a numbered heartbeat can be early
+    return type(message) in (PrePrepare, NewView)

@@ -14,8 +14,8 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from dwcp.limits import transfer_ms
-from dwcp.wire.members.peer import MAX_FRAME_BYTES, Append, NewView, PeerMessage, PrePrepare
+from dwcp.limits.transfer import transfer_ms
+from dwcp.wire.decoders import MAX_FRAME_BYTES
 
 PART_BYTES: Final = 32 * 1024
 QUEUE_FRAMES_MAX: Final = 4096
@@ -27,13 +27,6 @@ BUFFERED_MS: Final = 100
 
 PART, LAST_PART, LAST_OF_QUEUE = _MARKS = b"\0", b"\1", b"\2"
 """The first byte of a part. No message begins with one of these."""
-
-
-def is_proposal(message: PeerMessage) -> bool:
-    """True if a message extends the log. If it overtook another, the receiver would see a gap."""
-    if type(message) is Append:
-        return not message.beat  # the leader knows that a numbered heartbeat can be early
-    return type(message) in (PrePrepare, NewView)
 
 
 class Channel:
