@@ -129,12 +129,12 @@ REFUSALS: Final = (
         request=_hides_an_access,
     ),
     Refusal(
-        "comparisons and operations in a `Txn`, including nested ones | 20,000",
+        "limits the items of a `Txn` in total",
         "KV.Txn",
         "3 etcdserver: too many operations",
         request=lambda request: sum(1 for _ in parts(request)) > 20_000,
     ),
-    Refusal("16 KiB for `Authenticate`", "Auth.Authenticate", "8 .*larger than max"),
+    Refusal("only small requests for `Authenticate`", "Auth.Authenticate", "8 .*larger than max"),
     Refusal("Users and roles take at most 1 MiB", "Auth", "8 users and roles|3 .*is too large"),
     Refusal(
         "The limit of 1.5 MiB applies to DWCP's own encoding",

@@ -122,8 +122,8 @@ def prometheus_rule(subject: Subject) -> Object:
                     "rules": [
                         *_alerts(subject),
                         *_store_alerts(subject),
-                        _clock_alert(subject),
                         _limit_alert(subject),
+                        _clock_alert(subject),
                         _documents_alert(subject),
                         _internal_alert(subject),
                         _backup_alert(subject),
