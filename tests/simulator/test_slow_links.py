@@ -66,7 +66,7 @@ class Cluster:
         request = Envelope(signer.public_key, body, sig)
         self.run.checker.submitted.add(request.digest())
         for host in hosts:
-            host.feed(Submit(request))
+            host.feed(Submit(request, host._timing()))
 
     def put(self, hosts: Sequence[Host], count: int, size: int = MB) -> None:
         for _ in range(count):
@@ -218,3 +218,30 @@ def test_a_leader_that_trickles_gains_a_bounded_time(cluster: Cluster) -> None:
     led_ms = cluster.until(lambda: all(host.core.view > 1 for host in backups))
     assert TRANSFER_MS_MAX < led_ms < TRANSFER_MS_MAX + 2 * TIMEOUT_MS
     cluster.until_executed(backups)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("beside", ["burst", "log", "state", "new member"])
+def test_the_leader_stays_although_small_requests_wait_behind_megabytes(
+    cluster: Cluster, beside: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    *first, last = cluster.hosts
+    if beside == "state":
+        monkeypatch.setattr("dwcp_replica.consensus.rules.collection.KEPT_BYTES_MAX", 0)
+    if beside != "burst":
+        last.crash()
+        cluster.put(first[:1], 24)
+        cluster.until_executed(first)
+        cluster.wait(100)
+        if beside == "new member":
+            cluster.run.admin.replace(last.identity, cluster.run._newcomer().member)
+        else:
+            last.start()
+    cluster.narrow(cluster.hosts, 10, 2, is_uplink=True)
+    end_ms = cluster.world.now_ms + 20_000
+    while cluster.world.now_ms < end_ms:
+        cluster.put(first[:1], int(beside == "burst"))
+        cluster.put(first, 1, size=10)
+        cluster.until_executed(first)
+        cluster.wait(100)
+    assert {host.core.view for host in first} == {1}

@@ -356,7 +356,8 @@ class Replica:
                 epoch_switch.refresh(core, epoch)
             case Executed():
                 self._judge.follow(core.record, self.followed)
-                if self._judge.is_too_slow(event):
+                is_congested = bool(core.peers.downloaders() - {core.view.primary})
+                if self._judge.is_too_slow(event, is_congested=is_congested):
                     suspicion.suspect(core, core.view.primary)
             case Alarm() | Order() | ReadIndex() | Learners() | Stopping():
                 self._on_shell_request(event)

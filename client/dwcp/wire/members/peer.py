@@ -370,6 +370,7 @@ class Status(Struct, frozen=True, array_like=True, tag="status"):
     - `proven`: the number of members of which the replica can prove that they lied in this epoch.
     - `suspect`: the leader that the replica finds too slow, if any.
     - `clock_ms`: its reading of the cluster's clock. `wall_ms`: its wall clock, for the skew.
+    - `downloads`: it is receiving large messages, which may fill the links of its sources.
     """
 
     epoch: Count
@@ -384,6 +385,7 @@ class Status(Struct, frozen=True, array_like=True, tag="status"):
     suspect: Count | None = None
     clock_ms: Count = 0
     wall_ms: Count = 0
+    downloads: bool = False
 
 
 class Fetch(Struct, frozen=True, array_like=True, tag="fetch"):

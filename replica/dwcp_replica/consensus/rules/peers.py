@@ -32,6 +32,7 @@ def status(core: Core) -> Status:
         suspect=core.suspicion.suspect_at(core.now_ms),
         clock_ms=core.clock.ms,
         wall_ms=core.clock.wall_ms,
+        downloads=core.peers.is_any_arriving(core.now_ms),
     )
 
 

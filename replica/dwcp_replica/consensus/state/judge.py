@@ -40,6 +40,8 @@ SLACK_MS: Final = 2.0
 """Even the bytes of a tiny request earn about another millisecond."""
 ROUND_TRIPS: Final = {"pbft": 2, "raft": 3}
 """From a backup's forwarding until it executes the request (consensus/modes/predict.py)."""
+CONGESTED_MS: Final = 150
+"""Added to a round trip while a replica downloads: votes wait behind a window (net/channel.py)."""
 ENTRIES_AHEAD_MAX: Final = 3 * IN_FLIGHT_MAX
 """The work for this many new entries excuses a wait."""
 FULL_REQUESTS: Final = BATCH_ENVELOPES_MAX // 4
@@ -116,7 +118,7 @@ class Judge:
         self.waits[digest] = _Wait(owner, timing.now_ms, timing.own_ms, backlog + ENTRIES_AHEAD_MAX)
         return True
 
-    def is_too_slow(self, entry: Executed) -> bool:
+    def is_too_slow(self, entry: Executed, *, is_congested: bool = False) -> bool:
         """Take an executed entry. Returns True if the leader's debt has reached its limit."""
         record, now_ms = self._record, entry.timing.now_ms
         others = sum(_owner_of(record, one.client) != self._leader for one in entry.envelopes)
@@ -125,6 +127,7 @@ class Judge:
         if round_ms is None or others >= FULL_REQUESTS:
             self.waits.clear()
             return False
+        round_ms += is_congested * CONGESTED_MS * ROUND_TRIPS[record.protocol]
         done = {one.digest() for one in entry.envelopes}
         self._add_work(entry, done)
         is_slow, oldest = False, dict[Owner, _Wait]()

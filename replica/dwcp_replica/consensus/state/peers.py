@@ -104,6 +104,15 @@ class Peers:
         """True if a large message from this peer is under way, or just was."""
         return now_ms < self._arriving_ms.get(peer, 0)
 
+    def is_any_arriving(self, now_ms: int) -> bool:
+        """True if a large message from any peer is under way, or just was."""
+        return now_ms < max(self._arriving_ms.values(), default=0)
+
+    def downloaders(self) -> set[int]:
+        """The connected replicas that say that they are receiving large messages."""
+        statuses = self.statuses | self.outsiders
+        return {peer for peer, one in statuses.items() if one.downloads and peer in self.connected}
+
     def is_leaving(self, peer: int, now_ms: int) -> bool:
         """True if a large message to this peer is under way, or just was."""
         return now_ms < self._leaving_ms.get(peer, 0)
