@@ -44,6 +44,17 @@ class _Resolver(AbstractResolver):
         """There is nothing to close."""
 
 
+class _Socket(socket.socket):
+    """A socket that only aiohttp or the event loop closes, and never the garbage collector.
+
+    After a reset before the TLS handshake, uvloop 0.23 closes the descriptor but leaves it here.
+    Its number may belong to one of the application's files by now.
+    """
+
+    def __del__(self) -> None:
+        self.detach()
+
+
 class Connector(aiohttp.TCPConnector):
     """Leaves no socket open when it closes. `options` are those of `aiohttp.TCPConnector`.
 
@@ -52,7 +63,9 @@ class Connector(aiohttp.TCPConnector):
     """
 
     def __init__(self, **options: Any) -> None:
-        super().__init__(resolver=_Resolver(), **options)
+        super().__init__(
+            resolver=_Resolver(), socket_factory=lambda to: _Socket(*to[:3]), **options
+        )
         self.connected: WeakSet[_Handler] = WeakSet()
         """Weak, because uvloop does not call `connection_lost` if connecting is cancelled."""
         # If aiohttp renamed one of these, the limit would be gone without any sign.

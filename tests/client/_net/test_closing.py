@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import os
 import socket
 import ssl
+import struct
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -13,6 +16,7 @@ from pathlib import Path
 import aiohttp
 import psutil
 import pytest
+import uvloop
 
 from dwcp._net.frame_socket import dial
 from dwcp._net.http import SLICE_BYTES, open_session
@@ -138,3 +142,26 @@ def test_no_socket_stays_open(
         finally:
             accepted.result().close()
     assert not caplog.records
+
+
+def test_a_reset_on_plain_uvloop_closes_no_file_of_the_application() -> None:
+    class Resetting(uvloop.Loop):
+        async def sock_connect(self, sock: socket.socket, address: tuple[str, int]) -> None:
+            await super().sock_connect(sock, address)
+            used.append((sock, sock.fileno()))
+            with server.accept()[0] as theirs:
+                theirs.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+    async def connect() -> None:
+        with suppress(OSError):
+            async with dial(f"https://127.0.0.1:{server.getsockname()[1]}", bytes(32), 1, 60, 60):
+                pass
+
+    used: list[tuple[socket.socket, int]] = []
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        with asyncio.Runner(loop_factory=Resetting) as runner:
+            runner.run(connect())
+        reused = os.dup2(server.fileno(), used[0][1])
+    used.clear()
+    gc.collect()
+    os.close(reused)  # fails if the collected socket has closed it
