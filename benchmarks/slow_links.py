@@ -33,10 +33,11 @@ async def run_case(protocol: Protocol, mbit: int, rtt_ms: int) -> bool:
 
 
 async def main() -> bool:
-    """Measure every case. Both protocols run at once, since they mostly wait for their links."""
+    """Measure every case."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--mbit", type=int, nargs="+", default=[10, 50])
     parser.add_argument("--round-trips", type=int, nargs="+", default=[0, 100])
+    parser.add_argument("--protocols", nargs="+", default=["pbft", "raft"])
     options = parser.parse_args()
     print(
         "| protocol | Mbit/s | round trip | burst: time | bytes | catch-up: time | bytes | leader |"
@@ -45,9 +46,7 @@ async def main() -> bool:
     met: list[bool] = []
     for mbit in options.mbit:
         for rtt_ms in options.round_trips:
-            met += await asyncio.gather(
-                run_case("pbft", mbit, rtt_ms), run_case("raft", mbit, rtt_ms)
-            )
+            met += [await run_case(protocol, mbit, rtt_ms) for protocol in options.protocols]
     return all(met)
 
 

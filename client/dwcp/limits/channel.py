@@ -22,6 +22,8 @@ QUEUE_FRAMES_MAX: Final = 4096
 QUEUE_BYTES_MAX: Final = 2 * MAX_FRAME_BYTES
 QUEUE_MS_MAX: Final = 10_000
 """A frame that has waited this long is dropped. Members refuse a proposal of twice this age."""
+RECONNECT_BYTES_MAX: Final = 512 * 1024
+"""A new connection begins with at most this much of the queue."""
 BUFFERED_MS: Final = 100
 """The window holds what the link carries in a round trip and this time, and one more part."""
 
@@ -48,6 +50,10 @@ class Channel:
     def connect(self, write: Callable[[bytes], object] | None) -> None:
         """Use a new connection, or none. What the old one carried may be lost."""
         self._write = write
+        # Proposals behind a lost one are useless, and the peer fetches them anyway.
+        while self._queue_bytes > RECONNECT_BYTES_MAX:
+            self._pop()
+            self._on_drop(1)
         self._under_way = {frame for frame, _ in self._queue}
         self._frame, self._offset = b"", 0
         self._parts: deque[tuple[float, int, bytes]] = deque()

@@ -60,6 +60,16 @@ def test_a_frame_is_repeated_only_after_its_receipt_or_on_a_new_connection() -> 
         assert ends.carry() == [LARGE]
 
 
+def test_a_member_that_was_away_gets_no_backlog_of_megabytes() -> None:
+    ends = Ends()
+    ends.channel.connect(None)
+    for frame in (2 * LARGE, b"vote"):
+        ends.channel.put(frame, 0)
+    ends.channel.connect(ends.wire.append)
+    ends.channel.flush(0)
+    assert ends.carry() == [b"vote"]
+
+
 def test_an_old_frame_is_dropped_unless_it_has_begun_to_leave() -> None:
     ends = Ends()
     ends.channel.put(LARGE, 0)

@@ -45,12 +45,15 @@ from dwcp_replica.consensus.rules import peers, proposals, suspicion, tally
 ENTRIES_MAX: Final = 64
 ENTRIES_BYTES_MAX: Final = 4 * 1024 * 1024
 BEHIND_MAX: Final = 64
-"""If a follower lacks more than this many final entries, it fetches them itself (catch-up)."""
+BEHIND_BYTES_MAX: Final = 2 * 1024 * 1024
+"""If a follower lacks more final entries than this, it fetches them itself (catch-up)."""
 QUORUM_ELECTIONS: Final = 2
 """A leader steps down if no quorum has answered for this many election timeouts (check-quorum)."""
 TRANSFER_ELECTIONS: Final = 2
 UNCERTIFIED_MAX: Final = 1
 """The number of entries that may wait for a quorum of acks at the same time."""
+PIPELINED_BYTES_MIN: Final = 256 * 1024
+"""Behind this many bytes, more may follow. The links would otherwise idle until the acks arrive."""
 _NEXT: Final = attrgetter("next")
 
 
@@ -80,7 +83,10 @@ def propose(core: RaftCore) -> None:
     # Switching, step 2). And followers refuse entries above the high water mark (Castro and Liskov
     # 1999, section 4.2).
     while (
-        core.log.last - core.certificates.prepared < UNCERTIFIED_MAX
+        (
+            core.log.last - core.certificates.prepared < UNCERTIFIED_MAX
+            or core.log.bytes_after(core.certificates.prepared) >= PIPELINED_BYTES_MIN
+        )
         and proposals.may_have_batch(core)
         and role.leads(core)
         and core.raft.transfer.to is None
@@ -415,7 +421,8 @@ def back_up(core: RaftCore, progress: Progress, message: Appended) -> None:
     near = core.log.nearest(message.index, message.hint_term)
     # The hint is not trusted. A liar could name index 0 to have the whole log sent again. Older
     # entries go through catch-up, where each peer has an allowance.
-    lowest = max(core.log.base.index, core.certificates.final - BEHIND_MAX)
+    final = core.certificates.final
+    lowest = max(core.log.reach_back(final, BEHIND_BYTES_MAX), final - BEHIND_MAX)
     progress.rejected(max(lowest, near.index) + 1, behind=message.index < lowest)
 
 
