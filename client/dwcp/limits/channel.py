@@ -60,7 +60,7 @@ class Channel:
         """Each unconfirmed part: when it left, `_sent_bytes` then, and the frame that it ends."""
         self._sent_bytes = self._marked_bytes = self._confirmed_bytes = 0
         self._window_bytes = 4 * PART_BYTES
-        self._round_trip_ms = inf
+        self._round_trip_ms, self._measured_ms = inf, -inf
 
     @property
     def is_busy(self) -> bool:
@@ -122,6 +122,9 @@ class Channel:
         if len(frame) <= PART_BYTES and self._sent_bytes - self._marked_bytes < PART_BYTES:
             self._under_way.discard(frame)
             return frame  # small frames share the receipt of a later one
+        # The route may have changed. Only an idle connection shows its round trip without a queue.
+        if not self._parts and now_ms - self._measured_ms > QUEUE_MS_MAX:
+            self._round_trip_ms, self._measured_ms = inf, now_ms
         self._marked_bytes = self._sent_bytes
         self._parts.append((now_ms, self._sent_bytes, b"" if self._frame else frame))
         return (PART if self._frame else LAST_PART if self._queue else LAST_OF_QUEUE) + data

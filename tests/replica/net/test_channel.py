@@ -70,6 +70,18 @@ def test_a_member_that_was_away_gets_no_backlog_of_megabytes() -> None:
     assert ends.carry() == [b"vote"]
 
 
+def test_the_window_follows_a_route_that_has_become_longer() -> None:
+    ends = Ends()
+    ends.channel.put(LARGE, 0)
+    ends.carry(1)
+    ends.channel.put(8 * LARGE, 60_000)
+    for trip in range(1, 6):
+        parts, ends.wire[:] = len(ends.wire), []
+        for _ in range(parts):
+            ends.channel.confirm(60_000 + 300 * trip)
+    assert not ends.channel.is_busy
+
+
 def test_an_old_frame_is_dropped_unless_it_has_begun_to_leave() -> None:
     ends = Ends()
     ends.channel.put(LARGE, 0)
