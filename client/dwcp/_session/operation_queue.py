@@ -235,8 +235,32 @@ class OperationQueue:
         cheap calls go first in their envelope. Otherwise a lease could end while its renewal waits.
         """
         self._now_ms, limits, room_bytes = now_ms, self._limits, self._room_bytes()
-        count_left = count_max or limits.envelope_operations_max
-        bytes_left, weight_bytes = limits.envelope_bytes_max, 0
+        count_max, weight_bytes = count_max or limits.envelope_operations_max, self._weight_bytes
+        is_plain = len(self._turns.lines) == 1 and not self._has_backlog
+        fits = weight_bytes <= min(room_bytes, limits.envelope_bytes_max)
+        if is_plain and fits and self._operations <= count_max:  # the usual case, and much faster
+            taken = self.drain()
+        else:
+            taken, weight_bytes = self._take_turns(room_bytes, count_max, outcomes)
+        if self._has_backlog:
+            self._has_backlog = bool(self.groups)
+            taken.sort(key=_may_be_expensive)
+        if taken:
+            self.window.add(taken[0].ticket, weight_bytes, now_ms)
+            self._overtaking = self._overtaking if room_bytes else taken[0].ticket
+        return tuple(taken)
+
+    def drain(self) -> list[Group]:
+        """Take all groups."""
+        taken, self._turns = list(self.groups.values()), FairQueue()
+        self.groups.clear()
+        self._operations = self._bytes = self._weight_bytes = 0
+        return taken
+
+    def _take_turns(
+        self, room_bytes: float, count_left: int, outcomes: list[tuple[int, TicketOutcome]]
+    ) -> tuple[list[Group], int]:
+        bytes_left, weight_bytes = self._limits.envelope_bytes_max, 0
         taken: list[Group] = []
         while (group := self._next(only_vital=not room_bytes)) is not None:
             is_full = len(group.encoded) > count_left or group.size_bytes > bytes_left
@@ -251,20 +275,7 @@ class OperationQueue:
             count_left -= len(group.encoded)
             bytes_left -= group.size_bytes
             weight_bytes += group.weight_bytes
-        if self._has_backlog:
-            self._has_backlog = bool(self.groups)
-            taken.sort(key=_may_be_expensive)
-        if taken:
-            self.window.add(taken[0].ticket, weight_bytes, now_ms)
-            self._overtaking = self._overtaking if room_bytes else taken[0].ticket
-        return tuple(taken)
-
-    def drain(self) -> tuple[Group, ...]:
-        """Take all groups."""
-        taken = tuple(self.groups.values())
-        for group in taken:
-            self._remove(group)
-        return taken
+        return taken, weight_bytes
 
     def _room_bytes(self) -> float:
         return self.window.room_bytes if len(self.window.sent) < self._limits.in_flight_max else 0
