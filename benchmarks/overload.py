@@ -47,7 +47,9 @@ from support.cli.pauses import moments
 from support.replica.ports import free_port
 
 DEADLINE_S = TTL_S = 5
-CALLERS, CAPACITY_S, FACTOR, SHARE_MIN = 128, 6, 4, 0.8
+CALLERS, FACTOR, SHARE_MIN = 128, 4, 0.8
+CAPACITY_S = 30
+"""Long enough to include checkpoints, which a run of a few seconds would leave for later."""
 SLOW_DISK = """import os, time
 sync = os.fdatasync
 os.fdatasync = lambda fd: (time.sleep({}), sync(fd))[1]
@@ -141,17 +143,22 @@ async def latency_ms(route: Route) -> float:
     return 1000 * median(times) if set(ends) == {"in time"} else float("inf")
 
 
-async def capacity_per_s(routes: list[Route]) -> float:
+async def capacity_per_s(routes: list[Route], seconds: int) -> float:
     """The rate of callers that wait for their answers."""
     began_s, ends = time.monotonic(), []
 
     async def caller(route: Route) -> None:
-        while time.monotonic() < began_s + CAPACITY_S:
-            ends.append((await timed(route))[0])
-            await asyncio.sleep(0)
+        while time.monotonic() < began_s + seconds:
+            if (await timed(route))[0] == "in time":
+                ends.append((time.monotonic() - began_s) // 5)
+            else:
+                await asyncio.sleep(0.5)
 
     await asyncio.gather(*(caller(routes[n % len(routes)]) for n in range(CALLERS)))
-    return ends.count("in time") / (time.monotonic() - began_s)
+    print(
+        "  capacity by 5 s:", ", ".join(f"{ends.count(n) / 5:.0f}/s" for n in range(seconds // 5))
+    )
+    return len(ends) / (time.monotonic() - began_s)
 
 
 async def hold(route: Route, lease: int) -> None:
@@ -165,7 +172,10 @@ async def hold(route: Route, lease: int) -> None:
 
 async def overload(routes: list[Route], client: Client, seconds: int) -> bool:
     """Measure one load and print the figures. Returns True if they meet the marks."""
-    before_ms, capacity = await latency_ms(routes[0]), await capacity_per_s(routes)
+    before_ms, capacity = (
+        await latency_ms(routes[0]),
+        await capacity_per_s(routes, min(seconds, CAPACITY_S)),
+    )
     holder = asyncio.create_task(hold(routes[0], (await client.lease_grant(TTL_S)).id))
     began_s, ends, good = time.monotonic(), Counter[str](), []
 
