@@ -324,6 +324,14 @@ class Driver:
         self._wake()
         return ticket
 
+    def check_room(self, owner: Owner | None) -> None:
+        """Raise errors.Busy if a write would be refused, so that the caller need not prepare it."""
+        try:
+            self._core.check_room(owner, self._now_ms())
+        except errors.Busy:
+            self.on_busy(owner)
+            raise
+
     def withdraw(self, ticket: int) -> None:
         """Stop waiting for submitted operations. If they were sent, they may still be executed."""
         if self._waiters.pop(ticket, None) is not None:

@@ -181,18 +181,32 @@ class OperationQueue:
         is_full = self._weight_bytes >= min(self._room_bytes(), self._limits.envelope_bytes_max)
         return (inf, 0) if is_full else (len(self.groups), len(self.window.sent))
 
+    def check_room(self, owner: Owner | None, now_ms: int) -> None:
+        """Raise Busy if an owner's next call must be refused, unless it is vital."""
+        self._now_ms = max(self._now_ms, now_ms)
+        if (own := self._turns.lines.get((owner, False))) is None:
+            return
+        waited_ms = self._waited_ms(oldest := self.groups[own[0]])
+        if self._overloaded.wait_ms(owner, self._now_ms):
+            # The waiting time alone reacts too late: a flood would fill the queue in the meantime.
+            share_bytes = self.window.size_bytes / len(self._turns.lines)
+            is_full = waited_ms > WAIT_MS_MAX or len(own) * oldest.weight_bytes > share_bytes
+        else:
+            is_full = waited_ms > WAIT_MS_MAX and 0 < oldest.timeout_ms < 2 * waited_ms
+        if is_full:
+            self._overloaded.charge(owner, inf, self._now_ms)
+            raise Busy(OVERLOADED)
+
     def add(self, group: Group) -> None:
         """Append a group. Raises Busy if its owner is overloaded, or the queue is full."""
-        self._now_ms = max(self._now_ms, group.began_ms)
         lines, limits = self._turns.lines, self._limits
         is_vital = len(group.operations) == 1 and type(group.operations[0]) in _VITAL
         is_scan = bool(getattr(group.operations[0], "range_end", b""))
         group.line = group.owner, is_vital
         group.weight_bytes = group.size_bytes + is_scan * SCAN_BYTES
         own = lines.get(group.line, ())
-        if own and not is_vital and self._must_refuse(group, self.groups[own[0]], len(own)):
-            self._note_overload(group)
-            raise Busy(OVERLOADED)
+        if not is_vital:
+            self.check_room(group.owner, group.began_ms)
         # Whoever has filled the queue must not lock out those who have less than their share.
         factor = 2 if len(own) * (len(lines) + 1) < len(self.groups) else 1
         if (
@@ -221,7 +235,7 @@ class OperationQueue:
         self._remove(group)
         # Callers that cancel have deadlines too, which this queue is not told.
         if self._waited_ms(group) > WAIT_MS_MAX:
-            self._note_overload(group)
+            self._overloaded.charge(group.owner, inf, self._now_ms)
         return not group.done
 
     def fold(
@@ -302,18 +316,6 @@ class OperationQueue:
 
     def _waited_ms(self, group: Group) -> float:
         return self.window.served_ms - group.queued_ms
-
-    def _note_overload(self, group: Group) -> None:
-        self._overloaded.charge(group.owner, inf, self._now_ms)
-
-    def _must_refuse(self, group: Group, oldest: Group, count: int) -> bool:
-        """Decide about a call whose owner has `count` others waiting."""
-        waited_ms = self._waited_ms(oldest)
-        if not self._overloaded.wait_ms(group.owner, self._now_ms):
-            return waited_ms > WAIT_MS_MAX and 0 < oldest.timeout_ms < 2 * waited_ms
-        # The waiting time alone reacts too late: a flood would fill the queue in the meantime.
-        share_bytes = self.window.size_bytes / len(self._turns.lines)
-        return waited_ms > WAIT_MS_MAX or count * group.weight_bytes > share_bytes
 
     def _is_too_late(self, group: Group) -> bool:
         """True if its answer would probably be late, and younger calls need its place."""

@@ -84,6 +84,7 @@ from dwcp.wire.operations import (
     OpenSession,
     Operation,
     SessionOpened,
+    TxnRequest,
     reads_only,
 )
 from dwcp.wire.query import QueryReply
@@ -122,6 +123,7 @@ class SessionCore:
         self._signer = signer
         self.checker = ReplyChecker(genesis, verifier)
         self._waiting = OperationQueue(self.limits)
+        self.check_room = self._waiting.check_room
         self.reads: Reads | None = None
         if seed is not None:
             self.reads = Reads(genesis, signer, self.checker, self.limits, seed)
@@ -246,6 +248,10 @@ class SessionCore:
         owner: Owner | None = None,
     ) -> int:
         """Queue operations for one envelope. Returns a ticket. Raises Busy, Refused, TypeError."""
+        if (
+            operations and type(operations[0]) is TxnRequest
+        ):  # encoding it could be most of the work
+            self.check_room(owner, now_ms)
         group = group_of(self._next_ticket, operations, timeout_ms)
         group.began_ms, group.owner = now_ms, owner
         fast = None if self.reads is None else self.reads.is_fast(group.operations)

@@ -158,6 +158,8 @@ class RpcServer:
         if backend is None:
             return False
         _port(stream).trust()  # only now: strangers must keep their small share of the port
+        if method.name == "KV.Txn":  # converting it costs much more than refusing it
+            backend.driver.check_room(backend.rights.owner)
         operation = direct.operation_of(decode(method, _only_message(stream)))
         if not backend.rights.permits_now(operation):
             return False
