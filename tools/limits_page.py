@@ -388,6 +388,11 @@ def introduction() -> Iterator[str]:
     yield (
         f"If the members keep refusing one owner for {refusals.LASTING_S:g} s, `dwcp status`, the\n"
         "resource and the console show `At a limit`, and the [condition](conditions.md)\n"
-        "LimitReached names the limit and the owner. The status does not cover gateways, but the\n"
-        "[alert](../how-to/alerts.md#dwcplimitreached) does. Both ignore `too-large`."
+        "LimitReached names the limit and the owner. There is also an\n"
+        "[alert](../how-to/alerts.md#dwcplimitreached). Both ignore `too-large`."
+    )
+    yield (
+        "Gateways report their refusals to the members, so the status shows those too, as in\n"
+        "`gateway-queue at a gateway (client/web)`. This names the gateway's own client or site,\n"
+        "whichever callers were refused. The gateway's metric names the users."
     )

@@ -96,7 +96,8 @@ class Backends:
         return base.limited_to(rights)
 
     def count_refusals(self, refusals: Refusals) -> None:
-        """Count the calls and watches that the backends refuse."""
+        """Count the calls and watches that the backends refuse, and report to the members."""
+        refusals.on_note = self.own.driver.tell_members
         for backend in {self.own, *self._by_client.values()}:
             backend.driver.on_busy = partial(refusals.count, "gateway-queue")
             backend.watch_quota.on_refusal = partial(refusals.count, "watches")

@@ -4,6 +4,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from dwcp.limits import Owner
+from dwcp.wire.hello import RefusalNote
 from dwcp_runtime import refusals
 from dwcp_runtime.refusals import OWNERS_MAX, Refusals
 
@@ -38,3 +39,14 @@ def test_only_refusals_that_go_on_are_lasting(
         counted.count("too-many-connections")
     monkeypatch.setattr(refusals, "monotonic", lambda: now_s)
     assert counted.lasting() == (("leases (client/web)",) if lasts else ())
+
+
+def test_a_gateway_reports_each_limit_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
+    counted, notes = Refusals(CollectorRegistry()), list[RefusalNote]()
+    counted.on_note = notes.append
+    for time_s in (0, 0.1, 0.9, 1.1, 1.2):
+        monkeypatch.setattr(refusals, "monotonic", lambda time_s=time_s: time_s)
+        counted.count("gateway-queue", Owner("user", str(time_s)))
+        counted.count("logins")
+        counted.count("too-large")
+    assert [note.limit for note in notes] == ["gateway-queue", "logins"] * 2

@@ -41,7 +41,7 @@ from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import Busy, ClaimSession, Envelope, Rejected
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.hello import EpochNotice, client_hello
+from dwcp.wire.hello import EpochNotice, RefusalNote, client_hello
 from dwcp.wire.operations import Failure, Operation, StatusRequest, StatusResponse
 from dwcp.wire.query import Query
 from dwcp.wire.records import EpochRecord, Member
@@ -517,8 +517,12 @@ class Driver:
         session = self._core.session
         if session is not None and session != self._claimed_session:
             self._claimed_session = session
-            for connection in self._connections:
-                connection.send(msgspec.msgpack.encode(ClaimSession(session, shared=True)))
+            self.tell_members(ClaimSession(session, shared=True))
+
+    def tell_members(self, message: ClaimSession | RefusalNote) -> None:
+        """Send a message that has no answer to each connected member."""
+        for connection in self._connections:
+            connection.send(msgspec.msgpack.encode(message))
 
     def _carry_out(self, out: Output) -> None:
         encoded: tuple[Envelope | Query, bytes] | None = None

@@ -2,20 +2,20 @@
 
 from typing import Literal
 
+GatewayLimit = Literal[
+    "gateway-queue", "watches", "logins", "too-many-connections", "too-much-memory"
+]
+"""The limits that a gateway reports to the members. Members have some of them too."""
 Limit = Literal[
-    "gateway-queue",
+    GatewayLimit,
     "write-queue",
     "read-queue",
-    "watches",
     "disk-full",
     "store-quota",
     "leases",
     "sessions",
     "documents-full",
     "documents-busy",
-    "logins",
     "too-large",
-    "too-many-connections",
-    "too-much-memory",
     "slow-reader",
 ]

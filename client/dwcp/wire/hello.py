@@ -10,6 +10,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
+from dwcp.limits.names import GatewayLimit
 from dwcp.wire.envelope import envelope_scope
 from dwcp.wire.signing import Count, Hash, PublicKey, Signature, Signer
 
@@ -70,6 +71,16 @@ class TraceNote(Struct, frozen=True, array_like=True, tag="trace"):
 
     request: Hash
     traceparent: Annotated[str, Meta(max_length=55)]
+
+
+class RefusalNote(Struct, frozen=True, array_like=True, tag="refusal"):
+    """Tells a replica that a gateway has just refused a caller. It is not answered.
+
+    The note names nobody. The replica lists it under the connection's client, so a client can only
+    report itself.
+    """
+
+    limit: GatewayLimit
 
 
 def client_hello_signing_bytes(genesis: bytes, hello: ServerHello) -> bytes:

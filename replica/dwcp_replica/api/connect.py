@@ -29,6 +29,7 @@ from dwcp.wire.hello import (
     NONCE_BYTES,
     ClientHello,
     EpochNotice,
+    RefusalNote,
     ServerHello,
     TraceNote,
     client_hello_signing_bytes,
@@ -290,5 +291,8 @@ class ConnectHandler:
                 service.watch(client, pull, answers.answer, answers.has_room)
             case TraceNote() as note if self._on_trace is not None:
                 self._on_trace(client, note)
+            case RefusalNote(limit):
+                owner = self._metrics.owners.get(client)
+                self._metrics.refusals.remember(f"{limit} at a gateway", owner)
             case (reason, message):
                 answers.answer(service.unreadable(reason, message))

@@ -158,6 +158,38 @@ def test_a_sites_alerts_count_the_other_sites(
     promtool("test", "rules", tmp_path / "test.yaml")
 
 
+@pytest.mark.parametrize(
+    ("pod", "limit", "owner", "alerts"),
+    [
+        ("demo-gateway-5d8f-x2x4k", "gateway-queue", "other", 1),
+        ("demo-gateway-5d8f-x2x4k", "too-large", "other", 0),
+        ("demo-two-gateway-5d8f-x2x4k", "gateway-queue", "other", 0),
+        ("demo-a-0", "leases", "site/a", 1),
+        ("demo-a-0", "leases", "site/b", 0),
+    ],
+)
+def test_only_refusals_of_the_own_gateways_and_site_raise_an_alert(
+    pod: str, limit: str, owner: str, alerts: int, tmp_path: Path
+) -> None:
+    urls = {f"demo-{name}-0": "" for name in "abcd"}
+    site = replace(subject(site={"name": "a", "address": "a:7000"}), urls=urls)
+    labels = f'namespace="shop",pod="{pod}",limit="{limit}",owner="{owner}"'
+    query = 'count(ALERTS{alertname="DWCPLimitReached",alertstate="firing"}) or vector(0)'
+    test = {
+        "input_series": [
+            {"series": f"dwcp_refusals_total{{{labels}}}", "values": "0+1x10"},
+            {"series": 'dwcp_ready{namespace="shop",pod="demo-a-0"}', "values": "1x10"},
+        ],
+        "promql_expr_test": [
+            {"expr": query, "eval_time": "9m", "exp_samples": [{"labels": "{}", "value": alerts}]}
+        ],
+    }
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(monitoring.prometheus_rule(site)["spec"]))
+    whole = {"rule_files": ["rules.yaml"], "tests": [test]}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump(whole))
+    promtool("test", "rules", tmp_path / "test.yaml")
+
+
 def test_an_old_backup_raises_an_alert_even_without_an_operator(tmp_path: Path) -> None:
     labels = 'backup_namespace="shop",backup_cluster="demo",backup="nightly"'
     metric = f"dwcp_operator_backup_deadline_timestamp_seconds{{{labels}}}"

@@ -19,6 +19,7 @@ from dwcp_operator.plan.observation import (
     Report,
     RequestResult,
     Rolling,
+    SiteRule,
     SwitchSeen,
     Volume,
 )
@@ -141,6 +142,17 @@ def test_one_member_can_neither_raise_nor_end_nor_hide_lasting_refusals() -> Non
         shown.append((status.summary, limit.status, "leases (client/web)" in limit.message))
     healthy, limited = ("Healthy", "False", False), ("At a limit", "True", True)
     assert shown == [healthy] * 4 + [limited] * 4 + [healthy] * 2
+
+
+@pytest.mark.parametrize(("site", "shown"), [("paris", "True"), ("east-paris", "False")])
+def test_a_site_shows_only_its_own_refusals(site: str, shown: str) -> None:
+    desired = replace(DESIRED, site=SiteRule("paris", (), has_policy=True))
+    names = frozenset({f"watches at a gateway (site/{site})", "leases (site/rome)"})
+    seen = situation(desired, observed(*[report(refusing=names)] * 4), ())
+    status = cluster_status(seen, generation=3, cluster_id=None, before=None, now=NOW)
+    (limit,) = (c for c in status.conditions if c.type == "LimitReached")
+    assert limit.status == shown
+    assert "rome" not in limit.message
 
 
 def test_the_alarm_corrupt_counts_if_more_than_f_members_report_it() -> None:

@@ -5,17 +5,24 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import msgspec
 import pytest
+from prometheus_client import CollectorRegistry
 
-from dwcp import Client, Code, errors
+from dwcp import Client, Code, Limits, errors
 from dwcp._client.calls import driver_of
 from dwcp.documents._sync import synchronizer
+from dwcp.wire.hello import RefusalNote
 from dwcp.wire.operations import Failure
+from dwcp_gateway.backend import Backend
+from dwcp_gateway.backends import Backends
 from dwcp_replica.api import connect
+from dwcp_replica.api.envelopes import decode_frame
 from dwcp_replica.node.clients import pending_pulls
 from dwcp_replica.store import failures, sessions
 from dwcp_runtime import refusals
 from support.replica.harness import Tasks, refusal_metric
+from support.replica.wait import until
 
 OWNER = "client/client-0"
 
@@ -75,6 +82,49 @@ async def test_a_watch_beyond_the_limit_ends_with_an_error(
         assert await first_key() == b"k"
         assert not client.liars
     await counted(shared_cluster, "watches")
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_a_mirror_beyond_the_limit_of_watches_polls(
+    shared_cluster: Tasks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pending_pulls, "PULLS_MAX", 0)
+    async with client_of(shared_cluster) as client, client.mirror("m/", max_age_ms=900) as mirror:
+        snapshots = mirror.snapshots()
+        for value in (b"1", b"2"):
+            await client.put("m/k", value)
+            async with asyncio.timeout(30):
+                while (await anext(snapshots)).get("m/k") != value:
+                    pass
+        assert not client.liars
+
+
+@pytest.mark.slow
+@pytest.mark.asyncio(loop_scope="module")
+async def test_all_members_list_the_lasting_refusals_of_a_gateway_under_its_client(
+    shared_cluster: Tasks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(refusals, "LASTING_S", 3)
+    cluster, http, full = shared_cluster, shared_cluster.http, Limits(waiting_operations_max=0)
+    name = f"gateway-queue at a gateway ({OWNER})"
+    async with Client.connect(cluster.genesis.record, cluster.client, limits=full) as client:
+        Backends(Backend(client, 1000)).count_refusals(refusals.Refusals(CollectorRegistry()))
+
+        async def is_reported() -> bool:
+            with pytest.raises(errors.Busy):
+                await client.put("k", "v")
+            return all([name in (await http.status(one))["refusing"] for one in cluster.places])
+
+        await http.eventually(is_reported, what="lasting refusals", seconds=60)
+        assert not await http.metric(cluster.places[0], refusal_metric("gateway-queue", OWNER))
+        members = [one.running.refusals for one in cluster.running.values()]
+        await until(lambda: not any(one.lasting() for one in members), what="they have ended")
+
+
+@pytest.mark.parametrize("limit", ["watches", "leases", "watches (client/other)"])
+def test_a_client_can_report_only_the_limits_of_gateways(limit: str) -> None:
+    decoded = decode_frame(msgspec.msgpack.encode(("refusal", limit)))
+    assert isinstance(decoded, RefusalNote) == (limit == "watches")
 
 
 @pytest.mark.asyncio(loop_scope="module")
