@@ -70,6 +70,7 @@ ROWS: Final = (
         "programs that use long paths as keys",
         "Code 3",
         "Hash a part of the key",
+        "too-large",
     ),
     Row(
         "operations in a transaction",
@@ -77,6 +78,7 @@ ROWS: Final = (
         "bulk imports",
         "`too many operations in txn request`",
         "Split the transaction",
+        "too-large",
     ),
     Row(
         "one operation",
@@ -258,6 +260,7 @@ ROWS: Final = (
         "proxies, and bulk imports",
         "Further calls are reset",
         "Open more connections",
+        "open-calls",
     ),
     Row(
         "parts of a request to a gateway",

@@ -18,6 +18,7 @@ from dwcp._client.calls import driver_of
 from dwcp.client import Client
 from dwcp_gateway.auth.tokens import TOO_MANY_LOGINS
 from dwcp_gateway.backend import TOO_LARGE
+from dwcp_gateway.json_mapping import TOO_MANY_OPERATIONS
 from dwcp_runtime.certificates import TlsMonitor
 from dwcp_runtime.refusals import Refusals
 
@@ -94,7 +95,7 @@ class GatewayMetrics:
         """Count an error if it comes from one of the gateway's own limits."""
         if text == TOO_MANY_LOGINS:
             self.refusals.count("logins")
-        elif text == TOO_LARGE or "larger than max" in text:
+        elif text in (TOO_LARGE, TOO_MANY_OPERATIONS) or "larger than max" in text:
             self.refusals.count("too-large")
 
     def answered(self, path: str, code: str, began_s: float) -> None:

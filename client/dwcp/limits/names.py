@@ -3,7 +3,7 @@
 from typing import Literal
 
 GatewayLimit = Literal[
-    "gateway-queue", "watches", "logins", "too-many-connections", "too-much-memory"
+    "gateway-queue", "watches", "logins", "open-calls", "too-many-connections", "too-much-memory"
 ]
 """The limits that a gateway reports to the members. Members have some of them too."""
 Limit = Literal[

@@ -216,6 +216,8 @@ class Connection(asyncio.Protocol):
 
     def __init__(self, accept: Callable[[Stream], None]) -> None:
         self._accept = accept
+        self.on_full: Callable[[], None] = lambda: None
+        """Called for each call that is reset because the open calls are too many or too large."""
         self._streams: dict[int, Stream] = {}
         self._blocked: dict[int, Stream] = {}
         """The streams that have unsent data."""
@@ -340,6 +342,8 @@ class Connection(asyncio.Protocol):
     def reset(self, number: int, code: int) -> None:
         """End a stream with an error code, and cancel its call if there is one."""
         self._send(frame(RST_STREAM, 0, number, _NUMBER.pack(code)))
+        if code in (REFUSED_STREAM, ENHANCE_YOUR_CALM) and not self._closing:
+            self.on_full()
         self._resets[number] = None
         if len(self._resets) > _RESETS_MAX:
             del self._resets[next(iter(self._resets))]

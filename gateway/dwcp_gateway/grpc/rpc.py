@@ -96,7 +96,9 @@ class RpcServer:
 
     def connection(self) -> Connection:
         """Create the protocol object for a new connection."""
-        return _RpcConnection(self._accept, self._connections)
+        connection = _RpcConnection(self._accept, self._connections)
+        connection.on_full = partial(self.metrics.refusals.count, "open-calls")
+        return connection
 
     async def stop(self) -> None:
         """Close all connections, after a short grace period for running calls."""

@@ -92,8 +92,10 @@ TOO_MANY_SESSIONS: Final = Failure(
 )
 
 
-def limit_of(failure: Failure) -> Limit:
-    """The limit behind a failure with the code RESOURCE_EXHAUSTED."""
+def limit_of(failure: Failure) -> Limit | None:
+    """The limit behind a failure, if any."""
+    if failure.code != Code.RESOURCE_EXHAUSTED and failure != KEY_TOO_LONG:
+        return None
     if failure == NO_SPACE or failure.message.startswith("the prefix"):
         return "store-quota"
     return "leases" if "leases" in failure.message else "too-large"

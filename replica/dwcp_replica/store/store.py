@@ -33,7 +33,6 @@ from msgspec import Struct
 
 from dwcp.limits import Limit
 from dwcp.wire.chain import Entry
-from dwcp.wire.codes import Code
 from dwcp.wire.envelope import (
     Batch,
     Envelope,
@@ -589,8 +588,8 @@ class Store:
             size_bytes += used_bytes
             has_stopped = result is failures.INTERNAL or type(result) is Deferred
             results.append(_DEFERRED if is_small and result is failures.OVER_BUDGET else result)
-            if type(last := results[-1]) is Failure and last.code == Code.RESOURCE_EXHAUSTED:
-                self.on_limit(failures.limit_of(last), client)
+            if type(last := results[-1]) is Failure and (limit := failures.limit_of(last)):
+                self.on_limit(limit, client)
         return tuple(results)
 
     def _run_one(

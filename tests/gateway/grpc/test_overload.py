@@ -11,6 +11,7 @@ from dwcp import Client, Limits
 from dwcp.limits import Owner
 from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.backends import Backends
+from dwcp_gateway.grpc import http2
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import METHODS
 from support.gateway.guarded import cluster
@@ -36,6 +37,20 @@ async def test_a_refused_call_may_be_retried_and_is_counted(method: str) -> None
             assert (await call.details()).startswith("etcdserver: too many requests: ")
     labels = {"limit": "gateway-queue", "owner": "other"}
     assert metrics.registry.get_sample_value("dwcp_refusals_total", labels) == 1
+
+
+async def test_too_many_operations_and_open_calls_are_counted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    request = pb.TxnRequest(compare=[pb.Compare(key=b"k")] * 129).SerializeToString()
+    async with running() as gateway, grpc.aio.insecure_channel(gateway.address) as channel:
+        txn = channel.unary_unary(METHODS["KV.Txn"].path)
+        assert await txn(request, timeout=20).code() == grpc.StatusCode.INVALID_ARGUMENT
+        monkeypatch.setattr(http2, "REQUESTS_BYTES_MAX", 0)
+        assert await txn(request, timeout=20).code() == grpc.StatusCode.RESOURCE_EXHAUSTED
+    for limit in ("too-large", "open-calls"):
+        labels = {"limit": limit, "owner": "other"}
+        assert gateway.metrics.registry.get_sample_value("dwcp_refusals_total", labels) == 1
 
 
 async def test_the_queue_knows_the_user_and_the_deadline_of_a_call(tmp_path: Path) -> None:

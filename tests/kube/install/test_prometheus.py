@@ -176,6 +176,7 @@ def test_only_refusals_of_the_own_gateways_and_site_raise_an_alert(
     labels = f'namespace="shop",pod="{pod}",limit="{limit}",owner="{owner}"'
     query = 'count(ALERTS{alertname="DWCPLimitReached",alertstate="firing"}) or vector(0)'
     test = {
+        "interval": "1m",
         "input_series": [
             {"series": f"dwcp_refusals_total{{{labels}}}", "values": "0+1x10"},
             {"series": 'dwcp_ready{namespace="shop",pod="demo-a-0"}', "values": "1x10"},

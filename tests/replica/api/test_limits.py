@@ -163,7 +163,9 @@ async def test_a_document_that_members_would_not_sync_is_not_opened(
         (failures.prefix_full("leases/", 1), "store-quota"),
         (failures.too_many_leases(1), "leases"),
         (failures.OVER_BUDGET, "too-large"),
+        (failures.KEY_TOO_LONG, "too-large"),
+        (failures.KEY_NOT_FOUND, None),
     ],
 )
-def test_a_failure_names_its_limit(failure: Failure, limit: str) -> None:
+def test_a_failure_names_its_limit(failure: Failure, limit: str | None) -> None:
     assert failures.limit_of(failure) == limit
