@@ -43,7 +43,7 @@ def _size(envelope: Envelope) -> int:
     return len(envelope.body) + 128
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False)
 class PendingRequest:
     """A request, and the bytes that it counts for in the share of `owner`."""
 
@@ -51,7 +51,6 @@ class PendingRequest:
     digest: bytes
     size: int
     owner: Owner
-    is_queued: bool = False
 
 
 @dataclass(slots=True)
@@ -107,6 +106,7 @@ class RequestPool:
         """By owner. The share whose timer has run longest comes first."""
         self._queue: FairQueue[Owner, PendingRequest] = FairQueue()
         """The requests that are not in the log."""
+        self._queued: set[PendingRequest] = set()
         self._in_log: set[bytes] = set()
         self._executed: OrderedDict[bytes, int] = OrderedDict()
         self._executed_count = 0
@@ -193,7 +193,7 @@ class RequestPool:
     def hurry(self, envelope: Envelope) -> None:
         """Make a waiting request the next one of its owner, because a backup is timing it."""
         request = self._waiting.get(envelope.digest())
-        if request is not None and request.is_queued:
+        if request is not None and request in self._queued:
             self._unqueue(request)
             self._enqueue(request, is_urgent=True)
 
@@ -281,7 +281,7 @@ class RequestPool:
         """
         self._waiting.clear()
         self._shares.clear()
-        self._queue = FairQueue()
+        self._queue, self._queued = FairQueue(), set()
         self._in_log.clear()
         self.bytes = 0
 
@@ -359,13 +359,13 @@ class RequestPool:
         return None
 
     def _enqueue(self, request: PendingRequest, *, is_urgent: bool = False) -> None:
-        if not request.is_queued:
-            request.is_queued = True
+        if request not in self._queued:
+            self._queued.add(request)
             self._queue.put(request.owner, request, is_urgent=is_urgent)
 
     def _unqueue(self, request: PendingRequest) -> None:
-        if request.is_queued:
-            request.is_queued = False
+        if request in self._queued:
+            self._queued.remove(request)
             self._queue.remove(request.owner, request)
 
     def _remove(self, request: PendingRequest, now_ms: int) -> None:
