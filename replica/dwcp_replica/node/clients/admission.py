@@ -229,7 +229,6 @@ class Admission:
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
         """Answer the clients that wait for these requests."""
-        self.replies.note_time(self._store.stamp_ms)
         shared: list[Outcome] = []
         for outcome in outcomes:
             since = self._rules.forget(outcome.request)

@@ -1,14 +1,22 @@
-"""A client that retries while the engine is stalled cannot fill the replica's memory."""
+"""Retries cannot fill a replica's memory, and an idle cluster still lets clients in."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 import msgspec
+import pytest
 
+from dwcp import Client
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.operations import PutRequest
+from dwcp_replica.api import reply_routes
+from dwcp_replica.consensus.effects import HandOver
+from dwcp_replica.node.config import DEFAULT_FEATURES, Feature
+from dwcp_replica.store import SessionLimits, StoreLimits, store
+from support.replica.harness import Tasks
 from support.replica.stalled import CLIENT, stalled_replica
+from support.replica.wait import until
 
 
 async def test_a_repeated_envelope_is_queued_only_once(tmp_path: Path) -> None:
@@ -25,3 +33,23 @@ async def test_a_repeated_envelope_is_queued_only_once(tmp_path: Path) -> None:
         assert len(replica.engine.inbox) <= 512, f"{len(replica.engine.inbox)} copies wait"
     finally:
         await replica.close()
+
+
+@pytest.mark.slow
+async def test_a_session_opens_after_an_empty_entry_has_expired_all_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The time of the last request is too old by then, and a refusal adds no entry to the log."""
+    limits = StoreLimits(sessions=SessionLimits(idle_ms=2000))
+    monkeypatch.setattr(store, "StoreLimits", lambda: limits)
+    monkeypatch.setattr(reply_routes, "TIME_NOTICE_MS", 500)
+    without_reports = dict.fromkeys(range(4), DEFAULT_FEATURES - {Feature.REPORT})
+    async with Tasks(tmp_path, features=without_reports) as cluster:
+        await cluster.bootstrap()
+        members = [one.running for one in cluster.running.values() if one.running]
+        expiry_ms = members[0].store.stamp_ms + limits.sessions.idle_ms
+        await until(lambda: all(m.engine.clock_ms > expiry_ms for m in members), what="idle time")
+        members[members[0].engine.status.primary].engine.inbox.put(HandOver())
+        await until(lambda: all(m.store.stamp_ms > expiry_ms for m in members), what="a new leader")
+        async with Client.connect(cluster.genesis.record, cluster.client) as client:
+            await client.put("k", "v")
