@@ -185,7 +185,8 @@ def known(own: RangeReader, range_: StateRange) -> bytes:
 def on_state_chunk(core: Core, sender: int, message: StateChunk) -> None:
     """Check all parts of an answer against their expected hashes, and write those that differ."""
     transfer = core.execution.transfer
-    if transfer is None or not transfer.walking:
+    # Late answers count, except those of a known liar: each could cost a warning in the log.
+    if transfer is None or not transfer.walking or sender in transfer.liars - transfer.asked.keys():
         return core.out.refuse(sender, message, "not-asked")
     # A late answer for an earlier checkpoint would fail the hash checks, and an honest member would
     # be reported as a liar.

@@ -161,6 +161,23 @@ def test_a_lying_source_is_reported_and_others_are_used(lie: Change) -> None:
     assert len(set(talk.digests())) == 1
 
 
+def test_a_liar_cannot_fill_the_log_with_answers_that_nobody_asked_for() -> None:
+    talk = left_behind()
+    receive = talk.receive
+
+    def heard(member: int, source: int, message: PeerMessage) -> None:
+        if isinstance(message, StateChunk):
+            for _ in range(10):
+                receive(member, 1, LIES["nothing"](message))
+        receive(member, source, message)
+
+    talk.receive = heard  # type: ignore[method-assign]
+    talk.restart(3)
+    talk.wait(6000)
+    assert len(talk.of(3, TransferDone)) == 1
+    assert len(talk.of(3, SourceLied)) == 1
+
+
 def test_records_and_ranges_that_were_deleted_meanwhile_are_removed() -> None:
     talk = left_behind(keys=1500)
     before = len(talk.stores[3].storage.ranges().table().ranges)
