@@ -60,7 +60,7 @@ class Stateful(Conversation):
 
     def open(self) -> None:
         """The client opens session 1."""
-        operation = OpenSession(bytes(16), self.now_ms)
+        operation = OpenSession(bytes(16), 0)  # valid until a session is forgotten
         self.order(self.seal(EnvelopeBody(0, 0, 0, (operation,))))
 
     def put(self, start: int, stop: int, value: bytes = b"v") -> None:
