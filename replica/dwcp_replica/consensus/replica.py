@@ -268,10 +268,6 @@ class Replica:
         """True while this replica times requests, and so needs `Executed` for each entry."""
         return bool(self._judge.waits)
 
-    def was_executed(self, digest: bytes) -> bool:
-        """True if this request was executed so recently that this replica ignores it."""
-        return self._core.pool.was_executed(digest)
-
     def unordered(self) -> list[Envelope]:
         """The waiting requests that are not in the log."""
         return self._core.pool.waiting(len(self._core.pool))
@@ -365,6 +361,7 @@ class Replica:
     def _submit(self, envelope: Envelope, timing: Timing | None) -> None:
         core = self._core
         must_send = core.pool.add(envelope, core.now_ms)
+        # The leader ignores a request that it remembers as executed, so that must not be timed.
         if timing is not None and core.f and core.pool.is_waiting(envelope.digest()):
             # A liar can put a request into the pool before its client sends it. The leader is
             # judged from now on, so it must get the request now.

@@ -74,28 +74,17 @@ class AdmissionRules:
         return body if has_room and self._store.target is None else Verdict.BUSY
 
     def take(
-        self,
-        envelope: Envelope,
-        body: EnvelopeBody,
-        now_s: float,
-        *,
-        is_timed: bool = False,
-        was_executed: bool = False,
+        self, envelope: Envelope, body: EnvelopeBody, now_s: float, *, is_timed: bool = False
     ) -> Outcome | Refusal | Verdict:
         """Return the known answer to an envelope with a valid signature, or whether to submit.
 
-        `is_timed` says that the engine will judge the leader by this copy, and `was_executed` that
-        it remembers the request from the log.
+        `is_timed` says that the engine will judge the leader by this copy.
         """
         known = self._store.lookup(envelope, body)
         if isinstance(known, Outcome) and not self._store.failed.is_certain(known.index):
             return Verdict.WAIT  # its answer waits for the members' failure reports
         if known is not None:
             return known
-        # The store forgets a refusal first. The leader still ignores the request, so a backup that
-        # timed it would blame an honest leader.
-        if was_executed:
-            return Verdict.WAIT
         # A liar must not keep a request from being timed by sending us a copy first.
         request = envelope.digest(), is_timed
         first_s, last_s = self._submitted_s.get(request, (now_s, -inf))

@@ -384,10 +384,7 @@ class Host:
         decision: Outcome | Refusal | Verdict
         if isinstance(checked, EnvelopeBody):
             is_timed = self.core.followed is not None
-            was_executed = self.core.was_executed(envelope.digest())
-            decision = self._admission.take(
-                envelope, checked, now_s, is_timed=is_timed, was_executed=was_executed
-            )
+            decision = self._admission.take(envelope, checked, now_s, is_timed=is_timed)
         else:
             decision = checked
         if decision is Verdict.SUBMIT:

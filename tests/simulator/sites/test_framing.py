@@ -114,7 +114,7 @@ def test_refusals_that_restarted_members_have_forgotten_cost_only_one_view_chang
         backup.committed = backup.records.committed  # so that it does not replay the whole log
         backup.start()
         attack.wait(3000)
-        assert not backup.core.was_executed(refused[20].digest())
+        assert not backup.core._core.pool.knows(refused[20].digest())
     attack.hostile.crash()
     for request in refused[:20]:
         for backup in attack.backups:

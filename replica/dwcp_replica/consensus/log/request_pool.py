@@ -155,10 +155,6 @@ class RequestPool:
         """Those of these requests that wait."""
         return [self._waiting[digest].envelope for digest in digests if digest in self._waiting]
 
-    def was_executed(self, digest: bytes) -> bool:
-        """True if this request was executed recently, even if the store refused it."""
-        return digest in self._executed
-
     def add(self, envelope: Envelope, now_ms: int, *, is_overdue: bool = False) -> bool:
         """Add a request. Returns False if it is already known or its owner's share is used up.
 

@@ -272,12 +272,8 @@ class Admission:
         sender: bytes | None,
     ) -> None:
         engine = self._engine
-        is_timed, now_s = (
-            engine.followed is not None and sender == envelope.client,
-            time.monotonic(),
-        )
-        was_executed = engine.was_executed(envelope.digest())
-        match self._rules.take(envelope, body, now_s, is_timed=is_timed, was_executed=was_executed):
+        is_timed = engine.followed is not None and sender == envelope.client
+        match self._rules.take(envelope, body, time.monotonic(), is_timed=is_timed):
             case Outcome() as known:
                 reply = self._reply(known)
                 if reply is not None:

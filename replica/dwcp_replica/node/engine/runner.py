@@ -250,10 +250,6 @@ class Engine:
         """The present moment, for judging the leader."""
         return Timing(time.monotonic() * 1000, thread_ms() + self.disk_ms)
 
-    def was_executed(self, digest: bytes) -> bool:
-        """True if this request was executed recently (Replica.was_executed)."""
-        return self._core.was_executed(digest)
-
     @property
     def checkpoint_index(self) -> int:
         """The newest checkpoint that was made here, stable or not."""
