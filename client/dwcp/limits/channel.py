@@ -20,8 +20,8 @@ from dwcp.wire.decoders import MAX_FRAME_BYTES
 PART_BYTES: Final = 32 * 1024
 QUEUE_FRAMES_MAX: Final = 4096
 QUEUE_BYTES_MAX: Final = 2 * MAX_FRAME_BYTES
-QUEUE_MS_MAX: Final = 10_000
-"""A frame that has waited this long is dropped. Members refuse a proposal of twice this age."""
+QUEUE_MS_MAX: Final = 15_000
+"""A frame that has waited this long is dropped. Members refuse a proposal after 20 s."""
 RECONNECT_BYTES_MAX: Final = 512 * 1024
 """A new connection begins with at most this much of the queue."""
 BUFFERED_MS: Final = 100
