@@ -21,6 +21,9 @@ QUEUED_MS: Final = 250
 QUICKEST_MS_MAX: Final = 500
 """A client that starts during an overload never sees a quick answer."""
 NEWEST_SHARE: Final = 4
+LARGE_BYTES: Final = 256 * 1024
+LARGE_IN_FLIGHT: Final = 3
+"""A large value can fill the window alone. Links would then idle while the members vote on it."""
 
 
 class SendWindow:
@@ -40,6 +43,8 @@ class SendWindow:
     def room_bytes(self) -> float:
         """How large the next request may be, or 0. Two requests overlap, so nobody is idle."""
         left = self.size_bytes - self._used_bytes
+        if len(self.sent) < LARGE_IN_FLIGHT and self._used_bytes >= LARGE_BYTES:
+            left = max(left, BYTES_MIN)  # enough for one more call, and not for a batch
         return 0 if left < BYTES_MIN else min(left, max(self.size_bytes / 2, BYTES_MIN))
 
     def add(self, ticket: int, size_bytes: int, now_ms: int) -> None:

@@ -124,4 +124,9 @@ async def measure(
             shape(mbit * MB, rtt_ms / 2000)
             processes.start(away)
             await http.all_up([away])
+
+            async def has_read_its_disk() -> bool:
+                return (await http.status(away)).get("view") is not None
+
+            await http.eventually(has_read_its_disk, what="the member runs again", seconds=60)
             return burst, await cost(time.monotonic(), 1)
