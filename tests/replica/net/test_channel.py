@@ -35,9 +35,9 @@ def test_votes_overtake_proposals_and_documents_come_last() -> None:
     ends.channel.put(LARGE, 0)
     ends.channel.put(b"proposal", 0, is_ordered=True)
     ends.channel.put(b"vote", 0)
-    assert ends.channel.is_busy
+    was_busy = ends.channel.is_busy
     assert ends.carry() == [b"vote", LARGE, b"proposal", b"document"]
-    assert not ends.channel.is_busy
+    assert (was_busy, ends.channel.is_busy) == (True, False)
     assert not ends.channel.confirm(0)
 
 
