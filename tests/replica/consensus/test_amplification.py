@@ -22,7 +22,7 @@ def test_resending_entries_to_a_follower_is_rate_limited() -> None:
     talk = Conversation(protocol="raft")
     talk.crash(LIAR)
     for _ in range(4):
-        talk.submit(0, "key", "v" * (MIB // 2))
+        talk.submit(0, "key", "v" * 500_000)
         talk.deliver()
     for allowed_bytes in (ANSWER_BURST_BYTES, 100 * ANSWER_BYTES_PER_MS):
         for number in range(100):
