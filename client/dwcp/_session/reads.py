@@ -223,7 +223,7 @@ class Reads:
         times += [
             self._pacers[fast].due_ms(*queue.load)
             for fast, queue in self._waiting.items()
-            if queue.may_send and self._has_room
+            if self._may_send(queue)
         ]
         return min(times + self._pages.deadlines_ms(), default=None)
 
@@ -325,7 +325,7 @@ class Reads:
             self._pacers[fast].note_waiting(len(queue.groups), now_ms)
             if queue.groups and self._pacers[fast].due_ms(*queue.load) > now_ms:
                 continue
-            while queue.may_send and self._has_room:
+            while self._may_send(queue):
                 if not (groups := queue.fold(now_ms, self._out.answers)):
                     break
                 if (is_cut_off := len(members) < self._replies_needed(fast=fast)) or _too_large(
@@ -341,9 +341,10 @@ class Reads:
 
     # --- inside --------------------------------------------------------------------------------
 
-    @property
-    def _has_room(self) -> bool:
-        return len(self._asked) < self._limits.in_flight_max
+    def _may_send(self, queue: OperationQueue) -> bool:
+        # Each kind always has one place: fast reads keep theirs for long if a quorum is silent.
+        has_room = len(self._asked) < self._limits.in_flight_max or not queue.window.sent
+        return has_room and queue.may_send
 
     def _replies_needed(self, *, fast: bool) -> int:
         """How many replies a query needs. The newest record decides, also for queries in flight."""

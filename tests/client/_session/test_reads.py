@@ -508,3 +508,13 @@ def test_a_read_waits_for_a_slow_link_but_not_for_one_silent_member(is_last_sile
         assert asking.poll() == []
     asking.now_ms += 6000
     assert asking.is_ordered(ticket) if is_last_silent else ticket in asking.outcomes
+
+
+def test_fast_reads_that_wait_for_a_quorum_leave_room_for_a_serializable_one() -> None:
+    asking = Asking(limits=Limits(in_flight_max=1, apart_ms=0))
+    asking.ask(READ)
+    ticket, query = asking.ask(OLD_READ)
+    for member in (0, 1):
+        asking.say(member, query, OLD)
+    asking.poll()
+    assert isinstance(asking.outcomes[ticket], Answered)
