@@ -53,10 +53,14 @@ class Refusals:
 
     def remember(self, limit: str, owner: Owner | None) -> None:
         """Record a refusal for `lasting` only. `limit` must come from a fixed list."""
-        if self._try_to_name(owner):
-            name, now_s = f"{limit} ({owner})", monotonic()
-            first_s, last_s = self._spans_s.get(name, (now_s, now_s))
-            self._spans_s[name] = (first_s if now_s - last_s < LASTING_S else now_s, now_s)
+        if owner is None or owner.kind == "address":
+            return
+        name, now_s = f"{limit} ({owner})", monotonic()
+        if name not in self._spans_s:  # so only current owners take memory
+            spans = self._spans_s.copy().items()
+            self._spans_s = {one: span for one, span in spans if now_s - span[1] < LASTING_S}
+        first_s, last_s = self._spans_s.get(name, (now_s, now_s))
+        self._spans_s[name] = (first_s if now_s - last_s < LASTING_S else now_s, now_s)
 
     def lasting(self) -> tuple[str, ...]:
         """The limits that keep refusing an owner, as in "leases (client/web)"."""

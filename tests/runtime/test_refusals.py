@@ -32,6 +32,8 @@ def test_only_refusals_that_go_on_are_lasting(
     monkeypatch: pytest.MonkeyPatch, times_s: tuple[int, ...], now_s: int, lasts: bool
 ) -> None:
     counted = Refusals(CollectorRegistry())
+    for number in range(OWNERS_MAX):  # earlier owners use up the metric's names, not the status
+        counted.count("leases", Owner("client", str(number)))
     for time_s in times_s:
         monkeypatch.setattr(refusals, "monotonic", lambda time_s=time_s: time_s)
         counted.count("leases", Owner("client", "web"))
