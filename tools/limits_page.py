@@ -10,7 +10,7 @@ from dwcp._watches import broadcast, watch_core
 from dwcp.crdt import coverage, merge3, meter, objects
 from dwcp.crdt.replication import receipts
 from dwcp.documents import resolvers
-from dwcp.limits import Limit, transfer
+from dwcp.limits import Limit, channel, transfer
 from dwcp.wire import accounts, operations
 from dwcp.wire.documents import gossip, strategies
 from dwcp.wire.documents import operations as edits
@@ -22,7 +22,7 @@ from dwcp_gateway.grpc import http2, http2_headers
 from dwcp_gateway.services import messages
 from dwcp_operator.kube import platform
 from dwcp_operator.kube.console import site
-from dwcp_replica.api import connect, connection_limit, documents, reply_routes
+from dwcp_replica.api import connect, connection_limit, documents
 from dwcp_replica.consensus.log import request_pool, shares
 from dwcp_replica.documents import quotas
 from dwcp_replica.node.clients import pending_pulls, read_queue
@@ -213,9 +213,9 @@ ROWS: Final = (
     ),
     Row(
         "unread answers at a member",
-        f"{_size(reply_routes.OUTLET_BYTES_MAX)} for each connection, "
+        f"{_size(channel.QUEUE_BYTES_MAX)} in the queue of each connection, "
         f"{_size(connect.SITE_UNSENT_BYTES_MAX)} for each site",
-        "several large reads at once over a slow link",
+        "more than four very large reads at once over a slow link",
         "The client connects again, and repeats its requests",
         "Read less at once",
         "slow-reader",

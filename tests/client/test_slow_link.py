@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+from base64 import b64encode
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
+from typing import Any
 
+import aiohttp
 import pytest
 
 from dwcp import Client
@@ -17,7 +20,9 @@ from dwcp.crdt.replication import exchanges
 from dwcp.wire.records import ModePolicy, Parameters, Trust
 from dwcp_torture.links import Links
 from support.client.documents import typed
+from support.client.shared_link import SharedLink
 from support.client.watching import take
+from support.gateway.harness import serving
 from support.replica.harness import Tasks
 from support.replica.ports import free_port
 from support.replica.wait import until
@@ -29,11 +34,13 @@ VALUE = os.urandom(400_000)
 
 @asynccontextmanager
 async def behind_proxy(
-    path: Path, trust: Trust = "Byzantine"
+    path: Path, trust: Trust = "Byzantine", *, is_shared: bool = False
 ) -> AsyncIterator[tuple[Client, Links]]:
-    async with Links() as links, Tasks(path, 3 if trust == "Crash" else 4) as tasks:
+    links = SharedLink() if is_shared else Links()
+    async with links, Tasks(path, 3 if trust == "Crash" else 4) as tasks:
         for place in tasks.places:
             place.client_proxy_port = free_port()
+            place.client_tls = True
             await links.add(place.name, place.client_proxy_port, place.client_port)
         if trust == "Crash":
             tasks.operator.trust, tasks.operator.protocol = trust, "raft"
@@ -93,8 +100,7 @@ async def test_most_pages_of_a_list_come_from_one_member(tmp_path: Path) -> None
 async def test_many_watches_of_large_values_keep_their_connections(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dwcp_torture.links.CHUNKS_MAX", 4)  # or the proxy would hold the pages
-    monkeypatch.setattr("dwcp_replica.api.reply_routes.OUTLET_BYTES_MAX", 2 * 1024**2)
+    monkeypatch.setattr("dwcp.limits.channel.QUEUE_BYTES_MAX", 2 * 1024**2)
     async with behind_proxy(tmp_path) as (client, links), AsyncExitStack() as stack:
         sockets = [one._socket for one in driver_of(client)._connections]
         await asyncio.gather(*(client.put(f"w{n}", VALUE) for n in range(30)))
@@ -135,3 +141,59 @@ async def test_small_edits_do_not_close_the_window_of_a_member(
         for _ in range(30):
             typed(doc, "x")
             await doc.synced(timeout_ms=10_000)
+
+
+@pytest.mark.parametrize("load", ["list", "ordered read", "watches"])
+async def test_a_gateway_keeps_a_lease_while_its_one_link_is_full(
+    tmp_path: Path, load: str
+) -> None:
+    async with (
+        behind_proxy(tmp_path, is_shared=True) as (client, link),
+        serving(client, accounts=False) as (backend, _),
+        aiohttp.ClientSession(backend.address, raise_for_status=True) as http,
+    ):
+
+        async def call(path: str, **body: object) -> Any:
+            async with http.post(f"/v3/{path}", json=body) as response:
+                return await response.json(content_type=None)
+
+        async def watch(key: str) -> None:
+            async with client.watch(key, start_revision=1) as events:
+                await take(events, 1)
+
+        async def download() -> int:
+            span = {"key": b64encode(b"k/").decode(), "range_end": b64encode(b"k0").decode()}
+            if load == "watches":
+                return len(await asyncio.gather(*map(watch, keys)))
+            if load == "list":
+                return len((await call("kv/range", **span))["kvs"])
+            return len((await call("kv/deleterange", **span, prev_kv=True))["prev_kvs"])
+
+        # About 10 s at 10 Mbit/s. Most of a list comes from one member, the rest from all four.
+        keys = [f"k/{n}" for n in range(400 if load == "list" else 150)]
+        await asyncio.gather(*(client.put(key, VALUE[:20_000]) for key in keys))
+        link.rate_bps, link.delay_s, link.carried_bytes = 10**7, 0.05, 0
+        lease, waits_bytes = (await call("lease/grant", TTL=5))["ID"], []
+        async with asyncio.TaskGroup() as group:
+            downloading = group.create_task(download())
+            while not downloading.done():
+                before_bytes = link.carried_bytes
+                assert (await call("lease/keepalive", ID=lease))["result"].get("TTL") == "5"
+                waits_bytes.append(link.carried_bytes - before_bytes)
+                await asyncio.wait([downloading], timeout=0.5)
+        print(f"a renewal waited for {max(waits_bytes)} of {link.carried_bytes} bytes")
+        assert downloading.result() == len(keys)
+        assert max(waits_bytes) < link.carried_bytes / 3
+
+
+async def test_concurrent_reads_of_the_largest_size_keep_their_connections(tmp_path: Path) -> None:
+    async with behind_proxy(tmp_path, "Crash", is_shared=True) as (client, link):
+        await asyncio.gather(*(client.put(f"k/{n}", VALUE) for n in range(20)))
+        sockets = [one._socket for one in driver_of(client)._connections]
+        link.rate_bps, reads = 50 * 10**6, []
+        for _ in range(4):
+            reads.append(asyncio.create_task(client.range("k/", "k0", timeout_ms=60_000)))
+            link.carried_bytes = 0
+            await until(lambda: link.carried_bytes > len(VALUE), what="the read has its own query")
+        assert [len(read.kvs) for read in await asyncio.gather(*reads)] == [20] * 4
+        assert sockets == [one._socket for one in driver_of(client)._connections]

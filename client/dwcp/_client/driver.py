@@ -608,7 +608,6 @@ class Driver:
         self._connect()
         if self._core.checker.epoch > before:
             self._watches.epoch_changed()
-            self._claimed_session = None  # members must repeat the replies that we could not verify
         self._revoked = revoked(self._core.checker.records, self._key.public_key)
         if self._revoked is not None:
             self._fail_revoked(self._revoked)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import random
 import ssl
+import time
 from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
@@ -20,6 +21,7 @@ import msgspec
 from dwcp._net.frame_errors import FrameError
 from dwcp._session.reply_checker import ReplicaMessage
 from dwcp.limits import Backoff
+from dwcp.limits.channel import PART_BYTES, Assembler
 from dwcp.wire.decoders import MAX_FRAME_BYTES, decoder_of
 from dwcp.wire.hello import ClientHello, EpochNotice, ServerHello
 from dwcp.wire.shared_replies import SharedReplies
@@ -90,11 +92,13 @@ class Connection(Generic[MessageT]):
         self._on_refusal = on_refusal
         self._decode: Callable[[bytes], MessageT] = decode or _decode_message
         self._socket: FrameSocket | None = None
+        self._assembler, self._receipts = Assembler(self._confirm), 0
 
     @property
     def is_receiving(self) -> bool:
         """True if a part of the next frame has arrived."""
-        return self._socket is not None and self._socket.held_bytes > 0
+        is_between_parts = time.monotonic() * 1000 < self._assembler.busy_until_ms
+        return self._socket is not None and (is_between_parts or self._socket.held_bytes > 0)
 
     def send(self, frame: bytes) -> None:
         """Send a frame, if connected. Dropped frames are counted, and the session resends them."""
@@ -165,6 +169,7 @@ class Connection(Generic[MessageT]):
             self._on_refusal()
         finally:
             self._socket = None
+            self._assembler, self._receipts = Assembler(self._confirm), 0
         return True
 
     def _greet(self, socket: FrameSocket, frame: bytes) -> None:
@@ -180,7 +185,16 @@ class Connection(Generic[MessageT]):
         self.traces, self.epoch, self.stamp_ms = hello.traces, hello.epoch, hello.stamp_ms
         socket.send(msgspec.msgpack.encode(self._answer(hello)))
 
-    def _received(self, frame: bytes) -> None:
+    def _confirm(self) -> None:
+        self._receipts += 1
+        # A liar that sends tiny parts and reads nothing would make millions of receipts pile up.
+        if self._socket and self._receipts * PART_BYTES > 2 * self._socket.received_bytes:
+            raise FrameError("malformed-frame")
+        self.send(b"")
+
+    def _received(self, part: bytes) -> None:
+        if (frame := self._assembler.take(part, time.monotonic() * 1000)) is None:
+            return
         try:
             message = self._decode(frame)
         except msgspec.DecodeError:

@@ -289,6 +289,13 @@ class OperationQueue:
             count_left -= len(group.encoded)
             bytes_left -= group.size_bytes
             weight_bytes += group.weight_bytes
+        renewals = [
+            one for one in taken if one.line[1] and type(one.operations[0]) is LeaseKeepAliveRequest
+        ]
+        # An envelope has one reply, so they would wait for a large result. They take the next one.
+        if renewals and any(_may_be_expensive(one) for one in taken if not one.line[1]):
+            self.put_back(renewals)
+            taken = [one for one in taken if one.ticket not in self.groups]
         return taken, weight_bytes
 
     def _room_bytes(self) -> float:

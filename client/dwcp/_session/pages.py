@@ -7,7 +7,7 @@ A revision never changes, so one honest member is enough to confirm a page, and 
 one (Castro and Liskov 1999, section 5.1). The members take turns. One that was wrong, behind or
 much slower than the others is left out for a while, so it cannot delay every page of a list.
 
-Large pages cost less for each byte, but other replies wait behind them. So their size follows the
+Large pages cost less for each byte, but large replies wait behind them. So their size follows the
 network: it starts small, and aims at a transfer time of half of `Limits.read_ms`. If even the
 smallest page takes longer, a page gets twice the time of the one before it.
 

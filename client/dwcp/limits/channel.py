@@ -1,4 +1,4 @@
-"""Flow control for a connection between two members (docs/design/limits.md).
+"""Flow control for what a member sends to a member or client (docs/design/limits.md).
 
 Small messages are written at once. Large ones wait in a queue, and leave in parts. The receiver
 confirms each part with a receipt, and only a window of bytes may be unconfirmed. So the buffers of
@@ -41,6 +41,11 @@ class Channel:
     - A peer that confirms late or falsely changes only its own window.
     """
 
+    _queue_ms_max: float = QUEUE_MS_MAX
+    _head_bytes: int | None = None
+    """Frames that begin with this many equal bytes are copies. None compares all bytes."""
+    _parts_per_window = inf
+
     def __init__(self, spare: Callable[[], bytes | None], on_drop: Callable[[int], None]) -> None:
         self._spare, self._on_drop = spare, on_drop
         self._queue: deque[tuple[bytes, float]] = deque()
@@ -54,7 +59,7 @@ class Channel:
         while self._queue_bytes > RECONNECT_BYTES_MAX:
             self._pop()
             self._on_drop(1)
-        self._under_way = {frame for frame, _ in self._queue}
+        self._under_way = {frame[: self._head_bytes] for frame, _ in self._queue}
         self._frame, self._offset = b"", 0
         self._parts: deque[tuple[float, int, bytes]] = deque()
         """Each unconfirmed part: when it left, `_sent_bytes` then, and the frame that it ends."""
@@ -67,12 +72,21 @@ class Channel:
         """True while frames that were `put` wait for the link, or for their last receipt."""
         return self._write is not None and bool(self._under_way)
 
+    @property
+    def held_bytes(self) -> int:
+        """The size of the frames that have not been written completely."""
+        return self._queue_bytes + len(self._frame)
+
+    @property
+    def _part_bytes(self) -> int:
+        return max(PART_BYTES, int(self._window_bytes / self._parts_per_window))
+
     def put(self, frame: bytes, now_ms: float, *, is_ordered: bool = False) -> None:
         """Send a frame, or queue it. A full queue drops its oldest frames."""
         if self._write is not None and not is_ordered and len(frame) <= PART_BYTES:
             self._write(frame)
-        elif frame not in self._under_way:
-            self._under_way.add(frame)
+        elif (head := frame[: self._head_bytes]) not in self._under_way:
+            self._under_way.add(head)
             self._queue.append((frame, now_ms))
             self._queue_bytes += len(frame)
             self.flush(now_ms)
@@ -87,9 +101,9 @@ class Channel:
         self._round_trip_ms = min(self._round_trip_ms, took_ms)
         # As in TCP Vegas, the extra part gives connections that share a link equal rates.
         if (window - PART_BYTES) * took_ms > window * (self._round_trip_ms + BUFFERED_MS):
-            self._window_bytes = max(2 * PART_BYTES, window - PART_BYTES // 2)
+            self._window_bytes = max(2 * PART_BYTES, window - self._part_bytes // 2)
         elif 2 * (self._sent_bytes - self._confirmed_bytes + PART_BYTES) >= window:
-            self._window_bytes = min(MAX_FRAME_BYTES, window + PART_BYTES)
+            self._window_bytes = min(MAX_FRAME_BYTES, window + self._part_bytes)
         self.flush(now_ms)
         return True
 
@@ -98,9 +112,9 @@ class Channel:
         while self._queue and (
             len(self._queue) > QUEUE_FRAMES_MAX
             or self._queue_bytes > QUEUE_BYTES_MAX
-            or now_ms - self._queue[0][1] > QUEUE_MS_MAX
+            or now_ms - self._queue[0][1] > self._queue_ms_max
         ):
-            self._under_way.discard(self._pop())
+            self._under_way.discard(self._pop()[: self._head_bytes])
             self._on_drop(1)
         while self._write and self._sent_bytes - self._confirmed_bytes < self._window_bytes:
             self._frame = self._frame or (self._pop() if self._queue else self._spare() or b"")
@@ -114,20 +128,29 @@ class Channel:
         return frame
 
     def _next_part(self, now_ms: float) -> bytes:
-        frame, data = self._frame, self._frame[self._offset : self._offset + PART_BYTES]
+        frame, data = self._frame, self._frame[self._offset : self._offset + self._part_bytes]
+        head = frame[: self._head_bytes]
         self._offset += len(data)
         self._sent_bytes += len(data)
         if self._offset == len(frame):
             self._frame, self._offset = b"", 0
         if len(frame) <= PART_BYTES and self._sent_bytes - self._marked_bytes < PART_BYTES:
-            self._under_way.discard(frame)
+            self._under_way.discard(head)
             return frame  # small frames share the receipt of a later one
         # The route may have changed. Only an idle connection shows its round trip without a queue.
         if not self._parts and now_ms - self._measured_ms > QUEUE_MS_MAX:
             self._round_trip_ms, self._measured_ms = inf, now_ms
         self._marked_bytes = self._sent_bytes
-        self._parts.append((now_ms, self._sent_bytes, b"" if self._frame else frame))
+        self._parts.append((now_ms, self._sent_bytes, b"" if self._frame else head))
         return (PART if self._frame else LAST_PART if self._queue else LAST_OF_QUEUE) + data
+
+
+class ClientChannel(Channel):
+    """A channel for the answers to a client."""
+
+    _queue_ms_max = inf  # only the client knows its deadlines
+    _head_bytes = 96  # these name the request. A repeated reply may come with a newer proof
+    _parts_per_window = 8  # on a fast link, a list would spend its time on receipts
 
 
 class Assembler:
@@ -135,7 +158,8 @@ class Assembler:
 
     def __init__(self, confirm: Callable[[], object]) -> None:
         self._confirm = confirm
-        self._parts: list[bytes] = []
+        self._parts: list[memoryview] = []
+        self._size_bytes = 0
         self.busy_until_ms = -inf
         """Until then, more data counts as arriving: the slowest link brings its next part."""
 
@@ -145,12 +169,13 @@ class Assembler:
         An invalid part is returned as it is, and is then refused like any malformed message.
         """
         mark = frame[:1]
-        size_bytes = len(self._parts) * PART_BYTES + len(frame) - 1
-        is_odd = mark == PART and len(frame) != PART_BYTES + 1
+        size_bytes = self._size_bytes + len(frame) - 1
+        is_odd = mark == PART and len(frame) <= PART_BYTES
         if mark not in _MARKS or is_odd or size_bytes > MAX_FRAME_BYTES:
             return frame
         self._confirm()
-        self._parts.append(frame[1:])
+        self._parts.append(memoryview(frame)[1:])
+        self._size_bytes = size_bytes if mark == PART else 0
         self.busy_until_ms = -inf if mark == LAST_OF_QUEUE else now_ms + transfer_ms(PART_BYTES)
         if mark == PART:
             return None

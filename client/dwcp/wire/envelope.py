@@ -95,7 +95,6 @@ class ClaimSession(Struct, frozen=True, array_like=True, tag="claim-session"):
     """Tells a replica that this connection uses a session. It replaces any earlier claim.
 
     The connection then gets the session's replies. With `shared`, they may come as SharedReplies.
-    A replica does not soon repeat a large reply on a connection, unless a claim has arrived since.
     """
 
     session: Count

@@ -3,6 +3,7 @@
 The server first sends a nonce and its public key. The client answers with its own key and a
 signature over both. The handshake uses keys because member numbers change between epochs. After
 that, this connection carries the replies of the session that it claims (reply_routes.py).
+Large answers leave in parts, which the client confirms with empty frames (limits/channel.py).
 """
 
 from __future__ import annotations
@@ -20,11 +21,10 @@ from aiohttp import WSCloseCode, web
 
 from dwcp._net.frame_errors import FrameError, HelloError
 from dwcp._net.frame_socket import FrameSocket
-from dwcp.limits import Allowance, Owner
-from dwcp.limits.transfer import SLOWEST_LINK_BYTES_PER_S
-from dwcp.wire.committed_reply import Committed
+from dwcp.limits import Owner
+from dwcp.limits.channel import QUEUE_FRAMES_MAX, ClientChannel
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope, Reply
+from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope
 from dwcp.wire.hello import (
     NONCE_BYTES,
     ClientHello,
@@ -35,8 +35,7 @@ from dwcp.wire.hello import (
     client_hello_signing_bytes,
 )
 from dwcp.wire.query import Query
-from dwcp.wire.watch import Pull
-from dwcp_replica.api import reply_routes
+from dwcp.wire.watch import Page, Pull
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.api.envelopes import TOO_LARGE, decode_frame
 from dwcp_replica.api.host import ClientService, Host
@@ -49,10 +48,11 @@ HELLO_TIMEOUT_S: Final = 5.0
 HEARTBEAT_S: Final = 10.0
 CONNECTIONS_MAX: Final = 4096
 SITE_UNSENT_BYTES_MAX: Final = 64 * 1024 * 1024
+"""For the connections of a site together. Without sites, for each connection."""
 BACKLOG_BYTES: Final = 1024 * 1024
 """While a connection has this much unsent data, its watches get no further pages."""
-_REPLY_HEAD_BYTES: Final = 64
-"""The start of a reply's frame, which names its request."""
+_SMALL_PAGE_BYTES: Final = BACKLOG_BYTES // QUEUE_FRAMES_MAX
+"""Larger pages wait for the link, because thousands of watches can have one at the same time."""
 TOO_MANY: Final = "too-many-connections"
 
 Serve = Callable[[FrameSocket, bytes], Awaitable[None]]
@@ -158,45 +158,41 @@ async def serve_frames(
 class _AnswerWriter:
     """Sends answers to a client, after the work that is running now.
 
-    A slow client must not delay others. If too much is queued, this drops further frames and calls
-    `on_overflow` once. `backlog` has the sockets of its site that may have unsent data.
+    A slow client must not delay others. If too much is queued, this calls `on_overflow`.
+    `backlog` has the writers of its site that may have unsent data.
     """
 
     def __init__(
-        self, socket: FrameSocket, on_overflow: Callable[[], None], backlog: set[FrameSocket]
+        self, socket: FrameSocket, on_overflow: Callable[[], None], backlog: set[_AnswerWriter]
     ) -> None:
         self._backlog = backlog
         self._socket = socket
         self._on_overflow = on_overflow
-        self._overflowed = False
-        self._frames: list[bytes] = []
+        self._frames: list[tuple[bytes, bool]] = []
         self._closing: asyncio.Task[None] | None = None
         self._queued_bytes = 0
-        self.forget_replies()
+        self.channel = ClientChannel(lambda: None, lambda _count: on_overflow())
+        self.channel.connect(socket.send)
 
-    def forget_replies(self) -> None:
-        """Repeat any reply from now on, because the client may have discarded it."""
-        self._under_way = Allowance[bytes](per_s=SLOWEST_LINK_BYTES_PER_S, burst=0)
+    @property
+    def unsent_bytes(self) -> int:
+        """What waits for receipts or in the socket. A client can confirm without reading."""
+        return self.channel.held_bytes + self._socket.unsent_bytes if self._socket.is_open else 0
 
     def has_room(self) -> bool:
         """False while much data waits to be sent."""
-        return self._queued_bytes + self._socket.unsent_bytes < BACKLOG_BYTES
+        return self._queued_bytes + self.unsent_bytes < BACKLOG_BYTES
 
-    def put(self, frame: bytes) -> None:
+    def put(self, frame: bytes, *, is_page: bool = False) -> None:
         """See Receiver."""
         if not self._frames:
             asyncio.get_running_loop().call_soon(self._flush)
-        self._frames.append(frame)
+        self._frames.append((frame, is_page and len(frame) > _SMALL_PAGE_BYTES))
         self._queued_bytes += len(frame)
-        if len(frame) > SLOWEST_LINK_BYTES_PER_S:  # a client repeats its request after a second
-            self._under_way.charge(frame[:_REPLY_HEAD_BYTES], len(frame), time.monotonic() * 1000)
 
     def answer(self, answer: Answer) -> None:
-        """Send an answer, unless it repeats a large reply that may still be on its way."""
-        frame, now_ms = encode_answer(answer), time.monotonic() * 1000
-        is_reply = isinstance(answer, Reply | Committed)
-        if not (is_reply and self._under_way.wait_ms(frame[:_REPLY_HEAD_BYTES], now_ms)):
-            self.put(frame)
+        """Send an answer, unless it repeats a large one that is still on its way."""
+        self.put(encode_answer(answer), is_page=type(answer) is Page)
 
     def end(self) -> None:
         """See Receiver."""
@@ -206,16 +202,13 @@ class _AnswerWriter:
 
     def _flush(self) -> None:
         frames, self._frames, self._queued_bytes = self._frames, [], 0
-        if not frames or self._overflowed:
-            return
-        if not (unsent_bytes := self._socket.send(*frames)):
-            return
-        self._backlog -= {one for one in self._backlog if not one.unsent_bytes}
-        self._backlog.add(self._socket)
-        site_bytes = sum(one.unsent_bytes for one in self._backlog)
-        if unsent_bytes > reply_routes.OUTLET_BYTES_MAX or site_bytes > SITE_UNSENT_BYTES_MAX:
-            self._overflowed = True
-            self._on_overflow()
+        for frame, is_ordered in frames:
+            self.channel.put(frame, time.monotonic() * 1000, is_ordered=is_ordered)
+        if self.unsent_bytes:
+            self._backlog -= {one for one in self._backlog if not one.unsent_bytes}
+            self._backlog.add(self)
+            if sum(one.unsent_bytes for one in self._backlog) > SITE_UNSENT_BYTES_MAX:
+                self._on_overflow()
 
 
 class ConnectHandler:
@@ -232,7 +225,7 @@ class ConnectHandler:
         self._host = host
         self._problems = problems
         self._metrics = metrics
-        self._backlogs: dict[Owner, set[FrameSocket]] = {}
+        self._backlogs: dict[Owner, set[_AnswerWriter]] = {}
         self.sockets = ClientSockets(host, metrics, CONNECTIONS_MAX, MAX_ENVELOPE_BYTES)
 
     async def get(self, request: web.Request) -> web.StreamResponse:
@@ -254,7 +247,7 @@ class ConnectHandler:
         exempt(request)
         site = service.shares.owners.get(client)
         backlog = set() if site is None else self._backlogs.setdefault(site, set())
-        answers = _AnswerWriter(socket, partial(self._drop, request, client), backlog)
+        answers = _AnswerWriter(socket, partial(self._drop, request, socket, client), backlog)
         if (notice := _notice(service)) != greeted:  # it was announced during the handshake
             answers.put(encode_answer(notice))
         with service.replies.connected(client, answers):
@@ -265,26 +258,27 @@ class ConnectHandler:
             finally:
                 service.unwatch(answers.answer)
                 if site is not None and socket.unsent_bytes:  # or it would stay, uncounted
-                    self._drop(request, client)
-                backlog.discard(socket)
+                    self._drop(request, socket, client)
+                backlog.discard(answers)
 
-    def _drop(self, request: web.Request, client: bytes) -> None:
+    def _drop(self, request: web.Request, socket: FrameSocket, client: bytes) -> None:
         """Abort a connection whose client does not read. A close frame would not reach it."""
-        self._metrics.refused("slow-reader", client)
-        _log.warning("client-too-slow", extra={"from": request.remote})
-        if request.transport is not None:
-            request.transport.abort()
+        if socket.is_open:
+            self._metrics.refused("slow-reader", client)
+            _log.warning("client-too-slow", extra={"from": request.remote})
+            socket.abort()
 
     def _take(
         self, service: ClientService, client: bytes, answers: _AnswerWriter, frame: bytes
     ) -> None:
+        if not frame and answers.channel.confirm(time.monotonic() * 1000):
+            return
         match decode_frame(frame):
             case Envelope() as envelope:
                 service.replies.asked(client, envelope, answers)
                 service.admit(envelope, answers.answer, client)
             case ClaimSession(session, shared):
                 service.replies.claim(client, session, answers, shared=shared)
-                answers.forget_replies()
             case Query() as query:
                 service.ask(query, answers.answer, client)
             case Pull() as pull:

@@ -5,9 +5,16 @@ from __future__ import annotations
 import pytest
 
 from dwcp import errors
-from dwcp._session.operation_queue import GROUP_BYTES_MAX, Limits
+from dwcp._session.operation_queue import GROUP_BYTES_MAX, Limits, OperationQueue, group_of
 from dwcp.wire.codes import Code
-from dwcp.wire.operations import CloseSession, OpenSession, Operation, PutRequest
+from dwcp.wire.operations import (
+    CloseSession,
+    LeaseKeepAliveRequest,
+    OpenSession,
+    Operation,
+    PutRequest,
+    RangeRequest,
+)
 from support.client.world import World
 
 PUT = PutRequest(b"key", b"value")
@@ -45,3 +52,10 @@ def test_operations_that_replicas_would_refuse_are_refused_before_sending(
         world.submit(*operations)
     assert refused.value.code == Code.INVALID_ARGUMENT
     assert world.core.idle
+
+
+def test_a_renewal_does_not_share_the_reply_of_a_read() -> None:
+    queue, renewal = OperationQueue(Limits(in_flight_max=1)), LeaseKeepAliveRequest(1)
+    queue.add(group_of(1, [renewal]))
+    queue.add(group_of(2, [RangeRequest(b"large")]))
+    assert [[one.ticket for one in queue.fold(0, [])] for _ in range(2)] == [[2], [1]]

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from dwcp._session.operation_queue import Limits
 from dwcp._session.outcomes import Answered
 from dwcp._session.pages import PAGE_BYTES_MIN, SLOW_MS_MIN
+from dwcp.limits.channel import QUEUE_BYTES_MAX
 from dwcp.wire.operations import (
     MAX_PAGE_BYTES,
     PageHash,
@@ -19,7 +20,6 @@ from dwcp.wire.operations import (
     Result,
 )
 from dwcp.wire.query import Query, decode_query_body, results_hash
-from dwcp_replica.api.reply_routes import OUTLET_BYTES_MAX
 from dwcp_replica.store.failures import FUTURE_REVISION
 from support.client.asking import Asking
 from support.client.members import results
@@ -199,4 +199,4 @@ def test_one_member_can_hold_all_pages_in_flight() -> None:
     assert [read_over_link(asking, 10**6) for _ in range(4)][-1] == (MAX_PAGE_BYTES, False)
     for _ in range(2 * Limits().in_flight_max):
         asking.core.submit([READ])
-    assert sum(size_of(query) for _, query in asking.poll()[::2]) < OUTLET_BYTES_MAX
+    assert sum(size_of(query) for _, query in asking.poll()[::2]) < QUEUE_BYTES_MAX // 2

@@ -16,7 +16,6 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Busy, ClaimSession, Envelope, Rejected, Reply
 from dwcp.wire.operations import PutResponse, RangeRequest
 from dwcp.wire.records import EpochRecord
-from dwcp_replica.api import reply_routes
 from dwcp_replica.api.connect import (
     ClientHello,
     ServerHello,
@@ -199,13 +198,13 @@ async def test_invalid_frames_are_rejected_and_oversized_or_text_frames_close_th
 async def test_a_client_that_does_not_read_is_dropped(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reply_routes, "OUTLET_BYTES_MAX", 1024 * 1024)
+    monkeypatch.setattr("dwcp.limits.channel.QUEUE_BYTES_MAX", 1024 * 1024)
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
         place = cluster.places[0]
         await cluster.http.post(place, client.put(b"k", bytes(1_000_000)))
         dropped = 'dwcp_refusals_total{limit="slow-reader",owner="client/client-0"}'
-        # more answers than the sockets' buffers and the outlet can hold
+        # more answers than the channel can hold
         async with _connection(cluster, place, client.signer) as ws:
             await ws.send_bytes(msgspec.msgpack.encode(ClaimSession(client.session)))
             for _ in range(50):

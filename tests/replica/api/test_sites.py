@@ -32,7 +32,7 @@ from dwcp_operator.backups.attempt import Attempt, Policy
 from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.download import NotTakenError, download, download_witnesses, make_permit
 from dwcp_operator.backups.storage import Directory
-from dwcp_replica.api import backup, connect, connection_limit, reply_routes
+from dwcp_replica.api import backup, connect, connection_limit
 from dwcp_replica.net.tls import server_context
 from support.client.members import signer
 from support.replica.harness import RawClient, Tasks
@@ -175,7 +175,6 @@ async def test_connections_of_a_site_that_do_not_read_share_one_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connect, "SITE_UNSENT_BYTES_MAX", 2**20)
-    monkeypatch.setattr(reply_routes, "OUTLET_BYTES_MAX", 2**30)
     async with named(Tasks(tmp_path)) as cluster:
         raw, http, place = await grow(cluster), cluster.http, cluster.places[0]
         genesis, records = raw.records.genesis, tuple(raw.records.certified)

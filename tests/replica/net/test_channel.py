@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.limits.channel import PART, PART_BYTES, QUEUE_MS_MAX, Assembler, Channel
+from dwcp.limits.channel import PART, PART_BYTES, QUEUE_MS_MAX, Assembler, Channel, ClientChannel
 from dwcp.wire.members.peer import MAX_FRAME_BYTES
 from dwcp.wire.records import Protocol
 from support.replica.slow_links import measure
@@ -15,11 +15,11 @@ LARGE = b"large" * 100_000
 
 
 class Ends:
-    def __init__(self) -> None:
+    def __init__(self, kind: type[Channel] = Channel) -> None:
         self.wire: list[bytes] = []
         self.spare: list[bytes] = []
         self.drops: list[int] = []
-        self.channel = Channel(lambda: self.spare.pop() if self.spare else None, self.drops.append)
+        self.channel = kind(lambda: self.spare.pop() if self.spare else None, self.drops.append)
         self.channel.connect(self.wire.append)
 
     def carry(self, now_ms: int = 0) -> list[bytes]:
@@ -88,6 +88,22 @@ def test_an_old_frame_is_dropped_unless_it_has_begun_to_leave() -> None:
     ends.channel.put(LARGE + b"2", 0)
     assert ends.carry(QUEUE_MS_MAX + 1) == [LARGE]
     assert ends.drops == [1]
+
+
+def test_a_client_gets_old_answers_but_no_second_one_to_a_request() -> None:
+    ends = Ends(ClientChannel)
+    for frame in (LARGE, LARGE + b"newer proof", b"other" + LARGE):
+        ends.channel.put(frame, 0)
+    assert ends.carry(QUEUE_MS_MAX + 1) == [LARGE, b"other" + LARGE]
+    assert ends.channel.held_bytes == 0
+
+
+def test_a_fast_client_gets_large_parts() -> None:
+    ends = Ends(ClientChannel)
+    ends.channel.put(LARGE * 8, 0)
+    assert ends.carry() == [LARGE * 8]
+    ends.channel.put(LARGE, 0)
+    assert len(ends.wire) <= 2
 
 
 def test_a_liar_can_send_neither_tiny_parts_nor_endless_ones() -> None:

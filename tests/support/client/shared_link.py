@@ -1,0 +1,41 @@
+"""Proxies whose connections all share one link, like those of a client behind a router."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import closing, suppress
+
+from dwcp_torture.links import Links, Pair
+
+
+class SharedLink(Links):
+    """Each direction has one queue without a limit, which is the worst case for small messages."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._free_at_s = {True: 0.0, False: 0.0}
+
+    async def _carry(
+        self, source: asyncio.StreamReader, target: asyncio.StreamWriter, pair: Pair
+    ) -> None:
+        is_down = (
+            target.get_extra_info("sockname") == self._servers[pair[1]].sockets[0].getsockname()
+        )
+        waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
+
+        async def deliver() -> None:
+            while not target.is_closing():
+                due_s, data = await waiting.get()
+                await asyncio.sleep(due_s - time.monotonic())
+                self.carried_bytes += len(data)
+                target.write(data)
+
+        async with asyncio.TaskGroup() as group:
+            delivering = group.create_task(deliver())
+            with closing(target), suppress(OSError):
+                while data := await source.read(16_384):
+                    begins_s = max(self._free_at_s[is_down], time.monotonic())
+                    self._free_at_s[is_down] = begins_s + 8 * len(data) / self.rate_bps
+                    waiting.put_nowait((self._free_at_s[is_down] + self.delay_s, data))
+            delivering.cancel()
