@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 from base64 import b64encode
 from collections.abc import AsyncIterator
@@ -11,13 +12,18 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import msgspec
 import pytest
+from click.testing import CliRunner
 
 from dwcp import Client
 from dwcp._client.calls import driver_of
+from dwcp._client.directory import GENESIS_FILE
 from dwcp._session.pages import PAGE_BYTES_MIN
 from dwcp.crdt.replication import exchanges
 from dwcp.wire.records import ModePolicy, Parameters, Trust
+from dwcp_cli.cluster.backup import create
+from dwcp_operator.backups.download import make_permit
 from dwcp_torture.links import Links
 from support.client.documents import typed
 from support.client.shared_link import SharedLink
@@ -37,15 +43,19 @@ async def behind_proxy(
     path: Path, trust: Trust = "Byzantine", *, is_shared: bool = False
 ) -> AsyncIterator[tuple[Client, Links]]:
     links = SharedLink() if is_shared else Links()
-    async with links, Tasks(path, 3 if trust == "Crash" else 4) as tasks:
+    tasks = Tasks(path, 3 if trust == "Crash" else 4)
+    for place in tasks.places:
+        place.client_tls = True
+    async with links, tasks:
         for place in tasks.places:
             place.client_proxy_port = free_port()
-            place.client_tls = True
             await links.add(place.name, place.client_proxy_port, place.client_port)
         if trust == "Crash":
             tasks.operator.trust, tasks.operator.protocol = trust, "raft"
             tasks.operator.modes = ModePolicy(first="Datacenter")
         await tasks.bootstrap(Parameters(request_timeout_ms=20_000))
+        (path / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(tasks.genesis))
+        (path / "permit").write_bytes(make_permit(tasks.genesis.record, tasks.operator.admin))
         async with Client.connect(tasks.genesis.record, tasks.client) as client:
             await client.put("large", VALUE)
             yield client, links
@@ -197,3 +207,13 @@ async def test_concurrent_reads_of_the_largest_size_keep_their_connections(tmp_p
             await until(lambda: link.carried_bytes > len(VALUE), what="the read has its own query")
         assert [len(read.kvs) for read in await asyncio.gather(*reads)] == [20] * 4
         assert sockets == [one._socket for one in driver_of(client)._connections]
+
+
+async def test_a_backup_crosses_a_shared_link_once(tmp_path: Path) -> None:
+    async with behind_proxy(tmp_path, is_shared=True) as (client, link):
+        await asyncio.gather(*(client.put(f"k/{n}", VALUE) for n in range(15)))
+        command = [f"--data={tmp_path}", f"--to={tmp_path}", f"--permit={tmp_path}/permit"]
+        async with carrying(client, link, 16 * len(VALUE), mbit=10):
+            result = await asyncio.to_thread(CliRunner().invoke, create, [*command, "-o", "json"])
+            assert result.exit_code == 0, result.output
+        assert json.loads(result.stdout)["revision"] == 17

@@ -56,7 +56,7 @@ OVERHEAD_BYTES_MAX: Final = 2 * PART_BYTES_MAX
 """Room for the epoch records and the certificates."""
 RETRY_S: Final = 1.0
 CHAIN_S_MAX: Final = 300.0
-"""Half of a backup Pod's shortest time limit, so that a slow chain leaves time for a full one."""
+"""A chain gets this time, and 1 s for each MiB of the quota. A Pod then has time for a full one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,13 +90,15 @@ class Attempt:
         self._warn = warn
         self._file = scratch / "download"
         self._record = self._genesis
+        newest = self._known[-1].record if self._known else self._genesis
+        self._quota_bytes = newest.parameters.quota_bytes
         self._stored_index = 0
         self._other_sites: dict[bytes, Path] = {}
         self._warnings: list[str] = []
 
     @property
     def _permit(self) -> bytes:
-        """A new one for each request, if we have the key: a download can outlast a permit."""
+        """A new one for each request: a download can outlast it. The operator renews the file."""
         if self._permit_file is not None:
             return self._permit_file.read_bytes()
         return download.make_permit(self._genesis, load_admin_key(self._data_dir, self._record))
@@ -232,8 +234,8 @@ class Attempt:
     def _replay(self, chain: Chain | None) -> Replay:
         if chain is None:
             return Replay(self._genesis.hash())
-        replay = Replay(self._genesis.hash(), ends_s=self._began_s + CHAIN_S_MAX)
-        return replay.read(self._catalog, chain)
+        ends_s = self._began_s + CHAIN_S_MAX + self._quota_bytes / 1024**2
+        return Replay(self._genesis.hash(), ends_s=ends_s).read(self._catalog, chain)
 
     async def _members(self) -> tuple[EpochRecord, dict[bytes, Path], list[Member], int]:
         async with http_session() as http:
@@ -260,7 +262,10 @@ class Attempt:
                 )
             except NotTakenError as error:
                 raise NotTakenError(f"{error}. {_USE_VOLUMES}") from None
-            members, index_min = early or await download.members_of(http, records, self._trust)
+            known = early or await download.members_of(http, records, self._trust)
+            members, index_min, size_bytes = known
+            # Lowering the quota deletes no data.
+            self._quota_bytes = max(record.parameters.quota_bytes, size_bytes)
             return record, files, [sources[m] for m in members if m in sources], index_min
 
     def _sources(self, record: EpochRecord) -> dict[Member, Member]:
@@ -279,7 +284,9 @@ class Attempt:
 
     async def _download(self, member: Member, after: int | None) -> None:
         async with http_session() as http:
-            await download.download(http, member, self._permit, self._file, self._trust, after)
+            await download.download(
+                http, member, self._permit, self._file, self._trust, after, self._quota_bytes
+            )
 
     def _prune(self, keep: int, days: int, on_removed: Callable[[str], None]) -> None:
         try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import math
 import os
 import random
 import time
@@ -24,6 +23,7 @@ from dwcp._net.tls import Trust, pinned
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import Permit
 from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.members.volume import QUOTA_BYTES_MAX
 from dwcp.wire.quorum import agreed_highest, faults, liars
 from dwcp.wire.records import EpochRecord, Member
 
@@ -33,6 +33,8 @@ SUFFIX: Final = ".dwcpbackup"
 PIECE_BYTES: Final = 1024 * 1024
 DOCUMENTS_BYTES_MAX: Final = 512 * 1024**2
 """More than a member holds, even with the largest quota."""
+EXTRA_BYTES_MAX: Final = 320 * 1024**2
+"""Room beside the state: the log after the checkpoint, the epoch records and the certificates."""
 WITNESS_BYTES_MAX: Final = 16 * 1024**2
 STRAGGLERS_S: Final = 5.0
 PATIENCE_S: Final = 2.0
@@ -57,9 +59,12 @@ async def download(
     path: Path,
     trust: Trust,
     after: int | None = None,
+    quota_bytes: int = QUOTA_BYTES_MAX,
 ) -> None:
     """Save a member's backup, or only its log above `after`, unchecked. Raises NotTakenError."""
-    await _save(http, member, "" if after is None else f"?after={after}", permit, path, trust)
+    # The retained log may be longer than the quota. If it is too long, a full backup follows.
+    what, size_bytes = ("", quota_bytes) if after is None else (f"?after={after}", QUOTA_BYTES_MAX)
+    await _save(http, member, what, permit, path, trust, 2 * size_bytes + EXTRA_BYTES_MAX)
 
 
 async def download_documents(
@@ -134,7 +139,7 @@ async def _save(
     permit: bytes,
     path: Path,
     trust: Trust,
-    bytes_max: float = math.inf,
+    bytes_max: int,
 ) -> None:
     client = MemberClient(http, member.name, member.client, trust(member), PAUSE_S_MAX)
     url, headers = f"/dwcp/v1/backup{what}", {PERMIT_HEADER: base64.b64encode(permit).decode()}
@@ -149,10 +154,10 @@ async def _save(
 
 async def members_of(
     http: aiohttp.ClientSession, chain: RecordChain, trust: Trust = pinned
-) -> tuple[list[Member], int]:
-    """The members to ask for a backup, silent ones last, and the index that it must reach.
+) -> tuple[list[Member], int, int]:
+    """Whom to ask, silent ones last, the index that a backup must reach, and the store's size.
 
-    That is the highest index that f+1 members have executed. Liars cannot raise it above that of
+    The index is the highest that f+1 members have executed. Liars cannot raise it above that of
     all honest members. The order is random, so that a liar cannot stall every attempt.
     """
     record = chain.current
@@ -165,4 +170,6 @@ async def members_of(
     former = (member for member in chain.genesis.members if member.name not in names)
     members += [member for member in former if member.client.startswith("https://")]
     indexes = (status.applied_index for status in statuses.values())
-    return members, agreed_highest(indexes, liars(len(record.members), record.trust), -1)
+    sizes = (status.store.size_bytes for status in statuses.values() if status.store)
+    f = liars(len(record.members), record.trust)
+    return members, agreed_highest(indexes, f, -1), agreed_highest(sizes, f, 0)

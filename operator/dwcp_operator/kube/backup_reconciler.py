@@ -2,14 +2,16 @@
 
 The Pod gets no key. It gets a permit, signed with the admin key and valid for 15 minutes, and the
 genesis, to check what members send. Its report is not trusted: a restore checks the file itself.
+The permit is renewed while the Pod runs, because a longer one could be replayed for hours.
 """
 
 from __future__ import annotations
 
 import json
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -44,6 +46,7 @@ from dwcp_operator.resource.backups import (
 POLL_S: Final = 1.0
 IDLE_S: Final = 30.0
 PERMIT_MS: Final = 900_000
+RENEW_S: Final = 300.0
 FAILURES_STALLED: Final = 3
 _TYPES: Final = ("Complete", "Ready", "Stalled")
 
@@ -64,6 +67,8 @@ class BackupReconciler:
         self._namespace = namespace
         self._name = name
         self._uid: str | None = None
+        self._renewal: tuple[float, Object, Callable[[], Object]] | None = None
+        """When to renew which Secret, and how. Only for our own attempt: others can forge one."""
         self._deadline = metrics.backup_deadline
         self._labels: tuple[str, str, str] | None = None
 
@@ -101,6 +106,13 @@ class BackupReconciler:
         self._show_deadline(raw, wanted)
         pods = await self._writer.api.list(POD, self._namespace, {build.BACKUP_LABEL: self._name})
         pods = [pod for pod in pods if controller_of(pod) == self._uid]
+        if all(map(is_terminating, pods)):
+            self._renewal = None
+        elif self._renewal and time.monotonic() >= self._renewal[0]:
+            _, secret, permit = self._renewal
+            self._renewal = time.monotonic() + RENEW_S, secret, permit
+            same = {"uid": secret["metadata"]["uid"]}
+            await self._writer.merge(secret, {"metadata": same, "data": permit()["data"]})
         for pod in pods:
             await self._finish_attempt(raw, pod)
         return POLL_S if pods else await self._start_when_due(raw, wanted)
@@ -208,8 +220,9 @@ class BackupReconciler:
             key = Ed25519Signer.generate()
             if wanted.spec.from_volume is None:  # only members want a valid permit
                 key = await self._key(subject, cluster["status"])
-            permit = _permit(key, bytes.fromhex(genesis))
-            secret = await self._writer.create(build.permit(attempt, permit))
+            permit = partial(_permit, attempt, key, bytes.fromhex(genesis))
+            secret = await self._writer.create(permit())
+            self._renewal = time.monotonic() + RENEW_S, secret, permit
             try:
                 pod = build.backup_pod(attempt, subject, self._settings.pod)
                 await self._writer.create_pod(pod)
@@ -356,6 +369,6 @@ def _taken(outcome: dict[str, Any]) -> BackupTaken | None:
         return None
 
 
-def _permit(admin: Ed25519Signer, genesis: bytes) -> bytes:
+def _permit(attempt: build.Attempt, admin: Ed25519Signer, genesis: bytes) -> Object:
     unsigned = Permit(int(time.time() * 1000) + PERMIT_MS, bytes(64))
-    return msgspec.msgpack.encode(unsigned.signed(genesis, admin))
+    return build.permit(attempt, msgspec.msgpack.encode(unsigned.signed(genesis, admin)))

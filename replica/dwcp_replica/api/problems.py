@@ -9,6 +9,7 @@ from typing import Final
 
 from aiohttp import web
 
+from dwcp.limits import transfer_ms
 from dwcp.wire.codes import Code
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_runtime.http_server import take_turn
@@ -16,6 +17,7 @@ from dwcp_runtime.http_server import take_turn
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 UPLOAD_S_MAX: Final = 30.0
+"""The time for a body, in addition to the time for its bytes. It is also the longest pause."""
 
 
 class BodyTooLargeError(Exception):
@@ -33,9 +35,11 @@ async def read_body(request: web.Request, bytes_max: int) -> bytes:
     try:
         # A caller that sends slowly must not hold its memory forever. The size is checked again,
         # because a chunked body has no Content-Length.
-        async with asyncio.timeout(UPLOAD_S_MAX):
+        async with asyncio.timeout(UPLOAD_S_MAX) as limit:
             async for chunk in request.content.iter_any():
                 body += chunk
+                ends_s = (limit.when() or 0) + transfer_ms(len(chunk)) / 1000
+                limit.reschedule(min(ends_s, asyncio.get_running_loop().time() + UPLOAD_S_MAX))
                 if len(body) > bytes_max:
                     raise BodyTooLargeError
     except TimeoutError:

@@ -15,6 +15,7 @@ from aiohttp import web
 
 from dwcp._net.connection import SEND_BUFFER_BYTES_MAX, Connection
 from dwcp._session.reply_checker import ReplicaMessage
+from dwcp.limits.channel import LAST_PART
 from dwcp.wire.envelope import Busy
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.members.peer import MAX_FRAME_BYTES
@@ -312,5 +313,18 @@ def test_a_flood_of_messages_lets_other_work_run_and_loses_none() -> None:
                 await asyncio.sleep(0)
                 assert len(seen.messages) - before < 1000
         assert len(seen.messages) == 5000
+
+    converse(script, check)
+
+
+def test_a_liar_gets_no_receipts_for_tiny_parts() -> None:
+    async def script(socket: web.WebSocketResponse) -> None:
+        await greet(socket)
+        await socket.send_bytes(LAST_PART + msgspec.msgpack.encode(BUSY))
+        await socket.receive()
+
+    async def check(seen: Seen) -> None:
+        await until(lambda: seen.connection.faults or seen.messages, what="the part has arrived")
+        assert seen.connection.faults == {"malformed-frame": 1}
 
     converse(script, check)

@@ -37,3 +37,15 @@ async def test_only_the_last_f_members_have_a_time_limit(
         permit = download.make_permit(cluster.genesis, cluster.client)
         files = await download.download_witnesses(http, members, permit, tmp_path, pinned, 1)
     assert files.keys() == {member.identity for member in members[1:]}
+
+
+async def test_an_endless_backup_ends_at_twice_the_quota(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(download, "EXTRA_BYTES_MAX", 0)
+    app = web.Application()
+    app.router.add_get("/{member}/dwcp/v1/backup", serve)
+    async with TestServer(app) as server, http_session() as http, asyncio.timeout(30):
+        liar = Members(urls=[str(server.make_url(f"/{n}")) for n in range(4)]).genesis.members[0]
+        with pytest.raises(download.NotTakenError, match="longer than 4000 bytes"):
+            await download.download(http, liar, b"", tmp_path / "file", pinned, quota_bytes=2000)

@@ -194,9 +194,9 @@ async def test_the_time_for_a_backup_grows_with_the_quota() -> None:
         await work.round()
         (name,) = server.names("pods")
         pod = server.objects["pods", "shop", name]
-        assert pod["spec"]["activeDeadlineSeconds"] == 600 + 4096
+        assert pod["spec"]["activeDeadlineSeconds"] == 600 + 4 * 8192
         pod["status"] = {"phase": "Running"}
-        for minutes, left in ((70, {name}), (80, set())):
+        for minutes, left in ((550, {name}), (560, set())):
             began = datetime.now(UTC) - timedelta(minutes=minutes)
             pod["metadata"]["creationTimestamp"] = began.isoformat()
             await work.round()
@@ -335,3 +335,21 @@ async def test_a_crash_is_shown_until_a_round_succeeds_and_the_last_result_stays
         assert [c["status"] for c in status(server)["conditions"]] == ["True", "False", "True"]
         await loop(api).round()
         assert [c["status"] for c in status(server)["conditions"]] == ["True", "True", "False"]
+
+
+async def test_the_permit_of_a_running_attempt_is_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dwcp_operator.kube.backup_reconciler.RENEW_S", 0)
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup())
+        work = loop(api)
+        with monkeypatch.context() as patch:
+            patch.setattr("dwcp_operator.kube.backup_reconciler.PERMIT_MS", 0)
+            await work.round()
+        await work.round()
+        (name,) = server.names("pods")
+        secret = server.objects["secrets", "shop", name]
+        permit = msgspec.msgpack.decode(build.data_of(secret)["permit"], type=Permit)
+        assert not secret.get("immutable")
+        assert permit.expires_ms / 1000 > time.time()
+        assert permit == permit.signed(bytes.fromhex(GENESIS), ADMIN)

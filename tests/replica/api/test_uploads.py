@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -90,3 +91,21 @@ async def test_one_client_cannot_take_all_connections(
             async with held:
                 assert sum([await is_served(path, greedy) for _ in range(16)]) == 14
                 assert await is_served(path, other)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("piece_bytes", "status"), [(10_000, 403), (1, 408)])
+async def test_only_its_bytes_give_an_upload_more_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, piece_bytes: int, status: int
+) -> None:
+    async def body() -> AsyncIterator[bytes]:
+        for _ in range(30):
+            yield bytes(piece_bytes)
+            await asyncio.sleep(0.1)
+
+    monkeypatch.setattr("dwcp_replica.api.problems.UPLOAD_S_MAX", 2)
+    async with Tasks(tmp_path, 1) as cluster:
+        (place,) = cluster.places
+        await cluster.http.eventually(lambda: cluster.http.is_up(place), what="it is up")
+        async with cluster.http.session.put(f"{place.url}/dwcp/v1/join", data=body()) as response:
+            assert response.status == status

@@ -30,7 +30,8 @@ from dwcp.wire.quorum import agreed_values
 from dwcp.wire.records import Member
 
 TOKEN_MS: Final = 300_000
-ANSWER_S_MAX: Final = 10.0
+ROUND_S_MIN: Final = 10.0
+"""Members are asked again after this time, or after half of a longer call's timeout."""
 PATIENCE_S: Final = 1.0
 """If the answers differ, but are enough, the remaining members get this long."""
 RETRY_S: Final = 0.25
@@ -74,11 +75,12 @@ async def list_names(
         limits = f"1 to {NAMES_MAX} names, and prefix and after are UTF-8 of up to 256 characters"
         raise errors.Refused(Code.INVALID_ARGUMENT, f"a page has {limits}") from None
     problems: dict[str, str] = {}
+    round_s = max(ROUND_S_MIN, timeout_ms / 2000)
     async with http_session() as http:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 1000):
                 while True:
-                    if listed := await _round(http, hooks, via, query, problems):
+                    if listed := await _round(http, hooks, via, query, problems, round_s):
                         return listed
                     await asyncio.sleep(RETRY_S)
     reasons = "".join(f"; {name} {problem}" for name, problem in sorted(problems.items()))
@@ -93,6 +95,7 @@ async def _round(
     via: Collection[str] | None,
     query: ListQuery,
     problems: dict[str, str],
+    round_s: float,
 ) -> DocumentList | None:
     """Ask each member once. Notes in `problems` who gave no valid page."""
     record, f, quorum = hooks.checker.records.current, hooks.checker.f, hooks.checker.quorum
@@ -115,7 +118,7 @@ async def _round(
             pages.append(page.names)
 
     with suppress(TimeoutError):
-        async with asyncio.timeout(ANSWER_S_MAX) as limit, as_answered(map(ask, members)) as asked:
+        async with asyncio.timeout(round_s) as limit, as_answered(map(ask, members)) as asked:
             for answer in asked:
                 await answer
                 if listed := merge(pages, query.limit, f, quorum):

@@ -34,8 +34,9 @@ SOURCE_ANNOTATION: Final = "dwcp.dev/source"
 CONTAINER: Final = "backup"
 DEADLINE_S: Final = 600
 """The time for a Pod to start, and to back up an empty cluster."""
-_BYTES_PER_S: Final = 2 * 1024**2
-"""The slowest rate at which data may be downloaded, verified and stored."""
+_BYTES_PER_S: Final = 256 * 1024
+"""At this rate, 10 Mbit/s carry the quota four times: the chain of earlier backups, the members'
+documents, the state, and the upload."""
 _VOLUME: Final = "/backup"
 _CLIENT: Final = "/etc/dwcp"
 _PERMIT: Final = "/run/dwcp"
@@ -85,7 +86,6 @@ def permit(attempt: Attempt, signed: bytes) -> Object:
         "kind": "Secret",
         "metadata": attempt.metadata(),
         "type": "Opaque",
-        "immutable": True,
         "data": {"permit": base64.b64encode(signed).decode()},
     }
 
