@@ -153,7 +153,7 @@ async def test_small_edits_do_not_close_the_window_of_a_member(
             await doc.synced(timeout_ms=10_000)
 
 
-@pytest.mark.parametrize("load", ["list", "ordered read", "watches"])
+@pytest.mark.parametrize("load", ["list", "delete", "watches"])
 async def test_a_gateway_keeps_a_lease_while_its_one_link_is_full(
     tmp_path: Path, load: str
 ) -> None:

@@ -152,6 +152,10 @@ class ClientChannel(Channel):
     _head_bytes = 96  # these name the request. A repeated reply may come with a newer proof
     _parts_per_window = 8  # on a fast link, a list would spend its time on receipts
 
+    def carries(self, request: bytes) -> bool:
+        """True if an answer to the request with this digest waits for the link or its receipt."""
+        return any(request in head for head in self._under_way)
+
 
 class Assembler:
     """The receiving end of one connection. It calls `confirm` to send a receipt."""

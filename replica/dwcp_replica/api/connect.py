@@ -168,7 +168,7 @@ class _AnswerWriter:
         self._backlog = backlog
         self._socket = socket
         self._on_overflow = on_overflow
-        self._frames: list[tuple[bytes, bool]] = []
+        self._frames: list[tuple[bytes, Answer | None]] = []
         self._closing: asyncio.Task[None] | None = None
         self._queued_bytes = 0
         self.channel = ClientChannel(lambda: None, lambda _count: on_overflow())
@@ -183,16 +183,16 @@ class _AnswerWriter:
         """False while much data waits to be sent."""
         return self._queued_bytes + self.unsent_bytes < BACKLOG_BYTES
 
-    def put(self, frame: bytes, *, is_page: bool = False) -> None:
+    def put(self, frame: bytes, answer: Answer | None = None) -> None:
         """See Receiver."""
         if not self._frames:
             asyncio.get_running_loop().call_soon(self._flush)
-        self._frames.append((frame, is_page and len(frame) > _SMALL_PAGE_BYTES))
+        self._frames.append((frame, answer))
         self._queued_bytes += len(frame)
 
     def answer(self, answer: Answer) -> None:
-        """Send an answer, unless it repeats a large one that is still on its way."""
-        self.put(encode_answer(answer), is_page=type(answer) is Page)
+        """Send an answer, unless a large one to the same request is still on its way."""
+        self.put(encode_answer(answer), answer)
 
     def end(self) -> None:
         """See Receiver."""
@@ -202,8 +202,13 @@ class _AnswerWriter:
 
     def _flush(self) -> None:
         frames, self._frames, self._queued_bytes = self._frames, [], 0
-        for frame, is_ordered in frames:
-            self.channel.put(frame, time.monotonic() * 1000, is_ordered=is_ordered)
+        for frame, answer in frames:
+            is_page = type(answer) is Page
+            # The store does not keep a large result. If the client repeats its request, the reply
+            # that says so must not overtake the result.
+            if is_page or answer is None or not self.channel.carries(answer.request):
+                is_ordered = is_page and len(frame) > _SMALL_PAGE_BYTES
+                self.channel.put(frame, time.monotonic() * 1000, is_ordered=is_ordered)
         if self.unsent_bytes:
             self._backlog -= {one for one in self._backlog if not one.unsent_bytes}
             self._backlog.add(self)
