@@ -15,6 +15,7 @@ from dwcp._session.operation_queue import Limits
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.client import Client
 from dwcp.identity import Ed25519Verifier
+from dwcp.limits.channel import Assembler
 from dwcp.wire.envelope import ClaimSession, Envelope, Rejected, Reply
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest
@@ -48,7 +49,11 @@ async def open_sessions(
 
 
 async def receive(socket: Socket, count: int) -> list[Incoming]:
-    frames = [await socket.receive_bytes(timeout=10) for _ in range(count)]
+    frames: list[bytes] = []
+    assembler = Assembler(lambda: None)  # these replies fit into the first window
+    while len(frames) < count:
+        if frame := assembler.take(await socket.receive_bytes(timeout=10), 0):
+            frames.append(frame)
     return [msgspec.msgpack.decode(frame, type=Incoming) for frame in frames]
 
 
