@@ -15,7 +15,7 @@ import pytest
 
 from dwcp.crdt import Document
 from dwcp.crdt.pending_operations import HELD_PER_AUTHOR_MAX
-from dwcp.crdt.replication.sync import SyncState, decode, encode, generate, receive
+from dwcp.crdt.replication.sync import SyncState, generate, receive
 from dwcp.wire.documents.operations import (
     Assign,
     Filter,
@@ -25,6 +25,7 @@ from dwcp.wire.documents.operations import (
     OperationBody,
     Summary,
     SyncMessage,
+    decode_sync_message,
     operation_signing_bytes,
 )
 from support.crdt.histories import random_edit
@@ -71,7 +72,7 @@ class Campaign:
                 (other, one, *reversed(states)),
             ):
                 if (message := generate(source, mine)) is not None:
-                    receive(target, theirs, decode(encode(message)))
+                    receive(target, theirs, decode_sync_message(msgspec.msgpack.encode(message)))
 
     # what liars do
 

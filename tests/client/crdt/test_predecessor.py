@@ -5,11 +5,12 @@ from __future__ import annotations
 from itertools import permutations
 from random import Random
 
+import msgspec
 import pytest
 
 from dwcp.crdt import Document, MultiValue, Resolutions, Strategies, conflicts
-from dwcp.crdt.replication.sync import SyncState, decode, encode, generate, receive
-from dwcp.wire.documents.operations import Operation
+from dwcp.crdt.replication.sync import SyncState, generate, receive
+from dwcp.wire.documents.operations import Operation, decode_sync_message
 from support.crdt.people import document, rules, signers
 
 
@@ -153,7 +154,7 @@ def test_all_types_reach_an_empty_replica_as_bytes() -> None:
         for source, target, state, other in ((a, b, *states), (b, a, *reversed(states))):
             message = generate(source, state)
             if message is not None:
-                receive(target, other, decode(encode(message)))
+                receive(target, other, decode_sync_message(msgspec.msgpack.encode(message)))
     assert b.view() == a.view()
     assert set(b.view()) == {"text", "list", "count", "set", "mv", "map"}
 

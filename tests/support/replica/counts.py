@@ -31,7 +31,7 @@ class Counts:
         self._count(dialer, "encode_message", "encoded")
         self._count(connect, "encode_answer", "encoded")
         self._count(reply_routes, "encode_answer", "encoded")
-        self._count(dialer.PeerLink, "send", "frames", lambda _link, frames: len(frames))
+        self._count(dialer.PeerLink, "write", "frames")
         self._count(connect._AnswerWriter, "put", "replies")
         self._count(Replica, "step", "steps", lambda _replica, event: not isinstance(event, Tick))
         check = Ed25519Verifier.check
