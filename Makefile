@@ -149,7 +149,7 @@ model: ## search the switching protocol for mistakes, about two minutes (docs/de
 bench: setup-dev ## measure all marks of speed, about half an hour; writes benchmarks/results and the pages
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare --write
 	@$(BIN)/python benchmarks/targets.py --write
-	@PYTHONPATH=tests $(BIN)/python benchmarks/slow_links.py
+	@PYTHONPATH=tests $(BIN)/python benchmarks/load/slow_links.py
 	@$(BIN)/python benchmarks/million.py --write docs/reference/memory.md
 	@test ! -d ../shared/conformance/text_traces || PYTHONPATH=tests:benchmarks $(BIN)/python benchmarks/documents.py --write
 

@@ -1,8 +1,8 @@
 """Offers a cluster four times its capacity, and checks that it stays useful.
 
-    .venv/bin/python benchmarks/overload.py
-    .venv/bin/python benchmarks/overload.py --sync-ms 40
-    .venv/bin/python benchmarks/overload.py writes:gateways:3 writes:clients:50 reads:gateways:1
+    python benchmarks/load/overload.py
+    python benchmarks/load/overload.py --sync-ms 40
+    python benchmarks/load/overload.py writes:gateways:3 writes:clients:50 reads:gateways:1
 
 A load is KIND:ROUTE:COUNT. The kind is `writes`, `reads` or `serializable`. The route is `gateways`
 or Python `clients`. A write is a transaction of 64 puts, and a read filters 2,000 keys. Both cost
@@ -29,7 +29,7 @@ from itertools import cycle
 from pathlib import Path
 from statistics import median
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests"))
 
 from steady_leader import start
 

@@ -1,8 +1,8 @@
 """Checks that a cluster keeps its leader at full load, while every processor is busy.
 
-    .venv/bin/python benchmarks/steady_leader.py
-    .venv/bin/python benchmarks/steady_leader.py --seconds 60 --mode Internet
-    .venv/bin/python benchmarks/steady_leader.py --seconds 60 --trust Crash
+    .venv/bin/python benchmarks/load/steady_leader.py
+    .venv/bin/python benchmarks/load/steady_leader.py --seconds 60 --mode Internet
+    .venv/bin/python benchmarks/load/steady_leader.py --seconds 60 --trust Crash
 
 `dwcp up` starts a cluster with the default settings. Once it runs the protocol that fits the
 loopback, clients write small and large values and list the large ones, as fast as they can. Exits
@@ -19,7 +19,7 @@ import tempfile
 import time
 from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests"))
 
 from dwcp import Client
 from dwcp_runtime.event_loop import EventLoop
