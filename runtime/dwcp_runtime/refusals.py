@@ -13,8 +13,7 @@ from typing import Final, cast, get_args
 from prometheus_client import CollectorRegistry, Counter
 
 from dwcp.limits import Allowance, Limit, Owner
-from dwcp.limits.names import GatewayLimit
-from dwcp.wire.hello import RefusalNote
+from dwcp.wire.hello import GatewayLimit, RefusalNote
 
 OWNERS_MAX: Final = 64
 """Further owners share one label value, because each value costs memory here and in Prometheus."""

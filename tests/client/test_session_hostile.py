@@ -211,5 +211,5 @@ def test_the_session_uses_no_clock_randomness_or_io(module: object) -> None:
         elif isinstance(node, ast.ImportFrom):
             imported.add(str(node.module).split(".")[0])
     pure = {"__future__", "ast", "collections", "dataclasses", "dwcp", "msgspec", "typing"}
-    pure |= {"contextlib", "re"}
+    pure |= {"contextlib", "math", "re"}
     assert imported <= pure

@@ -2,10 +2,8 @@
 
 from typing import Literal
 
-GatewayLimit = Literal[
-    "gateway-queue", "watches", "logins", "open-calls", "too-many-connections", "too-much-memory"
-]
-"""The limits that a gateway reports to the members. Members have some of them too."""
+from dwcp.wire.hello import GatewayLimit
+
 Limit = Literal[
     GatewayLimit,
     "write-queue",

@@ -6,11 +6,10 @@ valid only for one connection to one replica.
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from dwcp.limits.names import GatewayLimit
 from dwcp.wire.envelope import envelope_scope
 from dwcp.wire.signing import Count, Hash, PublicKey, Signature, Signer
 
@@ -71,6 +70,12 @@ class TraceNote(Struct, frozen=True, array_like=True, tag="trace"):
 
     request: Hash
     traceparent: Annotated[str, Meta(max_length=55)]
+
+
+GatewayLimit = Literal[
+    "gateway-queue", "watches", "logins", "open-calls", "too-many-connections", "too-much-memory"
+]
+"""The limits that a gateway reports to the members. Members have some of them too."""
 
 
 class RefusalNote(Struct, frozen=True, array_like=True, tag="refusal"):
