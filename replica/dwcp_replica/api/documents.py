@@ -25,6 +25,7 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, web
 
+from dwcp._net.frame_errors import FrameError
 from dwcp._net.frame_socket import FrameSocket
 from dwcp.crdt import document_of
 from dwcp.wire.decoders import decoder_of
@@ -60,7 +61,7 @@ from dwcp_replica.api.host import (
 )
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
-from dwcp_replica.api.reply_routes import REVOKED, Outlet
+from dwcp_replica.api.reply_routes import REVOKED
 from dwcp_runtime.http_server import exempt, take_turn, trust
 
 FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288
@@ -71,6 +72,8 @@ _CHECK_S: Final = 0.0001
 TOKEN_MS_MAX: Final = 3_600_000
 QUERY_BYTES_MAX: Final = 4096
 KEEP_ALIVE_S: Final = 15.0
+UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
+"""Only refusals can pile up. Other messages wait until the socket has room."""
 QUOTA: Final = (
     "the author's edits exceed spec.documents.clientEditsMib: raise the quota, or wait until "
     "older edits are deleted (keepEditsDays)"
@@ -140,8 +143,8 @@ class DocumentsHandler:
         client: bytes,
     ) -> None:
         exempt(request)
-        outlet = Outlet(partial(self._drop, request, client, "slow-reader"))
-        link = documents.join(client, outlet.wake)
+        has_more = asyncio.Event()
+        link = documents.join(client, has_more.set)
         if link is None:
             self._drop(request, client, "documents-busy")
             return
@@ -151,14 +154,14 @@ class DocumentsHandler:
             try:
                 message = decode_client_gossip(frame)
             except msgspec.DecodeError as error:
-                self._deny(outlet, "", "malformed", f"not a message about documents: {error}")
+                self._deny(socket, "", "malformed", f"not a message about documents: {error}")
                 return
-            allowed = self._allowed(documents, client, outlet, opened, message)
+            allowed = self._allowed(documents, client, socket, opened, message)
             if allowed is not None and not documents.receive_from_client(link, allowed, len(frame)):
                 self._drop(request, client, "documents-busy")
 
         frames = _FrameSource(documents, client, link)
-        writer = asyncio.create_task(_write(socket, outlet, frames))
+        writer = asyncio.create_task(_write(socket, has_more, frames))
         try:
             await serve_frames(service, socket, client, take)
         finally:
@@ -176,7 +179,7 @@ class DocumentsHandler:
         self,
         documents: DocumentService,
         client: bytes,
-        outlet: Outlet,
+        socket: FrameSocket,
         opened: set[str],
         message: ClientGossip,
     ) -> ClientGossip | None:
@@ -185,19 +188,19 @@ class DocumentsHandler:
             return message
         name = message.document
         if not documents.allows(client, name, write=False):
-            return self._deny(outlet, name, "permission", MAY_NOT_READ)
+            return self._deny(socket, name, "permission", MAY_NOT_READ)
         match message:
             case Open():
                 if len(opened) >= OPENED_MAX and name not in opened:
                     text = f"a connection opens at most {OPENED_MAX} documents"
-                    return self._deny(outlet, name, "too-many-documents", text)
+                    return self._deny(socket, name, "too-many-documents", text)
                 opened.add(name)
                 return message
             case Claim() | ImageRequest():
                 return message
             case SyncMessage():
                 if name not in opened:
-                    return self._deny(outlet, name, "not-open", "open the document first")
+                    return self._deny(socket, name, "not-open", "open the document first")
                 # The author's role counts, not the sender's: clients may forward the edits of
                 # others.
                 permitted = tuple(
@@ -205,18 +208,24 @@ class DocumentsHandler:
                 )
                 if len(permitted) < len(message.operations):
                     text = "an author's role does not let it write this document"
-                    self._deny(outlet, name, "permission", text)
+                    self._deny(socket, name, "permission", text)
                 within = documents.within_quota(permitted)
                 if len(within) < len(permitted):
-                    self._deny(outlet, name, "documents-full", QUOTA, client)
+                    self._deny(socket, name, "documents-full", QUOTA, client)
                 return msgspec.structs.replace(message, operations=within)
 
     def _deny(
-        self, outlet: Outlet, document: str, reason: str, message: str, client: bytes | None = None
+        self,
+        socket: FrameSocket,
+        document: str,
+        reason: str,
+        message: str,
+        client: bytes | None = None,
     ) -> ClientGossip | None:
         """Refuse a message: count the reason and send it to the client."""
         self._metrics.refused(reason, client)
-        outlet.put(encode_gossip(Denied(document, reason, message[:1000])))
+        if socket.send(encode_gossip(Denied(document, reason, message[:1000]))) > UNSENT_BYTES_MAX:
+            socket.abort(FrameError("slow-reader"))
         return None
 
     # --- requests --------------------------------------------------------------------------------
@@ -379,10 +388,14 @@ class DocumentsHandler:
         return self._problems.not_running(self._host.readiness())
 
 
-async def _write(socket: FrameSocket, outlet: Outlet, frames: _FrameSource) -> None:
+async def _write(socket: FrameSocket, has_more: asyncio.Event, frames: _FrameSource) -> None:
     try:
         while True:
-            socket.send(await outlet.get(frames))
+            while (frame := frames()) is None:
+                has_more.clear()
+                await has_more.wait()
+            socket.send(frame)
+            del frame  # or a connection that waits would keep it
             await socket.drain()
     except _PermissionsChangedError:
         await socket.close(WSCloseCode.POLICY_VIOLATION, REVOKED)

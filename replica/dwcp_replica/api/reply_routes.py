@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final, Protocol
@@ -22,8 +21,6 @@ Answer = Reply | Committed | QueryReply | Page | Busy | Rejected
 
 REVOKED: Final = "revoked"
 """The close reason for a client that was revoked."""
-OUTLET_FRAMES_MAX: Final = 4096
-OUTLET_BYTES_MAX: Final = 16 * 1024 * 1024
 TIME_NOTICE_MS: Final = 15_000
 """How often clients get the agreed time. It must be well below `protected_ms` of sessions."""
 
@@ -33,47 +30,6 @@ _encoder = msgspec.msgpack.Encoder()
 def encode_answer(answer: Answer | SharedReplies | EpochNotice) -> bytes:
     """The frame of an answer."""
     return _encoder.encode(answer)
-
-
-class Outlet:
-    """The send queue of one connection, limited in frames and bytes.
-
-    A slow client must not delay others. Above the limit, the outlet drops further frames and calls
-    `on_overflow` once.
-    """
-
-    def __init__(self, on_overflow: Callable[[], None]) -> None:
-        self.overflowed = False
-        self._on_overflow = on_overflow
-        self._frames: deque[bytes] = deque()
-        self._bytes = 0
-        self._filled = asyncio.Event()
-
-    def put(self, frame: bytes) -> None:
-        """Queue a frame."""
-        if self.overflowed:
-            return
-        self._frames.append(frame)
-        self._bytes += len(frame)
-        self._filled.set()
-        if len(self._frames) > OUTLET_FRAMES_MAX or self._bytes > OUTLET_BYTES_MAX:
-            self.overflowed = True
-            self._on_overflow()
-
-    def wake(self) -> None:
-        """Wake `get`, so that it calls `otherwise` again."""
-        self._filled.set()
-
-    async def get(self, otherwise: Callable[[], bytes | None] = lambda: None) -> bytes:
-        """Wait for the next frame. If the queue is empty, try `otherwise`."""
-        while not self._frames:
-            if (other := otherwise()) is not None:
-                return other
-            self._filled.clear()
-            await self._filled.wait()
-        frame = self._frames.popleft()
-        self._bytes -= len(frame)
-        return frame
 
 
 class Receiver(Protocol):

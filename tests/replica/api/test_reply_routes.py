@@ -1,22 +1,33 @@
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from dwcp.wire.envelope import Busy, Reply
-from dwcp_replica.api import reply_routes as module
-from dwcp_replica.api.reply_routes import Outlet, ReplyRoutes, encode_answer
+from dwcp_replica.api.reply_routes import ReplyRoutes, encode_answer
 from support.replica.harness import decode_answer
 
 REPLY = Reply(bytes(32), 1, 2, b"\x90", 0, 1, 3, bytes(64))
 BUSY = Busy(bytes(32), 5, 0, 3, bytes(64))
 
 
+class Outlet:
+    def __init__(self) -> None:
+        self._frames: list[bytes] = []
+
+    def put(self, frame: bytes) -> None:
+        self._frames.append(frame)
+
+    def end(self) -> None:
+        pytest.fail("no client was revoked")
+
+    def get(self) -> bytes:
+        return self._frames.pop(0) if self._frames else b"nothing"
+
+
 async def test_a_reply_goes_only_to_its_clients_connections_and_to_waiting_requests() -> None:
     replies = ReplyRoutes()
     assert not replies.wants(b"a", REPLY.request)
-    first, second, other = (Outlet(pytest.fail) for _ in range(3))
+    first, second, other = (Outlet() for _ in range(3))
     with (
         replies.connected(b"a", first),
         replies.connected(b"a", second),
@@ -31,46 +42,17 @@ async def test_a_reply_goes_only_to_its_clients_connections_and_to_waiting_reque
             assert not replies.wants(b"c", b"x" * 32)
             replies.deliver(b"a", 1, REPLY)
             assert waiting.result() == REPLY
-        frames = [await first.get(), await second.get()]
+        frames = [first.get(), second.get()]
         assert frames == [encode_answer(REPLY)] * 2
         other.put(encode_answer(BUSY))
-        frame = await other.get()
+        frame = other.get()
         assert decode_answer(frame) == BUSY
     assert replies.connections == 0
     assert not replies.wants(b"a", REPLY.request)
 
 
-async def test_a_send_queue_overflows_at_its_frame_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "OUTLET_FRAMES_MAX", 3)
-    overflows: list[bool] = []
-    outlet = Outlet(lambda: overflows.append(True))
-    waiting = asyncio.create_task(outlet.get())
-    await asyncio.sleep(0)
-    for number in range(3):
-        outlet.put(b"%d" % number)
-    assert await waiting == b"0"
-    outlet.put(b"3")
-    assert not overflows
-    outlet.put(b"4")
-    outlet.put(b"5")
-    assert overflows == [True]
-    assert [await outlet.get() for _ in range(4)] == [b"1", b"2", b"3", b"4"]
-
-
-async def test_a_send_queue_overflows_at_its_byte_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "OUTLET_BYTES_MAX", 10)
-    overflows: list[bool] = []
-    outlet = Outlet(lambda: overflows.append(True))
-    outlet.put(bytes(6))
-    assert await outlet.get() == bytes(6)
-    outlet.put(bytes(10))
-    assert not overflows
-    outlet.put(b"x")
-    assert overflows == [True]
-
-
 async def test_a_reply_is_shared_only_if_all_receivers_support_shared_replies() -> None:
-    replies, new, old = ReplyRoutes(), Outlet(pytest.fail), Outlet(pytest.fail)
+    replies, new, old = ReplyRoutes(), Outlet(), Outlet()
     with replies.connected(b"a", new), replies.connected(b"a", old):
         assert not replies.may_share(b"a", 1, REPLY.request)
         replies.claim(b"a", 1, new, shared=True)
@@ -82,14 +64,14 @@ async def test_a_reply_is_shared_only_if_all_receivers_support_shared_replies() 
 
 
 async def test_a_claim_ends_with_its_connection() -> None:
-    replies, stays, leaves = ReplyRoutes(), Outlet(pytest.fail), Outlet(pytest.fail)
+    replies, stays, leaves = ReplyRoutes(), Outlet(), Outlet()
     with replies.connected(b"a", stays):
         with replies.connected(b"a", leaves):
             replies.claim(b"a", 1, leaves)
             replies.deliver(b"a", 1, REPLY)
-            assert await stays.get(lambda: b"nothing") == b"nothing"
+            assert stays.get() == b"nothing"
         replies.deliver(b"a", 1, REPLY)
-        assert await stays.get(lambda: b"nothing") == b"nothing", "it has asked for no session"
+        assert stays.get() == b"nothing", "it has asked for no session"
         replies.claim(b"a", b"the digest of its opening", stays)
         replies.deliver(b"a", 1, REPLY)
-        assert await stays.get(lambda: b"nothing") == encode_answer(REPLY)
+        assert stays.get() == encode_answer(REPLY)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -109,3 +109,23 @@ async def test_only_its_bytes_give_an_upload_more_time(
         await cluster.http.eventually(lambda: cluster.http.is_up(place), what="it is up")
         async with cluster.http.session.put(f"{place.url}/dwcp/v1/join", data=body()) as response:
             assert response.status == status
+
+
+@pytest.mark.slow
+async def test_unread_refusals_about_documents_end_the_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(documents, "UNSENT_BYTES_MAX", 100_000)
+    async with Tasks(tmp_path) as cluster:
+        await cluster.bootstrap()
+        http, place, genesis = cluster.http, cluster.places[0], cluster.genesis.record.hash()
+        async with http.session.ws_connect(f"{place.url}/dwcp/v1/docs/connect") as ws:
+            hello = msgspec.msgpack.decode(await ws.receive_bytes(), type=ServerHello)
+            await ws.send_bytes(
+                msgspec.msgpack.encode(client_hello(genesis, cluster.client, hello))
+            )
+            with suppress(ConnectionError):
+                for _ in range(50_000):  # each refusal quotes the unknown tag
+                    await ws.send_bytes(msgspec.msgpack.encode(["x" * 900]))
+            dropped = 'dwcp_refusals_total{limit="slow-reader",owner="client/client-0"}'
+            await http.eventually(lambda: http.metric(place, dropped), what="the drop")
