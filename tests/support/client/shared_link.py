@@ -10,7 +10,7 @@ from dwcp_torture.links import Links, Pair
 
 
 class SharedLink(Links):
-    """Each direction has one queue without a limit, which is the worst case for small messages."""
+    """Each direction has one queue, which takes up to 2 MiB from each connection."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -22,7 +22,7 @@ class SharedLink(Links):
         is_down = (
             target.get_extra_info("sockname") == self._servers[pair[1]].sockets[0].getsockname()
         )
-        waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
+        waiting: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(128)
 
         async def deliver() -> None:
             while not target.is_closing():
@@ -37,5 +37,5 @@ class SharedLink(Links):
                 while data := await source.read(16_384):
                     begins_s = max(self._free_at_s[is_down], time.monotonic())
                     self._free_at_s[is_down] = begins_s + 8 * len(data) / self.rate_bps
-                    waiting.put_nowait((self._free_at_s[is_down] + self.delay_s, data))
+                    await waiting.put((self._free_at_s[is_down] + self.delay_s, data))
             delivering.cancel()
