@@ -16,7 +16,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from dwcp import Client
+from dwcp import Client, Limits
 from dwcp._client.calls import driver_of
 from dwcp._client.directory import GENESIS_FILE
 from dwcp._session.pages import PAGE_BYTES_MIN
@@ -40,7 +40,7 @@ VALUE = os.urandom(400_000)
 
 @asynccontextmanager
 async def behind_proxy(
-    path: Path, trust: Trust = "Byzantine", *, is_shared: bool = False
+    path: Path, trust: Trust = "Byzantine", limits: Limits | None = None, *, is_shared: bool = False
 ) -> AsyncIterator[tuple[Client, Links]]:
     links = SharedLink() if is_shared else Links()
     tasks = Tasks(path, 3 if trust == "Crash" else 4)
@@ -56,7 +56,9 @@ async def behind_proxy(
         await tasks.bootstrap(Parameters(request_timeout_ms=20_000))
         (path / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(tasks.genesis))
         (path / "permit").write_bytes(make_permit(tasks.genesis.record, tasks.operator.admin))
-        async with Client.connect(tasks.genesis.record, tasks.client) as client:
+        async with Client.connect(
+            tasks.genesis.record, tasks.client, limits=limits or Limits()
+        ) as client:
             await client.put("large", VALUE)
             yield client, links
             assert not client.liars
@@ -196,15 +198,16 @@ async def test_a_gateway_keeps_a_lease_while_its_one_link_is_full(
         assert max(waits_bytes) < link.carried_bytes / 3
 
 
-async def test_concurrent_reads_of_the_largest_size_keep_their_connections(tmp_path: Path) -> None:
-    async with behind_proxy(tmp_path, "Crash", is_shared=True) as (client, link):
+async def test_concurrent_reads_of_the_largest_size_keep_their_connections(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dwcp._session.operation_queue.SCAN_BYTES", 0)  # all fit into the window
+    apart = Limits(envelope_operations_max=1, apart_ms=0)
+    async with behind_proxy(tmp_path, "Crash", apart, is_shared=True) as (client, link):
         await asyncio.gather(*(client.put(f"k/{n}", VALUE) for n in range(20)))
         sockets = [one._socket for one in driver_of(client)._connections]
-        link.rate_bps, reads = 50 * 10**6, []
-        for _ in range(4):
-            reads.append(asyncio.create_task(client.range("k/", "k0", timeout_ms=60_000)))
-            link.carried_bytes = 0
-            await until(lambda: link.carried_bytes > len(VALUE), what="the read has its own query")
+        link.rate_bps = 50 * 10**6
+        reads = [client.range("k/", "k0", timeout_ms=60_000) for _ in range(4)]
         assert [len(read.kvs) for read in await asyncio.gather(*reads)] == [20] * 4
         assert sockets == [one._socket for one in driver_of(client)._connections]
 
