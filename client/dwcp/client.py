@@ -72,6 +72,7 @@ class Client(AdminCalls):
         document_file: Path | str | None = None,
         via: Collection[str] | None = None,
         records: tuple[CertifiedRecord, ...] = (),
+        short_lived: bool = False,
     ) -> Self:
         """Create a client from a genesis record and a key. It connects when `async with` begins.
 
@@ -87,6 +88,8 @@ class Client(AdminCalls):
             via: The names of the members to sync documents with. None means all members.
             records: The records of later epochs, which are verified. They are needed if the key
                 was added after genesis, or the first members have been replaced.
+            short_lived: Whether to start about 0.3 s faster. The client then pauses for that long
+                at the first change of epoch.
 
         Returns:
             A client that has not started yet.
@@ -111,6 +114,7 @@ class Client(AdminCalls):
             document_file=None if document_file is None else Path(document_file),
             via=via,
             records=records,
+            short_lived=short_lived,
         )
         return cls(driver)
 
@@ -124,6 +128,7 @@ class Client(AdminCalls):
         documents: bool = True,
         via: Collection[str] | None = None,
         key_file: str = CLIENT_KEY_FILE,
+        short_lived: bool = False,
     ) -> Self:
         """Create a client from the files in a directory. It connects when `async with` begins.
 
@@ -137,6 +142,8 @@ class Client(AdminCalls):
                 they are kept in memory.
             via: The names of the members to sync documents with. None means all members.
             key_file: The file with the client's private key, relative to `data_dir`.
+            short_lived: Whether to start about 0.3 s faster. The client then pauses for that long
+                at the first change of epoch.
 
         Returns:
             A client that has not started yet.
@@ -158,6 +165,7 @@ class Client(AdminCalls):
             document_file=files.documents if documents else None,
             via=via,
             records=files.records,
+            short_lived=short_lived,
         )
 
     async def __aenter__(self) -> Self:
@@ -443,7 +451,9 @@ class Client(AdminCalls):
         return self._driver.record
 
 
-def client_of(files: ClientFiles, *, deadline_ms: int = DEADLINE_MS) -> Client:
+def client_of(
+    files: ClientFiles, *, deadline_ms: int = DEADLINE_MS, short_lived: bool = False
+) -> Client:
     """A client for files that were read before. It stores no documents. Raises BadCluster."""
     return Client.connect(
         files.genesis,
@@ -451,4 +461,5 @@ def client_of(files: ClientFiles, *, deadline_ms: int = DEADLINE_MS) -> Client:
         deadline_ms=deadline_ms,
         authority=files.authority,
         records=files.records,
+        short_lived=short_lived,
     )

@@ -12,7 +12,6 @@ from typing import Any, Final
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
-from dwcp._net.frame_socket import FrameSocket
 from dwcp.limits import Limit
 from dwcp_runtime.listener import Accepted, Listener
 
@@ -73,26 +72,6 @@ class HttpServer:
             self.listener.stop()
             await self._runner.cleanup()
             self.listener.abort()
-
-
-async def serve_websocket(
-    request: web.Request,
-    size_max: int,
-    heartbeat_s: float,
-    serve: Callable[[FrameSocket], Awaitable[None]],
-) -> web.StreamResponse:
-    """Upgrade a request, call `serve`, and close the connection."""
-    ws = web.WebSocketResponse(compress=False, autoping=False, max_msg_size=size_max + 1)
-    try:
-        await ws.prepare(request)
-        socket = FrameSocket(ws, request.transport, size_max, heartbeat_s)
-    except ConnectionError:
-        return web.Response()  # never sent, but aiohttp logs a traceback without it
-    try:
-        await serve(socket)
-    finally:
-        await socket.close()
-    return ws
 
 
 def trust(request: web.BaseRequest) -> None:

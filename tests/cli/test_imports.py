@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from pathlib import Path
 from typing import Final
 
 import pytest
@@ -30,8 +31,8 @@ SLOW: Final = {
     "yaml",
     "opentelemetry",
 }
-"""Packages that take 10 ms to 1 s to import. The others (asyncio, click, msgspec and
-PyNaCl) take 150 ms together, and every command that talks to a cluster needs them."""
+"""Packages that take 10 ms to 1 s to import. The others (asyncio, click, msgspec, PyNaCl and
+websockets) take 150 ms together, and every command that talks to a cluster needs them."""
 KEYS: Final = ("put", "get", "del", "watch", "txn", "compact", "lease", "bench")
 MAY_LOAD: Final[dict[str, set[str]]] = {
     "doc": {"sqlite3"},
@@ -66,3 +67,23 @@ def test_a_command_loads_only_what_it_needs() -> None:
         for name, lazy in COMMANDS.items()
     }
     assert not {name: extra for name, extra in too_much.items() if extra}
+
+
+CONNECT: Final = """
+import sys
+from contextlib import suppress
+from dwcp import Client, errors
+from dwcp.identity import Ed25519Signer
+from support.store.driver import GENESIS
+with suppress(errors.BadCluster):  # the key is a stranger's
+    Client.connect(GENESIS, Ed25519Signer.generate(), short_lived={})
+print("aiohttp" in sys.modules)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("short_lived", [True, False])
+def test_only_a_long_lived_client_imports_aiohttp_in_advance(short_lived: bool) -> None:
+    command = [sys.executable, "-c", CONNECT.format(short_lived)]
+    printed = subprocess.check_output(command, cwd=Path(__file__).parents[1], text=True, timeout=60)
+    assert printed.strip() == str(not short_lived)

@@ -12,9 +12,10 @@ from typing import Any
 
 import pytest
 
-from dwcp._net.frame_socket import dial
+from dwcp._net.websocket import WebSocket
 from dwcp_gateway.migrate.channel import Channel
 from dwcp_gateway.proto import rpc_pb2
+from dwcp_replica.net.frame_socket import dial
 from dwcp_runtime.event_loop import EventLoop
 
 TURNS = 12
@@ -22,6 +23,14 @@ TURNS = 12
 
 
 async def to_replica(url: str) -> None:
+    websocket = WebSocket()
+    try:
+        await websocket.connect(url, b"")
+    finally:
+        await websocket.close()
+
+
+async def to_peer(url: str) -> None:
     async with dial(url, bytes(32), 1024, 60, 60):
         pass
 
@@ -34,7 +43,7 @@ async def to_etcd(url: str) -> None:
         await channel.close()
 
 
-@pytest.mark.parametrize("connect", [to_replica, to_etcd])
+@pytest.mark.parametrize("connect", [to_replica, to_peer, to_etcd])
 def test_a_cancelled_connection_attempt_logs_no_error(
     connect: Callable[[str], Coroutine[None, None, None]],
 ) -> None:

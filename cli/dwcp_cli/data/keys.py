@@ -232,7 +232,7 @@ def with_client(
     """Run one operation and report any liars. On an error, exit with its code."""
 
     async def session(files: ClientFiles) -> _T:
-        client = client_of(files, deadline_ms=max(1, int(timeout_s * 1000)))
+        client = client_of(files, deadline_ms=max(1, int(timeout_s * 1000)), short_lived=True)
         async with client:
             try:
                 return await run(client)

@@ -77,8 +77,10 @@ class Driver:
         document_file: Path | None,
         via: Collection[str] | None,
         records: tuple[CertifiedRecord, ...],
+        short_lived: bool,
     ) -> None:
-        import_module("dwcp._net.frame_socket")  # slow, so not during the first request
+        if not short_lived:  # aiohttp is slow to import, and would stall the first epoch change
+            import_module("dwcp._net.http")
         self.on_busy: Callable[[Owner | None], None] = lambda _owner: None
         """Called for each call that fails with errors.Busy."""
         self._genesis = genesis

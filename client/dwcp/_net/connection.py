@@ -14,27 +14,22 @@ import ssl
 import time
 from collections import Counter
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from dwcp._net.frame_errors import FrameError
+from dwcp._net.frame_rules import FrameError
+from dwcp._net.websocket import WebSocket, WrongCertificateError
 from dwcp._session.reply_checker import ReplicaMessage
 from dwcp.limits import Backoff
 from dwcp.limits.channel import PART_BYTES, Assembler
-from dwcp.wire.decoders import MAX_FRAME_BYTES, decoder_of
+from dwcp.wire.decoders import decoder_of
 from dwcp.wire.hello import ClientHello, EpochNotice, ServerHello
 from dwcp.wire.shared_replies import SharedReplies
 from dwcp.wire.watch import Page
 
-if TYPE_CHECKING:
-    from dwcp._net.frame_socket import FrameSocket
-
 RECONNECT: Final = Backoff(50, 5000)
 CONNECT_S_MAX: Final = 10.0
-HEARTBEAT_S: Final = 5.0
-SEND_BUFFER_BYTES_MAX: Final = 32 * 1024 * 1024
-"""The limit for unsent data. Further frames are dropped, and the session resends them."""
 REFUSALS: Final = ("hello-unknown-client", "revoked")
 """The close reasons that a replica sends to an unknown or revoked client."""
 
@@ -91,7 +86,7 @@ class Connection(Generic[MessageT]):
         self._on_message = on_message
         self._on_refusal = on_refusal
         self._decode: Callable[[bytes], MessageT] = decode or _decode_message
-        self._socket: FrameSocket | None = None
+        self._socket: WebSocket | None = None
         self._assembler, self._receipts = Assembler(self._confirm), 0
 
     @property
@@ -102,12 +97,8 @@ class Connection(Generic[MessageT]):
 
     def send(self, frame: bytes) -> None:
         """Send a frame, if connected. Dropped frames are counted, and the session resends them."""
-        if self._socket is None:
-            return
-        if self._socket.unsent_bytes > SEND_BUFFER_BYTES_MAX:
+        if self._socket is not None and not self._socket.send(frame):
             self.faults["queue-full"] += 1
-        else:
-            self._socket.send(frame)
 
     async def run(self) -> None:
         """Connect, exchange frames, and reconnect after failures, until cancelled."""
@@ -128,51 +119,39 @@ class Connection(Generic[MessageT]):
 
     async def _run_once(self) -> bool:
         """Serve one connection. True if the next attempt would probably end in the same way."""
-        # Only here: aiohttp is slow to import, and many commands never connect.
-        from aiohttp import ClientError, ServerFingerprintMismatch
-
-        from dwcp._net.frame_socket import dial
-
-        url = f"{self.url.rstrip('/')}{self._path}"
+        socket = WebSocket()
         try:
-            async with dial(
-                url, self._trust, MAX_FRAME_BYTES, HEARTBEAT_S, CONNECT_S_MAX
-            ) as socket:
-                self._greet(socket, await socket.receive_hello(CONNECT_S_MAX))
-                self._socket = socket
-                self._set_state(up=True)
-                await socket.serve(self._received)
-        except ServerFingerprintMismatch:
+            async with asyncio.timeout(CONNECT_S_MAX):
+                await socket.connect(f"{self.url.rstrip('/')}{self._path}", self._trust)
+            async with asyncio.timeout(CONNECT_S_MAX):
+                self._greet(socket, await socket.receive())
+            self._socket = socket
+            self._set_state(up=True)
+            while True:
+                self._received(await socket.receive())
+        except WrongCertificateError:
             self.problem = "its TLS certificate differs from the one in its record"
             self.faults["certificate"] += 1
         except FrameError as fault:
-            if fault.reason in ("hello-missing", "hello-timeout"):
-                self.problem = "the member sent no greeting"
-                return False
             self.problem = f"the member did not speak the protocol ({fault.reason})"
             self.faults[fault.reason] += 1
-        except (OSError, ClientError) as error:
-            cause = getattr(error, "os_error", error)
-            text = str(cause) or type(cause).__name__
-            self.problem = (
-                "connection refused" if isinstance(cause, ConnectionRefusedError) else text
-            )
-            return False
-        else:
+        except OSError as error:  # also TimeoutError and ssl.SSLError
             if socket.close_reason == "too-many-connections":
                 self.problem = "it has too many connections: close some clients, or use a gateway"
                 return True
             if socket.close_reason not in REFUSALS:
-                self.problem = "the member closed the connection, or went silent"
+                is_refused = isinstance(error, ConnectionRefusedError)
+                self.problem = "connection refused" if is_refused else str(error) or "no answer"
                 return False
             self.problem = "it does not know this client's key"
             self._on_refusal()
         finally:
             self._socket = None
             self._assembler, self._receipts = Assembler(self._confirm), 0
+            await socket.close()
         return True
 
-    def _greet(self, socket: FrameSocket, frame: bytes) -> None:
+    def _greet(self, socket: WebSocket, frame: bytes) -> None:
         try:
             hello = _decode_hello(frame)
         except msgspec.DecodeError:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Callable
-from functools import lru_cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -70,3 +70,17 @@ class ReloadingAuthority(ssl.SSLContext):
         except OSError as error:
             _log.warning("%s cannot be used now: %s", self._file, error)
         return super().wrap_bio(*arguments, **named)
+
+
+@cache
+def client_context() -> ssl.SSLContext:
+    """A context for TLS 1.3 without checks. The caller must pin the server's fingerprint.
+
+    No authority is trusted: a member's self-signed certificate as a trust anchor would let
+    that member mint certificates in other members' names.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context

@@ -19,8 +19,7 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, web
 
-from dwcp._net.frame_errors import FrameError, HelloError
-from dwcp._net.frame_socket import FrameSocket
+from dwcp._net.frame_rules import FrameError, HelloError
 from dwcp.limits import Owner
 from dwcp.limits.channel import QUEUE_FRAMES_MAX, ClientChannel
 from dwcp.wire.decoders import decoder_of
@@ -42,7 +41,8 @@ from dwcp_replica.api.host import ClientService, Host
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import Problems
 from dwcp_replica.api.reply_routes import REVOKED, Answer, encode_answer
-from dwcp_runtime.http_server import exempt, serve_websocket
+from dwcp_replica.net.frame_socket import FrameSocket, serve_websocket
+from dwcp_runtime.http_server import exempt
 
 HELLO_TIMEOUT_S: Final = 5.0
 HEARTBEAT_S: Final = 10.0

@@ -25,8 +25,7 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, web
 
-from dwcp._net.frame_errors import FrameError
-from dwcp._net.frame_socket import FrameSocket
+from dwcp._net.frame_rules import FrameError
 from dwcp.crdt import document_of
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.gossip import (
@@ -62,6 +61,7 @@ from dwcp_replica.api.host import (
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
 from dwcp_replica.api.reply_routes import REVOKED
+from dwcp_replica.net.frame_socket import FrameSocket
 from dwcp_runtime.http_server import exempt, take_turn, trust
 
 FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288

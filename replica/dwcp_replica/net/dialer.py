@@ -12,14 +12,14 @@ from typing import Any, Final, Protocol
 import aiohttp
 import msgspec
 
-from dwcp._net.frame_errors import FrameError
-from dwcp._net.frame_socket import HELLO_BYTES_MAX, FrameSocket, dial
+from dwcp._net.frame_rules import FrameError
 from dwcp.limits import Backoff
 from dwcp.limits.channel import QUEUE_BYTES_MAX, Channel
 from dwcp.wire.members.peer import MAX_FRAME_BYTES, PeerMessage, encode_message, is_proposal
 from dwcp.wire.records import Member
 from dwcp_replica.consensus.modes.meter import TcpSample
 from dwcp_replica.net.counters import PeerCounters
+from dwcp_replica.net.frame_socket import HELLO_BYTES_MAX, FrameSocket, dial
 from dwcp_replica.net.hello import HEARTBEAT_S, HELLO_TIMEOUT_S, PEER_PATH, answer, is_from
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.tcp_info import sample

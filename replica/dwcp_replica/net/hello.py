@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp._net.frame_errors import HelloError
+from dwcp._net.frame_rules import HelloError
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.hello import Challenge, Hello
 from dwcp.wire.signing import Scope, Signer, Verifier

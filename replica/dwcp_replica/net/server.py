@@ -14,8 +14,7 @@ from typing import Final, get_args
 import msgspec
 from aiohttp import WSCloseCode, web
 
-from dwcp._net.frame_errors import FrameError
-from dwcp._net.frame_socket import CLOSE_S_MAX, FrameSocket
+from dwcp._net.frame_rules import CLOSE_S_MAX, FrameError
 from dwcp.limits.channel import PART_BYTES, Assembler
 from dwcp.wire.documents.gossip import GossipMessage, PeerFrame, decode_frame
 from dwcp.wire.hello import NONCE_BYTES
@@ -23,10 +22,11 @@ from dwcp.wire.members.links import LinkMessage
 from dwcp.wire.members.peer import MAX_FRAME_BYTES
 from dwcp.wire.signing import Verifier
 from dwcp_replica.net.counters import PeerCounters
+from dwcp_replica.net.frame_socket import FrameSocket, serve_websocket
 from dwcp_replica.net.hello import HEARTBEAT_S, HELLO_TIMEOUT_S, PEER_PATH, check
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.throttle import Throttle
-from dwcp_runtime.http_server import HttpServer, doubt, exempt, runner_of, serve_websocket
+from dwcp_runtime.http_server import HttpServer, doubt, exempt, runner_of
 
 REPORT_EVERY_S: Final = 60.0
 _PAUSE_MS_MIN: Final = 10

@@ -18,9 +18,10 @@ import psutil
 import pytest
 import uvloop
 
-from dwcp._net.frame_socket import dial
 from dwcp._net.http import SLICE_BYTES, open_session
+from dwcp._net.websocket import WebSocket
 from dwcp_gateway.migrate.channel import Channel
+from dwcp_replica.net.frame_socket import dial
 from dwcp_runtime import self_signed
 from dwcp_runtime.event_loop import EventLoop
 
@@ -77,8 +78,7 @@ async def malformed_answer(url: str) -> None:
 
 
 async def cancelled_websocket(url: str) -> None:
-    async with dial(url, cancelling(), 1, 60, 60):
-        pass
+    await WebSocket().connect(url, cancelling())
 
 
 async def cancelled_channel(url: str) -> None:

@@ -13,7 +13,9 @@ import pytest
 import uvloop
 from aiohttp import web
 
-from dwcp._net.connection import SEND_BUFFER_BYTES_MAX, Connection
+from dwcp._net import websocket
+from dwcp._net.connection import Connection
+from dwcp._net.websocket import SEND_BUFFER_BYTES_MAX
 from dwcp._session.reply_checker import ReplicaMessage
 from dwcp.limits.channel import LAST_PART
 from dwcp.wire.envelope import Busy
@@ -282,7 +284,7 @@ def test_a_connection_is_closed_even_if_its_closing_is_cancelled() -> None:
         await asyncio.sleep(0)
         closing.cancel()
         await asyncio.wait([closing])
-        assert socket.transport.is_closing()
+        assert socket._lost.is_set()
 
     converse(script, check)
 
@@ -326,5 +328,31 @@ def test_a_liar_gets_no_receipts_for_tiny_parts() -> None:
     async def check(seen: Seen) -> None:
         await until(lambda: seen.connection.faults or seen.messages, what="the part has arrived")
         assert seen.connection.faults == {"malformed-frame": 1}
+
+    converse(script, check)
+
+
+@pytest.mark.parametrize("url", ["http://[", "http://a:99999", "ftp://a", f"http://{'a' * 64}.b"])
+async def test_an_unusable_address_only_fails_the_attempt(url: str) -> None:
+    socket = websocket.WebSocket()
+    with pytest.raises(ConnectionError):
+        await socket.connect(url, b"")
+    await socket.close()
+
+
+def test_a_connection_lives_while_bytes_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(websocket, "HEARTBEAT_S", 0.05)
+    message = msgspec.msgpack.encode(BUSY)
+
+    async def script(socket: web.WebSocketResponse) -> None:
+        await greet(socket)
+        for byte in bytes([0x82, len(message)]) + message:
+            socket._req.transport.write(bytes([byte]))  # type: ignore[union-attr]
+            await asyncio.sleep(0.005)
+        await asyncio.Event().wait()
+
+    async def check(seen: Seen) -> None:
+        await until(lambda: False in seen.changes, what="the silence ends the connection")
+        assert seen.messages == [BUSY]
 
     converse(script, check)

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from dwcp._net import frame_socket
 from dwcp._net.http import open_session
+from dwcp._net.websocket import WebSocket
 from support.replica.ports import free_port
 from support.replica.wait import until
 
@@ -27,8 +27,7 @@ async def test_each_hanging_name_takes_one_thread_and_delays_no_other(
         return real("127.0.0.1", *rest, **options)
 
     async def dial(host: str) -> object:
-        async with frame_socket.dial(f"http://{host}:{port}", bytes(32), 1, 60, 60) as opened:
-            return opened
+        return await WebSocket().connect(f"http://{host}:{port}", b"")
 
     async def fetch(host: str) -> object:
         async with open_session() as http:
@@ -38,10 +37,10 @@ async def test_each_hanging_name_takes_one_thread_and_delays_no_other(
     names = [f"hanging-{number}.test" for number in range(33)]
     calls = [asyncio.create_task(call(name)) for name in names * 2 for call in (dial, fetch)]
     try:
-        await until(lambda: len(asked) >= len(names), what="all lookups")
-        with pytest.raises(OSError, match="Connect call failed"):
+        await until(lambda: len(asked) >= 2 * len(names), what="all lookups")
+        with pytest.raises(ConnectionRefusedError):
             await dial("honest.test")
-        assert len(asked) == len(names)
+        assert len(asked) == 2 * len(names)
     finally:
         over.set()
         await asyncio.gather(*calls, return_exceptions=True)

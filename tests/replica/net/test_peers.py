@@ -12,8 +12,8 @@ import aiohttp
 import msgspec
 import pytest
 
-from dwcp._net.frame_socket import client_context
 from dwcp._net.http import open_session
+from dwcp._net.tls import client_context
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.limits.channel import PART, PART_BYTES
 from dwcp.wire.documents.operations import SyncMessage

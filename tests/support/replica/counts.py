@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from dwcp import system
-from dwcp._net.frame_socket import FrameSocket
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp_replica.api import connect, reply_routes
 from dwcp_replica.consensus.effects import Tick
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.net import dialer
+from dwcp_replica.net.frame_socket import FrameSocket
 
 
 class Counts:

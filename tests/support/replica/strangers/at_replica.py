@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from dwcp._net.frame_errors import HelloError
+from dwcp._net.frame_rules import HelloError
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import (

@@ -1,4 +1,4 @@
-"""The WebSocket of clients and members: aiohttp's, with the limits that a hostile other side needs.
+"""A member's WebSocket: aiohttp's, with the limits that a hostile other side needs.
 
 aiohttp does the handshake, and reads and writes all frames. But its API shows only whole messages,
 and three rules depend on bytes:
@@ -15,32 +15,23 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from functools import cache
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 import aiohttp
-from aiohttp import WSCloseCode, WSMsgType
+from aiohttp import WSCloseCode, WSMsgType, web
 
-from dwcp._net.frame_errors import FrameError, HelloError
+from dwcp._net import frame_rules
+from dwcp._net.frame_rules import FrameError, HelloError
 from dwcp._net.http import Connector, open_session
+from dwcp._net.tls import client_context
 from dwcp._net.transports import abort_transport
-from dwcp.limits import Allowance
-
-if TYPE_CHECKING:
-    from aiohttp.web import WebSocketResponse
 
 HELLO_BYTES_MAX: Final = 512
 """The limit for a connection's first frame."""
-CLOSE_S_MAX: Final = 0.5
-SILENT_HEARTBEATS_MAX: Final = 3
-FRAMES_PER_TURN: Final = 128
-"""After this many frames, other work goes first. A liar can send without end."""
 READ_AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
 """Far more than aiohttp and TLS read ahead of the frame that is being handled."""
-_HEADER_BYTES_MAX: Final = 14
 
 
 class FrameSocket(asyncio.Protocol):
@@ -52,7 +43,7 @@ class FrameSocket(asyncio.Protocol):
 
     def __init__(
         self,
-        ws: WebSocketResponse | aiohttp.ClientWebSocketResponse,
+        ws: web.WebSocketResponse | aiohttp.ClientWebSocketResponse,
         transport: asyncio.Transport | None,
         size_max: int,
         heartbeat_s: float,
@@ -69,7 +60,7 @@ class FrameSocket(asyncio.Protocol):
         self._ws, self._size_max, self._heartbeat_s = ws, size_max, heartbeat_s
         self._loop = asyncio.get_running_loop()
         self.held_bytes = self._silent_heartbeats = 0
-        self._pings: Allowance[None] = Allowance(per_s=10, burst=100)
+        self._pings = frame_rules.ping_allowance()
         self._hello_timeout: asyncio.Timeout | None = None
         self.error: Exception | None = None
         """Why this side dropped the connection."""
@@ -118,7 +109,7 @@ class FrameSocket(asyncio.Protocol):
         self._send(code.to_bytes(2) + reason.encode(), WSMsgType.CLOSE)
         self._is_closing = True
         try:
-            await asyncio.wait((self._lost,), timeout=CLOSE_S_MAX)
+            await asyncio.wait((self._lost,), timeout=frame_rules.CLOSE_S_MAX)
         finally:
             self.abort()
             await self._ws.close()
@@ -130,7 +121,7 @@ class FrameSocket(asyncio.Protocol):
 
     def _heartbeat(self) -> None:
         self._silent_heartbeats = 0 if self._is_paused else self._silent_heartbeats + 1
-        if self._silent_heartbeats > SILENT_HEARTBEATS_MAX:
+        if self._silent_heartbeats > frame_rules.SILENT_HEARTBEATS_MAX:
             self.abort()
         else:
             self._send(b"", WSMsgType.PING)
@@ -164,7 +155,7 @@ class FrameSocket(asyncio.Protocol):
             del frame  # or an idle connection would keep its last one
             if pause is not None:
                 await self._pause(asyncio.ensure_future(pause))
-            elif not count % FRAMES_PER_TURN:
+            elif not count % frame_rules.FRAMES_PER_TURN:
                 await asyncio.sleep(0)
 
     async def _pause(self, until: asyncio.Future[None]) -> None:
@@ -184,7 +175,7 @@ class FrameSocket(asyncio.Protocol):
         while not self._is_closing:
             kind, data, extra = await self._ws.receive()
             if kind is WSMsgType.BINARY:
-                self._hold(-len(data) - _HEADER_BYTES_MAX)
+                self._hold(-len(data) - frame_rules.HEADER_BYTES_MAX)
                 return cast("bytes", data)
             if kind is WSMsgType.TEXT:
                 raise FrameError("text-frame")
@@ -194,7 +185,7 @@ class FrameSocket(asyncio.Protocol):
             if kind not in (WSMsgType.PING, WSMsgType.PONG):
                 self.close_reason = extra or ""
                 break
-            self._hold(-len(data) - _HEADER_BYTES_MAX)
+            self._hold(-len(data) - frame_rules.HEADER_BYTES_MAX)
             if not self._pings.take(None, 1, self._loop.time() * 1000):
                 self.abort(FrameError("ping-flood"))
             elif kind is WSMsgType.PING and self._writable.is_set():
@@ -242,6 +233,26 @@ class FrameSocket(asyncio.Protocol):
         self._writable.set()
 
 
+async def serve_websocket(
+    request: web.Request,
+    size_max: int,
+    heartbeat_s: float,
+    serve: Callable[[FrameSocket], Awaitable[None]],
+) -> web.StreamResponse:
+    """Upgrade a request, call `serve`, and close the connection."""
+    ws = web.WebSocketResponse(compress=False, autoping=False, max_msg_size=size_max + 1)
+    try:
+        await ws.prepare(request)
+        socket = FrameSocket(ws, request.transport, size_max, heartbeat_s)
+    except ConnectionError:
+        return web.Response()  # never sent, but aiohttp logs a traceback without it
+    try:
+        await serve(socket)
+    finally:
+        await socket.close()
+    return ws
+
+
 class _Dialing(Connector):
     """Keeps the transport of its one connection, because aiohttp's WebSocket does not show it."""
 
@@ -253,41 +264,21 @@ class _Dialing(Connector):
 
 @asynccontextmanager
 async def dial(
-    url: str, trust: bytes | ssl.SSLContext, size_max: int, heartbeat_s: float, timeout_s: float
+    url: str, certificate: bytes, size_max: int, heartbeat_s: float, timeout_s: float
 ) -> AsyncIterator[FrameSocket]:
     """Connect to a member. Raises OSError, aiohttp.ClientError.
 
-    For HTTPS, `trust` has the authorities to accept, or is the SHA-256 of the member's certificate.
-    It is checked before anything is sent.
+    `certificate` is the SHA-256 of the member's certificate. It is checked before anything is sent.
     """
-    connector = _Dialing(ssl=aiohttp.Fingerprint(trust) if isinstance(trust, bytes) else trust)
-    tls = client_context() if isinstance(trust, bytes) else trust
+    connector, tls = _Dialing(ssl=aiohttp.Fingerprint(certificate)), client_context()
     async with open_session(connector) as session:
-        try:
+        with frame_rules.connecting(aiohttp.ClientError):
             async with asyncio.timeout(timeout_s):
                 ws = await session.ws_connect(
                     url, ssl=tls, autoping=False, max_msg_size=size_max + 1
                 )
-        except (OSError, aiohttp.ClientError):
-            raise
-        except Exception as error:  # another party chose the address and the answer
-            raise ConnectionError(repr(error)) from error
         socket = FrameSocket(ws, connector.transport, size_max, heartbeat_s)
         try:
             yield socket
         finally:
             await socket.close()
-
-
-@cache
-def client_context() -> ssl.SSLContext:
-    """A context for TLS 1.3 without checks. The caller must pin the server's fingerprint.
-
-    No authority is trusted: a member's self-signed certificate as a trust anchor would let
-    that member mint certificates in other members' names.
-    """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
-    return context

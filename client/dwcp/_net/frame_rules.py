@@ -1,0 +1,44 @@
+"""The limits and errors that the WebSockets of clients and members share."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from dwcp.limits import Allowance
+
+CLOSE_S_MAX: Final = 0.5
+SILENT_HEARTBEATS_MAX: Final = 3
+FRAMES_PER_TURN: Final = 128
+"""After this many frames, other work goes first. A liar can send without end."""
+HEADER_BYTES_MAX: Final = 14
+
+
+class FrameError(Exception):
+    """The other side sent a frame that ends the connection; `reason` is a reason code.
+
+    `code` is the close code (RFC 6455), by default "policy violation".
+    """
+
+    def __init__(self, reason: str, code: int = 1008) -> None:
+        super().__init__(reason)
+        self.reason, self.code = reason, code
+
+
+class HelloError(FrameError):
+    """The other side did not prove its key."""
+
+
+def ping_allowance() -> Allowance[None]:
+    """How many pings and pongs one connection may receive."""
+    return Allowance(per_s=10, burst=100)
+
+
+@contextmanager
+def connecting(*expected: type[Exception]) -> Iterator[None]:
+    """Turn unexpected errors into an OSError: another party chose the address and the answer."""
+    try:
+        yield
+    except (OSError, *expected):
+        raise
+    except Exception as error:
+        raise ConnectionError(repr(error)) from error
