@@ -71,7 +71,6 @@ class Workload:
     acknowledged_at: list[float] = field(default_factory=list)
     reads: int = 0
     wrong: list[str] = field(default_factory=list)
-    repeated: int = 0
     _number: int = 0
 
     @contextlib.asynccontextmanager
@@ -96,12 +95,10 @@ class Workload:
             self._number += 1
             key, value = f"{PREFIX}{self._number:06d}", f"value-{self._number}"
             while True:
-                try:
+                # Writing the same value again changes nothing, so it may be repeated.
+                with contextlib.suppress(errors.NotExecuted, errors.Indeterminate):
                     await self.client.put(key, value)
                     break
-                except (errors.NotExecuted, errors.Indeterminate):
-                    # Writing the same value again changes nothing, so it may be repeated.
-                    self.repeated += 1
             self.acknowledged[key] = value
             self.acknowledged_at.append(time.monotonic())
             await asyncio.sleep(PACE_S)

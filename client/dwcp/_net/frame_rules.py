@@ -24,21 +24,17 @@ class FrameError(Exception):
         self.reason, self.code = reason, code
 
 
-class HelloError(FrameError):
-    """The other side did not prove its key."""
-
-
 def ping_allowance() -> Allowance[None]:
     """How many pings and pongs one connection may receive."""
     return Allowance(per_s=10, burst=100)
 
 
 @contextmanager
-def connecting(*expected: type[Exception]) -> Iterator[None]:
+def connecting(expected: type[Exception] = OSError) -> Iterator[None]:
     """Turn unexpected errors into an OSError: another party chose the address and the answer."""
     try:
         yield
-    except (OSError, *expected):
+    except (OSError, expected):
         raise
     except Exception as error:
         raise ConnectionError(repr(error)) from error

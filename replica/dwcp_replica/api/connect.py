@@ -19,7 +19,7 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, web
 
-from dwcp._net.frame_rules import FrameError, HelloError
+from dwcp._net.frame_rules import FrameError
 from dwcp.limits import Owner
 from dwcp.limits.channel import QUEUE_FRAMES_MAX, ClientChannel
 from dwcp.wire.decoders import decoder_of
@@ -67,18 +67,18 @@ _decode_hello: Callable[[bytes], ClientHello] = decoder_of(ClientHello)
 
 
 def check_hello(service: ClientService, hello: ServerHello, frame: bytes) -> bytes:
-    """Verify a client's hello, and return its key. Raises HelloError."""
+    """Verify a client's hello, and return its key. Raises FrameError."""
     try:
         answer = _decode_hello(frame)
     except msgspec.DecodeError:
-        raise HelloError("hello-malformed") from None
+        raise FrameError("hello-malformed") from None
     if not service.is_client(answer.client):
-        raise HelloError("hello-unknown-client")
+        raise FrameError("hello-unknown-client")
     # This connection will get the client's replies. The signature covers our nonce and our key, so
     # that a lying member cannot replay a hello that it has received.
     message = client_hello_signing_bytes(service.genesis.hash(), hello)
     if not service.verifier.verify(answer.client, message, answer.sig):
-        raise HelloError("hello-signature")
+        raise FrameError("hello-signature")
     return answer.client
 
 
@@ -87,7 +87,7 @@ def _notice(service: ClientService) -> EpochNotice:
 
 
 async def _authenticate(service: ClientService, socket: FrameSocket, *, traces: bool) -> bytes:
-    """Authenticate the client and return its key. Raises HelloError."""
+    """Authenticate the client and return its key. Raises FrameError."""
     nonce = secrets.token_bytes(NONCE_BYTES)
     hello = ServerHello(
         nonce, service.identity, traces, service.replies.epoch, service.replies.stamp_ms

@@ -23,7 +23,7 @@ import aiohttp
 from aiohttp import WSCloseCode, WSMsgType, web
 
 from dwcp._net import frame_rules
-from dwcp._net.frame_rules import FrameError, HelloError
+from dwcp._net.frame_rules import FrameError
 from dwcp._net.http import Connector, open_session
 from dwcp._net.tls import client_context
 from dwcp._net.transports import abort_transport
@@ -136,11 +136,11 @@ class FrameSocket(asyncio.Protocol):
                 frame = await self._receive()
         except TimeoutError:
             is_large = self.received_bytes > HELLO_BYTES_MAX
-            raise HelloError("hello-oversize" if is_large else "hello-timeout") from None
+            raise FrameError("hello-oversize" if is_large else "hello-timeout") from None
         finally:
             self._hello_timeout = None
         if frame is None or len(frame) > HELLO_BYTES_MAX:
-            raise HelloError("hello-oversize" if frame else "hello-missing")
+            raise FrameError("hello-oversize" if frame else "hello-missing")
         return frame
 
     async def serve(self, take: Callable[[bytes], Awaitable[None] | None]) -> None:

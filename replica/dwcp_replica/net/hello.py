@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp._net.frame_rules import HelloError
+from dwcp._net.frame_rules import FrameError
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.hello import Challenge, Hello
 from dwcp.wire.signing import Scope, Signer, Verifier
@@ -80,17 +80,17 @@ def check(
     nonce: bytes,
     frame: bytes,
 ) -> int:
-    """Verify a dialer's hello, and return its peer number. Raises HelloError."""
+    """Verify a dialer's hello, and return its peer number. Raises FrameError."""
     try:
         hello = _decode_hello(frame)
     except msgspec.DecodeError:
-        raise HelloError("hello-malformed") from None
+        raise FrameError("hello-malformed") from None
     number = number_of(hello.identity)
     # The engine believes the sender's number of every later message, so only keys from a record or
     # from the admin's order may connect.
     if number is None or hello.identity == local.signer.public_key:
-        raise HelloError("hello-member")
+        raise FrameError("hello-member")
     message = _signing_bytes(local.cluster, nonce, local.certificate, hello.identity, hello.epoch)
     if not verifier.verify(hello.identity, message, hello.sig):
-        raise HelloError("hello-signature")
+        raise FrameError("hello-signature")
     return number

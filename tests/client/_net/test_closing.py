@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 import psutil
@@ -146,7 +147,7 @@ def test_no_socket_stays_open(
 
 def test_a_reset_on_plain_uvloop_closes_no_file_of_the_application() -> None:
     class Resetting(uvloop.Loop):
-        async def sock_connect(self, sock: socket.socket, address: tuple[str, int]) -> None:
+        async def sock_connect(self, sock: socket.socket, address: Any) -> None:
             await super().sock_connect(sock, address)
             used.append((sock, sock.fileno()))
             with server.accept()[0] as theirs:

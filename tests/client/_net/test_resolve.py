@@ -26,8 +26,8 @@ async def test_each_hanging_name_takes_one_thread_and_delays_no_other(
             over.wait(30)
         return real("127.0.0.1", *rest, **options)
 
-    async def dial(host: str) -> object:
-        return await WebSocket().connect(f"http://{host}:{port}", b"")
+    async def dial(host: str) -> None:
+        await WebSocket().connect(f"http://{host}:{port}", b"")
 
     async def fetch(host: str) -> object:
         async with open_session() as http:

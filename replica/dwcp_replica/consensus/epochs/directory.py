@@ -29,7 +29,6 @@ class Directory:
     def __init__(self, genesis: EpochRecord) -> None:
         self.members: list[Member] = []
         self._numbers: dict[bytes, int] = {}
-        self._record = genesis
         self.is_plain = True
         self.enter(genesis)
 
@@ -37,7 +36,6 @@ class Directory:
         """Convert for this record from now on. Its members always get a place."""
         self._add(record.members, 2**31)
         self._places_max = len(self.members) + ORDERED_MAX
-        self._record = record
         self._places = [self._numbers[member.identity] for member in record.members]
         self._positions = {place: position for position, place in enumerate(self._places)}
         self._note_plain()

@@ -56,7 +56,6 @@ class VolumeKeeper:
         sign_as: tuple[bytes, Callable[[], Signer]],
     ) -> None:
         self.is_low = False
-        self.defragmentations = 0
         self._directory = directory
         self._state, self._store = recovered.state, recovered.store
         self._checkpoints = recovered.checkpoints
@@ -267,7 +266,6 @@ class VolumeKeeper:
         self._defragmented = self._store.key_store.keys.head.defragments
         self._defragmented_s, self._unused_since_s = time.monotonic(), math.inf
         if state.end_copy():
-            self.defragmentations += 1
             freed_bytes = before_bytes - state.records.used_bytes
             _log.info("defragmented", extra={"freed_bytes": freed_bytes})
         else:

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from dwcp._net.frame_rules import HelloError
+from dwcp._net.frame_rules import FrameError
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import (
@@ -301,7 +301,7 @@ def reason_of(check: Callable[[], object]) -> str:
     """Classify the refusal of a mutated hello. Fail if the hello is accepted."""
     try:
         check()
-    except HelloError as refused:
+    except FrameError as refused:
         return "undecodable" if refused.reason == "hello-malformed" else "refused"
     raise AssertionError("a changed hello was taken")
 
