@@ -15,8 +15,8 @@ import pytest
 from dwcp._net.websocket import WebSocket
 from dwcp_gateway.migrate.channel import Channel
 from dwcp_gateway.proto import rpc_pb2
-from dwcp_replica.net.frame_socket import dial
 from dwcp_runtime.event_loop import EventLoop
+from dwcp_runtime.frame_socket import dial
 
 TURNS = 12
 """Connecting on loopback takes fewer iterations of the loop."""

@@ -41,7 +41,7 @@ from dwcp_replica.api.host import ClientService, Host
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import Problems
 from dwcp_replica.api.reply_routes import REVOKED, Answer, encode_answer
-from dwcp_replica.net.frame_socket import FrameSocket, serve_websocket
+from dwcp_runtime.frame_socket import FrameSocket, serve_websocket
 from dwcp_runtime.http_server import exempt
 
 HELLO_TIMEOUT_S: Final = 5.0

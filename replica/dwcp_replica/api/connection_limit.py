@@ -10,7 +10,7 @@ from typing import Final
 from dwcp._net.frame_rules import FrameError
 from dwcp.limits import Owner
 from dwcp_replica.consensus.log.shares import Shares
-from dwcp_replica.net.frame_socket import FrameSocket
+from dwcp_runtime.frame_socket import FrameSocket
 
 RESERVED_PART: Final = 8
 FEW_CONNECTIONS: Final = 8

@@ -61,7 +61,7 @@ from dwcp_replica.api.host import (
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
 from dwcp_replica.api.reply_routes import REVOKED
-from dwcp_replica.net.frame_socket import FrameSocket
+from dwcp_runtime.frame_socket import FrameSocket
 from dwcp_runtime.http_server import exempt, take_turn, trust
 
 FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288

@@ -19,10 +19,10 @@ from dwcp.wire.members.peer import MAX_FRAME_BYTES, PeerMessage, encode_message,
 from dwcp.wire.records import Member
 from dwcp_replica.consensus.modes.meter import TcpSample
 from dwcp_replica.net.counters import PeerCounters
-from dwcp_replica.net.frame_socket import HELLO_BYTES_MAX, FrameSocket, dial
 from dwcp_replica.net.hello import HEARTBEAT_S, HELLO_TIMEOUT_S, PEER_PATH, answer, is_from
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.tcp_info import sample
+from dwcp_runtime.frame_socket import HELLO_BYTES_MAX, FrameSocket, dial
 
 REDIAL: Final = Backoff(50, 2000)
 FRESH_S: Final = 5.0

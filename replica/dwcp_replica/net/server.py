@@ -22,10 +22,10 @@ from dwcp.wire.members.links import LinkMessage
 from dwcp.wire.members.peer import MAX_FRAME_BYTES
 from dwcp.wire.signing import Verifier
 from dwcp_replica.net.counters import PeerCounters
-from dwcp_replica.net.frame_socket import FrameSocket, serve_websocket
 from dwcp_replica.net.hello import HEARTBEAT_S, HELLO_TIMEOUT_S, PEER_PATH, check
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.throttle import Throttle
+from dwcp_runtime.frame_socket import FrameSocket, serve_websocket
 from dwcp_runtime.http_server import HttpServer, doubt, exempt, runner_of
 
 REPORT_EVERY_S: Final = 60.0

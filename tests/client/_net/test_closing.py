@@ -22,9 +22,9 @@ import uvloop
 from dwcp._net.http import SLICE_BYTES, open_session
 from dwcp._net.websocket import WebSocket
 from dwcp_gateway.migrate.channel import Channel
-from dwcp_replica.net.frame_socket import dial
 from dwcp_runtime import self_signed
 from dwcp_runtime.event_loop import EventLoop
+from dwcp_runtime.frame_socket import dial
 
 
 def calling_after_handshake(callback: Callable[[], object]) -> ssl.SSLContext:

@@ -12,9 +12,9 @@ from websockets.frames import Frame, Opcode
 
 from dwcp._net.http import Connector, open_session
 from dwcp._net.tls import client_context
-from dwcp_replica.net.frame_socket import HELLO_BYTES_MAX
 from dwcp_replica.net.hello import PEER_PATH
 from dwcp_runtime import listener as ports
+from dwcp_runtime.frame_socket import HELLO_BYTES_MAX
 from support.net.cluster import Dialing, Pair
 from support.replica.wait import until
 

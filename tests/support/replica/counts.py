@@ -15,7 +15,7 @@ from dwcp_replica.api import connect, reply_routes
 from dwcp_replica.consensus.effects import Tick
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.net import dialer
-from dwcp_replica.net.frame_socket import FrameSocket
+from dwcp_runtime.frame_socket import FrameSocket
 
 
 class Counts:

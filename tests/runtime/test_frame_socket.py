@@ -11,7 +11,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from dwcp._net.frame_rules import FrameError
-from dwcp_replica.net.frame_socket import READ_AHEAD_BYTES_MAX, FrameSocket, dial, serve_websocket
+from dwcp_runtime.frame_socket import READ_AHEAD_BYTES_MAX, FrameSocket, dial, serve_websocket
 from dwcp_torture.links import CUT, Links
 from support.replica.ports import free_port
 from support.replica.wait import until
