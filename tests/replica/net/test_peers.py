@@ -236,6 +236,8 @@ async def test_a_frame_at_the_limit_passes_and_one_above_is_not_sent(pair: Pair)
         assert len(encode_message(largest)) == MAX_FRAME_BYTES
         dialer.dialer.send(0, Bodies((bytes(MAX_FRAME_BYTES),)))
         assert dialer.seen.dropped == 1
+        # A new connection drops a large queue.
+        await until(lambda: any(one.connected for one in dialer.dialer._links.values()), what="up")
         dialer.dialer.send(0, largest)
         await until(lambda: listener.received, what="the largest frame")
         assert listener.received == [(1, largest)]
