@@ -214,6 +214,7 @@ ROWS: Final = (
     Row(
         "unread answers at a member",
         f"{_size(channel.QUEUE_BYTES_MAX)} in the queue of each connection, "
+        f"{_size(connect.CLIENT_UNSENT_BYTES_MAX)} for each client, or "
         f"{_size(connect.SITE_UNSENT_BYTES_MAX)} for each site",
         "more than four very large reads at once over a slow link",
         "The client connects again, and repeats its requests",

@@ -48,7 +48,8 @@ HELLO_TIMEOUT_S: Final = 5.0
 HEARTBEAT_S: Final = 10.0
 CONNECTIONS_MAX: Final = 4096
 SITE_UNSENT_BYTES_MAX: Final = 64 * 1024 * 1024
-"""For the connections of a site together. Without sites, for each connection."""
+CLIENT_UNSENT_BYTES_MAX: Final = 256 * 1024 * 1024
+"""For all connections of an owner together. Without sites, one key often serves all programs."""
 BACKLOG_BYTES: Final = 1024 * 1024
 """While a connection has this much unsent data, its watches get no further pages."""
 _SMALL_PAGE_BYTES: Final = BACKLOG_BYTES // QUEUE_FRAMES_MAX
@@ -159,15 +160,19 @@ class _AnswerWriter:
     """Sends answers to a client, after the work that is running now.
 
     A slow client must not delay others. If too much is queued, this calls `on_overflow`.
-    `backlog` has the writers of its site that may have unsent data.
+    `backlog` has the writers of its owner that may have unsent data, at most `bytes_max` in all.
     """
 
     def __init__(
-        self, socket: FrameSocket, on_overflow: Callable[[], None], backlog: set[_AnswerWriter]
+        self,
+        socket: FrameSocket,
+        on_overflow: Callable[[], None],
+        backlog: set[_AnswerWriter],
+        bytes_max: int,
     ) -> None:
-        self._backlog = backlog
+        self._backlog, self._bytes_max = backlog, bytes_max
         self._socket = socket
-        self._on_overflow = on_overflow
+        self.on_overflow = on_overflow
         self._frames: list[tuple[bytes, Answer | None]] = []
         self._closing: asyncio.Task[None] | None = None
         self._queued_bytes = 0
@@ -212,8 +217,8 @@ class _AnswerWriter:
         if self.unsent_bytes:
             self._backlog -= {one for one in self._backlog if not one.unsent_bytes}
             self._backlog.add(self)
-            if sum(one.unsent_bytes for one in self._backlog) > SITE_UNSENT_BYTES_MAX:
-                self._on_overflow()
+            if sum(one.unsent_bytes for one in self._backlog) > self._bytes_max:
+                max(self._backlog, key=lambda one: one.unsent_bytes).on_overflow()
 
 
 class ConnectHandler:
@@ -250,9 +255,11 @@ class ConnectHandler:
         client: bytes,
     ) -> None:
         exempt(request)
-        site = service.shares.owners.get(client)
-        backlog = set() if site is None else self._backlogs.setdefault(site, set())
-        answers = _AnswerWriter(socket, partial(self._drop, request, socket, client), backlog)
+        backlog = self._backlogs.setdefault(service.shares.owner(client), set())
+        bytes_max = SITE_UNSENT_BYTES_MAX if service.shares.sites else CLIENT_UNSENT_BYTES_MAX
+        answers = _AnswerWriter(
+            socket, partial(self._drop, request, socket, client), backlog, bytes_max
+        )
         if (notice := _notice(service)) != greeted:  # it was announced during the handshake
             answers.put(encode_answer(notice))
         with service.replies.connected(client, answers):
@@ -262,7 +269,7 @@ class ConnectHandler:
                 )
             finally:
                 service.unwatch(answers.answer)
-                if site is not None and socket.unsent_bytes:  # or it would stay, uncounted
+                if socket.unsent_bytes:  # or it would stay, uncounted
                     self._drop(request, socket, client)
                 backlog.discard(answers)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import msgspec
@@ -12,8 +13,8 @@ from prometheus_client import CollectorRegistry
 from dwcp import Client, Code, Limits, errors
 from dwcp._client.calls import driver_of
 from dwcp.documents._sync import synchronizer
-from dwcp.wire.hello import RefusalNote
-from dwcp.wire.operations import Failure
+from dwcp.wire.hello import RefusalNote, ServerHello, client_hello
+from dwcp.wire.operations import Failure, RangeRequest
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.backends import Backends
 from dwcp_replica.api import connect
@@ -169,3 +170,22 @@ async def test_a_document_that_members_would_not_sync_is_not_opened(
 )
 def test_a_failure_names_its_limit(failure: Failure, limit: str | None) -> None:
     assert failures.limit_of(failure) == limit
+
+
+@pytest.mark.slow
+async def test_connections_of_a_client_that_do_not_read_share_one_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connect, "CLIENT_UNSENT_BYTES_MAX", 1_200_000)
+    async with Tasks(tmp_path) as cluster, AsyncExitStack() as held:
+        raw, http, place = await cluster.bootstrap(), cluster.http, cluster.places[0]
+        raw.agreed(await http.post_all(cluster.places, raw.put(b"k", bytes(500_000))))
+        for _ in range(4):
+            dialing = http.session.ws_connect(f"{place.url}/dwcp/v1/connect")
+            ws = await held.enter_async_context(dialing)
+            hello = msgspec.msgpack.decode(await ws.receive_bytes(), type=ServerHello)
+            proof = client_hello(raw.records.genesis.hash(), raw.signer, hello)
+            for message in (proof, raw.query(RangeRequest(b"k"))):
+                await ws.send_bytes(msgspec.msgpack.encode(message))
+        dropped = refusal_metric("slow-reader", f"client/{raw.records.genesis.clients[0].name}")
+        await http.eventually(lambda: http.metric(place, dropped), what="the drop")
