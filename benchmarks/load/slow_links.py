@@ -1,4 +1,4 @@
-"""What 16 MB cost on slow links: as a burst of writes, and for a member that catches up.
+"""What 16 MB cost on slow links: as a burst of writes, and for a new member that catches up.
 
     PYTHONPATH=tests python benchmarks/load/slow_links.py
 

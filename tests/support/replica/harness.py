@@ -385,7 +385,7 @@ class Operator:
         invitation = Invitation(genesis, tuple(records.certified), anchor)
         code, answer = await self.offer_invitation(place, msgspec.msgpack.encode(invitation))
         assert code == 200, answer
-        peer = f"127.0.0.1:{place.peer_port}"
+        peer = f"127.0.0.1:{place.proxy_port or place.peer_port}"
         return Member(shown.name, shown.identity, shown.certificate, peer, place.url)
 
     async def offer_invitation(self, place: Place, body: bytes) -> tuple[int, bytes]:

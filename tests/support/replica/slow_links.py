@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 import time
 from collections import defaultdict
@@ -13,9 +12,11 @@ from typing import NamedTuple
 import msgspec
 
 from dwcp import Client
+from dwcp.identity import Ed25519Verifier
+from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import ModePolicy, Parameters, Protocol
 from dwcp_torture.links import Links, Pair
-from support.replica.harness import Http, Operator, Processes, free_port
+from support.replica.harness import Http, Operator, Place, Processes, free_port
 
 MB = 1_000_000
 
@@ -69,11 +70,11 @@ class Downlinks(Links):
 async def measure(
     root: Path, protocol: Protocol, mbit: int, rtt_ms: int, puts: int = 16
 ) -> tuple[Cost, Cost]:
-    """The cost of `puts` values of 1 MB: written at once, and fetched by a member that was down."""
-    with Processes(root) as processes:
-        places = processes.places
+    """The cost of `puts` values of 1 MB: written at once, and fetched by a new member."""
+    with Processes(root, 5) as processes:
+        *places, new = processes.places
         async with Downlinks() as links, Http() as http:
-            for place in places:
+            for place in processes.places:
                 place.proxy_port = free_port()
                 await links.add(place.name, place.proxy_port, place.peer_port)
             processes.start_all()
@@ -84,49 +85,33 @@ async def measure(
             (root / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
             processes.client.save(root / "client.key")
             await http.all_ready(places)
+            await http.all_up([new])
 
             async def reported(*fields: str) -> set[tuple[object, ...]]:
                 statuses = [await http.status(place) for place in places]
                 return {tuple(status.get(field) for field in fields) for status in statuses}
 
-            async def are_level() -> bool:
-                await asyncio.sleep(0.05)  # a status costs the members time
-                return len(await reported("revision")) == 1
+            async def cost(began_s: float, copies: int, *learners: Place) -> Cost:
+                async def are_level() -> bool:
+                    await asyncio.sleep(0.05)  # a status costs the members time
+                    statuses = [await http.status(place) for place in learners or places]
+                    return {status.get("revision") for status in statuses} == {puts + 2}
 
-            async def cost(began_s: float, copies: int) -> Cost:
                 await http.eventually(are_level, what="all members have the values", seconds=90)
                 took = (time.monotonic() - began_s) / (8 * puts / mbit)
                 await asyncio.sleep(1)  # needless copies count, also if they come late
                 size = links.carried_bytes / (copies * puts * MB)
                 return Cost(took, size, await reported("epoch", "view") == views)
 
-            def shape(rate_bps: float, delay_s: float) -> None:
-                links.rate_bps, links.delay_s, links.carried_bytes = rate_bps, delay_s, 0
-
             async with Client.from_directory(root, documents=False, deadline_ms=90_000) as client:
-
-                async def write(prefix: str) -> None:
-                    await asyncio.gather(
-                        *(client.put(f"{prefix}{n}", os.urandom(MB)) for n in range(puts))
-                    )
-
-                shape(mbit * MB, rtt_ms / 2000)
+                links.rate_bps, links.delay_s, links.carried_bytes = mbit * MB, rtt_ms / 2000, 0
                 await client.put("first", "1")
                 views, began_s = await reported("epoch", "view"), time.monotonic()
                 assert views == {(0, 1)}
-                await write("a")
+                await asyncio.gather(*(client.put(f"k{n}", os.urandom(MB)) for n in range(puts)))
                 burst = await cost(began_s, 3)
-                leaders = await reported("primary")
-                away = next(place for place in places if (place.name,) not in leaders)
-                processes.kill(away)
-                shape(math.inf, 0)
-                await write("b")
-            shape(mbit * MB, rtt_ms / 2000)
-            processes.start(away)
-            await http.all_up([away])
-
-            async def has_read_its_disk() -> bool:
-                return (await http.status(away)).get("view") is not None
-
-            await http.eventually(has_read_its_disk, what="the member runs again", seconds=60)
-            return burst, await cost(time.monotonic(), 1)
+            records = RecordChain(genesis.record, Ed25519Verifier())
+            members = (*records.current.members[:3], await operator.invite(new, genesis, records))
+            links.carried_bytes, began_s = 0, time.monotonic()
+            await operator.post(places, "learners", operator.order(records, members))
+            return burst, await cost(began_s, 1, new)
