@@ -136,7 +136,7 @@ class Engines:
         self._liars = liars
         self._kinds = kinds
         self._fingerprints = Fingerprints(
-            ("_allowance", "clock") if with_time else ("_allowance", "clock", "heard_ms")
+            ("_answers", "clock") if with_time else ("_answers", "clock", "heard_ms")
         )
         self._states: dict[bytes, int] = {}
         self._numbers: dict[bytes, int] = {}
