@@ -115,7 +115,7 @@ async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
         await until(lambda: answers, what="an answer")
         assert [answer.request for answer in answers] == [before.digest()]
         pull = Pull(1, b"after", b"", (1, LAST), (), prev_kv=False, prompt_at=1)
-        removed.admission.watch(cluster.client.public_key, pull, answers.append)
+        removed.admission.watch(cluster.client.public_key, pull, answers.append, lambda: True)
         await until(lambda: len(answers) == 2, what="the answer to a watch")
         assert isinstance(answers[1], Busy)
 

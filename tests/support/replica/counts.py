@@ -11,6 +11,7 @@ import pytest
 
 from dwcp import system
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.limits.channel import Channel
 from dwcp_replica.api import connect, reply_routes
 from dwcp_replica.consensus.effects import Tick
 from dwcp_replica.consensus.replica import Replica
@@ -31,7 +32,7 @@ class Counts:
         self._count(dialer, "encode_message", "encoded")
         self._count(connect, "encode_answer", "encoded")
         self._count(reply_routes, "encode_answer", "encoded")
-        self._count(dialer.PeerLink, "write", "frames")
+        self._count(Channel, "put", "frames", lambda channel, *_: type(channel) is Channel)
         self._count(connect._AnswerWriter, "put", "replies")
         self._count(Replica, "step", "steps", lambda _replica, event: not isinstance(event, Tick))
         check = Ed25519Verifier.check
