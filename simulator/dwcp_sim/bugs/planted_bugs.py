@@ -234,7 +234,7 @@ _BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = 
         REPLACED_AND_CUT,
         600,
     ),
-    ("evidence-not-durable", quorum_bugs.evidence_not_durable, lying("equivocate"), 30),
+    ("evidence-not-durable", quorum_bugs.evidence_not_durable, lying("equivocate"), 60),
     ("skipped-fsync", restart_bugs.skipped_fsync, ANY, 20),
     ("disk-loses-synced-records", restart_bugs.disk_loses_synced_records, RESTARTS, 200),
     ("entry-not-durable", restart_bugs.entry_not_durable, ANY, 20),

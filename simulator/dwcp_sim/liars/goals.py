@@ -70,10 +70,10 @@ class Starve(GoalLiar):
         self.timer_every_ms = self.timeout_ms * 3 // 5
         self._fillers: list[Envelope] = []
 
-    def accepts_request(self, _envelope: Envelope) -> bool:
-        """Ignore clients."""
+    def accepts_request(self, envelope: Envelope) -> bool:
+        """Ignore clients, except for an opening, which reaches the backups before the fillers."""
         self._fill()
-        return not self.is_leader
+        return not self.is_leader or envelope.opens_session
 
     def accepts_message(self, sender: int, message: PeerMessage) -> bool:
         """Ignore forwarded requests."""
