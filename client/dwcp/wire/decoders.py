@@ -71,8 +71,14 @@ def _guarded(make: Callable[[], Callable[[bytes], Any]], form: str) -> Callable[
             # This raises again if our own stack is too full even for a valid message. That is a
             # fault of this process, and must not become a verdict on the message.
             msgspec.msgpack.decode(b"\x91" * DEPTH_MAX + b"\xc0")
+            _descend(DEPTH_MAX)  # from 3.12 on, Python's calls have another limit than C's
             raise msgspec.DecodeError(f"{form} nested too deeply") from None
         except ValueError as error:
             raise msgspec.DecodeError(f"{form} with a bad value: {error}") from None
 
     return decoded
+
+
+def _descend(levels: int) -> None:
+    if levels:
+        _descend(levels - 1)
