@@ -87,8 +87,8 @@ def test_puts_and_renewals_do_not_wait_for_a_backlog_of_large_reads() -> None:
     for operation in (large, renewal, PUT):
         world.submit(operation)
     answer(world, envelope, PutResponse(), Deferred(), Deferred(), members=(0, 1))
-    ((_, again),) = world.poll()
-    assert body_of(again).operations == (renewal, PUT, *reads[1:], large)
+    sent = [body_of(again).operations for _, again in world.poll()]
+    assert sent == [(PUT, *reads[1:], large), (renewal,)], "its reply can overtake the large one"
 
 
 def test_a_call_that_was_partly_executed_is_never_reported_as_not_executed() -> None:
