@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
+from base64 import b64encode
 from collections.abc import Callable
 from pathlib import Path
 
@@ -14,6 +15,7 @@ import pytest_asyncio
 from aiohttp import web
 from msgspec.structs import replace
 
+from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import (
     BackupEnd,
     BackupEntries,
@@ -26,6 +28,7 @@ from dwcp.wire.backup import (
 from dwcp.wire.chain import Entry
 from dwcp.wire.envelope import Batch
 from dwcp.wire.epochs import Records
+from dwcp.wire.records import scope_of
 from dwcp_operator.backups.catalog import Catalog, time_text
 from dwcp_operator.backups.encryption import encrypt, read_key
 from dwcp_operator.backups.errors import BackupError
@@ -274,7 +277,12 @@ async def test_members_that_send_forged_or_old_data_are_skipped(
 
     async def answer(request: web.BaseRequest) -> web.Response:
         if request.path.endswith("/status"):
-            return web.json_response({"name": "demo-0", "appliedIndex": claims.pop()})
+            (asked,) = (one for one in history.places if one.client_port == request.url.port)
+            body = msgspec.json.encode({"name": asked.name, "appliedIndex": claims.pop()})
+            scope = scope_of(history.genesis.record, history.genesis.record)
+            signed = scope.signing_bytes("status", bytes.fromhex(request.query["nonce"]) + body)
+            sig = Ed25519Signer.load(asked.data / "identity.key").sign(signed)
+            return web.Response(body=body, headers={"DWCP-Signature": b64encode(sig).decode()})
         if request.path.endswith("/documents"):
             own = tuple(one for one in documents.witnesses if one.key == keys[str(request.url)])
             return web.Response(body=framed(BackupWitnesses(own)) + framed(BackupEnd(None)))
