@@ -30,8 +30,8 @@ class StateTransfer:
 
     Invariants:
 
-    - A missing part stays in `root`, `pages` or `ranges` until it has arrived, whoever was asked
-      for it. So a late answer can be checked, and a liar cannot make a part disappear.
+    - A missing part stays in `root`, `pages` or `ranges` until some member has sent it.
+      So a late answer can be checked, and a liar cannot make a part disappear.
     - Each expected hash comes from a verified parent. The root has none, and is checked
       against the digest in the certificate.
     - A member has at most one open request.
