@@ -36,8 +36,9 @@ from dwcp_replica.consensus.log.shares import shares_of
 
 FACTOR: Final = 2
 """A request may take this multiple of the estimate."""
-SLACK_MS: Final = 2.0
-"""Even the bytes of a tiny request earn about another millisecond."""
+SLACK_MS: Final = 3.0
+PROBED_BYTES: Final = 512
+"""The round trips already allow for this much of an entry: probes also take time to send."""
 ROUND_TRIPS: Final = {"pbft": 2, "raft": 3}
 """From a backup's forwarding until it executes the request (consensus/modes/predict.py)."""
 CONGESTED_MS: Final = 150
@@ -68,7 +69,8 @@ class _Wait:
     def add_entry(self, timing: Timing, load: float, size_bytes: int, *, is_own: bool) -> None:
         """Add an entry's time. `load` is the leader's work as a multiple of a backup's."""
         if self.entries_left > 0 or is_own:
-            sending_ms = transfer_ms(size_bytes) / FACTOR  # the slowest link needs no margin
+            # The slowest link needs no margin.
+            sending_ms = transfer_ms(max(0, size_bytes - PROBED_BYTES)) / FACTOR
             work_ms = self.work_ms + load * (timing.own_ms - self.own_ms) + sending_ms
             # What a fast link has saved excuses no later delay.
             self.work_ms = min(work_ms, timing.now_ms - self.since_ms)

@@ -19,6 +19,7 @@ SITES = sites_genesis()
 PLAIN = replace(SITES, extension=b"")
 LEADING, _, WAITING, OTHER = (clients_of(site)[0].public_key for site in NAMES)
 NUMBERS = count()
+PUT_BYTES = 300
 
 both = pytest.mark.parametrize("record", [PLAIN, SITES], ids=["plain", "sites"])
 
@@ -57,7 +58,7 @@ class Backup:
         """For 30 s, requests wait behind those `ahead`. Each has an entry, with these times."""
         end_ms, self.suspects = self.now_ms + 30_000, False
         while self.now_ms < end_ms and not self.suspects:
-            for one in (*ahead, *self.forward(requests(WAITING, 1), backlog)):
+            for one in (*ahead, *self.forward(requests(WAITING, 1, PUT_BYTES), backlog)):
                 self.entry([one], took_ms, own_ms)
         return self.suspects
 
