@@ -11,7 +11,7 @@ from dwcp.crdt import coverage, merge3, meter, objects
 from dwcp.crdt.replication import receipts
 from dwcp.documents import resolvers
 from dwcp.limits import Limit, channel, transfer
-from dwcp.wire import accounts, operations
+from dwcp.wire import accounts, envelope, operations
 from dwcp.wire.documents import gossip, strategies
 from dwcp.wire.documents import operations as edits
 from dwcp.wire.members import volume
@@ -79,6 +79,13 @@ ROWS: Final = (
         "`too many operations in txn request`",
         "Split the transaction",
         "too-large",
+    ),
+    Row(
+        "operations in one `execute`",
+        f"{envelope.MAX_ENVELOPE_OPERATIONS:,}",
+        "bulk imports",
+        "`do not fit in one request`",
+        "Split the call",
     ),
     Row(
         "one operation",

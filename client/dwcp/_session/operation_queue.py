@@ -214,7 +214,7 @@ class OperationQueue:
             or self._bytes + group.size_bytes > factor * limits.waiting_bytes_max
         ):
             raise Busy(
-                f"{self._operations} operations ({self._bytes} bytes) are waiting already: "
+                f"{self._operations} operations ({self._bytes} bytes) already wait in this client: "
                 "wait for some of them, or send from fewer tasks"
             )
         group.queued_ms = self.window.served_ms
@@ -396,7 +396,7 @@ def _check(operations: Sequence[Operation]) -> None:
     if len(operations) > MAX_ENVELOPE_OPERATIONS:
         raise Refused(
             Code.INVALID_ARGUMENT,
-            f"{len(operations)} operations do not fit one envelope: send at most "
+            f"{len(operations)} operations do not fit in one request: send at most "
             f"{MAX_ENVELOPE_OPERATIONS} together",
         )
     kinds = set(map(type, operations))
