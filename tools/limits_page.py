@@ -397,9 +397,10 @@ def introduction() -> Iterator[str]:
         "owners. What the Python client refuses by itself is not counted."
     )
     yield (
-        f"If the members keep refusing one owner for {refusals.LASTING_S:g} s, `dwcp status`, the\n"
-        "resource and the console show `At a limit`, and the [condition](conditions.md)\n"
-        "LimitReached names the limit and the owner. There is also an\n"
+        f"If the members keep refusing one owner for {refusals.LASTING_S:g} s, the\n"
+        "[condition](conditions.md) LimitReached in `dwcp status` names the limit and the owner.\n"
+        "The resource and the console show `At a limit`, unless there is a worse problem.\n"
+        "There is also an "
         "[alert](../how-to/alerts.md#dwcplimitreached). Both ignore `too-large`."
     )
     yield (

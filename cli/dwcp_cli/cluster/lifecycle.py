@@ -469,6 +469,7 @@ def status(data_dir: Path, output: str, *, watch: bool) -> None:
     so if DIR is a client's directory, on any machine that reaches the members.
 
     The exit code is 1 unless the cluster is available, which means that a write would succeed.
+    A lost quorum can take 3 s to show.
     """
     from dwcp_operator.diagnostics.status import status_reader
 
