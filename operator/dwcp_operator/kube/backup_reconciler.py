@@ -7,17 +7,18 @@ The permit is renewed while the Pod runs, because a longer one could be replayed
 
 from __future__ import annotations
 
+import base64
 import json
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
-from functools import partial
 from typing import Any, Final
 
 import msgspec
 from pydantic import TypeAdapter, ValidationError
 
-from dwcp.identity import Ed25519Signer
+from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.backup import Permit
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
@@ -67,8 +68,7 @@ class BackupReconciler:
         self._namespace = namespace
         self._name = name
         self._uid: str | None = None
-        self._renewal: tuple[float, Object, Callable[[], Object]] | None = None
-        """When to renew which Secret, and how. Only for our own attempt: others can forge one."""
+        self._renew_at_s = 0.0
         self._deadline = metrics.backup_deadline
         self._labels: tuple[str, str, str] | None = None
 
@@ -106,13 +106,12 @@ class BackupReconciler:
         self._show_deadline(raw, wanted)
         pods = await self._writer.api.list(POD, self._namespace, {build.BACKUP_LABEL: self._name})
         pods = [pod for pod in pods if controller_of(pod) == self._uid]
-        if all(map(is_terminating, pods)):
-            self._renewal = None
-        elif self._renewal and time.monotonic() >= self._renewal[0]:
-            _, secret, permit = self._renewal
-            self._renewal = time.monotonic() + RENEW_S, secret, permit
-            same = {"uid": secret["metadata"]["uid"]}
-            await self._writer.merge(secret, {"metadata": same, "data": permit()["data"]})
+        if pods and time.monotonic() >= self._renew_at_s:
+            self._renew_at_s = time.monotonic() + RENEW_S
+            for pod in pods:
+                # Without a renewal, the attempt fails, and the next one reports what is missing.
+                with suppress(StoreError, UnreadableError, KeyError, msgspec.DecodeError):
+                    await self._renew(build.Attempt(wanted, self._uid, pod["metadata"]["name"]))
         for pod in pods:
             await self._finish_attempt(raw, pod)
         return POLL_S if pods else await self._start_when_due(raw, wanted)
@@ -134,6 +133,20 @@ class BackupReconciler:
             self._labels = None
 
     # --- attempts --------------------------------------------------------------------------------
+
+    async def _renew(self, attempt: build.Attempt) -> None:
+        """Replace a permit, but only a valid one: others can forge a Pod and its Secret."""
+        secret = await self._writer.api.get(SECRET, self._namespace, attempt.name)
+        cluster = await self._writer.api.get(CLUSTER, self._namespace, attempt.backup.spec.cluster)
+        if secret is None or cluster is None or controller_of(secret) != self._uid:
+            return
+        old = msgspec.msgpack.decode(base64.b64decode(secret["data"]["permit"]), type=Permit)
+        key = await self._key(subject_of(cluster), cluster["status"])
+        genesis = bytes.fromhex(cluster["status"]["genesisHash"])
+        is_signed = Ed25519Verifier.check(key.public_key, old.signing_bytes(genesis), old.sig)
+        if is_signed and old.expires_ms > time.time() * 1000:
+            same, new = {"uid": secret["metadata"]["uid"]}, _permit(attempt, key, genesis)
+            await self._writer.merge(secret, {"metadata": same, "data": new["data"]})
 
     async def _finish_attempt(self, raw: Object, pod: Object) -> None:
         """Record an attempt's result, then remove its Pod and its permit."""
@@ -220,9 +233,7 @@ class BackupReconciler:
             key = Ed25519Signer.generate()
             if wanted.spec.from_volume is None:  # only members want a valid permit
                 key = await self._key(subject, cluster["status"])
-            permit = partial(_permit, attempt, key, bytes.fromhex(genesis))
-            secret = await self._writer.create(permit())
-            self._renewal = time.monotonic() + RENEW_S, secret, permit
+            secret = await self._writer.create(_permit(attempt, key, bytes.fromhex(genesis)))
             try:
                 pod = build.backup_pod(attempt, subject, self._settings.pod)
                 await self._writer.create_pod(pod)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import time
 from datetime import UTC, datetime, timedelta
@@ -344,12 +345,28 @@ async def test_the_permit_of_a_running_attempt_is_renewed(monkeypatch: pytest.Mo
         server.put("dwcpbackups", backup())
         work = loop(api)
         with monkeypatch.context() as patch:
-            patch.setattr("dwcp_operator.kube.backup_reconciler.PERMIT_MS", 0)
+            patch.setattr("dwcp_operator.kube.backup_reconciler.PERMIT_MS", 60_000)
             await work.round()
         await work.round()
         (name,) = server.names("pods")
         secret = server.objects["secrets", "shop", name]
         permit = msgspec.msgpack.decode(build.data_of(secret)["permit"], type=Permit)
         assert not secret.get("immutable")
-        assert permit.expires_ms / 1000 > time.time()
+        assert permit.expires_ms / 1000 > time.time() + 60
         assert permit == permit.signed(bytes.fromhex(GENESIS), ADMIN)
+
+
+@pytest.mark.parametrize("kind", ["valid", "expired", "forged", "malformed"])
+async def test_a_restarted_operator_renews_only_a_valid_permit(kind: str) -> None:
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup())
+        await loop(api).round()
+        (name,) = server.names("pods")
+        old = Permit(int(time.time() + (-60 if kind == "expired" else 60)) * 1000, bytes(64))
+        old = old if kind == "forged" else old.signed(bytes.fromhex(GENESIS), ADMIN)
+        data = b"?" if kind == "malformed" else msgspec.msgpack.encode(old)
+        server.objects["secrets", "shop", name]["data"]["permit"] = base64.b64encode(data).decode()
+        await loop(api).round()
+        after = build.data_of(server.objects["secrets", "shop", name])["permit"]
+        assert (after != data) == (kind == "valid")
