@@ -93,6 +93,7 @@ class Attempt:
         newest = self._known[-1].record if self._known else self._genesis
         self._quota_bytes = newest.parameters.quota_bytes
         self._stored_index = 0
+        self._has_quorum = True
         self._other_sites: dict[bytes, Path] = {}
         self._warnings: list[str] = []
 
@@ -171,6 +172,8 @@ class Attempt:
     def _store(self, name: str, verified: Verified) -> dict[str, object]:
         self._catalog.add(name, self._file)
         self._stored_index = verified.origin.index
+        if not self._has_quorum:  # no error: a cluster that is failing needs its backup most
+            self._warnings.append(f"{name} may lack recent writes: too few members answered")
         return verified.row(self._catalog.storage.url(name), self._file.stat().st_size)
 
     def _fetch(self, chain: Chain | None) -> Verified:
@@ -263,7 +266,7 @@ class Attempt:
             except NotTakenError as error:
                 raise NotTakenError(f"{error}. {_USE_VOLUMES}") from None
             known = early or await download.members_of(http, records, self._trust)
-            members, index_min, size_bytes = known
+            members, index_min, size_bytes, self._has_quorum = known
             # Lowering the quota deletes no data.
             self._quota_bytes = max(record.parameters.quota_bytes, size_bytes)
             return record, files, [sources[m] for m in members if m in sources], index_min

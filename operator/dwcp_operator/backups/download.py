@@ -8,7 +8,6 @@ import os
 import random
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -37,6 +36,8 @@ EXTRA_BYTES_MAX: Final = 320 * 1024**2
 """Room beside the state: the log after the checkpoint, the epoch records and the certificates."""
 WITNESS_BYTES_MAX: Final = 16 * 1024**2
 STRAGGLERS_S: Final = 5.0
+ALL_S_MAX: Final = 3600.0
+"""Ends the downloads from all members even if more than f of them keep sending slowly."""
 PATIENCE_S: Final = 2.0
 PAUSE_S_MAX: Final = 30.0
 """How long a member may send nothing, while it prepares a backup."""
@@ -119,8 +120,9 @@ async def _save_all(
         await _save(http, member, f"/{what}", permit, file, trust, bytes_max)
         files[member.identity] = file
 
-    with suppress(TimeoutError):
-        async with asyncio.timeout(None) as limit, as_answered(map(save, members)) as answers:
+    try:
+        limit = asyncio.timeout(None)
+        async with asyncio.timeout(ALL_S_MAX), limit, as_answered(map(save, members)) as answers:
             for answer in answers:
                 if limit.when() is None and len(files) >= len(members) - f:
                     more_s = STRAGGLERS_S + 3 * (time.monotonic() - began_s)
@@ -129,6 +131,8 @@ async def _save_all(
                     await answer
                 except NotTakenError as error:
                     problems.append(str(error))
+    except TimeoutError:
+        problems.append(f"the downloads did not finish in {time.monotonic() - began_s:.0f} s")
     return files, problems
 
 
@@ -154,11 +158,13 @@ async def _save(
 
 async def members_of(
     http: aiohttp.ClientSession, chain: RecordChain, trust: Trust = pinned
-) -> tuple[list[Member], int, int]:
+) -> tuple[list[Member], int, int, bool]:
     """Whom to ask, silent ones last, the index that a backup must reach, and the store's size.
 
     The index is the highest that f+1 members have executed. Liars cannot raise it above that of
     all honest members. The order is random, so that a liar cannot stall every attempt.
+
+    The last value is whether a quorum has answered. If not, the index may be far too low.
     """
     record = chain.current
     clients, enough = clients_of(http, record.members, trust), partial(is_quorum, record)
@@ -172,4 +178,4 @@ async def members_of(
     indexes = (status.applied_index for status in statuses.values())
     sizes = (status.store.size_bytes for status in statuses.values() if status.store)
     f = liars(len(record.members), record.trust)
-    return members, agreed_highest(indexes, f, -1), agreed_highest(sizes, f, 0)
+    return members, agreed_highest(indexes, f, -1), agreed_highest(sizes, f, 0), enough(statuses)

@@ -251,7 +251,7 @@ def _padding() -> bytes:
     return len(body).to_bytes(4, "big") + body
 
 
-@pytest.mark.parametrize("how", ["forged", "padded"])
+@pytest.mark.parametrize("how", ["forged", "padded", "few statuses"])
 async def test_members_that_send_forged_or_old_data_are_skipped(
     history: History, catalog: Catalog, tmp_path: Path, how: str
 ) -> None:
@@ -265,6 +265,7 @@ async def test_members_that_send_forged_or_old_data_are_skipped(
     bad = {
         "forged": [forged(catalog, "gap"), forged(catalog, "headers only"), nothing_new],
         "padded": [honest, _padding() * 3 + sent],
+        "few statuses": [],
     }
     answers = [*bad[how], sent]
     keys = {
@@ -277,6 +278,8 @@ async def test_members_that_send_forged_or_old_data_are_skipped(
 
     async def answer(request: web.BaseRequest) -> web.Response:
         if request.path.endswith("/status"):
+            if how == "few statuses" and len(claims) <= 2:
+                return web.Response(status=503)
             (asked,) = (one for one in history.places if one.client_port == request.url.port)
             body = msgspec.json.encode({"name": asked.name, "appliedIndex": claims.pop()})
             scope = scope_of(history.genesis.record, history.genesis.record)
@@ -295,11 +298,12 @@ async def test_members_that_send_forged_or_old_data_are_skipped(
     try:
         for place in history.places:
             await web.TCPSite(runner, "127.0.0.1", place.client_port).start()
-        await asyncio.to_thread(
-            run, "create", *history.options, "--to", tmp_path, "--incremental", 1
+        (taken,) = await asyncio.to_thread(
+            rows, "create", *history.options, "--to", tmp_path, "--incremental", 1
         )
     finally:
         await runner.cleanup()
+    assert ("may lack recent writes" in taken.get("warning", "")) == (how == "few statuses")
     assert b"".join(catalog.read(chain.name(1))) == honest
 
 

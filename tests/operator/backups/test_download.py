@@ -49,3 +49,15 @@ async def test_an_endless_backup_ends_at_twice_the_quota(
         liar = Members(urls=[str(server.make_url(f"/{n}")) for n in range(4)]).genesis.members[0]
         with pytest.raises(download.NotTakenError, match="longer than 4000 bytes"):
             await download.download(http, liar, b"", tmp_path / "file", pinned, quota_bytes=2000)
+
+
+async def test_downloads_end_even_if_no_member_finishes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(download, "ALL_S_MAX", 0.05)
+    app = web.Application()
+    app.router.add_get("/{member}/{copy}/dwcp/v1/backup/documents", serve)
+    async with TestServer(app) as server, http_session() as http, asyncio.timeout(30):
+        record = Members(urls=[str(server.make_url(f"/0/{n}")) for n in range(4)]).genesis
+        with pytest.raises(download.NotTakenError, match="did not finish"):
+            await download.download_documents(http, record, b"", tmp_path, pinned)
