@@ -61,7 +61,7 @@ def local_status(data_dir: Path) -> dict[str, Any]:
 
 
 def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
-    """The saved status. None if no supervisor runs, or if it has just started or hangs.
+    """The saved status. None if no supervisor runs, or if it has just started, fails or hangs.
 
     The supervisor writes every change at once, and progress each second. Reading that takes a third
     of the time of asking the members.
@@ -73,7 +73,7 @@ def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
     except (OSError, ValueError):
         return None
     is_current = age_s <= LOCAL_AGE_S_MAX and psutil.pid_exists(supervisor["pid"])
-    return status if is_current and status["conditions"] else None
+    return status if is_current and status["conditions"] and not supervisor.get("problem") else None
 
 
 def resource_status(resource: dict[str, Any]) -> dict[str, Any]:

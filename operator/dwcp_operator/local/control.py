@@ -43,6 +43,7 @@ from dwcp_operator.plan.steps import WaitReason
 from dwcp_operator.resource.cluster import PAUSED_ANNOTATION, ClusterStatus
 from dwcp_operator.status.cluster_status import available_reason, has_quorum
 from dwcp_operator.status.conditions import Reason
+from dwcp_operator.status.readiness import unusable
 from dwcp_runtime.files import PUBLIC, replace_file
 
 DOWN_S_MAX: Final = 10.0
@@ -79,9 +80,18 @@ def printable(layout: Layout, status: ClusterStatus) -> dict[str, Any]:
     """The status as `dwcp status -o json` prints it, with the members' process ids."""
     processes = find_members(layout, (member.name for member in status.members))
     pids = {name: int(process.pid) for name, process in processes.items()}
-    supervised = find_supervisor(read_supervisor(layout)) is not None
+    supervised = find_supervisor(file := read_supervisor(layout)) is not None
     if not supervised:
         status = _without_supervisor(status, layout)
+    elif file and file.problem:
+        text = f"the supervisor's last round failed: {file.problem}. See {layout.supervisor_log}"
+        shown = unusable(
+            status.conditions, "ActionFailed", text, status.observed_generation, utc_now()
+        )
+        # The members were just asked, so it is known whether they serve.
+        known = {str(c.type): c for c in status.conditions if c.type == "Available"}
+        conditions = tuple(known.get(c.type, c) for c in shown)
+        status = status.model_copy(update={"conditions": conditions, "summary": "Stalled"})
     return status_tree(open_layout(layout.root)[1], status, pids, supervised=supervised)
 
 

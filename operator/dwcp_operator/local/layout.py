@@ -484,6 +484,8 @@ class SupervisorFile(Struct, frozen=True):
     started: float
     version: str
     boot_start: str = ""
+    problem: str = ""
+    """Why the supervisor's last round failed. Such a round may not get to write a status."""
 
 
 def read_supervisor(layout: Layout) -> SupervisorFile | None:

@@ -103,7 +103,8 @@ class LocalPlatform:
         self._joining: tuple[str, ...] = ()
         self.status = read_status(layout)
         self._is_file_current = False
-        self._reported = ""
+        self.problem = ""
+        """Why the cluster is unusable, until a round gets as far as writing a status."""
         self.gateway_variables: dict[str, str] = {}
         self.gateway_options: list[str] = []
         """The environment and the options that the manifest asks for."""
@@ -152,7 +153,7 @@ class LocalPlatform:
 
     async def write_status(self, status: ClusterStatus) -> bool:
         """Write status.json, with the other fields that `dwcp status` shows."""
-        self.status = status
+        self.status, self.problem = status, ""
         self._is_file_current = False
         with suppress(OSError):  # a full disk is no reason to stop supervising
             write_status(self._layout, self._file, status, self._processes.pids())
@@ -183,14 +184,13 @@ class LocalPlatform:
         """Log the problem once."""
         del reason
         self._is_file_current = False  # the members are not observed meanwhile
-        if problem != self._reported:
+        if problem != self.problem:
             self._emit(problem)
-        self._reported = problem
+        self.problem = problem
 
     def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[object]]]:
         """A local cluster has no supporting objects."""
         del seen
-        self._reported = ""
         return iter(())
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
 import time
 import traceback
@@ -59,6 +58,7 @@ class Supervisor:
         self._emit = emit
         self._on_status = on_status
         self._failed_rounds = 0
+        self._ours = file_of(psutil.Process())
         self._gateway = LocalGateway(layout, gateway_port, emit)
         self._processes = MemberProcesses(layout, emit)
         forget_health(layout, open_layout(layout.root)[1])  # before the platform reads the status
@@ -77,9 +77,7 @@ class Supervisor:
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             loop.add_signal_handler(number, self.stop)
         file = open_layout(self._layout.root)[1]
-        me = psutil.Process(os.getpid())
-        ours = file_of(me)
-        replace_file(self._layout.supervisor_file, msgspec.json.encode(ours))
+        replace_file(self._layout.supervisor_file, msgspec.json.encode(self._ours))
         try:
             self._processes.adopt(member.name for member in file.members)
             while not self._stop.is_set():
@@ -97,8 +95,15 @@ class Supervisor:
         for line in () if self._failed_rounds else traceback.format_exc().splitlines():
             self._emit(line)
         self._emit(f"a round failed and is repeated; the members keep running: {error!r:.300}")
+        self._show_problem(f"{error!r:.300}")
         await self._pause(AFTER_ERROR.wait_s(self._failed_rounds))
         self._failed_rounds += 1
+
+    def _show_problem(self, problem: str) -> None:
+        if (ours := msgspec.structs.replace(self._ours, problem=problem)) != self._ours:
+            with suppress(OSError):  # the next round tries again
+                replace_file(self._layout.supervisor_file, msgspec.json.encode(ours))
+                self._ours = ours
 
     async def _reconcile(self, http: aiohttp.ClientSession) -> None:
         reconciler = Reconciler(
@@ -119,6 +124,7 @@ class Supervisor:
                 if (status := self._platform.status) is not None:
                     self._on_status(status)
                 self._failed_rounds = 0
+                self._show_problem(self._platform.problem)
                 busy = delay_s is not None and delay_s < IDLE_S
                 await self._pause(BUSY_POLL_S if busy else IDLE_POLL_S)
         finally:

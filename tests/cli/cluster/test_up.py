@@ -318,12 +318,15 @@ def test_members_outlive_failed_rounds_and_a_failed_supervisor(cluster: Local) -
     class Fatal(BaseException):
         pass
 
-    failures = [Fatal(), ValueError("second"), ValueError("first")]
+    failures = [Fatal(), None, ValueError("second"), ValueError("first")]
     lines: list[str] = []
+    shown: list[str] = []
 
     def fail(status: ClusterStatus) -> None:
         if status.ready_replicas == 4:
-            raise failures.pop()
+            shown.append(cluster.ok("status"))
+            if failure := failures.pop():
+                raise failure
 
     cluster.start()
     before, layout = cluster.pids(), open_layout(cluster.root)[0]
@@ -332,6 +335,7 @@ def test_members_outlive_failed_rounds_and_a_failed_supervisor(cluster: Local) -
     with pytest.raises(Fatal):
         asyncio.run(Supervisor(layout, emit=lines.append, on_status=fail).run())
     assert sum("a round failed" in line for line in lines) == 2
+    assert ["ValueError" in message for message in shown] == [False, True, True, False]
     assert cluster.condition("Progressing")["reason"] == "NotSupervised"
     cluster.here("put", "still", "writing")
     cluster.ok("up", "--detach")
