@@ -199,6 +199,7 @@ ROWS: Final = (
         "watchers of a huge delete with `prev_kv`",
         "That watch ends with code 8",
         "Read the keys again, and watch from there",
+        "too-large",
     ),
     Row(
         "connections to a member",
@@ -278,6 +279,7 @@ ROWS: Final = (
         "generated requests",
         "The request is refused",
         "Make it smaller",
+        "too-large",
     ),
     Row(
         "watches at a gateway",
@@ -302,6 +304,7 @@ ROWS: Final = (
         "users other than root",
         "`only root can list more`",
         "List them as root",
+        "too-large",
     ),
     Row(
         "one edit of a document",
@@ -394,7 +397,8 @@ def introduction() -> Iterator[str]:
         "Members and gateways count refusals in `dwcp_refusals_total{limit,owner}`. The last\n"
         "column has the label `limit`. The *owner* is a client, a site or a gateway's user, as in\n"
         f"`client/web`. It is `other` if it is unknown, and after {refusals.OWNERS_MAX} different\n"
-        "owners. What the Python client refuses by itself is not counted."
+        "owners. What the Python client refuses by itself is not counted, and neither are\n"
+        "oversized headers of HTTP/1.1."
     )
     yield (
         f"If the members keep refusing one owner for {refusals.LASTING_S:g} s, the\n"

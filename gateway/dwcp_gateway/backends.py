@@ -100,7 +100,7 @@ class Backends:
         refusals.on_note = self.own.driver.tell_members
         for backend in {self.own, *self._by_client.values()}:
             backend.driver.on_busy = partial(refusals.count, "gateway-queue")
-            backend.watch_quota.on_refusal = partial(refusals.count, "watches")
+            backend.watch_quota.on_refusal = refusals.count
 
     def set_address(self, address: str, *, dialed: bool = False) -> None:
         """See `Backend.set_address`."""

@@ -38,6 +38,7 @@ _PARSE_ERRORS: Final = (
     RecursionError,
 )
 """The errors that protobuf raises for JSON that doesn't match the message."""
+TOO_MANY_ITEMS: Final = f"the body has over {ITEMS_MAX} fields: send several requests"
 
 
 class BadMessageError(Exception):
@@ -52,7 +53,7 @@ def decode_json(body: bytes) -> Json:
         return {}
     # Count before parsing: converting a body with many fields would stall all other callers.
     if len(body) > ITEMS_MAX and sum(map(body.count, (b",", b"{", b"["))) > ITEMS_MAX:
-        raise BadMessageError(f"the body has over {ITEMS_MAX} fields: send several requests")
+        raise BadMessageError(TOO_MANY_ITEMS)
     try:
         decoded = msgspec.json.decode(body)
     except (ValueError, RecursionError) as error:

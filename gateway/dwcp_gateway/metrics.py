@@ -16,12 +16,14 @@ from prometheus_client.registry import Collector
 
 from dwcp._client.calls import driver_of
 from dwcp.client import Client
+from dwcp_gateway.auth.rights import TOO_MANY_LISTED
 from dwcp_gateway.auth.tokens import TOO_MANY_LOGINS
 from dwcp_gateway.backend import TOO_LARGE
-from dwcp_gateway.json_mapping import TOO_MANY_OPERATIONS
+from dwcp_gateway.json_mapping import TOO_MANY_ITEMS, TOO_MANY_OPERATIONS
 from dwcp_runtime.certificates import TlsMonitor
 from dwcp_runtime.refusals import Refusals
 
+_TOO_LARGE: Final = (TOO_LARGE, TOO_MANY_OPERATIONS, TOO_MANY_ITEMS, TOO_MANY_LISTED)
 _SECONDS: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
 _BOUNDS: Final = (*map(str, _SECONDS), "+Inf")
 
@@ -95,7 +97,7 @@ class GatewayMetrics:
         """Count an error if it comes from one of the gateway's own limits."""
         if text == TOO_MANY_LOGINS:
             self.refusals.count("logins")
-        elif text in (TOO_LARGE, TOO_MANY_OPERATIONS) or "larger than max" in text:
+        elif text.endswith(_TOO_LARGE) or "larger than max" in text:
             self.refusals.count("too-large")
 
     def answered(self, path: str, code: str, began_s: float) -> None:

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from dwcp.limits import Owner
+from dwcp.limits import Limit, Owner
 
 QUOTA_BYTES: Final = 192 * 1024 * 1024
 WATCH_BYTES: Final = 6 * 1024
@@ -27,7 +27,7 @@ class WatchQuota:
         self._watches: dict[Owner, dict[Evict, int]] = {}
         self._held_bytes: Counter[Owner] = Counter()
         self._total_bytes = 0
-        self.on_refusal: Callable[[Owner], None] = lambda _owner: None
+        self.on_refusal: Callable[[Limit, Owner], None] = lambda _limit, _owner: None
 
     def add(self, caller: Owner, evict: Evict, key_bytes: int) -> bool:
         """Count a new watch, and end others to make room. False if the caller is at its share."""
@@ -35,9 +35,9 @@ class WatchQuota:
         while self._total_bytes + size_bytes > QUOTA_BYTES:
             largest = max(held, key=held.__getitem__, default=caller)
             if held[largest] <= held[caller] + size_bytes:
-                self.on_refusal(caller)
+                self.on_refusal("watches", caller)
                 return False
-            self.on_refusal(largest)
+            self.on_refusal("watches", largest)
             newest = next(reversed(self._watches[largest]))
             self.remove(largest, newest)
             newest()

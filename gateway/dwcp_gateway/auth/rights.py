@@ -41,6 +41,7 @@ from dwcp_gateway.auth.user_file import ANYBODY
 
 LISTED_LEASES_MAX: Final = 1000
 """To list leases for a user other than root, the gateway has to read the keys of each."""
+TOO_MANY_LISTED: Final = f"only root can list more than {LISTED_LEASES_MAX} leases"
 
 _Result = TypeVar("_Result")
 
@@ -145,8 +146,7 @@ class Rights:
         if not isinstance(result, LeaseLeasesResponse) or await self.is_root():
             return result
         if len(result.leases) > LISTED_LEASES_MAX:
-            text = f"only root can list more than {LISTED_LEASES_MAX} leases"
-            refuse(text, Code.PERMISSION_DENIED)
+            refuse(TOO_MANY_LISTED, Code.PERMISSION_DENIED)
         shown = await asyncio.gather(*map(self.sees_lease, result.leases))
         return type(result)(tuple(compress(result.leases, shown)))
 

@@ -23,7 +23,8 @@ from typing import Final, Protocol, cast
 
 import hpack
 
-from dwcp_gateway.grpc.http2_headers import is_request
+from dwcp.limits import Limit
+from dwcp_gateway.grpc.http2_headers import FIELDS_MAX, is_request
 from dwcp_runtime.listener import ANSWER_BYTES_MAX
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -216,8 +217,8 @@ class Connection(asyncio.Protocol):
 
     def __init__(self, accept: Callable[[Stream], None]) -> None:
         self._accept = accept
-        self.on_full: Callable[[], None] = lambda: None
-        """Called for each call that is reset because the open calls are too many or too large."""
+        self.on_refusal: Callable[[Limit], None] = lambda _limit: None
+        """Called if the open calls, or the headers of one, are too many or too large."""
         self._streams: dict[int, Stream] = {}
         self._blocked: dict[int, Stream] = {}
         """The streams that have unsent data."""
@@ -343,7 +344,7 @@ class Connection(asyncio.Protocol):
         """End a stream with an error code, and cancel its call if there is one."""
         self._send(frame(RST_STREAM, 0, number, _NUMBER.pack(code)))
         if code in (REFUSED_STREAM, ENHANCE_YOUR_CALM) and not self._closing:
-            self.on_full()
+            self.on_refusal("open-calls")
         self._resets[number] = None
         if len(self._resets) > _RESETS_MAX:
             del self._resets[next(iter(self._resets))]
@@ -493,6 +494,7 @@ class Connection(asyncio.Protocol):
         block += payload
         # Endless CONTINUATION frames would otherwise fill the memory.
         if len(block) > HEADERS_BYTES_MAX:
+            self.on_refusal("too-large")
             raise Http2Error(ENHANCE_YOUR_CALM, "the headers are too large")
         if flags & END_HEADERS:
             self._partial_block = None
@@ -540,12 +542,16 @@ class Connection(asyncio.Protocol):
         try:
             fields: list[tuple[bytes, bytes]] = list(self._decoder.decode(block, raw=True))
         except hpack.HPACKError as error:
+            if isinstance(error, hpack.OversizedHeaderListError):
+                self.on_refusal("too-large")
             # The message can quote the whole block, and must fit into a frame.
             raise Http2Error(COMPRESSION_ERROR, str(error)[:_REASON_LENGTH_MAX]) from None
+        if is_large := len(fields) > FIELDS_MAX:
+            self.on_refusal("too-large")
         headers = dict(fields)
         if not is_request(fields, headers):
             headers[_MALFORMED] = b""
-        if min(block, default=0) < 128 or len(self._blocks) >= _CACHED_BLOCKS_MAX:
+        if is_large or min(block, default=0) < 128 or len(self._blocks) >= _CACHED_BLOCKS_MAX:
             self._blocks.clear()
         else:
             self._blocks[block] = headers

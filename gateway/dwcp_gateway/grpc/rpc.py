@@ -97,7 +97,7 @@ class RpcServer:
     def connection(self) -> Connection:
         """Create the protocol object for a new connection."""
         connection = _RpcConnection(self._accept, self._connections)
-        connection.on_full = partial(self.metrics.refusals.count, "open-calls")
+        connection.on_refusal = self.metrics.refusals.count
         return connection
 
     async def stop(self) -> None:

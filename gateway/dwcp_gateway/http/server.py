@@ -148,7 +148,7 @@ class JsonServer:
             await response.prepare(request)
             if first is not None:
                 await response.write(_result(first))
-                async for line in _lines(answers):
+                async for line in _lines(answers, self._metrics):
                     await response.write(line)
                     del line
             await response.write_eof()
@@ -162,7 +162,7 @@ class JsonServer:
         await socket.prepare(request)
         messages = _socket_requests(METHODS[name].request, request, socket)
         async with aclosing(self.streams[name][0](backend, messages)) as answers:
-            async for line in _lines(answers):
+            async for line in _lines(answers, self._metrics):
                 await socket.send_str(line.decode())
                 del line
         await socket.close()
@@ -294,7 +294,9 @@ async def _socket_requests(
     raise ConnectionResetError("the client has closed the WebSocket")
 
 
-async def _lines(answers: AsyncGenerator[Message, None]) -> AsyncIterator[bytes]:
+async def _lines(
+    answers: AsyncGenerator[Message, None], metrics: GatewayMetrics
+) -> AsyncIterator[bytes]:
     """One line for each answer. An error ends the stream."""
     try:
         async for answer in answers:
@@ -305,6 +307,7 @@ async def _lines(answers: AsyncGenerator[Message, None]) -> AsyncIterator[bytes]
         if failure is None:
             raise
         code, message = failure
+        metrics.failed(message)
         yield _line({"error": {"code": code, "message": message}})
 
 

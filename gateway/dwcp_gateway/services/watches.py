@@ -305,6 +305,8 @@ class _Stream:
                 if is_wanted and sum(map(size_bytes_of, update.events)) >= LARGE_BYTES:
                     await sent.wait()
         except errors.Refused as refused:
+            if refused.message.startswith("the events of revision"):  # members count the others
+                self._backend.watch_quota.on_refusal("too-large", self._caller)
             await self._put(self._ended(entry.number, refused))
         finally:
             self._watches.pop(entry.number, None)

@@ -1,0 +1,68 @@
+"""A gateway counts the requests and answers that are too large for it."""
+
+from __future__ import annotations
+
+import aiohttp
+import grpc
+import pytest
+
+from dwcp import errors
+from dwcp._watches import watch_core
+from dwcp.wire.operations import LeaseLeasesResponse, PutRequest
+from dwcp_gateway.auth.rights import LISTED_LEASES_MAX, Rights
+from dwcp_gateway.backends import Backends
+from dwcp_gateway.grpc import http2
+from dwcp_gateway.json_mapping import ITEMS_MAX
+from dwcp_gateway.metrics import GatewayMetrics
+from dwcp_replica.node.clients import pending_pulls
+from support.gateway.grpc_client import WatchStream
+from support.gateway.harness import running
+from support.gateway.raw_http2 import raw_client
+from support.replica.wait import until
+
+
+def counted(metrics: GatewayMetrics) -> float | None:
+    labels = {"limit": "too-large", "owner": "other"}
+    return metrics.registry.get_sample_value("dwcp_refusals_total", labels)
+
+
+@pytest.mark.parametrize(("path", "before"), [("kv/put", ""), ("lease/keepalive", '{"ID":1}')])
+async def test_too_many_items_of_json(path: str, before: str) -> None:
+    async with running() as gateway, aiohttp.ClientSession(gateway.backend.address) as http:
+        async with http.post(f"/v3/{path}", data=before + "{" + "," * ITEMS_MAX + "}") as response:
+            assert "send several requests" in await response.text()
+        assert counted(gateway.metrics) == 1
+
+
+@pytest.mark.parametrize(("fields", "frames"), [(200, 1), (16_000, 1), (16_000, 3)])
+async def test_too_many_headers(fields: int, frames: int) -> None:
+    async with running() as gateway, raw_client(gateway) as client:
+        client.send(
+            http2.frame(http2.HEADERS, 0, 1, b""),
+            *[http2.frame(http2.CONTINUATION, 0, 1, b"\x82" * fields)] * frames,
+            http2.frame(http2.CONTINUATION, http2.END_HEADERS, 1, b""),
+        )
+        await until(lambda: counted(gateway.metrics) == 1, what="it is counted")
+
+
+async def test_too_many_leases_to_list() -> None:
+    class User(Rights):
+        async def is_root(self) -> bool:
+            return False
+
+    with pytest.raises(errors.Refused) as refused:
+        await User().visible(LeaseLeasesResponse(tuple(range(LISTED_LEASES_MAX + 1))))
+    (metrics := GatewayMetrics()).failed(refused.value.message)
+    assert counted(metrics) == 1
+
+
+async def test_a_revision_that_is_too_large_to_watch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch_core, "REVISION_BYTES_MAX", 1000)
+    monkeypatch.setattr(pending_pulls, "PAGE_BYTES_MAX", 1000)
+    async with running() as gateway, grpc.aio.insecure_channel(gateway.address) as channel:
+        Backends(gateway.backend).count_refusals(gateway.metrics.refusals)
+        stream = WatchStream(channel)
+        await stream.create(b"k", range_end=b"l")
+        await gateway.client.txn([], [PutRequest(b"k%d" % n, bytes(1000)) for n in range(4)])
+        assert (await stream.next()).canceled
+        assert counted(gateway.metrics) == 1
