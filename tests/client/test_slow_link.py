@@ -198,6 +198,21 @@ async def test_a_gateway_keeps_a_lease_while_its_one_link_is_full(
         assert max(waits_bytes) < link.carried_bytes / 3
 
 
+async def test_renewals_outlast_the_window_of_a_session_behind_a_large_reply(
+    tmp_path: Path,
+) -> None:
+    async with behind_proxy(tmp_path, limits=Limits(window=3)) as (client, links):
+        lease = await client.lease_grant(60)
+        await asyncio.gather(*(client.put(f"k/{n}", VALUE) for n in range(10)))
+        links.rate_bps, links.carried_bytes = 4 * 10**6, 0
+        large = asyncio.create_task(client.delete(prefix="k/", prev_kv=True, timeout_ms=60_000))
+        await until(lambda: links.carried_bytes > 10_000, what="the reply is under way")
+        for _ in range(6):
+            await client.lease_keep_alive(lease.id)
+        assert not large.done()
+        assert len((await large).prev_kvs) == 10
+
+
 async def test_concurrent_reads_of_the_largest_size_keep_their_connections(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -170,7 +170,12 @@ class OperationQueue:
         """True if groups wait that `fold` may take now."""
         if self._room_bytes():
             return bool(self.groups)
-        return self._overtaking not in self.window.sent and self._next(only_vital=True) is not None
+        return self._overtaking not in self.window.sent and self.has_vital
+
+    @property
+    def has_vital(self) -> bool:
+        """True if a lease renewal or another vital call waits."""
+        return self._next(only_vital=True) is not None
 
     @property
     def load(self) -> tuple[float, int]:

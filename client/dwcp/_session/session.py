@@ -27,7 +27,8 @@ envelope keeps its short time-out, so it overtakes large ones through the other 
 
 A session is opened through the log when there is something to send; after a long idle time, or
 when replicas reject it, the next one is opened. Opening is harmless to repeat: a nonce
-opens at most one session.
+opens at most one session. The next one is also opened if a lease renewal would have to wait for a
+late answer, because the sequence numbers are `Limits.window` ahead of it.
 
 Sans-IO: time and randomness come in as arguments, so that a simulator may drive it.
 After any input the shell calls `open` if `wants_session` says so, and then `poll`.
@@ -349,6 +350,8 @@ class SessionCore:
         """Batch waiting operations into envelopes if there is room, and return all output."""
         self._now_ms = now_ms
         self._poll_reads(now_ms)
+        if self._is_blocked() and self._waiting.has_vital:
+            self._session = None  # its envelopes stay in flight, and are repeated as before
         waiting = self._waiting.groups
         self._pacer.note_waiting(len(waiting), now_ms)
         is_due = waiting and self._pacer.due_ms(*self._waiting.load) <= now_ms
@@ -393,6 +396,12 @@ class SessionCore:
     def _has_room(self) -> bool:
         # Replicas keep only so many replies for each session, and refuse envelopes beyond.
         return self._waiting.may_send and self._sequence - self._acked < self.limits.window
+
+    def _is_blocked(self) -> bool:
+        """True if only a late answer, such as a large one, keeps the session from continuing."""
+        if self._sequence - self._acked < self.limits.window or not self._waiting.may_send:
+            return False
+        return any(one.retries for one in self._in_flight.values() if one.session == self._session)
 
     def _usable(self, now_ms: int) -> bool:
         """True if a session is open, and was used so recently that the replicas still know it."""

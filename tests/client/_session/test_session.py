@@ -18,6 +18,7 @@ from dwcp.wire.operations import (
     DeleteRangeResponse,
     EnvelopeFailure,
     Failure,
+    LeaseKeepAliveRequest,
     OpenSession,
     PutRequest,
     PutResponse,
@@ -96,6 +97,25 @@ def test_sequence_numbers_stay_within_the_window() -> None:
     answer(world, stuck, PutResponse(), members=(0, 1))
     ((_, envelope),) = world.poll()
     assert len(body_of(envelope).operations) == 12
+
+
+def test_a_renewal_gets_a_new_session_if_a_late_answer_blocks_the_window() -> None:
+    world = opened(Limits(window=2, apart_ms=0))
+    ticket = world.submit(put(0))
+    ((_, late),) = world.poll()
+    world.submit(put(1))
+    answer(world, world.poll()[0][1], PutResponse(), members=(0, 1))
+    world.submit(LeaseKeepAliveRequest(7))
+    assert world.poll() == [], "the answer is not late yet"
+    world.now_ms += world.core.limits.retry_ms
+    world.core.tick(world.now_ms)
+    (second,) = {envelope for _, envelope in world.poll() + world.poll()} - {late}
+    answer(world, second, SessionOpened(6), members=(0, 1))
+    renewal = body_of(world.poll()[0][1])
+    assert (renewal.session, renewal.operations) == (6, (LeaseKeepAliveRequest(7),))
+    answer(world, late, PutResponse(), members=(0, 1))
+    assert world.poll() == []
+    assert isinstance(world.outcomes[ticket], Answered)
 
 
 def test_envelopes_are_bounded_by_operations_and_bytes() -> None:
