@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
+from traceback import walk_tb
 from typing import Protocol
 
 import msgspec
@@ -97,6 +98,16 @@ STEP_S = 0.0002
 """Virtual time has no shorter pauses."""
 BROKEN = (AssertionError, LookupError, TypeError, ValueError, AttributeError, ArithmeticError)
 """Exceptions that show an error in the code."""
+
+
+def _is_from_engine(error: Exception) -> bool:
+    """True if the host has called a member's own code, and that has raised the error.
+
+    Anything else is a bug in a liar or in the simulator, and must not quietly end the lies.
+    """
+    modules = (frame.f_globals["__name__"] for frame, _ in walk_tb(error.__traceback__))
+    called = next((module for module in modules if module != __name__), "")
+    return called.startswith(("dwcp_replica.", "dwcp_sim.bugs."))  # planted bugs replace such code
 
 
 class Reads(Protocol):
@@ -292,8 +303,8 @@ class Host:
                 self._enqueue(ready)
             self._process.work()
             self._plan_tick()
-        except BROKEN:
-            if self.honest:
+        except BROKEN as error:
+            if self.honest or not _is_from_engine(error):
                 raise
             self.remove()  # the liar's own messages have broken its engine
 

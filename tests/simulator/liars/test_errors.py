@@ -1,0 +1,23 @@
+"""A liar may break its own engine, but a bug in the liar fails the run."""
+
+from __future__ import annotations
+
+import pytest
+
+from dwcp_sim.bugs.goal_bugs import pursuing
+from dwcp_sim.run import Simulation
+
+
+def test_a_bug_in_a_liar_is_raised(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(pursuing("starve", "pbft").scenario(1))
+    (host,) = (one for one in simulation.hosts if one.liar)
+    monkeypatch.setattr(host.liar, "send", lambda outbound: outbound.misspelled)
+    with pytest.raises(AttributeError, match="misspelled"):
+        simulation.run()
+
+
+def test_a_liar_with_a_broken_engine_is_removed() -> None:
+    (host,) = (one for one in Simulation(pursuing("starve", "pbft").scenario(1)).hosts if one.liar)
+    vars(host.core).clear()
+    host.feed(None)
+    assert host.gone
