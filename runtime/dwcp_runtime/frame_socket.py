@@ -249,7 +249,13 @@ async def serve_websocket(
     try:
         await serve(socket)
     finally:
-        await socket.close()
+        try:
+            await socket.close()
+        finally:
+            # The sockets keep these errors, whose tracebacks keep the sockets and all buffers of
+            # `serve`. No limit counts such a cycle, and the garbage collector rarely comes.
+            for error in filter(None, (socket.error, ws.exception())):
+                error.__traceback__ = error.__context__ = error.__cause__ = None
     return ws
 
 

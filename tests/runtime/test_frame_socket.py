@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -12,6 +14,7 @@ from aiohttp.test_utils import RawTestServer
 
 from dwcp._net.frame_rules import FrameError
 from dwcp_runtime.frame_socket import READ_AHEAD_BYTES_MAX, FrameSocket, dial, serve_websocket
+from dwcp_runtime.http_server import HttpServer, exempt, runner_of
 from dwcp_torture.links import CUT, Links
 from support.replica.ports import free_port
 from support.replica.wait import until
@@ -103,3 +106,43 @@ async def test_a_frame_that_waits_for_its_turn_is_dropped_with_its_connection() 
         sender.send(b"frame")
         await receiver.serve(lambda _frame: sender.abort() or turn)
         assert turn.cancelled()
+
+
+@pytest.mark.parametrize("cancels", [True, False], ids=["client port", "peer port"])
+@pytest.mark.parametrize(
+    "data",
+    [b"", b"\x89\x00" * 200, b"\x81\x00", b"\x81\x01\xff", b"\xff\xff", b"\x88\x00"],
+    ids=["reset", "pings", "text", "invalid text", "invalid frame", "close"],
+)
+async def test_an_ended_connection_is_freed_without_the_garbage_collector(
+    data: bytes, cancels: bool, request: pytest.FixtureRequest
+) -> None:
+    alive: weakref.WeakSet[FrameSocket] = weakref.WeakSet()
+
+    async def accept(upgrade: web.Request) -> web.StreamResponse:
+        exempt(upgrade)
+        return await serve_websocket(upgrade, SIZE_MAX, 60, serve)
+
+    async def serve(socket: FrameSocket) -> None:
+        alive.add(socket)
+        try:
+            await socket.serve(pytest.fail)
+        except FrameError as error:
+            await socket.close(error.code, error.reason)
+
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    app = web.Application()
+    app.router.add_get("/", accept)
+    server = HttpServer(runner_of(app, 1, cancels=cancels))
+    url = f"http://127.0.0.1:{await server.start('127.0.0.1', 0)}"
+    try:
+        async with dial(url, bytes(32), SIZE_MAX, 60, 20) as client, asyncio.timeout(60):
+            await until(lambda: len(alive), what="the connection")
+            if data:
+                client.transport.write(data)
+                await client.serve(pytest.fail)
+            client.abort()
+        await until(lambda: not alive, what="the socket is freed")
+    finally:
+        await server.close()
