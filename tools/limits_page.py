@@ -230,8 +230,9 @@ ROWS: Final = (
         "slow-reader",
     ),
     Row(
-        "unfinished requests of a site",
-        _size(connection_limit.SITE_UNREAD_BYTES_MAX),
+        "unfinished requests at a member",
+        f"{_size(connection_limit.CLIENT_UNREAD_BYTES_MAX)} for each client, or "
+        f"{_size(connection_limit.SITE_UNREAD_BYTES_MAX)} for each site",
         "dozens of large writes at once",
         "The client connects again, and repeats its requests",
         "Write less at once",

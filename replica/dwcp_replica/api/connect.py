@@ -125,8 +125,8 @@ class ClientSockets:
             client = await _authenticate(service, socket, traces=traces)
             if not self._limit.has_room(client, service.shares):
                 raise FrameError(TOO_MANY, WSCloseCode.TRY_AGAIN_LATER)  # noqa: TRY301
-            site = service.shares.owners.get(client)
-            with self._limit.holding(client, service.shares), self._limit.buffering(socket, site):
+            shares = service.shares
+            with self._limit.holding(client, shares), self._limit.buffering(socket, client, shares):
                 await serve(socket, client)
         except FrameError as error:
             too_large = error.code == WSCloseCode.MESSAGE_TOO_BIG

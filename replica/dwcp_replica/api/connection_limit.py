@@ -16,7 +16,8 @@ RESERVED_PART: Final = 8
 FEW_CONNECTIONS: Final = 8
 SITE_CONNECTIONS_MAX: Final = 256
 SITE_UNREAD_BYTES_MAX: Final = 32 * 1024 * 1024
-"""For the frames on all connections of a site that are incomplete, or wait for their turn."""
+CLIENT_UNREAD_BYTES_MAX: Final = 256 * 1024 * 1024
+"""For the frames on all connections of an owner that are incomplete, or wait for their turn."""
 
 
 class ConnectionLimit:
@@ -53,22 +54,21 @@ class ConnectionLimit:
                 del self._held[owner]
 
     @contextmanager
-    def buffering(self, socket: FrameSocket, site: Owner | None) -> Iterator[None]:
-        """Count a socket's buffer while the block runs. End it if it exceeds its site's limit."""
-        if site is None:
-            yield
-            return
-        counted_bytes = 0
+    def buffering(self, socket: FrameSocket, client: bytes, shares: Shares) -> Iterator[None]:
+        """Count a socket's buffer while the block runs. End it if it exceeds its owner's limit."""
+        bytes_max = SITE_UNREAD_BYTES_MAX if shares.sites else CLIENT_UNREAD_BYTES_MAX
+        owner, counted_bytes = shares.owner(client), 0
 
         def count(held_bytes: int) -> None:
             nonlocal counted_bytes
-            others_bytes = self._unread_bytes[site] - counted_bytes
-            fits = others_bytes + held_bytes <= SITE_UNREAD_BYTES_MAX
+            others_bytes = self._unread_bytes[owner] - counted_bytes
+            fits = others_bytes + held_bytes <= bytes_max
             counted_bytes = held_bytes if fits else 0
-            self._unread_bytes[site] = others_bytes + counted_bytes
+            self._unread_bytes[owner] = others_bytes + counted_bytes
             if not fits:
                 raise FrameError("too-much-memory")
 
+        count(socket.held_bytes)  # these came with the hello
         socket.on_held = count
         try:
             yield

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from prometheus_client import CollectorRegistry
+from websockets.frames import Frame, Opcode
 
 from dwcp import Client, Code, Limits, errors
 from dwcp._client.calls import driver_of
@@ -17,11 +18,12 @@ from dwcp.wire.hello import RefusalNote, ServerHello, client_hello
 from dwcp.wire.operations import Failure, RangeRequest
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.backends import Backends
-from dwcp_replica.api import connect
+from dwcp_replica.api import connect, connection_limit
 from dwcp_replica.api.envelopes import decode_frame
 from dwcp_replica.node.clients import pending_pulls
 from dwcp_replica.store import failures, sessions
 from dwcp_runtime import refusals
+from dwcp_runtime.frame_socket import dial
 from support.replica.harness import Tasks, refusal_metric
 from support.replica.wait import until
 
@@ -189,3 +191,21 @@ async def test_connections_of_a_client_that_do_not_read_share_one_limit(
                 await ws.send_bytes(msgspec.msgpack.encode(message))
         dropped = refusal_metric("slow-reader", f"client/{raw.records.genesis.clients[0].name}")
         await http.eventually(lambda: http.metric(place, dropped), what="the drop")
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_unfinished_requests_of_a_client_share_one_limit(
+    shared_cluster: Tasks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection_limit, "CLIENT_UNREAD_BYTES_MAX", 250_000)
+    cluster, frame = shared_cluster, Frame(Opcode.BINARY, bytes(100_000)).serialize(mask=True)
+    url = f"{cluster.places[0].url}/dwcp/v1/connect"
+    async with AsyncExitStack() as held:
+        for _ in range(3):
+            socket = await held.enter_async_context(dial(url, bytes(32), 1000, 600, 20))
+            held.callback(socket.abort)
+            hello = msgspec.msgpack.decode(await socket.receive_hello(20), type=ServerHello)
+            proof = client_hello(cluster.genesis.record.hash(), cluster.client, hello)
+            socket.send(msgspec.msgpack.encode(proof))
+            socket.transport.write(frame[:-1])
+        await counted(cluster, "too-much-memory")
