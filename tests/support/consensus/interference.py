@@ -114,7 +114,7 @@ class Interference:
             changed = decode_message(frame)
         except msgspec.DecodeError:
             return "undecodable"
-        if has_same_meaning(changed, message):
+        if has_same_meaning(changed, message) or is_changed_in_vain(engine, changed, message):
             return "same"
         if is_partly_valid(changed, message):
             check_partly_valid(engine, sender, changed, message)
@@ -157,6 +157,15 @@ def has_same_meaning(changed: PeerMessage, message: PeerMessage) -> bool:
         part = tuple(map(unsigned, message.other[: len(shown)]))
         return changed.first == message.first and shown == part
     return meaning(changed) == meaning(message)
+
+
+def is_changed_in_vain(engine: Replica, changed: PeerMessage, message: PeerMessage) -> bool:
+    """True if an engine needs some parts of a state, and only the others were changed."""
+    transfer = engine._core.execution.transfer
+    if transfer is None or not isinstance(changed, StateChunk):
+        return False
+    needed = transfer.missing_of(changed)
+    return bool(needed.root or needed.pages or needed.ranges) and has_same_meaning(needed, message)
 
 
 def some_of(parts: tuple[object, ...], genuine: tuple[object, ...]) -> bool:
