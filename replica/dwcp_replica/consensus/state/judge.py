@@ -42,7 +42,7 @@ PROBED_BYTES: Final = 512
 ROUND_TRIPS: Final = {"pbft": 2, "raft": 3}
 """From a backup's forwarding until it executes the request (consensus/modes/predict.py)."""
 CONGESTED_MS: Final = 150
-"""Added to a round trip while a replica downloads: votes wait behind a window (net/channel.py)."""
+"""Added to a round trip while a replica downloads: votes wait behind the window of a `Channel`."""
 ENTRIES_AHEAD_MAX: Final = 3 * IN_FLIGHT_MAX
 """The work for this many new entries excuses a wait."""
 FULL_REQUESTS: Final = BATCH_ENVELOPES_MAX // 4
