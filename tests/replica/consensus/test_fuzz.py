@@ -6,7 +6,9 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -66,6 +68,12 @@ def test_every_kind_of_message_occurs_in_some_scenario() -> None:
     for script in SCRIPTS:
         script(hear)
     assert heard == KINDS
+
+
+def test_the_published_results_cover_every_kind() -> None:
+    page = (Path(__file__).parents[3] / "docs/design/assurance.md").read_text()
+    listed = set(re.findall(r"^\| a member \| (\w+) \|", page, re.MULTILINE))
+    assert listed == KINDS, "run the command above the table of changed messages"
 
 
 def any_term_is_believed(patches: Patches) -> None:
