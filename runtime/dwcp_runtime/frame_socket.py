@@ -57,6 +57,8 @@ class FrameSocket(asyncio.Protocol):
         """What the other side said when it closed the connection."""
         self.on_held: Callable[[int], None] | None = None
         """Gets the number of bytes that were read but not yet handled. It may raise FrameError."""
+        self.counts_unsent = False
+        """Whether that number includes `unsent_bytes`."""
         self._ws, self._size_max, self._heartbeat_s = ws, size_max, heartbeat_s
         self._loop = asyncio.get_running_loop()
         self.held_bytes = self._silent_heartbeats = 0
@@ -199,7 +201,7 @@ class FrameSocket(asyncio.Protocol):
         if self.held_bytes > self._size_max + READ_AHEAD_BYTES_MAX:
             raise FrameError("malformed-frame")
         if self.on_held is not None:
-            self.on_held(self.held_bytes)
+            self.on_held(self.held_bytes + (self.unsent_bytes if self.counts_unsent else 0))
 
     # --- asyncio.Protocol -----------------------------------------------------------------------
 

@@ -224,6 +224,7 @@ class DocumentsHandler:
     ) -> ClientGossip | None:
         """Refuse a message: count the reason and send it to the client."""
         self._metrics.refused(reason, client)
+        socket.counts_unsent = True  # or each of an owner's connections could hold the maximum
         if socket.send(encode_gossip(Denied(document, reason, message[:1000]))) > UNSENT_BYTES_MAX:
             socket.abort(FrameError("slow-reader"))
         return None

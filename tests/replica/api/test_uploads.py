@@ -16,7 +16,7 @@ import pytest
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.hello import ServerHello, client_hello
-from dwcp_replica.api import connect, documents
+from dwcp_replica.api import connect, connection_limit, documents
 from dwcp_runtime import listener
 from support.replica.harness import Tasks
 from support.replica.wait import until
@@ -112,10 +112,14 @@ async def test_only_its_bytes_give_an_upload_more_time(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("limit", ["slow-reader", "too-much-memory"])
 async def test_unread_refusals_about_documents_end_the_connection(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    monkeypatch.setattr(documents, "UNSENT_BYTES_MAX", 100_000)
+    if limit == "slow-reader":
+        monkeypatch.setattr(documents, "UNSENT_BYTES_MAX", 100_000)
+    else:
+        monkeypatch.setattr(connection_limit, "CLIENT_UNREAD_BYTES_MAX", 4_000_000)
     async with Tasks(tmp_path) as cluster:
         await cluster.bootstrap()
         http, place, genesis = cluster.http, cluster.places[0], cluster.genesis.record.hash()
@@ -127,5 +131,5 @@ async def test_unread_refusals_about_documents_end_the_connection(
             with suppress(ConnectionError):
                 for _ in range(50_000):  # each refusal quotes the unknown tag
                     await ws.send_bytes(msgspec.msgpack.encode(["x" * 900]))
-            dropped = 'dwcp_refusals_total{limit="slow-reader",owner="client/client-0"}'
+            dropped = f'dwcp_refusals_total{{limit="{limit}",owner="client/client-0"}}'
             await http.eventually(lambda: http.metric(place, dropped), what="the drop")
