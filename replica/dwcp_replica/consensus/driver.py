@@ -33,7 +33,6 @@ class Driver(Generic[CoreT]):
     - `restored`: a missing state has been fetched
     - `read`: a ReadIndex has arrived
     - `hand_over`: give up the lead, to a certain member or to any
-    - `learners_changed`: the shell has named other learners
     - `follow_up`: called after every event, for everything that it may have made possible
     """
 
@@ -46,5 +45,4 @@ class Driver(Generic[CoreT]):
     restored: Callable[[CoreT], None]
     read: Callable[[CoreT, bytes], None]
     hand_over: Callable[[CoreT, int | None], None]
-    learners_changed: Callable[[CoreT], None]
     follow_up: Callable[[CoreT], None]

@@ -546,12 +546,6 @@ class ReadIndex(Struct, frozen=True):
     token: bytes
 
 
-class Learners(Struct, frozen=True):
-    """The replicas that receive entries but have no vote. Their numbers are above the members'."""
-
-    numbers: frozenset[int]
-
-
 class Order(Struct, frozen=True):
     """An order of the admin or of sites for the next epoch, not checked yet.
 
@@ -579,7 +573,6 @@ Input = (
     | Executed
     | Stopping
     | ReadIndex
-    | Learners
     | Order
     | Alarm
 )

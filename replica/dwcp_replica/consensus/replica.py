@@ -43,7 +43,6 @@ from dwcp_replica.consensus.effects import (
     Executed,
     HandOver,
     Input,
-    Learners,
     Order,
     Outbound,
     ReadIndex,
@@ -355,7 +354,7 @@ class Replica:
                 is_congested = bool(core.peers.downloaders() - {core.view.primary})
                 if self._judge.is_too_slow(event, is_congested=is_congested):
                     suspicion.suspect(core, core.view.primary)
-            case Alarm() | Order() | ReadIndex() | Learners() | Stopping():
+            case Alarm() | Order() | ReadIndex() | Stopping():
                 self._on_shell_request(event)
 
     def _submit(self, envelope: Envelope, timing: Timing | None) -> None:
@@ -372,7 +371,7 @@ class Replica:
         if must_send and not self._is_idle:
             peers.forward_new(core, envelope)
 
-    def _on_shell_request(self, event: Alarm | Order | ReadIndex | Learners | Stopping) -> None:
+    def _on_shell_request(self, event: Alarm | Order | ReadIndex | Stopping) -> None:
         core = self._core
         match event:
             case Alarm():
@@ -388,9 +387,6 @@ class Replica:
                 core.out.answer_read(token, None)
             case ReadIndex(token):
                 self._driver.read(core, token)
-            case Learners(numbers):
-                core.peers.set_learners(numbers)
-                self._driver.learners_changed(core)
             case Stopping():
                 core.save_final()
 
@@ -479,12 +475,10 @@ class Replica:
         # The connection tells who sent a message, but not whether that replica is a member of this
         # epoch. Former members keep their connections for a while, and must have no say any more.
         # They may only ask for data, or send data that proves itself (epochs.md, Changing members).
-        if sender is None and place in core.peers.learners:
-            sender = place
         if sender is None or sender == core.me:
             core.out.refuse(place, message, "stranger")
             return
-        if sender < core.n or sender in core.peers.learners:
+        if sender < core.n:
             core.hear(sender)
         elif not isinstance(message, OUTSIDERS_MAY_SEND):
             core.out.refuse(sender, message, "stranger")

@@ -43,7 +43,6 @@ def driver() -> Driver[PbftCore]:
         restored=restored,
         read=read,
         hand_over=hand_over,
-        learners_changed=lambda _core: None,  # they fetch the entries themselves
         follow_up=follow_up,
     )
 

@@ -45,7 +45,6 @@ def driver() -> Driver[RaftCore]:
         restored=restored,
         read=read,
         hand_over=leader_role.hand_over,
-        learners_changed=leader_role.learners_changed,
         follow_up=follow_up,
     )
 

@@ -110,10 +110,6 @@ def on_pre_vote(core: RaftCore, sender: int, message: PreVote) -> None:
     """Count a pre-vote. It is only a hint and decides nothing else."""
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
-    # Learners have no vote. With their pre-votes, this member would leave a working term for one in
-    # which it cannot win.
-    if sender >= core.n:
-        return core.out.refuse(sender, message, "learner")
     core.raft.terms.note_reported(sender, message.view)
     campaign = core.raft.campaign
     # An answer to an earlier campaign says nothing about this term.

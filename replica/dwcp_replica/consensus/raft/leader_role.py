@@ -59,20 +59,10 @@ _NEXT: Final = attrgetter("next")
 
 def begin(core: RaftCore) -> None:
     """Start to lead the current term."""
-    core.raft.leader.begin(core.view.number, followers(core), core.view.start, core.now_ms)
+    followers = [member for member in range(core.n) if member != core.me]
+    core.raft.leader.begin(core.view.number, followers, core.view.start, core.now_ms)
     core.raft.leader.expect_answers(core.n, core.now_ms)
     settle(core)
-
-
-def followers(core: RaftCore) -> list[int]:
-    """The replicas that get entries: the other members, and learners, whose votes don't count."""
-    return [m for m in (*range(core.n), *sorted(core.peers.learners)) if m != core.me]
-
-
-def learners_changed(core: RaftCore) -> None:
-    """Send entries to the current learners from now on."""
-    if role.leads(core):
-        core.raft.leader.set_followers(followers(core), core.log.last + 1)
 
 
 def propose(core: RaftCore) -> None:
@@ -434,7 +424,6 @@ def quorum_answers(core: RaftCore) -> bool:
     closed_ms = QUORUM_ELECTIONS * role.next_election_ms(core)
     # A follower whose connection is open may only be busy, like a leader (`role.grace_ms`).
     open_ms = max(closed_ms, core.timers.timeout_ms())
-    # Learners are left out: a leader that only they can reach cannot commit anything.
     answering = [
         m
         for m in range(core.n)

@@ -49,9 +49,8 @@ def check(core: RaftCore) -> bool:
     if not raft.reads.waiting:
         return False
     # A leader that is cut off does not know that it was replaced. A quorum of answers includes a
-    # voter of any later leader, so there was none when the read arrived. Learners do not vote, and
-    # their answers prove nothing.
-    beats = [raft.leader.beat] + [p.beat for m, p in raft.leader.progress.items() if m < core.n]
+    # voter of any later leader, so there was none when the read arrived.
+    beats = [raft.leader.beat] + [p.beat for p in raft.leader.progress.values()]
     proven = sorted(beats, reverse=True)[core.q - 1]
     confirmed = raft.reads.take_confirmed(proven)
     for read in confirmed:

@@ -219,10 +219,6 @@ class Leadership:
         self.progress.clear()
         self.unsent.clear()
 
-    def set_followers(self, followers: Iterable[int], next_index: int) -> None:
-        """Add and remove learners. New ones are sent entries from `next_index` on."""
-        self.progress = {m: self.progress.get(m) or Progress(next=next_index) for m in followers}
-
     def expect_answers(self, n: int, from_ms: int) -> None:
         """Count none of the `n` members as silent before `from_ms`."""
         self.answered_ms = dict.fromkeys(range(n), from_ms)

@@ -32,8 +32,6 @@ class Peers:
         self.statuses: dict[int, Status] = {}
         self.outsiders: dict[int, Status] = {}
         """The status of learners and former members, which may be the only ones with old data."""
-        self.learners: frozenset[int] = frozenset()
-        """The replicas that get entries from a Raft leader, but whose votes don't count."""
         self.heard_ms: dict[int, int] = {}
         """When each member was last heard. A time in the future means that it may still connect."""
         self.connected: frozenset[int | None] = frozenset()
@@ -57,11 +55,6 @@ class Peers:
     def note_outsider(self, number: int, status: Status) -> None:
         """Keep the latest status of a replica that is not a member."""
         self.outsiders[number] = status
-
-    def set_learners(self, numbers: frozenset[int]) -> None:
-        """Replace the learners."""
-        assert all(number >= self._n for number in numbers), "a member cannot be a learner"
-        self.learners = numbers
 
     # --- silence ---------------------------------------------------------------------------------
 

@@ -16,7 +16,6 @@ from dwcp.wire.members.peer import (
 )
 from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.effects import (
-    Learners,
     MessageRefused,
     Received,
     SteppedDown,
@@ -367,7 +366,8 @@ def test_a_leader_does_not_hand_over_to_a_liar(liar: str) -> None:
 
 def test_pre_votes_of_learners_do_not_count() -> None:
     talk = cluster()
-    talk._act(1, Learners((4, 5)))
+    talk.order([0, 1, talk.join(), talk.join()], to=1)
+    assert len(talk.replicas[1].peers) == 6
     election.start_election(talk.replicas[1]._core, election.ViewChangeReason.SILENT)
     for learner in (4, 5):
         talk.receive(1, learner, PreVote(0, 2, granted=True, view=1))

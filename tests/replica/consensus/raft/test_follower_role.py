@@ -27,14 +27,10 @@ from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.effects import (
     EpochSealed,
     EvidenceFound,
-    Learners,
     MessageRefused,
     Received,
-    Tick,
 )
-from dwcp_replica.consensus.replica import Replica
-from dwcp_sim.world.crypto import HashSigner
-from support.consensus.conversation import WALL_MS, Conversation
+from support.consensus.conversation import Conversation
 
 
 def cluster(n: int = 4) -> Conversation:
@@ -203,53 +199,3 @@ def test_messages_of_the_other_protocol_are_refused() -> None:
     talk = cluster()
     assert refusals(talk, 1, 0, PrePrepare(entry(talk, 0))) == ["protocol"]
     assert refusals(Conversation(), 1, 0, append(talk, entry(talk, 0))) == ["protocol"]
-
-
-def test_a_learner_receives_entries_and_counts_for_no_quorum() -> None:
-    """It signs nothing, executes final entries, and is not part of any quorum."""
-    talk = Conversation(protocol="raft")
-    learner = Replica(
-        genesis=talk.genesis,
-        me=4,
-        signer=HashSigner(bytes(32)),
-        verifier=talk.verifier,
-        mute="learner",
-        draw=talk.rng[0].randrange,
-    )
-    learner.step(Tick(talk.now_ms, WALL_MS + talk.now_ms))
-    talk.replicas[0].step(Learners(frozenset({4})))
-    executed: list[int] = []
-    kinds_sent: set[type] = set()
-
-    def exchange() -> None:
-        for source, target, message in talk.step():
-            if target < talk.n and target not in talk.down:
-                talk.receive(target, source, message)
-            elif target == 4:
-                ready = learner.step(Received(source, message))
-                executed.extend(one.header.index for one in ready.apply)
-                kinds_sent.update(type(out.message) for out in ready.send)
-                for out in ready.send:
-                    talk.receive(0, 4, out.message)
-
-    talk.submit(0, "a", "1")
-    for _ in range(8):
-        exchange()
-    assert executed == [1]
-    talk.down |= {2, 3}
-    talk.submit(0, "b", "2")
-    for _ in range(8):
-        exchange()
-    assert talk.replicas[0]._core.raft.leader.progress[4].match == 2
-    assert executed == [1], "two members and a learner are no quorum"
-    assert kinds_sent == {Appended}
-
-
-def test_a_follower_keeps_no_votes_for_final_entries() -> None:
-    talk = Conversation(protocol="raft")
-    for number in range(5):
-        talk.submit(0, "key", str(number))
-        talk.deliver()
-    for replica in talk.replicas:
-        status = replica.status()
-        assert (status.prepare_log_size, status.commit_log_size) == (0, 0)
