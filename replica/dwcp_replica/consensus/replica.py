@@ -203,9 +203,10 @@ class Replica:
         return tuple(self._manager.directory.members)
 
     @property
-    def learners(self) -> list[Member]:
-        """The peers that sites have admitted as learners in this epoch."""
-        return self._manager.site_orders.learners
+    def learners(self) -> dict[bytes, bool]:
+        """The keys that orders of this epoch have admitted, and whether they may still learn."""
+        admitted = self._manager.directory.learners
+        return {key: self._core.stamp_ms <= until_ms for key, until_ms in admitted.items()}
 
     @property
     def certified(self) -> tuple[CertifiedRecord, ...]:

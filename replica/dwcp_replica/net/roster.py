@@ -1,7 +1,7 @@
 """The peers of this replica: which may connect, and which it dials.
 
 Peer numbers come from the engine (`Replica.peers`) and stay the same across epochs. There are three
-kinds of peers: members of the current record, learners that the admin has announced since, and
+kinds of peers: members of the current record, learners that an order has admitted since, and
 former members. Members and learners are always dialed. Former members are dialed until a quorum has
 the epoch's start (`settle`). After that they are dialed only while they are connected to us, so
 that one that was offline learns of its removal. Later epochs do not change that.
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
 
-from dwcp.wire.documents.gossip import GossipMessage, PeerFrame
+from dwcp.wire.documents.gossip import PeerFrame
 from dwcp.wire.epochs import History, Records
 from dwcp.wire.members.peer import Status
 from dwcp.wire.members.state import StableCheckpoint, StateChunk
@@ -54,12 +54,13 @@ class Roster:
         self._find_aliases()
         self._find_accounts()
 
-    def readmit(self, members: Iterable[Member]) -> frozenset[int]:
-        """Make former peers learners again, because an order names them. Returns their numbers."""
-        again = self._former & {self._numbers.get(member.identity) for member in members}
-        self._former -= again
-        self._retired -= again
-        return again
+    def set_learning(self, number: int, *, may_learn: bool) -> bool:
+        """Make a former peer a learner again, or retire a learner. True if that is a change."""
+        if number in self._current or may_learn != self.is_former(number):
+            return False
+        self._former ^= {number}
+        self._retired = self._retired - {number} if may_learn else self._retired | {number}
+        return True
 
     def _find_aliases(self) -> None:
         """A non-member with a member's certificate is that member under another key."""
@@ -122,15 +123,12 @@ class Roster:
     def is_denied(self, number: int, message: PeerFrame) -> bool:
         """True if this peer was removed, and may no longer send this."""
         # Old members serve the new ones until a quorum is ready (epochs.md, Changing members).
-        # After that, a removed member's key must get no data. Its Status still passes, because the
-        # answer tells it that it was removed.
+        # But they get no data, not even for a moment after each restart of this member. A Status
+        # still passes, because the answer tells its sender that it was removed.
         if number not in self._former or isinstance(message, Status):
             return False
-        if number in self._retired or isinstance(message, GossipMessage):
-            return True
-        # An evicted site must not fetch until then either, nor each time that this member restarts.
         is_answer = isinstance(message, Records | History | StableCheckpoint | StateChunk)
-        return self.local.has_sites and not is_answer
+        return number in self._retired or not is_answer
 
     def others(self) -> Iterable[int]:
         """All numbers but our own, and those of vacant places."""

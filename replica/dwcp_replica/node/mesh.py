@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, Protocol
 
 from dwcp.wire.documents.gossip import GossipMessage, PeerFrame
@@ -110,10 +110,15 @@ class Mesh:
         if signer.public_key != before:
             self.dialer.redial()
 
-    def announce(self, members: Sequence[Member]) -> None:
-        """A valid order names these members. Learners of an earlier epoch may go on learning."""
-        for number in self.roster.readmit(members):
-            if self.connected(number):
+    def set_learners(self, learners: Mapping[bytes, bool]) -> None:
+        """Follow `Replica.learners`. A learner whose time is over is treated as a former member."""
+        for key, may_learn in learners.items():
+            number = self.roster.number_of(key)
+            if number is None or not self.roster.set_learning(number, may_learn=may_learn):
+                continue
+            if not may_learn:
+                self._documents.lost(number)
+            elif self.connected(number):
                 self._documents.connected(number)
             self._follow()
 

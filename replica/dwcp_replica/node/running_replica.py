@@ -385,10 +385,6 @@ class RunningReplica:
             if refusal is None:
                 self.engine.inbox.put(Order(order))
         elif (refusal := order_fault(self.engine.chain.records, order)) is None:
-            # A single member sends nothing, so `send` never passes the engine's new peers to the
-            # mesh. The operator repeats an order until it takes effect, so they are passed on here.
-            self.mesh.set_peers(self.engine.peers)
-            self.mesh.announce(order.members)
             self.engine.inbox.put(Order(order, learn))
         return refusal
 
@@ -469,6 +465,10 @@ class RunningReplica:
             message = self.engine.site_time.filtered(member.identity, message)
         return self.intake.receive(sender, message, size_bytes)
 
+    def _follow_peers(self) -> None:
+        self.mesh.set_peers(self.engine.peers)
+        self.mesh.set_learners(self.engine.learners)
+
     def _leads(self, sender: int) -> bool:
         return sender == self._peer_number(self.record.primary(self.engine.view))
 
@@ -479,15 +479,14 @@ class RunningReplica:
 
     def links(self) -> tuple[frozenset[int], frozenset[int], frozenset[int]]:
         """The peers for a `Tick`: connected, arriving and leaving."""
+        self._follow_peers()  # a single member sends nothing, but can have learners too
         return self.mesh.present, self.mesh.server.arriving, self.mesh.dialer.leaving
 
     def send(self, messages: list[Outbound]) -> None:
         """Send to peers."""
         if self._outbound_hook is not None:
             messages = self._outbound_hook(messages)
-        self.mesh.set_peers(self.engine.peers)
-        if learners := self.engine.learners:
-            self.mesh.announce(learners)
+        self._follow_peers()
         self.mesh.dialer.send_all(
             [(None if out.to == EVERYONE else out.to, out.message) for out in messages]
         )

@@ -44,7 +44,8 @@ def test_later_epochs_do_not_dial_a_retired_member_again() -> None:
     roster.enter(LOCAL, replace(record, epoch=2))
     assert roster.is_retired(3)
     assert roster.dialed(()) == [1, 2, 4]
-    roster.readmit(GENESIS.members)
+    assert roster.set_learning(3, may_learn=True)
+    assert not roster.set_learning(2, may_learn=False), "a member stays"
     assert roster.dialed(()) == [1, 2, 3, 4]
 
 
@@ -71,8 +72,9 @@ def test_the_learners_and_former_members_of_a_site_share_their_limits() -> None:
     assert [n for n in range(7) if roster.displaces(6, n)] == [4, 6]
 
 
-def test_a_former_member_of_a_site_fetches_nothing_even_before_the_epoch_is_ready() -> None:
-    roster = _with_outsiders("c-perth-1")
+def test_a_former_member_fetches_nothing_even_before_the_epoch_is_ready() -> None:
+    roster = Roster(LOCAL, GENESIS)
+    roster.set_peers([*GENESIS.members, replace(REKEYED, name="old", certificate=bytes(32))])
     assert not roster.is_denied(4, FetchHistory(1))
     roster.enter(roster.local, GENESIS)
     assert roster.is_denied(4, FetchHistory(1))

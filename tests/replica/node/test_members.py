@@ -14,11 +14,12 @@ from dwcp import Client
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import Busy
 from dwcp.wire.epoch_chain import Invitation, RecordChain, sign_anchor
-from dwcp.wire.epochs import EpochReady
+from dwcp.wire.epochs import EpochReady, FetchHistory
 from dwcp.wire.records import Member
 from dwcp.wire.watch import LAST, Pull
 from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_replica.consensus.effects import Outbound
+from dwcp_replica.consensus.epochs import manager
 from support.replica.harness import Answer, Http, Place, RawClient, Tasks
 from support.replica.membership import catch_up, reach, swap
 from support.replica.wait import until
@@ -93,6 +94,27 @@ async def test_a_learner_can_still_join_after_an_epoch_that_began_without_it(
 
 
 @pytest.mark.slow
+async def test_a_learner_that_is_no_longer_announced_gets_no_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Tasks(tmp_path) as cluster:
+        client = await cluster.bootstrap()
+        http, places, operator = cluster.http, cluster.places, cluster.operator
+        place, member = await cluster.invite(client.records)
+        order = operator.order(client.records, (member, *client.records.current.members[1:]))
+        meshes = [cluster.running[one.name].running.mesh for one in places]
+        with monkeypatch.context() as patch:
+            patch.setattr(manager, "VALID_MS", 1000)
+            await operator.post(places, "learners", order)
+            await until(lambda: all(m.roster.is_retired(4) for m in meshes), what="its end")
+        reply = await http.post(places[0], client.put(b"secret"))
+        assert all(mesh.roster.is_denied(4, FetchHistory(1)) for mesh in meshes)
+        assert (await http.status(place))["appliedIndex"] < reply.index
+        await operator.post(places, "learners", order)
+        await catch_up(http, place, reply.index)
+
+
+@pytest.mark.slow
 async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
     """Its old connections stay open until the new members are ready. Fast reads don't ask it."""
 
@@ -106,6 +128,10 @@ async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
         await cluster.http.post_all(cluster.places, before)
         _, member = await cluster.invite(client.records)
         await swap(cluster, client, cluster.places, (member, *client.records.current.members[1:]))
+        # Only as a learner does it get later entries at all.
+        await reach(cluster.http, cluster.places[1:], 1)
+        again = cluster.operator.order(client.records, client.records.genesis.members)
+        await cluster.operator.post(cluster.places[1:], "learners", again)
         after = client.put(b"after")
         reply = await cluster.http.post(cluster.places[3], after)
         await until(lambda: removed.store.applied_index >= reply.index, what="the later write")

@@ -35,14 +35,19 @@ class Directory:
     def enter(self, record: EpochRecord) -> None:
         """Convert for this record from now on. Its members always get a place."""
         self._add(record.members, 2**31)
+        self.learners: dict[bytes, int] = {}
+        """The agreed time until which a key may fetch data, if an order of this epoch names it."""
         self._places_max = len(self.members) + ORDERED_MAX
         self._places = [self._numbers[member.identity] for member in record.members]
         self._positions = {place: position for position, place in enumerate(self._places)}
         self._note_plain()
 
-    def know(self, members: Iterable[Member]) -> None:
-        """Add replicas that are not known yet, and update the addresses of the others."""
-        self._add(members, self._places_max)
+    def admit(self, member: Member, until_ms: int) -> None:
+        """Let a replica learn until this agreed time, and update its address."""
+        self._add((member,), self._places_max)
+        # The replay of an older order must not shorten the time.
+        if (key := member.identity) in self._numbers:
+            self.learners[key] = max(until_ms, self.learners.get(key, 0))
 
     def _add(self, members: Iterable[Member], places_max: int) -> None:
         for member in members:

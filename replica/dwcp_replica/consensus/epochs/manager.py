@@ -30,7 +30,7 @@ from dwcp.wire.members.switch import AdminSwitch, SitesSwitch, Switch, SwitchReq
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.signing import Verifier, digest
-from dwcp.wire.sites import SitesOrder
+from dwcp.wire.sites import VALID_MS, SitesOrder
 from dwcp_replica.consensus.budget import Budget, FutureMessages
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
@@ -472,10 +472,14 @@ class EpochManager:
     # --- SWITCH --------------------------------------------------------------------------------
 
     def order(self, core: Core, order: AdminSwitch) -> None:
-        """Let the new members of a valid admin order fetch entries and state, as learners."""
+        """Let the new members of a valid admin order fetch entries and state, as learners.
+
+        The operator repeats the order, so only a learner that it has given up runs out of time.
+        """
         # Learners may fetch the whole state, so only the admin's signature can admit them.
         if order in core.ending.orders or switch_fault(core.membership, order) is None:
-            self.directory.know(order.members)
+            for member in order.members:
+                self.directory.admit(member, core.stamp_ms + VALID_MS)
 
     def on_sites_order(self, core: Core, sender: int, message: SitesOrder) -> None:
         """Keep an order of sites. It belongs to no epoch."""

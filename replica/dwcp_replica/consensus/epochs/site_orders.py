@@ -33,12 +33,7 @@ class SiteOrders:
         self._directory = directory
         self.orders: dict[str, tuple[SitesOrder, tuple[Member, ...]]] = {}
         """Each with the members that it leads to."""
-        self._learners: dict[tuple[bytes, str], dict[bytes, Member]] = {}
-
-    @property
-    def learners(self) -> list[Member]:
-        """The replicas that may fetch data in this epoch, although they are not members."""
-        return [member for some in self._learners.values() for member in some.values()]
+        self._learners: dict[tuple[bytes, str], set[bytes]] = {}
 
     def on_order(self, core: Core, sender: int, order: SitesOrder) -> None:
         """Check an order, admit its learners, and keep it."""
@@ -62,17 +57,18 @@ class SiteOrders:
     def _admit(self, core: Core, order: SitesOrder) -> None:
         """Each site has its own limit, so one that invents learners blocks only itself."""
         for listed in order.lists:
-            admitted = self._learners.setdefault((listed.policy, listed.site), {})
+            admitted = self._learners.setdefault((listed.policy, listed.site), set())
             # The thief of a site's key can copy the proof of the learner that is to replace it, and
             # list it with a false address.
             others = (some for some in self._learners.values() if some is not admitted)
             taken = set() if order.approvals else {key for some in others for key in some}
             for member in (m.member for m in listed.members if m.member.identity not in taken):
-                has_room = len(admitted) < LEARNERS_PER_MEMBER * len(listed.members)
+                count = len(admitted - {member.identity})
+                has_room = count < LEARNERS_PER_MEMBER * len(listed.members)
                 # A member's address changes only with the record.
                 if has_room and core.record.member_with(member.identity) is None:
-                    admitted[member.identity] = member
-                    self._directory.know((member,))
+                    admitted.add(member.identity)
+                    self._directory.admit(member, order.expires_ms)
 
     def enter(self, core: Core) -> None:
         """Begin an epoch. Orders that are still valid stay, so a new epoch cancels no eviction."""

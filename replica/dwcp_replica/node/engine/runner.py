@@ -213,7 +213,7 @@ class Engine:
         return self._core.record
 
     @property
-    def learners(self) -> list[Member]:
+    def learners(self) -> dict[bytes, bool]:
         """See Replica."""
         return self._core.learners
 

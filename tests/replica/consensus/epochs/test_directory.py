@@ -23,5 +23,5 @@ def test_members_keep_their_positions_through_many_key_rotations() -> None:
         assert [directory.position_of(place) for place in places] == [0, 1, 2, 3]
     assert len(directory.members) == 4 * ORDERED_MAX
     new = msgspec.structs.replace(members[0], identity=bytes(32))
-    directory.know([new])
+    directory.admit(new, 0)
     assert directory.members[-1] == new

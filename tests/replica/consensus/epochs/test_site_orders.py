@@ -112,6 +112,21 @@ def test_a_site_that_invents_learners_blocks_only_itself(talk: SitesConversation
     assert switch_fault(talk.replicas[0]._core.membership, SitesSwitch("pbft", 0, order))
 
 
+def test_a_candidate_learns_only_while_the_approvals_last(talk: SitesConversation) -> None:
+    policy, replica = talk.policy(2, (*HONEST, "lima")), talk.replicas[0]
+    listed = talk.listed(policy, "lima", talk.join(), is_learning=True, expires_ms=2**40)
+    first, renewed = (
+        talk.approved(policy, listed, expires_ms=replica.clock_ms + ms) for ms in (500, 1500)
+    )
+    for order in (first, renewed, first):
+        talk.send(order, 0)
+    talk.wait(1000)
+    assert list(replica.learners.values()) == [True]
+    talk.wait(1000)
+    talk.send(renewed, 0)
+    assert list(replica.learners.values()) == [False]
+
+
 def test_a_ban_stays_when_the_site_replaces_its_member(talk: SitesConversation) -> None:
     replaced = changed_by(talk.record, SitesSwitch("pbft", 0, talk.own("perth", talk.join())))
     assert barred_in(replaced, talk.record, [3]) == (3,)
