@@ -13,10 +13,13 @@ Entries can be created before their client is added.
 A restored cluster usually has new keys. A restore therefore also stores each entry under its
 client's name, where it applies until the client's rights are next set.
 
-A lease belongs to the client that granted it. Whoever renews it, revokes it or attaches a key to it
-decides how long the owner's keys live. A client may do this only if it is the owner, or may write
-every key that the owner may write. Gateways with equal permissions thus share their leases. If the
-owner is no longer a client, the permission to write the lease's keys is enough.
+Whoever renews a lease, revokes it or attaches a key to it decides how long its keys live. As in
+etcd, this needs the permission to write all of them now. A lease also belongs to the client that
+granted it: others must be allowed to write every key that the owner may write, unless the owner is
+no longer a client. Gateways with equal permissions thus share their leases.
+
+A lease expires whatever has become of its owner's permissions. Otherwise the locks of a revoked
+client would be held forever.
 
 In a cluster of sites, no stored entry counts (site_rights.py), and a lease belongs to a site.
 """
@@ -40,6 +43,7 @@ from dwcp.wire.operations import (
     DeleteRangeRequest,
     DocumentRequest,
     Failure,
+    Grant,
     HistoryRequest,
     KeyOperation,
     LeaseGrantRequest,
@@ -223,15 +227,22 @@ class AccessTable:
     def _may_use(self, client: bytes, entry: Access, id_: int) -> bool:
         """True if a client with an entry may renew, revoke or attach to a lease, if it exists."""
         lease = self._leases.get(id_)
-        if lease is None or lease.owner == client:
+        return lease is None or (
+            self._stands_for(client, entry, lease.owner)
+            and self._covers_keys(entry, id_, write=True)
+        )
+
+    def _stands_for(self, client: bytes, entry: Access, owner: bytes) -> bool:
+        """True if a client may act for the owner of a lease."""
+        if owner == client:
             return True
         if not self.knows(client):
             return False
         if self._sites is not None:
-            return self._sites.site_of(lease.owner) == self.lease_owner(client)
-        if not self.knows(lease.owner):  # for example, a gateway's key was replaced
-            return self._covers_keys(entry, id_, write=True)
-        mine, owners = self._records.get(ACCESS + client), self._records.get(ACCESS + lease.owner)
+            return self._sites.site_of(owner) == self.lease_owner(client)
+        if not self.knows(owner):  # for example, a gateway's key was replaced
+            return True
+        mine, owners = self._records.get(ACCESS + client), self._records.get(ACCESS + owner)
         if mine is None:
             return False
         if mine != owners:
@@ -246,13 +257,17 @@ class AccessTable:
         # An evicted site may have left leases that last for years, so others can revoke those.
         if site not in (None, self.lease_owner(client)) or not any(g.write for g in entry.grants):
             return False
-        is_unlimited = site is not None and client in self._sites.unlimited
-        return is_unlimited or self._covers_keys(entry, id_, write=True)
+        return self._covers_keys(entry, id_, write=True)
 
     def _covers_keys(self, entry: Access, id_: int, *, write: bool) -> bool:
-        keys = self._leases.attached(id_)
-        self._meter.charge(len(keys) * len(entry.grants) // GRANTS_PER_UNIT)
-        return all(_covered(entry, key, b"", write=write) for key in keys)
+        """Looks at one key for each grant, so that a large lease is as cheap as a small one."""
+        start = b""
+        while start != FROM_KEY and (keys := self._leases.attached(id_, 1, start)):
+            self._meter.charge(len(entry.grants) // GRANTS_PER_UNIT)
+            if (grant := _grant_for(entry, keys[0], b"", write=write)) is None:
+                return False
+            start = grant.range_end or keys[0] + b"\0"
+        return True
 
 
 @lru_cache(maxsize=64)
@@ -276,17 +291,21 @@ def _may_write(entry: Access, key: bytes, range_end: bytes, *, prev_kv: bool) ->
 
 def _covered(entry: Access, key: bytes, range_end: bytes, *, write: bool) -> bool:
     """True if a single grant covers the whole interval. Like etcd, we don't combine grants."""
+    return _grant_for(entry, key, range_end, write=write) is not None
+
+
+def _grant_for(entry: Access, key: bytes, range_end: bytes, *, write: bool) -> Grant | None:
     for grant in entry.grants:
         if not (grant.write if write else grant.read) or key < grant.key:
             continue
         if not grant.range_end:
             if key == grant.key and not range_end:
-                return True
+                return grant
         elif grant.range_end == FROM_KEY:
-            return True
+            return grant
         elif not range_end:
             if key < grant.range_end:
-                return True
+                return grant
         elif range_end != FROM_KEY and range_end <= grant.range_end:
-            return True
-    return False
+            return grant
+    return None

@@ -55,6 +55,7 @@ from dwcp_replica.store.layout import (
     Lease,
     Voter,
     after,
+    clamped,
     decoder,
     encode,
     number,
@@ -251,12 +252,13 @@ class Leases:
         keys = self._records.keys(RENEWAL + number(above + 1), after(RENEWAL))
         return (int.from_bytes(key[len(RENEWAL) :], "big") for key in keys)
 
-    def attached(self, id_: int, limit: int = 0) -> tuple[bytes, ...]:
-        """The keys that belong to a lease: all, or the first `limit`."""
+    def attached(self, id_: int, limit: int = 0, start: bytes = b"") -> tuple[bytes, ...]:
+        """The keys that belong to a lease, from `start` on: all, or the first `limit`."""
         prefix = ATTACHED + signed(id_)
         keys: list[bytes] = []
         self._keys.seek()
-        for key in islice(self._records.keys(prefix, after(prefix)), limit or None):
+        stored = self._records.keys(prefix + clamped(start), after(prefix))
+        for key in islice(stored, limit or None):
             self._keys.meter.charge(1 + len(key) // SCANNED_KEY_BYTES_PER_UNIT)
             keys.append(key[9:])
         return tuple(keys)

@@ -21,8 +21,6 @@ class SiteRights:
         self.access: dict[bytes, Access] = {}
         self.owners: dict[bytes, bytes] = {}
         """The `Lease.owner` of each client's new leases. It outlasts the site's keys."""
-        self.unlimited: set[bytes] = set()
-        """The clients that may write all that their site may."""
         self._sites = {_SITE + listed.site.encode() for listed in sites.lists}
         self._founder = _SITE + (sites.policy.founder or "").encode()
         for listed in sites.lists:
@@ -35,8 +33,6 @@ class SiteRights:
                 )
                 self.access[client.key] = Access(grants=tuple(grants))
                 self.owners[client.key] = _SITE + listed.site.encode()
-                if written >= allowed:
-                    self.unlimited.add(client.key)
 
     def site_of(self, owner: bytes) -> bytes | None:
         """The site of a lease with this owner, or None if it is gone.

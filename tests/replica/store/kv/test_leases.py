@@ -192,14 +192,38 @@ def test_a_client_cannot_use_the_lease_of_one_with_other_rights(operation: KeyOp
     assert code(store, b"may do everything".ljust(32), operation) == Code.OK
 
 
-def test_gateways_with_equal_rights_share_a_lease_and_its_owner_can_always_revoke_it() -> None:
+def test_gateways_with_equal_rights_share_a_lease() -> None:
     store = shared_store()
     code(store, A, LeaseGrantRequest(10, 7))
     assert code(store, GATEWAY, LeaseKeepAliveRequest(7)) == Code.OK
     assert code(store, GATEWAY, PutRequest(b"a/lock", lease=7)) == Code.OK
     assert code(store, b"", PutRequest(b"elsewhere", lease=7)) == Code.OK
     assert code(store, A, LeaseTimeToLiveRequest(7, keys=True)) == Code.PERMISSION_DENIED
-    assert code(store, A, LeaseRevokeRequest(7)) == Code.OK
+
+
+@pytest.mark.parametrize("lost", [b"a/0", b"a/2", b"a/4", b"a/6"])
+@pytest.mark.parametrize(
+    "use", [LeaseKeepAliveRequest(7), LeaseRevokeRequest(7), PutRequest(b"a/1", lease=7)]
+)
+def test_an_owner_needs_the_right_to_write_each_key(lost: bytes, use: KeyOperation) -> None:
+    store = shared_store()
+    code(store, A, LeaseGrantRequest(10, 7))
+    for key in (b"a/1", b"a/3", b"a/33", b"a/5", lost):
+        assert code(store, A, PutRequest(key, lease=7)) == Code.OK
+    spans = ((b"a/5", b""), (b"a/1", b""), (b"a/3", b"a/4"))
+    fewer = Access(grants=tuple(Grant(*span, write=True) for span in spans))
+    store.execute(AccessSetRequest(A, fewer), 1000)
+    assert code(store, A, use) == Code.PERMISSION_DENIED
+    assert code(store, GATEWAY, PutRequest(lost, ignore_value=True)) == Code.OK
+    assert code(store, A, use) == Code.OK
+
+
+def test_renewing_a_large_lease_is_cheap() -> None:
+    store = shared_store()
+    code(store, A, LeaseGrantRequest(10, 7))
+    for number in range(500):
+        assert code(store, A, PutRequest(b"a/%d" % number, lease=7)) == Code.OK
+    assert store.execute(LeaseKeepAliveRequest(7), 1000, A, budget=100)[0].ttl == 10
 
 
 def test_a_removed_clients_lease_can_be_renewed_by_writers_of_its_keys() -> None:

@@ -83,6 +83,16 @@ def test_a_lease_belongs_to_its_site(*, is_older: bool) -> None:
         assert not isinstance(log.run("paris.new", use), op.Failure)
 
 
+def test_a_site_loses_its_lease_with_the_prefix() -> None:
+    log, key = SitesStore().change(), b"shared/contract"
+    log.run("perth", op.LeaseGrantRequest(10**8, 7), op.PutRequest(key, lease=7))
+    log.change((Prefix("shared/", MIB, ("paris",)), Prefix("perth/", MIB, ("perth",))))
+    assert log.run("perth", op.LeaseKeepAliveRequest(7)) == DENIED
+    assert log.run("perth", op.LeaseRevokeRequest(7)) == DENIED
+    assert log.run("paris", op.PutRequest(key, ignore_value=True)) == DONE
+    assert log.run("perth", op.LeaseRevokeRequest(7)) == op.LeaseRevokeResponse(0)
+
+
 def test_others_can_end_the_leases_of_an_evicted_site_but_not_keep_them() -> None:
     log = SitesStore().change()
     log.run("perth", op.LeaseGrantRequest(10**9, 7), op.PutRequest(b"shared/lock", lease=7))
