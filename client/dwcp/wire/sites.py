@@ -220,7 +220,8 @@ class Sites(Struct, frozen=True, omit_defaults=True):
     """The extension of an epoch record: the policy, who approved it, and each site's list.
 
     `rested_ms` is the agreed time at which a site may make its full number of changes again.
-    `changes` counts those that it has made under this policy.
+    `changes` counts those that it has made under this policy. Both have one entry for its members,
+    and one for its clients.
     """
 
     policy: Policy

@@ -48,7 +48,7 @@ from dwcp_operator.plan.agreement import cluster_clock_ms, verified_reports
 from dwcp_operator.plan.change import next_own_members
 from dwcp_operator.plan.notices import Heard, Notices
 from dwcp_operator.plan.observation import Desired, Observed
-from dwcp_operator.plan.site import Standing
+from dwcp_operator.plan.site import ListContent, Standing, own_changes
 from dwcp_operator.plan.steps import WaitFor, WaitReason
 from dwcp_operator.platform import Platform
 from dwcp_operator.status.concerns import Concern
@@ -141,8 +141,8 @@ class SiteAgent:
         members = await self._members(standing, names)
         notice = self._notice(notices)
         if standing.must_sign and standing.pending and members:
-            listed = self._list(notices, standing.pending, members, is_learning=is_learning)
-            notice = replace(notice, listed=listed)
+            wanted = ListContent(members, tuple(self._clients(standing)), is_learning)
+            notice = replace(notice, listed=self._list(notices, standing.pending, wanted))
         notice = self._with_consent(_with_own(notices, notice), notice, observed)
         self.notices = notices = _with_own(notices, notice)
         if not (notice.listed and notices.reports()):
@@ -151,7 +151,8 @@ class SiteAgent:
         if standing.listed and standing.is_founded:
             if standing.must_sign or not members:  # its clients can change meanwhile
                 members, is_learning = standing.listed.members, False
-            waits += self._change_list(notices, members, is_learning=is_learning)
+            wanted = ListContent(members, tuple(self._clients(standing)), is_learning)
+            waits += self._change_list(notices, wanted)
         return (*waits, *self._change_policy(notices, notice))
 
     def _notice(self, notices: Notices) -> Notice:
@@ -221,14 +222,7 @@ class SiteAgent:
         for name in filter(known.__contains__, spec.clients):
             yield SiteClient(name, known[name].key, known[name].proof, *rights.get(name, ()))
 
-    def _list(
-        self,
-        notices: Notices,
-        policy: Policy,
-        members: tuple[SiteMember, ...],
-        *,
-        is_learning: bool,
-    ) -> SiteList | None:
+    def _list(self, notices: Notices, policy: Policy, content: ListContent) -> SiteList | None:
         standing, expires_ms = notices.standing, 0
         if standing.record is not None:
             if not standing.is_founded:
@@ -241,28 +235,19 @@ class SiteAgent:
             site=standing.name,
             policy=policy.hash(),
             expires_ms=expires_ms,
-            members=members,
-            clients=tuple(self._clients(standing)),
-            is_learning=is_learning,
+            **content._asdict(),
         ).signed(standing.genesis or ZERO_HASH, self._platform.site_key())
 
-    def _change_list(
-        self, notices: Notices, members: tuple[SiteMember, ...], *, is_learning: bool
-    ) -> Iterator[WaitFor]:
+    def _change_list(self, notices: Notices, wanted: ListContent) -> Iterator[WaitFor]:
         policy, before = notices.standing.agreed, notices.standing.listed
         assert policy is not None, "the site is listed"
         assert before is not None, "the site is listed"
-        if tuple(self._clients(notices.standing)) != before.clients:
-            what = "the clients of this site"
-            if is_learning:  # a revocation must not wait for a learner
-                members, is_learning = before.members, False
-        elif members != before.members:
-            what = "the members of this site"
-        else:
-            return
-        listed = self._list(notices, policy, members, is_learning=is_learning)
-        problem = listed and self._prepare(notices, SitesOrder(policy, (), (listed,)))
-        yield WaitFor(WaitReason.SETTINGS, (f"{what} ({problem})" if problem else what,))
+        for what, content in own_changes(before, wanted):
+            listed = self._list(notices, policy, content)
+            problem = listed and self._prepare(notices, SitesOrder(policy, (), (listed,)))
+            yield WaitFor(WaitReason.SETTINGS, (f"{what} ({problem})" if problem else what,))
+            if not problem:
+                return
 
     def _change_policy(self, notices: Notices, own: Notice) -> Iterator[WaitFor]:
         standing, lists, problem = notices.standing, notices.lists(), None

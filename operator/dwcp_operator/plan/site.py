@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 from dwcp.wire.members.site_rules import lists_needed
 from dwcp.wire.records import EpochRecord
-from dwcp.wire.sites import Policy, Site, SiteList, Sites, sites_of
+from dwcp.wire.sites import Policy, Site, SiteClient, SiteList, SiteMember, Sites, sites_of
 from dwcp_operator.plan.observation import Desired, SiteRule
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.sites import is_founding, policy_line, slot_urls
@@ -106,6 +107,28 @@ class Standing:
         if has_policy:
             return replace(asked, site=rule, count=line.members if line else 0)
         return replace(asked, site=rule, count=len(asked.members) if self.wanted else asked.count)
+
+
+class ListContent(NamedTuple):
+    """What a site chooses in its list."""
+
+    members: tuple[SiteMember, ...]
+    clients: tuple[SiteClient, ...]
+    is_learning: bool = False
+
+
+def own_changes(before: SiteList, wanted: ListContent) -> Iterator[tuple[str, ListContent]]:
+    """The steps towards the wanted list, with their names. The site takes the first allowed one.
+
+    So a new client that has to wait delays neither a revocation nor a repair.
+    """
+    keys = {client.key for client in wanted.clients}
+    staying = tuple(client for client in before.clients if client.key in keys)
+    for clients in (wanted.clients, staying):
+        if clients != before.clients:
+            yield "the clients of this site", ListContent(before.members, clients)
+    if wanted.members != before.members:
+        yield "the members of this site", wanted._replace(clients=before.clients)
 
 
 def first_policy_problem(

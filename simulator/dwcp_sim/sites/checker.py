@@ -36,7 +36,7 @@ class SitesChecker(Checker):
         """The epoch and the agreed time of each stored entry with a SWITCH, by its hash."""
         self._ended_ms: dict[int, int] = {}
         """The agreed time of the first executed SWITCH of each epoch."""
-        self._own_changes: defaultdict[tuple[int, str], set[int]] = defaultdict(set)
+        self._own_changes: defaultdict[tuple[int, str, str], set[int]] = defaultdict(set)
         self._offers: defaultdict[tuple[int, bytes], list[VersionOffer]] = defaultdict(list)
         self._started_ms: dict[int, int] = {}
 
@@ -136,8 +136,10 @@ class SitesChecker(Checker):
                 continue
             yield from _shape_faults(site, listed, last)
             yield from self._list_faults(site, listed, last, stamp_ms)
-            if last is not None:
-                changes = self._own_changes[new.policy.version, site.name]
+            for part in ("members", "clients") if last else ():
+                if set(getattr(listed, part)) <= set(getattr(last, part)):
+                    continue
+                changes = self._own_changes[new.policy.version, site.name, part]
                 changes.add(after.epoch)
                 if len(changes) > 10:
                     yield f"{site.name} made {len(changes)} changes at once"

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.wire.members.notices import Notice
-from dwcp.wire.sites import Policy, SitesOrder
+from dwcp.wire.sites import Policy, SiteList, SitesOrder, sites_of
 from dwcp_operator.plan.agreement import has_settled
 from dwcp_operator.plan.notices import Heard, Notices
 from dwcp_operator.plan.observation import (
@@ -24,7 +24,7 @@ from dwcp_operator.plan.observation import (
 )
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.roll import DRAIN_RETRY_MS, may_drain
-from dwcp_operator.plan.site import Standing
+from dwcp_operator.plan.site import ListContent, Standing, own_changes
 from dwcp_operator.plan.steps import RollMember
 from dwcp_operator.status.sites import pending_text
 from support.consensus.sites import HONEST, SITES, SitesConversation
@@ -176,3 +176,20 @@ def test_the_retries_of_a_drain_meet_the_sites_turn(count: int, places: int) -> 
 
     for first_ms in range(10_000, 15_000, 500):
         assert any(map(is_open, range(first_ms, 400_000, DRAIN_RETRY_MS)))
+
+
+def test_a_client_that_waits_delays_neither_a_revocation_nor_a_repair() -> None:
+    talk = SitesConversation().grow()
+    clients = tuple(talk.site_client("perth", f"c{number}") for number in range(11))
+    for count in range(1, 11):
+        talk.send(talk.own("perth", 3, clients=clients[:count]))
+    wanted = ListContent((talk.site_member("perth", talk.join()),), clients[1:])
+
+    def step() -> SiteList:
+        changes = own_changes(sites_of(talk.record).list_of("perth"), wanted)
+        orders = (talk.own("perth", 3, **content._asdict()) for _, content in changes)
+        talk.send(next(order for order in orders if not talk.problem(order)))
+        return sites_of(talk.record).list_of("perth")
+
+    assert step().clients == clients[1:10]
+    assert step().members == wanted.members

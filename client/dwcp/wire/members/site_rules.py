@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from itertools import permutations
 from typing import Final
 
@@ -32,8 +32,11 @@ from dwcp.wire.sites import (
 
 CHANGES_AT_ONCE: Final = 10
 CHANGE_EVERY_MS: Final = 3_600_000
-"""Each change pauses the cluster and leaves a record, so a site's own changes are limited."""
-CHANGES_PER_POLICY: Final = 100
+"""Each change pauses the cluster and leaves a record, so a site's own changes are limited.
+
+Those of its members and of its clients count separately, so that clients never delay a repair.
+"""
+CHANGES_PER_POLICY: Final = 50
 """Invitations and backups contain all these records, and must not outgrow their limits."""
 LIST_BYTES_MAX: Final = 4096
 POLICY_BYTES_MAX: Final = 8192
@@ -209,15 +212,25 @@ def time_problem(sites: Sites | None, order: SitesOrder, stamp_ms: int) -> str |
         return "a signature of the order has expired"
     if sites is None or order.approvals:
         return None
-    site = order.lists[0].site
-    if sites.changes.get(site, 0) >= CHANGES_PER_POLICY:
-        return f"{site} has made too many changes under this policy: raise its version at all sites"
-    wait_ms = sites.rested_ms.get(site, 0) - (CHANGES_AT_ONCE - 1) * CHANGE_EVERY_MS - stamp_ms
-    if wait_ms > 0:
-        return (
-            f"{site} has made too many changes: the next is possible in {wait_ms // 60_000 + 1} min"
-        )
+    for part, is_limited in _changed_parts(sites, order.lists[0]):
+        problem = f"{part} have had too many changes"
+        wait_ms = sites.rested_ms.get(part, 0) - (CHANGES_AT_ONCE - 1) * CHANGE_EVERY_MS - stamp_ms
+        if is_limited and sites.changes.get(part, 0) >= CHANGES_PER_POLICY:
+            return f"{problem} under this policy: raise its version at all sites"
+        if is_limited and wait_ms > 0:
+            return f"{problem}: the next is possible in {wait_ms // 60_000 + 1} min"
     return None
+
+
+def _changed_parts(sites: Sites, listed: SiteList) -> Iterator[tuple[str, bool]]:
+    """The names under which a site's own change is counted, and whether a limit can refuse it."""
+    before = sites.list_of(listed.site)
+    if before and listed.members != before.members:
+        yield f"the members of {listed.site}", True
+    # A revocation never waits. But it counts, so a site exceeds CHANGES_PER_POLICY by at most the
+    # number of its clients.
+    if before and listed.clients != before.clients:
+        yield f"the clients of {listed.site}", not set(listed.clients) < set(before.clients)
 
 
 def handover_problem(
@@ -314,7 +327,9 @@ def after(sites: Sites | None, order: SitesOrder, stamp_ms: int) -> Sites:
     lists = tuple(by_site[site.name] for site in order.policy.sites)
     if sites is None or order.approvals:
         return Sites(order.policy, lists, order.approvals)
-    site = order.lists[0].site
-    rested_ms = max(sites.rested_ms.get(site, 0), stamp_ms) + CHANGE_EVERY_MS
-    changes = sites.changes | {site: sites.changes.get(site, 0) + 1}
-    return Sites(order.policy, lists, sites.approvals, sites.rested_ms | {site: rested_ms}, changes)
+    rested_ms, changes = dict(sites.rested_ms), dict(sites.changes)
+    for part, is_limited in _changed_parts(sites, order.lists[0]):
+        changes[part] = changes.get(part, 0) + 1
+        if is_limited:
+            rested_ms[part] = max(rested_ms.get(part, 0), stamp_ms) + CHANGE_EVERY_MS
+    return Sites(order.policy, lists, sites.approvals, rested_ms, changes)

@@ -81,7 +81,8 @@ def test_a_site_makes_ten_changes_and_then_one_an_hour(talk: SitesConversation) 
     order = churn(talk, 2 * CHANGE_EVERY_MS)
     assert "too many changes" in talk.problem(order, CHANGE_EVERY_MS - 60_000)
     assert not talk.problem(order, CHANGE_EVERY_MS)
-    assert not talk.problem(talk.own("ohio", 1, clients=()))
+    assert not talk.problem(talk.own("ohio", 1, clients=(talk.site_client("ohio", "web"),)))
+    assert "too many changes" in talk.problem(talk.own("perth", talk.join())), "it adds a client"
 
 
 def test_a_site_cannot_add_records_forever(talk: SitesConversation) -> None:
@@ -94,13 +95,15 @@ def test_a_site_cannot_add_records_forever(talk: SitesConversation) -> None:
             record = changed_by(record, SitesSwitch("pbft", stamp_ms, order))
         return problem or ""
 
-    *allowed, last = (change(churn(talk, n * CHANGE_EVERY_MS), n) for n in range(1, 102))
+    *allowed, last = (change(churn(talk, n * CHANGE_EVERY_MS), n) for n in range(1, 52))
     assert not any(allowed)
     assert "raise its version" in last
-    assert not change(talk.own("ohio", 1, clients=(), expires_ms=2**40), 102)
+    assert not change(talk.own("ohio", talk.join(), expires_ms=2**40), 102)
+    assert not change(talk.own("perth", 3, clients=(), expires_ms=2**38), 102)
+    assert not change(talk.own("perth", talk.join(), clients=(), expires_ms=2**39), 102)
     policy = talk.policy(2)
     assert not change(talk.approved(policy, expires_ms=2**40), 102)
-    listed = talk.listed(policy, "perth", 3, expires_ms=2**40)
+    listed = talk.listed(policy, "perth", talk.join(), expires_ms=2**40)
     assert not change(SitesOrder(policy, (), (listed,)), 102)
 
 
