@@ -27,7 +27,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from targets import bench
 
-from dwcp.wire.records import ModePolicy, Parameters, Protocol
+from dwcp.wire.records import ModePolicy, Protocol, Settings
 from dwcp_operator.resource.modes import Modes
 from dwcp_replica.consensus.modes.decide import Mode, classify
 from dwcp_replica.consensus.modes.reach import Reach
@@ -66,8 +66,8 @@ async def measure(members: int, protocol: Protocol, options: argparse.Namespace)
             processes.start_all()
             operator = Operator(http, [processes.client])
             operator.protocol = protocol
-            parameters = Parameters(request_timeout_ms=REQUEST_TIMEOUT_MS, modes=NO_DETECTION)
-            genesis = await operator.bootstrap(places, parameters)
+            settings = Settings(request_timeout_ms=REQUEST_TIMEOUT_MS, modes=NO_DETECTION)
+            genesis = await operator.bootstrap(places, settings)
             (root / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
             processes.client.save(root / "client.key")
             await http.all_ready(places)

@@ -27,7 +27,7 @@ from typing import Final
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from dwcp import Client, errors
-from dwcp.wire.records import ModePolicy, Parameters, Protocol
+from dwcp.wire.records import ModePolicy, Protocol, Settings
 from dwcp_sim.liars.goals import GOALS
 from dwcp_sim.page import rewritten
 from support.replica.harness import Http, Operator, Place, Processes
@@ -37,7 +37,7 @@ PAGE: Final = ROOT / "docs" / "reference" / "liars.md"
 DOWN: Final = "down"
 STARTS_MAX: Final = 3
 SHARE_MIN: Final = 1 / 3
-WAIT_S_MAX: Final = 5 * Parameters().request_timeout_ms / 1000
+WAIT_S_MAX: Final = 5 * Settings().request_timeout_ms / 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ async def measure(folder: Path, protocol: Protocol, strategy: str, seconds: floa
             operator = Operator(http, [cluster.client])
             operator.protocol = protocol
             operator.modes = ModePolicy(first="Internet" if protocol == "pbft" else "Datacenter")
-            genesis = await operator.bootstrap(places, Parameters())
+            genesis = await operator.bootstrap(places, Settings())
             before = await http.status(places[1])
             if before["primary"] != places[0].name:
                 return None

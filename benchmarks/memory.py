@@ -26,7 +26,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from dwcp.client import Client
 from dwcp.wire.operations import Failure, PutRequest
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import Settings
 from dwcp_sim.page import rewritten
 from support.replica.harness import Http, Operator, Processes
 
@@ -100,8 +100,8 @@ async def measure(processes: Processes, operations: int, tasks: int) -> list[Sam
     """Take samples at equal intervals of operations, the first after 5% of them."""
     async with Http() as http:
         operator = Operator(http, [processes.client])
-        parameters = Parameters(checkpoint_interval=100, request_timeout_ms=10_000)
-        genesis = await operator.bootstrap(processes.places, parameters)
+        settings = Settings(checkpoint_interval=100, request_timeout_ms=10_000)
+        genesis = await operator.bootstrap(processes.places, settings)
     samples: list[Sample] = []
     async with Client.connect(genesis, processes.client) as client:
         writers = Writers(client, operations)

@@ -29,7 +29,7 @@ from compare.results import Mark, save
 
 from dwcp.client import Client
 from dwcp.wire.operations import Failure, PutRequest
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import Settings
 from dwcp_sim.page import rewritten
 from support.replica.harness import Http, Operator, Place, Processes
 
@@ -121,8 +121,8 @@ async def measure(processes: Processes, keys: int) -> tuple[list[tuple[str, str]
     """The results by name, and the marks."""
     async with Http() as http:
         operator = Operator(http, [processes.client])
-        parameters = Parameters(checkpoint_interval=100, request_timeout_ms=10_000)
-        genesis = await operator.bootstrap(processes.places, parameters)
+        settings = Settings(checkpoint_interval=100, request_timeout_ms=10_000)
+        genesis = await operator.bootstrap(processes.places, settings)
     seen: list[tuple[str, str]] = []
     dice = random.Random(2)
 

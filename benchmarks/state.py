@@ -15,14 +15,14 @@ import time
 from pathlib import Path
 
 from dwcp.wire.operations import PutRequest
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import Settings
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store.kv.keystore import KeyStore
 
 ENTRY_PUTS = 64
 INTERVAL = 100
 CLIENT = bytes(32)
-PARAMETERS = Parameters(quota_bytes=64 * 1024**3)
+SETTINGS = Settings(quota_bytes=64 * 1024**3)
 
 
 def run(keys: KeyStore, records: LmdbRecords, numbers: list[int], dice: random.Random) -> float:
@@ -45,7 +45,7 @@ def run(keys: KeyStore, records: LmdbRecords, numbers: list[int], dice: random.R
 def measure(directory: Path, count: int, puts: int) -> None:
     records = LmdbRecords(directory)
     keys = KeyStore(records)
-    keys.set_parameters(PARAMETERS)
+    keys.set_settings(SETTINGS)
     dice = random.Random(count)
     filled_s = run(keys, records, dice.sample(range(count), count), dice)
     taken_s = run(keys, records, [dice.randrange(count) for _ in range(puts)], dice)

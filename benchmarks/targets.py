@@ -29,7 +29,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from compare.results import Mark, save
 
-from dwcp.wire.records import Parameters, Protocol
+from dwcp.wire.records import Protocol, Settings
 from support.replica.harness import Http, Operator, Processes, proxied
 
 COMMAND = [sys.executable, "-c", "from dwcp_cli import main; main()"]
@@ -105,8 +105,8 @@ async def measured(site: Site, seconds: float) -> Row:
             processes.start_all()
             operator = Operator(http, [processes.client])
             operator.protocol = site.protocol
-            parameters = Parameters(request_timeout_ms=REQUEST_TIMEOUT_MS)
-            genesis = await operator.bootstrap(places, parameters)
+            settings = Settings(request_timeout_ms=REQUEST_TIMEOUT_MS)
+            genesis = await operator.bootstrap(places, settings)
             (root / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
             processes.client.save(root / "client.key")
             await http.all_ready(places)

@@ -16,7 +16,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from dwcp.wire.records import Parameters, Trust
+from dwcp.wire.records import Settings, Trust
 from support.peers.build import ensure
 from support.replica.harness import Http, Operator, Processes
 from support.replica.ports import free_port
@@ -112,7 +112,7 @@ class Dwcp(Cluster):
         async with Http() as http:
             operator = Operator(http, [self._processes.client])
             operator.protocol, operator.trust = self.protocol, self._trust
-            genesis = await operator.bootstrap(places, Parameters())
+            genesis = await operator.bootstrap(places, Settings())
         (self.directory / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
         self._processes.client.save(self.directory / "client.key")
         name = {"raft": "DWCP Datacenter", "pbft": "DWCP Internet"}[self.protocol]

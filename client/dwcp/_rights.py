@@ -31,7 +31,7 @@ def refusal(
     if message != DENIED:
         return errors.Refused(code, message)
     needs = list(dict.fromkeys(_needs(operation)))
-    if not needs and record and record.extension:
+    if not needs and record and record.has_sites:
         return errors.Refused(code, DENIED, "no client may administer a cluster of several sites")
     needs = needs or ["to administer the cluster (`admin`)"]
     more = ["more"] if len(needs) > RIGHTS_SHOWN_MAX else []
@@ -41,7 +41,7 @@ def refusal(
 def denied(right: str, record: EpochRecord | None) -> errors.Refused:
     """The error for a missing right, such as "to read all keys"."""
     advice = "Ask an administrator to change its rights in `spec.access`, or use another client"
-    if record and record.extension:
+    if record and record.has_sites:
         advice = "Both `spec.policy.prefixes` and its site's `spec.access` must allow that"
     return errors.Refused(
         Code.PERMISSION_DENIED, DENIED, f"this client needs the right {right}. {advice}"

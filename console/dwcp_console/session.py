@@ -50,7 +50,7 @@ async def session_of(backend: Backend) -> Session:
             rights = rights_of(one for role in roles for one in accounts.role(role))
             admin = False
     # Each site has its own namespace.
-    cluster = record.cluster if record.extension else f"{record.namespace}/{record.cluster}"
+    cluster = record.cluster if record.has_sites else f"{record.namespace}/{record.cluster}"
     return Session(cluster, name or "", client, user is not None, admin, rights)
 
 

@@ -80,7 +80,7 @@ class Timeline:
         renewed = [n for n in new if n in old and new[n].identity != old[n].identity]
         moves = (joined, "joined"), (left, "left"), (renewed, "got a new key")
         changes = [f"{', '.join(names)} {what}" for names, what in moves if names]
-        parts = {"clients": "the clients", "admin": "the admin key", "parameters": "the settings"}
+        parts = {"clients": "the clients", "admin": "the admin key", "settings": "the settings"}
         changes += (
             f"{name} changed"
             for field, name in parts.items()

@@ -14,7 +14,7 @@ from dwcp.wire.epochs import Records
 from dwcp.wire.records import (
     ClientIdentity,
     EpochRecord,
-    Parameters,
+    Settings,
     start_hash,
 )
 from dwcp.wire.signing import Signer
@@ -185,8 +185,8 @@ class Simulation:
             members=tuple(members),
             clients=tuple(known),
             admin=clients[0].public_key,
-            parameters=Parameters(
-                **self._store_parameters(),
+            settings=Settings(
+                **self._store_settings(),
                 checkpoint_interval=self.scenario.interval,
                 request_timeout_ms=self.scenario.timeout_ms,
                 fast_reads=self.scenario.fast_reads,
@@ -197,7 +197,7 @@ class Simulation:
             leader=0,
         )
 
-    def _store_parameters(self) -> dict[str, Any]:
+    def _store_settings(self) -> dict[str, Any]:
         scenario, small = self.scenario, self.scenario.store
         if small is None:
             return {}

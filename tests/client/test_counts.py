@@ -215,8 +215,8 @@ COUNTS: dict[str, Callable[[History], Count]] = {
 
 
 def history_for(count: str, change: Change) -> History:
-    parameters = replace(KEYS.genesis.parameters, fast_reads=count == "linearizable reads")
-    return History(change, parameters=parameters)
+    settings = replace(KEYS.genesis.settings, fast_reads=count == "linearizable reads")
+    return History(change, settings=settings)
 
 
 @pytest.mark.parametrize("early", [0, 1], ids=["after the record", "one before the record"])

@@ -21,7 +21,7 @@ from dwcp._client.calls import driver_of
 from dwcp._client.directory import GENESIS_FILE
 from dwcp._session.pages import PAGE_BYTES_MIN
 from dwcp.crdt.replication import exchanges
-from dwcp.wire.records import ModePolicy, Parameters, Trust
+from dwcp.wire.records import ModePolicy, Settings, Trust
 from dwcp_cli.cluster.backup import create
 from dwcp_operator.backups.download import make_permit
 from dwcp_torture.links import Links
@@ -53,7 +53,7 @@ async def behind_proxy(
         if trust == "Crash":
             tasks.operator.trust, tasks.operator.protocol = trust, "raft"
             tasks.operator.modes = ModePolicy(first="Datacenter")
-        await tasks.bootstrap(Parameters(request_timeout_ms=20_000))
+        await tasks.bootstrap(Settings(request_timeout_ms=20_000))
         (path / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(tasks.genesis))
         (path / "permit").write_bytes(make_permit(tasks.genesis.record, tasks.operator.admin))
         async with Client.connect(

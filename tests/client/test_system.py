@@ -17,7 +17,7 @@ import pytest
 import dwcp
 from dwcp import Ed25519Signer, SyncClient, errors, system
 from dwcp.documents.errors import DocumentFileBusy
-from dwcp.wire.records import CLUSTER_ID_BYTES, ClientIdentity, EpochRecord, Member, Parameters
+from dwcp.wire.records import CLUSTER_ID_BYTES, ClientIdentity, EpochRecord, Member, Settings
 
 KEY = Ed25519Signer.generate()
 TRY_LOCK = """
@@ -48,7 +48,7 @@ def genesis_at(port: int) -> EpochRecord:
         ),
         clients=(ClientIdentity("app", KEY.public_key),),
         admin=Ed25519Signer.generate().public_key,
-        parameters=Parameters(),
+        settings=Settings(),
         start_index=0,
         start_hash=bytes(32),
         leader=0,

@@ -14,7 +14,7 @@ import pytest
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.wire.operations import Command, CommandResult, PutRequest
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import Settings
 from dwcp_replica.store.machine import CommandRefusedError, Moment
 from dwcp_replica.store.records import MemoryRecords
 from support.replica.harness import Http, Operator, Processes
@@ -65,8 +65,8 @@ def test_a_cluster_runs_the_ledger(tmp_path: Path, ledger) -> None:  # type: ign
     async def run(processes: Processes) -> None:
         async with Http() as http:
             operator = Operator(http, [processes.client])
-            parameters = Parameters(checkpoint_interval=10, request_timeout_ms=500)
-            genesis = await operator.bootstrap(processes.places, parameters)
+            settings = Settings(checkpoint_interval=10, request_timeout_ms=500)
+            genesis = await operator.bootstrap(processes.places, settings)
             async with Client.connect(genesis, processes.client) as client:
                 await scenario(client, processes)
 
@@ -108,8 +108,8 @@ def test_a_member_recovers_from_a_crash_during_state_transfer(tmp_path: Path, le
     async def run(processes: Processes) -> None:
         async with Http() as http:
             operator = Operator(http, [processes.client])
-            parameters = Parameters(checkpoint_interval=10, request_timeout_ms=1000)
-            genesis = await operator.bootstrap(processes.places, parameters)
+            settings = Settings(checkpoint_interval=10, request_timeout_ms=1000)
+            genesis = await operator.bootstrap(processes.places, settings)
             async with Client.connect(genesis, processes.client) as client:
                 await fill(client, 200)
                 victim = processes.places[2]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dwcp.client import Client
-from dwcp.wire.records import ModePolicy, Parameters, Protocol
+from dwcp.wire.records import ModePolicy, Protocol, Settings
 from support.cli.full_load import FullLoad, busy_processors
 from support.replica.harness import Http, Operator, Processes
 from support.speed import assert_fast
@@ -34,7 +34,7 @@ async def test_a_busy_leader_stays_and_a_dead_one_is_replaced(
             operator = Operator(http, [processes.client])
             operator.protocol = protocol
             operator.modes = ModePolicy(first="Internet" if protocol == "pbft" else "Datacenter")
-            genesis = await operator.bootstrap(processes.places, Parameters())
+            genesis = await operator.bootstrap(processes.places, Settings())
             async with Client.connect(genesis.record, processes.client) as client:
                 await client.put("key", "first")  # any election at the start is over
                 before = await http.status(processes.places[1])

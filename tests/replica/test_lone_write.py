@@ -18,7 +18,7 @@ import msgspec
 import pytest
 
 from dwcp.wire.envelope import Reply
-from dwcp.wire.records import Parameters, Protocol
+from dwcp.wire.records import Protocol, Settings
 from dwcp_replica.api import connect
 from dwcp_replica.node.engine import pace
 from dwcp_sim.page import between, rewritten
@@ -28,7 +28,7 @@ from support.replica.wait import until
 
 PAGE: Final = Path(__file__).resolve().parents[2] / "benchmarks" / "experiments.md"
 WRITES: Final = 20
-CALM: Final = Parameters(checkpoint_interval=1000, request_timeout_ms=20_000)
+CALM: Final = Settings(checkpoint_interval=1000, request_timeout_ms=20_000)
 """Heartbeats are rare, so that a slow machine sends no certificate twice."""
 PROTOCOLS: Final[tuple[Protocol, ...]] = ("pbft", "raft")
 ROWS: Final = {

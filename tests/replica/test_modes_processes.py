@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from dwcp.client import Client
-from dwcp.wire.records import ModePolicy, Parameters
+from dwcp.wire.records import ModePolicy, Settings
 from support.replica.harness import Http, Operator, Place, Processes, proxied
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -25,7 +25,7 @@ MODES = ModePolicy(
     rate_bps=1_000_000,
     rtt_low_us=18_000,
 )
-PARAMETERS = Parameters(checkpoint_interval=50, request_timeout_ms=10_000, modes=MODES)
+SETTINGS = Settings(checkpoint_interval=50, request_timeout_ms=10_000, modes=MODES)
 """Generous timeouts, because a shared machine can starve processes for seconds. Replacing a leader
 would be a failover, which has its own test."""
 SETTLES_S = 60.0
@@ -78,7 +78,7 @@ async def test_the_mode_follows_the_network_and_loses_nothing(tmp_path: Path) ->
         places = processes.places
         async with proxied(places, 0.0005) as links, Http() as http:
             processes.start_all()
-            genesis = await Operator(http, [processes.client]).bootstrap(places, PARAMETERS)
+            genesis = await Operator(http, [processes.client]).bootstrap(places, SETTINGS)
             (tmp_path / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
             processes.client.save(tmp_path / "client.key")
             async with Client.from_directory(tmp_path) as client:

@@ -82,7 +82,7 @@ def anchor(data_dir: Path) -> None:
     """Print the signed hash of the current epoch record, as a trust anchor for clients."""
     genesis = load_genesis(data_dir).record
     chain = asyncio.run(newest_chain(genesis, data_dir, warn))
-    if chain.current.extension:  # a forged chain could name any key as that of a site
+    if chain.current.has_sites:  # a forged chain could name any key as that of a site
         fail(EXIT_REFUSED, f"with spec.policy, no admin key can sign an anchor. {_SITES_ADVICE}")
     signer = admin_key_of(data_dir, chain.current)
     show(msgspec.to_builtins(sign_anchor(genesis, chain.current, signer)))
@@ -102,7 +102,7 @@ def verify_chain(data_dir: Path, file: Path | None) -> None:
     chain = asyncio.run(newest_chain(signed.record, data_dir, warn, with_recent=True))
     if file is None:
         of_sites = f"former members could have forged records that {data_dir} does not have yet"
-        warn(f"{of_sites}. {_SITES_ADVICE}" if chain.current.extension else STOLEN_KEYS)
+        warn(f"{of_sites}. {_SITES_ADVICE}" if chain.current.has_sites else STOLEN_KEYS)
     else:
         check_anchor(chain, file)
     rows = [_row(record) for record in chain.records]

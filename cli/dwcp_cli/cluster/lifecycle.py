@@ -339,7 +339,7 @@ def _warn_of_read_only_data(data_dir: Path, policy: Policy) -> None:
 
     async def check() -> str | None:
         client = Client.from_directory(data_dir, documents=False, short_lived=True)
-        return None if client.record.extension else await read_only_warning(client, policy)
+        return None if client.record.has_sites else await read_only_warning(client, policy)
 
     with suppress(BadCluster):  # it has not begun, or its status reports the missing files
         if warning := asyncio.run(check()):

@@ -35,7 +35,7 @@ def revoked(chain: RecordChain, key: bytes) -> errors.Refused | None:
     if record.has_client(key):
         return None
     # An evicted site gives its clients new keys, which no record names.
-    site = "its site was evicted or has not joined, " if sites_of(record) else ""
+    site = "its site was evicted or has not joined, " if record.has_sites else ""
     why = _eviction(chain, key) or (
         f"{site}it was revoked, it belongs to another cluster, or epochs.msgpack in its directory "
         "is outdated. Use the files that were created with this client"

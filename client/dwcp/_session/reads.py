@@ -172,7 +172,7 @@ class Reads:
         """How reads ended: "fast", "serializable", or the reason why they went through the log."""
         self._genesis_hash = genesis.hash()
         self._is_crash_trust = genesis.trust == "Crash"
-        self._needs_all = not (genesis.parameters.fast_reads or self._is_crash_trust)
+        self._needs_all = not (genesis.settings.fast_reads or self._is_crash_trust)
         self._failures = self._resume_ms = self._now_ms = 0
         self.is_sending: Callable[[int], bool] = lambda _member: False
         """Tells whether a part of a member's next message has arrived. The shell sets it."""

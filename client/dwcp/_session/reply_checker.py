@@ -155,7 +155,7 @@ class ReplyChecker:
         self.f = liars(members, record.trust)
         self.quorum = quorum(members, record.trust)
         self.wants_proof = record.trust == "Crash"
-        self.needed = self.quorum if record.parameters.fast_reads else self.f + 1
+        self.needed = self.quorum if record.settings.fast_reads else self.f + 1
         known = {peer.identity: place for place, peer in enumerate(self.peers)}
         for member in record.members:
             if member.identity in known:

@@ -37,7 +37,7 @@ RECENT_MAX: Final = 64
 PLAIN_BYTES_MAX: Final = 64 * 1024
 FILE_BYTES_MAX: Final = 256 * 1024 * 1024
 """A larger file of records is compressed, and may expand to this size."""
-PAGE_EXTENSION_BYTES: Final = 256 * 1024
+PAGE_SITES_BYTES: Final = 256 * 1024
 STOLEN_KEYS = (
     "verified from genesis alone: stolen keys of former members could have forged this "
     "chain. To rule that out, pass an anchor that is signed with the admin key"
@@ -105,12 +105,12 @@ def read_records(file: bytes) -> tuple[CertifiedRecord, ...]:
 
 def first_page(certified: Sequence[CertifiedRecord]) -> tuple[CertifiedRecord, ...]:
     """As many of these records as fit into one answer. The lists of sites can make them large."""
-    sizes = list(accumulate(len(one.record.extension) for one in certified))
-    return tuple(certified[: max(1, bisect_right(sizes, PAGE_EXTENSION_BYTES))])
+    sizes = list(accumulate(len(one.record.encoded_sites) for one in certified))
+    return tuple(certified[: max(1, bisect_right(sizes, PAGE_SITES_BYTES))])
 
 
 def _configuration(record: EpochRecord) -> tuple[object, ...]:
-    return (record.members, record.clients, record.admin, record.extension)
+    return (record.members, record.clients, record.admin, record.encoded_sites)
 
 
 def _configuration_digest(previous: EpochRecord, record: EpochRecord) -> bytes:

@@ -106,7 +106,7 @@ class ModePolicy(Struct, frozen=True, array_like=True):
     probe_bytes: Annotated[int, Meta(ge=0, le=4_194_304)] = 1_048_576
 
 
-class Parameters(Struct, frozen=True, array_like=True):
+class Settings(Struct, frozen=True, array_like=True):
     """Settings that all members and clients must share.
 
     - `checkpoint_interval` is a number of log entries.
@@ -177,7 +177,7 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     members: tuple[Member, ...]
     clients: tuple[ClientIdentity, ...]
     admin: PublicKey
-    parameters: Parameters
+    settings: Settings
     start_index: Count
     start_hash: Hash
     leader: Count
@@ -189,7 +189,12 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     configuration: Hash = ZERO_HASH
     admin_change: AdminChange | None = None
     version: Count = CLUSTER_VERSION
-    extension: bytes = b""
+    encoded_sites: bytes = b""
+
+    @property
+    def has_sites(self) -> bool:
+        """True if several sites govern the cluster with a policy, instead of an admin key."""
+        return bool(self.encoded_sites)
 
     @property
     def admin_epoch(self) -> int:

@@ -26,7 +26,7 @@ from dwcp.wire.records import (
     Mode,
     ModePolicy,
     Name,
-    Parameters,
+    Settings,
     start_hash,
     vacancy,
 )
@@ -116,8 +116,8 @@ class Policy(Struct, frozen=True, omit_defaults=True):
         """The site with this name, or None."""
         return next((site for site in self.sites if site.name == name), None)
 
-    def parameters(self, present: Parameters) -> Parameters:
-        """The parameters under this policy. Those that it cannot set stay as they are."""
+    def settings(self, present: Settings) -> Settings:
+        """The settings under this policy. Those that it cannot set stay as they are."""
         return msgspec.structs.replace(
             present,
             request_timeout_ms=self.request_timeout_ms,
@@ -245,16 +245,16 @@ class Sites(Struct, frozen=True, omit_defaults=True):
         listed = (listed.member for one in self.lists for listed in one.members)
         return (*listed, *map(vacancy, range(self.policy.vacant)))
 
-    def record_fields(self, parameters: Parameters) -> dict[str, Any]:
+    def record_fields(self, settings: Settings) -> dict[str, Any]:
         """The fields of an epoch record that follow from the sites."""
         clients = ((client, one.site) for one in self.lists for client in one.clients)
         return {
             "members": self.members(),
             "clients": tuple(ClientIdentity(f"{c.name}.{site}", c.key) for c, site in clients),
             "admin": NO_ADMIN,
-            "parameters": self.policy.parameters(parameters),
+            "settings": self.policy.settings(settings),
             "forced": None,
-            "extension": msgspec.msgpack.encode(self),
+            "encoded_sites": msgspec.msgpack.encode(self),
         }
 
 
@@ -266,7 +266,7 @@ def sites_of(record: EpochRecord) -> Sites | None:
     """The sites of a verified record, or None if the cluster has a single operator."""
     # Clients keep working under a later cluster version, which may add fields. Members stop.
     decode = _decode if record.version <= CLUSTER_VERSION else _decode_newer
-    return decode(record.extension) if record.extension else None
+    return decode(record.encoded_sites) if record.has_sites else None
 
 
 def owner_key(record: EpochRecord, member: bytes) -> bytes:
@@ -286,8 +286,8 @@ def founding_record(cluster: str, policy: Policy, lists: Sequence[SiteList]) -> 
 
     It has the oldest possible cluster version, so that sites with different code agree on it.
     """
-    fields = Sites(policy, tuple(lists)).record_fields(Parameters())
-    cluster_id = digest("sites", fields["extension"])[:CLUSTER_ID_BYTES]
+    fields = Sites(policy, tuple(lists)).record_fields(Settings())
+    cluster_id = digest("sites", fields["encoded_sites"])[:CLUSTER_ID_BYTES]
     return EpochRecord(
         cluster_id=cluster_id,
         cluster=cluster,

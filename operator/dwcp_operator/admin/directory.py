@@ -45,7 +45,7 @@ def load_admin_key(data_dir: Path, record: EpochRecord | None = None) -> Ed25519
             return successor
     try:
         return Ed25519Signer.load(
-            data_dir / ("site.key" if record and record.extension else "admin.key")
+            data_dir / ("site.key" if record and record.has_sites else "admin.key")
         )
     except KeyFileError as error:
         raise NoClusterError(str(error)) from None
@@ -53,7 +53,7 @@ def load_admin_key(data_dir: Path, record: EpochRecord | None = None) -> Ed25519
 
 def admin_key_of(data_dir: Path, record: EpochRecord) -> Ed25519Signer:
     """Load the admin key that `record` names. Raises AdminError if the directory lacks it."""
-    if record.extension:
+    if record.has_sites:
         raise AdminError("this cluster has sites and no admin key: change spec.policy")
     key = load_admin_key(data_dir, record)
     if key.public_key != record.admin:

@@ -91,7 +91,7 @@ class Attempt:
         self._file = scratch / "download"
         self._record = self._genesis
         newest = self._known[-1].record if self._known else self._genesis
-        self._quota_bytes = newest.parameters.quota_bytes
+        self._quota_bytes = newest.settings.quota_bytes
         self._stored_index = 0
         self._has_quorum = True
         self._other_sites: dict[bytes, Path] = {}
@@ -213,7 +213,7 @@ class Attempt:
                 elif self._is_padded(replay.importer.used_bytes - used_bytes):
                     problem = "it is much larger than its content"
                 # A site gets the state only from its own member, which is as safe as this process.
-                elif problem is None and chain is None and not record.extension:
+                elif problem is None and chain is None and not record.has_sites:
                     problem = witnesses.state_problem(replay, member)
                 if problem is None:
                     return self._add_documents(replay, files)
@@ -268,12 +268,12 @@ class Attempt:
             known = early or await download.members_of(http, records, self._trust)
             members, index_min, size_bytes, self._has_quorum = known
             # Lowering the quota deletes no data.
-            self._quota_bytes = max(record.parameters.quota_bytes, size_bytes)
+            self._quota_bytes = max(record.settings.quota_bytes, size_bytes)
             return record, files, [sources[m] for m in members if m in sources], index_min
 
     def _sources(self, record: EpochRecord) -> dict[Member, Member]:
         """The members that accept our permit, and where."""
-        if not record.extension:
+        if not record.has_sites:
             return {member: member for member in record.members}
         permit = msgspec.msgpack.decode(self._permit, type=Permit)
         signed = (permit.signing_bytes(self._genesis.hash()), permit.sig)

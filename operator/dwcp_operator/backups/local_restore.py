@@ -17,7 +17,7 @@ from dwcp._client.directory import data_flag
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Verified, assemble
-from dwcp_operator.plan.parameters import restore_problem
+from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.resource.cluster import API_VERSION, KIND, ClusterSpec, DWCPCluster
 from dwcp_operator.resource.sites import HOW_TO
 from dwcp_runtime.files import replace_file
@@ -101,7 +101,7 @@ def _claim(new_dir: Path) -> Iterator[Path]:
 
 def spec_of(record: EpochRecord) -> ClusterSpec:
     """A spec with a record's number of members, trust, mode, clients and quota."""
-    quota_mib, policy = -(-record.parameters.quota_bytes // _MIB), record.parameters.modes
+    quota_mib, policy = -(-record.settings.quota_bytes // _MIB), record.settings.modes
     fields: dict[str, Any] = {
         "replicas": len(record.members),
         "trust": record.trust,
@@ -110,7 +110,7 @@ def spec_of(record: EpochRecord) -> ClusterSpec:
         "quota": f"{quota_mib}Mi",
         "storage": {"size": f"{max(1024, 4 * quota_mib)}Mi"},
     }
-    if record.extension:  # the clients belong to the sites
+    if record.has_sites:  # the clients belong to the sites
         del fields["clients"]
     if record.trust != "Crash" and not policy.detect:
         fields["mode"] = policy.first

@@ -120,7 +120,7 @@ def draft_recovery(
     genesis = load_genesis(data_dir).record
     chain = RecordChain(genesis, Ed25519Verifier())
     chain.extend(load_records(data_dir, warn))
-    has_sites = bool(chain.current.extension)
+    has_sites = chain.current.has_sites
     if has_sites and shared is None:
         raise BackupError(
             "all sites must recover from the same backup: name it with --backup. See "

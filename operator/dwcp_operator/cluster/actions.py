@@ -24,7 +24,7 @@ from dwcp_operator.plan.agreement import Agreement, agreement, verified_reports
 from dwcp_operator.plan.desired_state import desired, rollout
 from dwcp_operator.plan.forecast import forecast
 from dwcp_operator.plan.observation import Observed, SiteRule
-from dwcp_operator.plan.parameters import with_settings
+from dwcp_operator.plan.settings import with_settings
 from dwcp_operator.plan.steps import ReportFault, Step, WaitFor, WaitReason
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import (

@@ -1,6 +1,6 @@
 """Reconciles a cluster's clients: their keys, rights and files, and the epoch that lists them.
 
-All members must change their clients and parameters at the same log entry, so each change is an
+All members must change their clients and settings at the same log entry, so each change is an
 order signed with the admin key, and begins a new epoch. A revoked key is never used again: a client
 whose name comes back gets a new key.
 
@@ -32,7 +32,7 @@ from dwcp_operator.cluster.rights import (
     wanted_rights,
 )
 from dwcp_operator.errors import ActionError, StoreError
-from dwcp_operator.plan.parameters import parameter_changes, parameters_of, protocol_for
+from dwcp_operator.plan.settings import protocol_for, setting_changes, settings_of
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.access import AccessStatus, rotation_annotation, rotations
 from dwcp_operator.status.concerns import Concern
@@ -159,17 +159,17 @@ class Clients:
         Raises ActionError, such as when no member accepts the order.
         """
         chain, spec = self._chain, self._platform.state.cluster.spec
-        held, present = clients_of(chain.current), chain.current.parameters
-        parameters, wanted = parameters_of(spec, present, self._observer.replicas()), self._keys()
-        others = list(parameter_changes(present, parameters))
+        held, present = clients_of(chain.current), chain.current.settings
+        settings, wanted = settings_of(spec, present, self._observer.replicas()), self._keys()
+        others = list(setting_changes(present, settings))
         if wanted == held and not others:
             await self._remove_former()
         elif settled:
             # A client without an entry has all rights. So its rights are set before the epoch that
             # adds it, or it could do anything in between.
-            protocol = protocol_for(chain.current, parameters)
+            protocol = protocol_for(chain.current, settings)
             admin = self._genesis.admin_key()
-            order = settings_order(chain, wanted, admin, parameters, protocol)
+            order = settings_order(chain, wanted, admin, settings, protocol)
             encoded = msgspec.msgpack.encode(order)
             await post_to_all(self._observer.probes(), "/dwcp/v1/orders", encoded)
             note = "; ".join([*changes(held, wanted), *others])

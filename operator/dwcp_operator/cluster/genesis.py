@@ -35,7 +35,7 @@ from dwcp.wire.records import (
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_operator.errors import StoreError
 from dwcp_operator.plan.observation import GenesisHeld, Membership
-from dwcp_operator.plan.parameters import parameters_of
+from dwcp_operator.plan.settings import settings_of
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource import rules
@@ -208,7 +208,7 @@ class Genesis:
             members=tuple(members),
             clients=tuple(ClientIdentity(c, keys[c].signer.public_key) for c in spec.clients),
             admin=admin,
-            parameters=parameters_of(spec),
+            settings=settings_of(spec),
             start_index=0,
             start_hash=start_hash(cluster_id),
             leader=0,

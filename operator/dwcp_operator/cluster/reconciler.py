@@ -36,10 +36,10 @@ from dwcp_operator.errors import RefusedError, StoreError, UndecidedError, Unrea
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, desired, rollout
 from dwcp_operator.plan.observation import Desired, Observed, RequestResult
-from dwcp_operator.plan.parameters import with_settings
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.quorum import faulty_max, quorum
 from dwcp_operator.plan.roll import may_drain
+from dwcp_operator.plan.settings import with_settings
 from dwcp_operator.plan.steps import Action, Step, WaitFor, WaitReason
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import (

@@ -164,7 +164,7 @@ class SiteAgent:
             wall_ms=notices.wall_ms // RENEW_MS * RENEW_MS,
             policy=standing.pending or standing.wanted,
             genesis=standing.genesis,
-            signatures=signed.member_sigs if signed and signed.record.extension else (),
+            signatures=signed.member_sigs if signed and signed.record.has_sites else (),
             configuration=None if record is None or is_early else record.configuration,
         )
 

@@ -99,7 +99,7 @@ class ClientView:
         """Fetch the newest record, and return a probe for each of its members."""
         await follow_chain(self._chain, partial(clients_of, http, trust=self._trust))
         record = self._chain.current
-        if record.extension:
+        if record.has_sites:
             return [remote_probe(http, member) for member in record.filled]
         return [Probe(http, m.name, m.client, timeout_s=NEARBY_S_MAX) for m in record.filled]
 
@@ -107,7 +107,7 @@ class ClientView:
         """Send a request through the log. It changes no key."""
         if time.monotonic() < self._checked_until_s:
             return RequestResult()
-        timeout_ms = max(TIMEOUT_MS_MIN, REQUEST_TIMEOUTS * record.parameters.request_timeout_ms)
+        timeout_ms = max(TIMEOUT_MS_MIN, REQUEST_TIMEOUTS * record.settings.request_timeout_ms)
         files = msgspec.structs.replace(self._files, records=tuple(self._chain.shortest()))
         try:
             async with client_of(files, deadline_ms=timeout_ms) as client:
@@ -137,7 +137,7 @@ def situation_of(
         )
         for member in record.members
     )
-    policy = record.parameters.modes
+    policy = record.settings.modes
     rule = ModeRule(
         fixed=None if policy.detect else policy.first,
         forced=next((mode for mode, protocol in MODES.items() if protocol == record.forced), None),

@@ -23,7 +23,7 @@ from dwcp_operator.kube.objects.restore_keys import MEMBER, SERVER
 from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.plan.observation import Source
-from dwcp_operator.plan.parameters import restore_problem
+from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.resource.sites import origin_problem
 from dwcp_runtime.certificates import pinning_context
 from dwcp_runtime.self_signed import make_certificate_pem, make_key_pem

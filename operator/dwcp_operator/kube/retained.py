@@ -146,7 +146,7 @@ async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Re
         return replace(retained, obstacle=problem)
     last = records[-1]
     obstacle = _difference(old, last)
-    for name in (old.client_keys_secret, *([old.site_secret] if last.extension else [])):
+    for name in (old.client_keys_secret, *([old.site_secret] if last.has_sites else [])):
         if not obstacle and await api.get(SECRET, old.namespace, name) is None:
             obstacle = f"the Secret {name} is missing"
     if foreign := sorted(name for name in volumes if not old.has_named(name)):
@@ -156,7 +156,7 @@ async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Re
         retained,
         members=tuple(names if foreign else filter(old.has_named, names)),
         # The other sites have the quorum that replaces a site's lost members.
-        quorum=0 if last.extension else quorum(len(last.members), last.trust),
+        quorum=0 if last.has_sites else quorum(len(last.members), last.trust),
         obstacle=obstacle,
         has_other_backup=genesis.backup_of(old)
         not in (b"", secrets.data_of(kept).get(genesis.BACKUP)),
@@ -187,14 +187,14 @@ def records_in(kept: Object | None) -> list[EpochRecord] | None:
 def _difference(old: Subject, record: EpochRecord) -> str:
     """A setting that cannot change, and that differs between the record and the resource."""
     spec = old.cluster.spec
-    if record.extension:
+    if record.has_sites:
         return "" if spec.site else "it has sites, so it needs spec.site"
     if record.namespace != old.namespace:
         return f"it belongs to the namespace {record.namespace}"
     if record.trust != spec.trust:
         return f"its spec.trust was {record.trust}"
-    if record.parameters.fast_reads != spec.fast_reads:
-        return f"its spec.fastReads was {str(record.parameters.fast_reads).lower()}"
+    if record.settings.fast_reads != spec.fast_reads:
+        return f"its spec.fastReads was {str(record.settings.fast_reads).lower()}"
     if all(client.name != spec.clients[0] for client in record.clients):
         return f"it has no client {spec.clients[0]}, which is the first of spec.clients"
     return ""

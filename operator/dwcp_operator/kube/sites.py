@@ -35,7 +35,7 @@ async def prepared(writer: Writer, snapshot: Snapshot) -> Snapshot:
         return snapshot
     records = records_in(snapshot.find(CONFIG_MAP, subject.genesis_map))
     shown = snapshot.status and snapshot.status.policy
-    if (records and records[-1].extension) or (shown and shown.version):
+    if (records and records[-1].has_sites) or (shown and shown.version):
         return snapshot  # the policy names its key, so a new one would only hide the loss
     if snapshot.find(SECRET, subject.site_secret) is None and not subject.cluster.paused:
         with suppress(TakenError):  # `public_key` says what to do

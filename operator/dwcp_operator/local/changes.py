@@ -72,7 +72,7 @@ def rotate_member_key(layout: Layout, name: str, timeout_s: float) -> None:
 
 def rotate_admin_key(layout: Layout, timeout_s: float) -> EpochRecord:
     """Replace the admin key, and wait until the old one is erased. Raises KeyFileError too."""
-    if control.newest_record(layout).extension:
+    if control.newest_record(layout).has_sites:
         raise RefusedChangeError("this cluster has sites and no admin key: change spec.policy")
     status = asyncio.run(control.observe(layout)).admin_key
     old = Ed25519Signer.load(layout.admin_key).public_key
@@ -108,7 +108,7 @@ def add_client(
     # Once spec.access exists, every client that it does not name gets all rights. That would
     # silently lift the limits that were set through the API.
     needs_check = rights is not None and open_layout(layout.root)[2].spec.access is None
-    needs_check = needs_check and not control.newest_record(layout).extension
+    needs_check = needs_check and not control.newest_record(layout).has_sites
     if needs_check and (limited := asyncio.run(_limited_clients(layout))):
         raise RefusedChangeError(
             f"the rights of {', '.join(limited)} were not set in the manifest, and would be lost: "

@@ -127,7 +127,7 @@ def newest_record(layout: Layout) -> EpochRecord:
 
 def own_clients(layout: Layout, record: EpochRecord) -> dict[str, bytes]:
     """The public keys of this directory's clients in a record, by their names in the manifest."""
-    site = open_layout(layout.root)[2].spec.site if record.extension else None
+    site = open_layout(layout.root)[2].spec.site if record.has_sites else None
     end = f".{site.name}" if site else ""
     return {c.name.removesuffix(end): c.key for c in record.clients if c.name.endswith(end)}
 

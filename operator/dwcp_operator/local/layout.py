@@ -26,7 +26,7 @@ from dwcp_operator.local.errors import (
     NotADataDirectoryError,
     RefusedChangeError,
 )
-from dwcp_operator.plan.parameters import restore_problem
+from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.plan.site import first_policy_problem
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import (
@@ -533,7 +533,7 @@ def _has_policy(layout: Layout) -> bool:
         newest = later[-1].record if later else decode_genesis(file.read_bytes()).record
     except (OSError, msgspec.DecodeError) as error:
         raise RefusedChangeError(f"the records in {layout.root} cannot be read: {error}") from None
-    return bool(newest.extension)
+    return newest.has_sites
 
 
 def _prepare_site(layout: Layout, spec: ClusterSpec) -> None:

@@ -81,7 +81,7 @@ class ApiServer:
         """Other sites reach this port, and have valid client keys."""
         records = self._host.certified()
         newest = records[-1] if records else self._host.genesis()
-        if newest is not None and newest.record.extension:
+        if newest is not None and newest.record.has_sites:
             # Only this member's own site can permit a backup.
             is_own = request.path in ("/dwcp/v1/backup", "/dwcp/v1/backup/documents")
             doubt(request, is_doubted=not is_own)

@@ -96,7 +96,7 @@ class Core:
         self.f = liars(self.n, record.trust)
         self.q = self.membership.quorum
         self.now_ms = 0
-        self.clock = ClusterClock(self.f, max(1000, record.parameters.request_timeout_ms))
+        self.clock = ClusterClock(self.f, max(1000, record.settings.request_timeout_ms))
 
         is_first = record.epoch == setup.genesis.epoch
         self.phase = Phase(EpochPhase.ACTIVE if is_first else EpochPhase.FETCHING)
@@ -110,7 +110,7 @@ class Core:
         self.bodies = BodyCache(self.budget)
         self.catch_up = CatchUp(self.me)
         self.peers = Peers(self.n)
-        self.timers = Timers(record.parameters.request_timeout_ms)
+        self.timers = Timers(record.settings.request_timeout_ms)
         self.suspicion = Suspicion()
         self.evidence = Convictions()
         self.ending = EpochEnd()

@@ -169,7 +169,7 @@ def begin(core: Core) -> None:
     """Start all timers at the first tick."""
     core.timers.start(core.now_ms)
     # It takes a while to connect to new processes, so don't count them as silent yet.
-    patience_ms = STARTING_TIMEOUTS * core.record.parameters.request_timeout_ms
+    patience_ms = STARTING_TIMEOUTS * core.record.settings.request_timeout_ms
     core.peers.expect_all(core.now_ms + patience_ms)
     if (
         core.execution.stateless

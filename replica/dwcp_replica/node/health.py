@@ -70,7 +70,7 @@ def illness(
     """
     if status.halted is not None:
         return f"halted: {status.halted}"
-    patience_ms = PATIENCE_TIMEOUTS * status.record.parameters.request_timeout_ms
+    patience_ms = PATIENCE_TIMEOUTS * status.record.settings.request_timeout_ms
     if unable_ms is not None and unable_ms > patience_ms:
         what = f"an epoch after {status.epoch}" if status.sealed else "a leader that works"
         return f"without {what} for {unable_ms / 1000:.1f} s"
@@ -109,7 +109,7 @@ def suspicion(mine: EngineStatus, other: Contact, epoch_age_ms: int) -> Suspicio
     if status.epoch < mine.epoch:
         return "old-epoch"
     behind = mine.final - status.final
-    lags = behind > mine.record.parameters.checkpoint_interval
+    lags = behind > mine.record.settings.checkpoint_interval
     return "lagging" if status.epoch == mine.epoch and lags else None
 
 

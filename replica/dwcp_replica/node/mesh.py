@@ -86,9 +86,7 @@ class Mesh:
         )
 
     def _local(self, signer: Signer, record: EpochRecord) -> LocalMember:
-        return LocalMember(
-            self._genesis, record.epoch, signer, self._certificate, bool(record.extension)
-        )
+        return LocalMember(self._genesis, record.epoch, signer, self._certificate, record.has_sites)
 
     async def start(self, listen: Address, context: ssl.SSLContext) -> None:
         """Listen for peers. Raises OSError when the address cannot be bound."""

@@ -85,7 +85,7 @@ class ModeAgent:
 
     @property
     def _policy(self) -> ModePolicy:
-        return self._engine.record.parameters.modes
+        return self._engine.record.settings.modes
 
     def _measure_settings(self) -> MeasureSettings:
         policy = self._policy

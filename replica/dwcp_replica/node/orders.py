@@ -35,7 +35,7 @@ _MESSAGES: Final = {
 def order_fault(records: Sequence[EpochRecord], order: AdminSwitch) -> Refusal | None:
     """Why an order is refused, or None. `records` lead from the genesis to the current one."""
     genesis, record = records[0], records[-1]
-    if record.extension:
+    if record.has_sites:
         return "switch-signature", "this cluster has sites and no admin key: change its policy"
     # Checked here too, and not only in the engine: an accepted order at once lets its new members
     # connect.

@@ -59,7 +59,7 @@ class CheckpointStore:
         A restored cluster makes one after its first entry. New members cannot compute its state
         from the log, and can copy it only at a stable checkpoint.
         """
-        parameters = self._store.record.parameters
+        settings = self._store.record.settings
         self._log_bytes += body_bytes
         stored_bytes, defragments, replaced_bytes, pending = self._measure()
         self._before = (*self._before[:3], max(self._before[3], pending))
@@ -69,8 +69,8 @@ class CheckpointStore:
             (replaced_bytes - self._before[2]) // REPLACED_PER_LOG_BYTE,
         )
         is_due = (
-            self._store.applied_index % parameters.checkpoint_interval == 0
-            or changed_bytes >= checkpoint_bytes(parameters.quota_bytes)
+            self._store.applied_index % settings.checkpoint_interval == 0
+            or changed_bytes >= checkpoint_bytes(settings.quota_bytes)
             or defragments != self._before[1]
             or self._before[3] - pending >= PENDING_KEYS_STEP
             # Only a restored store begins with a compacted history.

@@ -87,7 +87,7 @@ class LeaseVoter:
 
         `now_ms` is a monotonic clock, and `signer` is the member's current key.
         """
-        timeout_ms = self._core.record.parameters.request_timeout_ms
+        timeout_ms = self._core.record.settings.request_timeout_ms
         outage_ms = max(OUTAGE_MS_MIN, timeout_ms * 3 // 2)
         polled_ms, self._polled_ms = self._polled_ms, now_ms
         silent_ms = self._core.quorum_silent_ms

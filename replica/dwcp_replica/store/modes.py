@@ -157,7 +157,7 @@ class ModeTable:
 
     @property
     def _policy(self) -> ModePolicy:
-        return self._record.parameters.modes
+        return self._record.settings.modes
 
     @property
     def mode(self) -> Mode:
@@ -175,7 +175,7 @@ class ModeTable:
 
         Also returns None until the member has executed everything from before the epoch.
         """
-        decided = record.parameters.modes.detect or self.state.forced is not None
+        decided = record.settings.modes.detect or self.state.forced is not None
         if not decided or record.forced is not None or applied_index < record.start_index:
             return None
         # Until an entry of the epoch is executed, use the decision at its start.
@@ -323,7 +323,7 @@ class ModeTable:
         if self._record.member_with(request.member) is None:
             return Failure(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
         # Each hand-over pauses writes. Without a gap, one client could pause them forever.
-        timeout_ms = self._record.parameters.request_timeout_ms
+        timeout_ms = self._record.settings.request_timeout_ms
         gap_ms = max(HAND_OVER_GAP_MS_MIN, HAND_OVER_GAP_TIMEOUTS * timeout_ms)
         last = self.state.wanted_leader
         if last is not None and (left_ms := last.at_ms + gap_ms - now_ms) > 0:

@@ -205,7 +205,7 @@ class Sessions:
 
     def enter(self, record: EpochRecord) -> None:
         """Start an epoch: its quota and its clients determine the budget."""
-        self._half_budget_bytes = max(record.parameters.quota_bytes // 8, BUDGET_BYTES_MIN) // 2
+        self._half_budget_bytes = max(record.settings.quota_bytes // 8, BUDGET_BYTES_MIN) // 2
         self._clients = max(1, len(record.clients))
         self.site_of = {}
         if (sites := sites_of(record)) is not None:

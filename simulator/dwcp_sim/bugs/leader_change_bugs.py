@@ -155,7 +155,7 @@ def committed_only_checkpoints(patches: Patches) -> None:
 
     def commit_upto(core: PbftCore, index: int) -> None:
         original(core, index)
-        top = index - index % core.record.parameters.checkpoint_interval
+        top = index - index % core.record.settings.checkpoint_interval
         core.out.entries += [held.entry for held in core.log.after(core.execution.emitted, top)]
         core.execution.emitted = max(core.execution.emitted, top)
 

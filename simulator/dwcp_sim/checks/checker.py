@@ -168,7 +168,7 @@ class Checker:
         index, record = entry.header.index, self._records.get(entry.header.epoch)
         if record is None or index - self._newest_stable <= 3 * self._window:
             return
-        interval = record.parameters.checkpoint_interval
+        interval = record.settings.checkpoint_interval
         is_past = index // interval > record.start_index // interval
         if is_past and decode_batch(entry.body).switch is not None:
             self._fail(host, f"checkpoint: a SWITCH at {index} prevents an overdue one")
@@ -249,7 +249,7 @@ class Checker:
         while (entry := self._entries.get(at)) is not None and entry.header.index > ledger.stable:
             count += entry.header.term == header.term
             size_bytes, at = size_bytes + len(entry.body), entry.header.prev
-        limit_bytes = ACCEPTED_INTERVALS * checkpoint_bytes(host.genesis.parameters.quota_bytes)
+        limit_bytes = ACCEPTED_INTERVALS * checkpoint_bytes(host.genesis.settings.quota_bytes)
         if size_bytes >= limit_bytes and count > IN_FLIGHT_MAX:
             self._fail(host, f"promise: voted above {size_bytes} bytes without a checkpoint")
 

@@ -92,7 +92,7 @@ class Admin:
     def misuse(self) -> str | None:
         """What the thief or a mistyped key has achieved, or None."""
         record = self.newest()
-        if record.admin not in self._keys and not record.extension:
+        if record.admin not in self._keys and not record.has_sites:
             return "nobody holds the admin key"
         if record.has_client(STRANGER):
             return "a replaced admin key has added a client"

@@ -188,7 +188,7 @@ class Engines:
 
     def begin(self, me: int) -> int:
         """Return the state of a member that starts with an empty disk."""
-        window = WINDOW_INTERVALS * max(self.genesis.parameters.checkpoint_interval, IN_FLIGHT_MAX)
+        window = WINDOW_INTERVALS * max(self.genesis.settings.checkpoint_interval, IN_FLIGHT_MAX)
         node = ExploredMember(self._engine(me, []), Promises(window))
         effect = self._apply(node, me, Tick(START_MS, WALL_START_MS + START_MS))
         assert not effect.broken, effect.broken
@@ -272,7 +272,7 @@ class Engines:
                     sent.append(number)
 
     def _applied(self, node: ExploredMember, index: int) -> Applied:
-        if index % self.genesis.parameters.checkpoint_interval:
+        if index % self.genesis.settings.checkpoint_interval:
             return Applied(index, None)
         state = digest("state", b"".join(one.hash for one in node.executed))
         node.promises.states[index] = state

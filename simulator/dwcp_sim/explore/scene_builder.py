@@ -37,8 +37,8 @@ from dwcp.wire.members.peer import (
 from dwcp.wire.members.switch import AdminSwitch, RequestedSwitch, Switch, SwitchRequest
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import (
-    Parameters,
     Protocol,
+    Settings,
     scope_of,
 )
 from dwcp.wire.signing import Scope, digest
@@ -70,8 +70,8 @@ class SceneBuilder:
         verifier = HashVerifier()
         for signer in (*self.signers, self.client):
             verifier.know(signer)
-        parameters = Parameters(checkpoint_interval=100, request_timeout_ms=400)
-        genesis = genesis_of("sim", self.signers, self.client.public_key, parameters, protocol)
+        settings = Settings(checkpoint_interval=100, request_timeout_ms=400)
+        genesis = genesis_of("sim", self.signers, self.client.public_key, settings, protocol)
         self.genesis = msgspec.structs.replace(genesis, cluster="explored")
         self.record = self.genesis
         self.engines = Engines(

@@ -18,8 +18,8 @@ from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_batch, envelope_si
 from dwcp.wire.members.peer import Append, Appended, Entry, PeerMessage, Status
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import (
-    Parameters,
     Protocol,
+    Settings,
 )
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import EVERYONE, Applied, Input, Ready, Received, Submit, Tick
@@ -91,9 +91,9 @@ class LockstepCluster:
         for signer in (self._client, *map(HashSigner, secrets)):
             self._world.know(signer)
         self._verifiers = [_Verifier(self._world) for _ in range(n)]
-        parameters = Parameters(checkpoint_interval=1000)
+        settings = Settings(checkpoint_interval=1000)
         self._genesis = genesis_of(
-            "costs", self._signers, self._client.public_key, parameters, protocol
+            "costs", self._signers, self._client.public_key, settings, protocol
         )
         self._replicas = [
             Replica(

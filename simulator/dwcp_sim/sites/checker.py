@@ -110,7 +110,7 @@ class SitesChecker(Checker):
     ) -> Iterator[str]:
         if after.version < before.version:
             yield "it went down"
-        if after.extension and after.version < 2:
+        if after.has_sites and after.version < 2:
             yield "a policy came before version 2"
         for member in before.members if after.version > before.version else ():
             offers = self._offers[before.epoch, member.identity]

@@ -184,7 +184,7 @@ class HostileSite:
     def _usurp(self) -> None:
         """Approve the first policy in place of the admin, or use the admin key afterwards."""
         record = self._record
-        if record.extension:
+        if record.has_sites:
             unsigned = AdminSwitch(record.epoch, record.protocol, record.members[::-1], bytes(64))
             signed = unsigned.signing_bytes(scope_of(self._hosts[0].genesis, record))
             sig = self._operators.admin.sign(signed)

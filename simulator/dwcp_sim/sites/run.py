@@ -50,8 +50,8 @@ class SitesSimulation(Simulation):
         single = super()._genesis(cluster_id, signers, clients)
         if self._plan.is_grown:
             return replace(single, version=1) if self._plan.is_old else single
-        parameters = self.operators.wanted.parameters(single.parameters)
-        return replace(self.operators.found(), parameters=parameters)
+        settings = self.operators.wanted.settings(single.settings)
+        return replace(self.operators.found(), settings=settings)
 
     def _new_key(self) -> Signer:
         return self._keys.signer(self._site_rng.randbytes(32))

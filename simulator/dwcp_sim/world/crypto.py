@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Sequence
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Parameters, Protocol, start_hash
+from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Protocol, Settings, start_hash
 from dwcp.wire.signing import Signer, Verifier, digest
 
 
@@ -77,7 +77,7 @@ def genesis_of(
     cluster: str,
     signers: Sequence[Signer],
     client: bytes,
-    parameters: Parameters,
+    settings: Settings,
     protocol: Protocol = "pbft",
 ) -> EpochRecord:
     """The genesis of a cluster with Byzantine trust. Its only client is also its admin."""
@@ -92,7 +92,7 @@ def genesis_of(
         members=tuple(member_of(me, one.public_key, cluster) for me, one in enumerate(signers)),
         clients=(ClientIdentity("client", client),),
         admin=client,
-        parameters=parameters,
+        settings=settings,
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,

@@ -566,7 +566,7 @@ class Host:
         self.feed(Saved(self.checkpoints.saved))
         # The members' archives are not equally large, so they don't ask at the same time.
         record = self.record
-        is_small = record.parameters.quota_bytes < VOLUME_BYTES_MIN // 4
+        is_small = record.settings.quota_bytes < VOLUME_BYTES_MIN // 4
         if is_small and index - record.start_index >= EVIDENCE_ENTRIES + self.me % 4 * 4:
             self.feed(Refresh(record.epoch))
 

@@ -74,7 +74,7 @@ class Liar:
         self.number: int | None = context.me
         self.others = [m for m in range(self.n) if m != context.me]
         self.scope = scope_of(context.genesis, context.genesis)
-        self.timeout_ms = context.genesis.parameters.request_timeout_ms
+        self.timeout_ms = context.genesis.settings.request_timeout_ms
         self.record = context.genesis
         self._say: Callable[[Outbound], None]
         self.feed: Callable[[Input], None]

@@ -107,5 +107,5 @@ def test_the_request_timeout_of_an_existing_cluster_can_be_raised(
         "an epoch for it", lambda: epochs.exists() and bool(read_records(epochs.read_bytes()))
     )
     (one,) = read_records(epochs.read_bytes())
-    assert one.record.parameters.request_timeout_ms == 5000
+    assert one.record.settings.request_timeout_ms == 5000
     assert "v" in cluster.here("get", "k")

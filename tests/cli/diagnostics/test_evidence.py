@@ -18,7 +18,7 @@ from dwcp.wire.members.peer import Equivocation, Header, VoteSig
 from dwcp.wire.records import (
     EpochRecord,
     Member,
-    Parameters,
+    Settings,
     SignedGenesis,
     scope_of,
     start_hash,
@@ -42,7 +42,7 @@ GENESIS = EpochRecord(
     ),
     clients=(),
     admin=ADMIN.public_key,
-    parameters=Parameters(),
+    settings=Settings(),
     start_index=0,
     start_hash=start_hash(bytes(16)),
     leader=0,

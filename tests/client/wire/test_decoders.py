@@ -85,7 +85,7 @@ POLICY = Policy(1, (Site("paris", bytes(32), "paris:7000"),), ())
 
 def test_only_a_later_cluster_version_may_add_fields_to_the_sites() -> None:
     longer = msgspec.msgpack.encode({"policy": POLICY, "lists": (), "new": 1})
-    record = replace(MEMBERS.genesis, extension=longer)
+    record = replace(MEMBERS.genesis, encoded_sites=longer)
     with pytest.raises(msgspec.DecodeError, match="not canonical"):
         sites_of(record)
     assert sites_of(replace(record, version=CLUSTER_VERSION + 1)) == Sites(POLICY, ())

@@ -49,9 +49,9 @@ async def test_the_genesis_has_the_settings_of_the_resource() -> None:
         assert genesis.signed is not None
         assert check_genesis(genesis.signed, Ed25519Verifier()) is None
         record = genesis.signed.record
-        assert record.parameters.request_timeout_ms == 700
-        assert record.parameters.checkpoint_interval == 50
-        assert record.parameters.fast_reads
+        assert record.settings.request_timeout_ms == 700
+        assert record.settings.checkpoint_interval == 50
+        assert record.settings.fast_reads
         assert [c.name for c in record.clients] == ["app"]
         assert record.members[2].peer == "demo-2.demo-members.shop.svc:7421"
         assert record.members[2].client == "https://demo-2.demo-members.shop.svc:7420"

@@ -99,7 +99,7 @@ async def test_the_genesis_has_the_settings_of_the_manifest(layout: Layout) -> N
     assert check_genesis(signed, Ed25519Verifier()) is None
     assert [c.name for c in record.clients] == ["app", "batch"]
     assert record.clients[0].key == Ed25519Signer.load(layout.root / "client.key").public_key
-    assert record.parameters.request_timeout_ms == 700
+    assert record.settings.request_timeout_ms == 700
     assert record.members[2].client.startswith("https://127.0.0.1:")
 
 
@@ -218,7 +218,7 @@ async def test_the_quota_follows_from_the_size_of_the_storage(tmp_path: Path) ->
     lock.release()
     signed = (await created(layout)).signed
     assert signed is not None
-    assert signed.record.parameters.quota_bytes == 1024**3
+    assert signed.record.settings.quota_bytes == 1024**3
 
 
 async def test_fields_for_kubernetes_restart_no_local_member(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import pytest
 from dwcp.wire.members.volume import MIB
 from dwcp.wire.records import Origin
 from dwcp.wire.signing import ZERO_HASH
-from dwcp_operator.plan.parameters import restore_problem
+from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.resource.cluster import ClusterSpec
 
 SPEC = ClusterSpec.model_validate({"storage": {"size": "1Gi"}, "quota": "100Mi"})

@@ -20,7 +20,7 @@ from dwcp.wire.members.links import (
     encode_link_message,
     pong_signing_bytes,
 )
-from dwcp.wire.records import Member, ModePolicy, Parameters
+from dwcp.wire.records import Member, ModePolicy, Settings
 from dwcp_replica.consensus.modes.meter import TcpSample
 from dwcp_replica.consensus.modes.reach import Link
 from dwcp_replica.net import links
@@ -189,9 +189,9 @@ def test_a_probe_larger_than_the_bound_is_malformed() -> None:
 
 async def test_status_and_metrics_report_the_measured_links(tmp_path: Path) -> None:
     modes = ModePolicy(measure_ms=100, probe_bytes=65_536, rate_bps=1)
-    parameters = Parameters(QUICK.checkpoint_interval, QUICK.request_timeout_ms, modes=modes)
+    settings = Settings(QUICK.checkpoint_interval, QUICK.request_timeout_ms, modes=modes)
     async with Tasks(tmp_path) as cluster:
-        await cluster.operator.bootstrap(cluster.places, parameters)
+        await cluster.operator.bootstrap(cluster.places, settings)
         place = cluster.places[0]
 
         async def are_shown() -> bool:

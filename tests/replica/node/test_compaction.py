@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from dwcp import Client
-from dwcp.wire.records import Parameters, Protocol
+from dwcp.wire.records import Protocol, Settings
 from support.replica.harness import Tasks
 
 DAY_MS = 86_400_000
@@ -24,7 +24,7 @@ async def test_neither_a_jump_of_all_clocks_nor_a_lying_leader_causes_a_compacti
 ) -> None:
     async with Tasks(tmp_path) as cluster:
         cluster.operator.protocol = protocol
-        await cluster.bootstrap(Parameters(request_timeout_ms=500))
+        await cluster.bootstrap(Settings(request_timeout_ms=500))
         liar: Any = cluster.running[cluster.places[0].name].running
         honest: Any = cluster.running[cluster.places[1].name].running
         async with Client.connect(cluster.genesis.record, cluster.client) as client:
@@ -45,7 +45,7 @@ async def test_neither_a_jump_of_all_clocks_nor_a_lying_leader_causes_a_compacti
 
 async def test_history_is_compacted_when_it_is_old(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
-        await cluster.bootstrap(Parameters(keep_ms=300))
+        await cluster.bootstrap(Settings(keep_ms=300))
         async with Client.connect(cluster.genesis.record, cluster.client) as client:
             async with asyncio.timeout(20):
                 while not (await client.store_status()).status.compact_revision:

@@ -15,7 +15,7 @@ from dwcp import Client, errors
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Busy, decode_results
 from dwcp.wire.operations import PutResponse, RangeRequest
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import Settings
 from dwcp_operator.backups.replay import Replay
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_replica.node.running_replica import RunningReplica
@@ -30,7 +30,7 @@ from support.replica.wait import until
 
 pytestmark = [pytest.mark.timeout(90), pytest.mark.faults]
 
-NO_CHECKPOINT = Parameters(checkpoint_interval=100, request_timeout_ms=5000)
+NO_CHECKPOINT = Settings(checkpoint_interval=100, request_timeout_ms=5000)
 """No saved state contains the failure: every start executes its entry again."""
 
 

@@ -21,7 +21,7 @@ import psutil
 import pytest
 
 from dwcp.client import Client
-from dwcp.wire.records import Parameters, Protocol
+from dwcp.wire.records import Protocol, Settings
 from support.replica.harness import Http, Operator, Processes
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(400)]
@@ -94,7 +94,7 @@ async def test_a_flooding_member_neither_stops_writes_nor_exhausts_memory(
                 await http.eventually(up, what=f"{place.name} is up", seconds=90)
             operator = Operator(http, [cluster.client])
             operator.protocol = protocol
-            genesis = await operator.bootstrap(cluster.places, Parameters(100, 2000))
+            genesis = await operator.bootstrap(cluster.places, Settings(100, 2000))
             (directory / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
             cluster.client.save(directory / "client.key")
             honest = [psutil.Process(running[n].pid) for n in range(4) if n != LIAR]

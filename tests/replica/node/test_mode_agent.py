@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from dwcp.wire.members.modes import NetworkReport
-from dwcp.wire.records import ModePolicy, Parameters, Protocol
+from dwcp.wire.records import ModePolicy, Protocol, Settings
 from dwcp_replica.consensus.effects import Alarm
 from dwcp_replica.consensus.modes.decide import Mode, fell_back, mode_in_force
 from dwcp_replica.node import mode_agent
@@ -30,8 +30,8 @@ QUICK_MODES = ModePolicy(
 REPORT = NetworkReport(5, 1000, 10, 0, 10**9)
 
 
-def parameters(modes: ModePolicy) -> Parameters:
-    return Parameters(checkpoint_interval=10, request_timeout_ms=2000, modes=modes)
+def settings(modes: ModePolicy) -> Settings:
+    return Settings(checkpoint_interval=10, request_timeout_ms=2000, modes=modes)
 
 
 async def decided(http: Http, places: list[Place]) -> list[dict[str, Any]]:
@@ -41,7 +41,7 @@ async def decided(http: Http, places: list[Place]) -> list[dict[str, Any]]:
 async def test_all_members_decide_the_same_mode_from_their_reports(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         http, places = cluster.http, cluster.places
-        await cluster.operator.bootstrap(places, parameters(QUICK_MODES))
+        await cluster.operator.bootstrap(places, settings(QUICK_MODES))
 
         statuses: list[dict[str, Any]] = []
 
@@ -83,7 +83,7 @@ async def test_a_forced_protocol_stays_until_the_admin_releases_it(tmp_path: Pat
     """Measurements favor Raft, but the epoch record forces PBFT, which stays until released."""
     async with Tasks(tmp_path) as cluster:
         http, places, operator = cluster.http, cluster.places, cluster.operator
-        genesis = (await operator.bootstrap(places, parameters(QUICK_MODES))).record
+        genesis = (await operator.bootstrap(places, settings(QUICK_MODES))).record
         raw = RawClient(genesis, cluster.client)
 
         async def runs(protocol: str) -> bool:
@@ -118,7 +118,7 @@ async def test_without_detection_links_are_measured_and_nothing_is_reported(tmp_
     modes = ModePolicy(measure_ms=50, probe_bytes=0)
     async with Tasks(tmp_path) as cluster:
         http, places = cluster.http, cluster.places
-        await cluster.operator.bootstrap(places, parameters(modes))
+        await cluster.operator.bootstrap(places, settings(modes))
 
         async def measured() -> bool:
             return (await http.status(places[0]))["modes"]["reach"]["rttUs"] is not None
@@ -136,7 +136,7 @@ async def test_disabled_features_stop_reports_and_switches(tmp_path: Path) -> No
     others = dict.fromkeys(range(1, 4), DEFAULT_FEATURES - {Feature.SWITCH})
     async with Tasks(tmp_path, features=features | others) as cluster:
         http, places = cluster.http, cluster.places
-        await cluster.operator.bootstrap(places, parameters(QUICK_MODES))
+        await cluster.operator.bootstrap(places, settings(QUICK_MODES))
 
         async def all_say_datacenter() -> bool:
             return all(m["decided"] == "Datacenter" for m in await decided(http, places))
@@ -167,7 +167,7 @@ async def test_a_leader_far_from_the_others_hands_over_to_one_of_them(
             # this much, because a busy machine also delays the near members
             links.slow_down([("", places[0].name)], 0.3)
             cluster.operator.protocol = protocol
-            patient = Parameters(checkpoint_interval=10, request_timeout_ms=10_000, modes=modes)
+            patient = Settings(checkpoint_interval=10, request_timeout_ms=10_000, modes=modes)
             await cluster.operator.bootstrap(places, patient)
 
             async def another_leads() -> bool:
@@ -223,7 +223,7 @@ async def test_a_failover_is_counted(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         http, places = cluster.http, cluster.places
         cluster.operator.protocol = "raft"
-        await cluster.operator.bootstrap(places, parameters(modes))
+        await cluster.operator.bootstrap(places, settings(modes))
         for place in places[:2]:
             running = cluster.running[place.name].running
             assert running is not None

@@ -16,7 +16,7 @@ import pytest
 
 from dwcp.wire.envelope import Reply
 from dwcp.wire.operations import RangeRequest, RangeResponse
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import Settings
 from dwcp_replica.durable.segment import SegmentHeader, encode_record, scan_segment
 from support.replica.harness import PATIENT, Http, Operator, Place, Processes, RawClient
 from support.speed import assert_fast
@@ -30,12 +30,10 @@ def cluster(tmp_path: Path) -> Iterator[Processes]:
         yield processes
 
 
-async def _bootstrap(
-    http: Http, cluster: Processes, parameters: Parameters | None = None
-) -> RawClient:
+async def _bootstrap(http: Http, cluster: Processes, settings: Settings | None = None) -> RawClient:
     cluster.start_all()
     operator = Operator(http, [cluster.client])
-    genesis = await operator.bootstrap(cluster.places, parameters or Parameters(10, 1000))
+    genesis = await operator.bootstrap(cluster.places, settings or Settings(10, 1000))
     client = RawClient(genesis.record, cluster.client)
     replies = await http.post_all(cluster.places, client.opening())
     client.agreed(replies)
@@ -128,7 +126,7 @@ async def test_a_replica_without_peers_exits_in_time_and_refuses_another_members
 @pytest.mark.main_path
 async def test_a_killed_primary_is_replaced_and_catches_up(cluster: Processes) -> None:
     async with Http() as http:
-        client = await _bootstrap(http, cluster, Parameters(10, 300))
+        client = await _bootstrap(http, cluster, Settings(10, 300))
         primary = cluster.places[0]
         cluster.kill(primary)
         rest = cluster.places[1:]

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from dwcp.wire.chain import VoteSig
 from dwcp.wire.epoch_chain import RecordChain, successor
 from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
-from dwcp.wire.records import ClientIdentity, Parameters, scope_of
+from dwcp.wire.records import ClientIdentity, Settings, scope_of
 from dwcp.wire.signing import digest
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of, member_of
 
@@ -23,7 +23,7 @@ class Epochs:
         self._signers: dict[bytes, HashSigner] = {}
         self.admin = self._key()
         members = [self._key() for _ in range(4)]
-        genesis = genesis_of("chain", members, self._key().public_key, Parameters(), "pbft")
+        genesis = genesis_of("chain", members, self._key().public_key, Settings(), "pbft")
         self.genesis = self.record = replace(genesis, admin=self.admin.public_key)
         self.certified: list[CertifiedRecord] = []
 

@@ -14,10 +14,10 @@ from pathlib import Path
 
 import msgspec
 
-from dwcp.wire.records import ModePolicy, Parameters, Protocol
+from dwcp.wire.records import ModePolicy, Protocol, Settings
 from support.replica.harness import Http, Operator, Place, Processes
 
-LENIENT = Parameters(checkpoint_interval=10, request_timeout_ms=500)
+LENIENT = Settings(checkpoint_interval=10, request_timeout_ms=500)
 LIE = ("--test-strategy", "wrong-replies")
 MAIN = "from dwcp_cli import main; main()"
 

@@ -53,8 +53,8 @@ from dwcp.wire.records import (
     CLUSTER_VERSION,
     Member,
     ModePolicy,
-    Parameters,
     Protocol,
+    Settings,
     Trust,
     scope_of,
 )
@@ -108,8 +108,8 @@ class Conversation:
         self.admin = HashSigner(digest("admin"))
         for signer in (*self.signers, self.client, self.admin):
             self.verifier.know(signer)
-        parameters = Parameters(interval, timeout_ms, modes=modes)
-        genesis = genesis_of("talk", self.signers, self.client.public_key, parameters, protocol)
+        settings = Settings(interval, timeout_ms, modes=modes)
+        genesis = genesis_of("talk", self.signers, self.client.public_key, settings, protocol)
         self.genesis = msgspec.structs.replace(genesis, trust=trust, admin=self.admin.public_key)
         self.keys = [Keys(signer) for signer in self.signers]
         self.named = {signer.public_key: i for i, signer in enumerate(self.signers)}
@@ -381,10 +381,10 @@ class Conversation:
                 assert isinstance(op, PutRequest)
                 self.executed[me].append((entry.header.index, op.value))
         index = entry.header.index
-        parameters = self.replicas[me].record.parameters
+        settings = self.replicas[me].record.settings
         size_bytes = self.bytes_since_checkpoint.get(index - 1, 0) + len(entry.body)
-        is_large = size_bytes >= checkpoint_bytes(parameters.quota_bytes)
-        due = is_large or index % parameters.checkpoint_interval == 0
+        is_large = size_bytes >= checkpoint_bytes(settings.quota_bytes)
+        due = is_large or index % settings.checkpoint_interval == 0
         self.bytes_since_checkpoint[index] = 0 if due else size_bytes
         return Applied(index, self.state(me) if due else None, has_garbage=self.has_garbage(index))
 

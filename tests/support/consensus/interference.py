@@ -469,8 +469,8 @@ def the_settings_change(hear: Hear) -> None:
     talk.deliver()
     names = {client.name: client.key for client in talk.genesis.clients}
     chain = RecordChain(talk.genesis, talk.verifier)
-    parameters = msgspec.structs.replace(talk.genesis.parameters, checkpoint_interval=3)
-    talk._act(0, Order(settings_order(chain, names, talk.admin, parameters, "raft")))
+    settings = msgspec.structs.replace(talk.genesis.settings, checkpoint_interval=3)
+    talk._act(0, Order(settings_order(chain, names, talk.admin, settings, "raft")))
     talk.wait(1000)
     talk.submit(1, "b", "2")
     talk.wait(1000)

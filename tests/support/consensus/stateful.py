@@ -111,7 +111,7 @@ class Stateful(Conversation):
     def execute(self, me: int, entry: Entry) -> Applied:
         index = entry.header.index
         self.stores[me].apply(index, decode_batch(entry.body))
-        due = index % self.genesis.parameters.checkpoint_interval == 0
+        due = index % self.genesis.settings.checkpoint_interval == 0
         state = self.checkpoints[me].checkpoint() if due else None
         return Applied(index, state, self.checkpoints[me].saved, self.stores[me].has_garbage)
 

@@ -60,8 +60,8 @@ def with_sites(
         for name, member in zip(names, record.members, strict=False)
     )
     approval = Approval(site="perth", policy=policy.hash(), expires_ms=0, current=ZERO_HASH)
-    fields = Sites(policy, lists, (approval,) if epoch else ()).record_fields(record.parameters)
-    fields["parameters"] = replace(fields["parameters"], quota_bytes=16 * 1024**2)  # quick to fill
+    fields = Sites(policy, lists, (approval,) if epoch else ()).record_fields(record.settings)
+    fields["settings"] = replace(fields["settings"], quota_bytes=16 * 1024**2)  # quick to fill
     return replace(record, epoch=epoch, version=SITES_VERSION, **fields)
 
 

@@ -96,8 +96,8 @@ class _Round:
         self.report, self.draw, self.large = report, draw, large
         self.members = Members(others=("limited", "other"))
         genesis = self.members.genesis
-        modes = replace(genesis.parameters.modes, detect=True, dwell_ms=0, cooldown_ms=0)
-        self.genesis = replace(genesis, parameters=replace(genesis.parameters, modes=modes))
+        modes = replace(genesis.settings.modes, detect=True, dwell_ms=0, cooldown_ms=0)
+        self.genesis = replace(genesis, settings=replace(genesis.settings, modes=modes))
         self.store = Store(self.genesis, records=records)
         self.store.on_error(lambda error: report.raised(error, "caught by the store"))
         self.clients = [client.key for client in genesis.clients]
@@ -261,10 +261,10 @@ class _Round:
             assert _decoded(following, type(record)), "every member can read the new record"
             self.store.enter(following)
         self.report.accepted[kind.__name__] += 1
-        for _ in range(25 if following.extension else 5):
+        for _ in range(25 if following.has_sites else 5):
             self.request()
         usual = {"members": self.genesis.members, "clients": self.genesis.clients}
-        kept = record if following.extension else following
+        kept = record if following.has_sites else following
         self.store.enter(replace(kept, epoch=following.epoch + 1, **usual))
 
     def version_switch(self) -> VersionSwitch:

@@ -11,7 +11,7 @@ from typing import Self
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.members.links import Frame
-from dwcp.wire.records import EpochRecord, Member, Parameters, start_hash
+from dwcp.wire.records import EpochRecord, Member, Settings, start_hash
 from dwcp_replica.net.dialer import PeerDialer
 from dwcp_replica.net.hello import (
     LocalMember,
@@ -82,7 +82,7 @@ def make_record(keys: list[Keys], ports: list[int]) -> EpochRecord:
         ),
         clients=(),
         admin=Ed25519Signer.generate().public_key,
-        parameters=Parameters(),
+        settings=Settings(),
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,

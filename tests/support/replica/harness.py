@@ -62,8 +62,8 @@ from dwcp.wire.records import (
     Member,
     ModePolicy,
     Origin,
-    Parameters,
     Protocol,
+    Settings,
     SignedGenesis,
     Trust,
     genesis_signing_bytes,
@@ -86,8 +86,8 @@ _answers: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)
 _log = logging.getLogger("dwcp_replica.tests")
 CLUSTER = "test"
 NAMESPACE = "default"
-QUICK = Parameters(checkpoint_interval=10, request_timeout_ms=2000)
-PATIENT = Parameters(checkpoint_interval=10, request_timeout_ms=20_000)
+QUICK = Settings(checkpoint_interval=10, request_timeout_ms=2000)
+PATIENT = Settings(checkpoint_interval=10, request_timeout_ms=20_000)
 """For tests that need the leader to stay, even if a member stalls for two seconds."""
 
 
@@ -306,7 +306,7 @@ class Operator:
         return identity
 
     async def make_genesis(
-        self, places: Sequence[Place], parameters: Parameters = QUICK
+        self, places: Sequence[Place], settings: Settings = QUICK
     ) -> SignedGenesis:
         """A genesis of these replicas, signed by the admin alone."""
         identities = [await self.identity(place) for place in places]
@@ -332,7 +332,7 @@ class Operator:
                 ClientIdentity(f"client-{n}", key.public_key) for n, key in enumerate(self.clients)
             ),
             admin=self.admin.public_key,
-            parameters=msgspec.structs.replace(parameters, modes=self.modes or parameters.modes),
+            settings=msgspec.structs.replace(settings, modes=self.modes or settings.modes),
             start_index=0,
             start_hash=start_hash(cluster_id),
             leader=0,
@@ -365,12 +365,10 @@ class Operator:
         assert is_complete(genesis)
         return genesis
 
-    async def bootstrap(
-        self, places: Sequence[Place], parameters: Parameters = QUICK
-    ) -> SignedGenesis:
+    async def bootstrap(self, places: Sequence[Place], settings: Settings = QUICK) -> SignedGenesis:
         """Turn waiting replicas into a cluster that is ready."""
         await self._http.all_up(places)
-        genesis = await self.collect(places, await self.make_genesis(places, parameters))
+        genesis = await self.collect(places, await self.make_genesis(places, settings))
         for place in places:
             code, _ = await self.offer(place, genesis)
             assert code == 200
@@ -664,9 +662,9 @@ class Tasks:
             for member in members
         )
 
-    async def bootstrap(self, parameters: Parameters = QUICK) -> RawClient:
+    async def bootstrap(self, settings: Settings = QUICK) -> RawClient:
         """Form a cluster. Return a client with an open session."""
-        self.genesis = await self.operator.bootstrap(self.places, parameters)
+        self.genesis = await self.operator.bootstrap(self.places, settings)
         await until(self._is_meshed, what="every member connected to every other")
         return await self.open_session()
 

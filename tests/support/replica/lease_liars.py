@@ -18,7 +18,7 @@ from dwcp.wire.envelope import Envelope, decode_body
 from dwcp.wire.members.leases import LeaseVote
 from dwcp.wire.members.peer import Forward
 from dwcp.wire.operations import LeaseGrantRequest, PutRequest
-from dwcp.wire.records import Parameters, Protocol
+from dwcp.wire.records import Protocol, Settings
 from dwcp_replica.consensus.effects import Ready, Received, Submit
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.store.member_operations import member_envelope
@@ -52,7 +52,7 @@ def _make_it_lie(liar: RunningReplica, lie: str) -> None:
     core: Any = liar.engine._core
     honest: Callable[[object], Ready] = core.step
     began_ms, clock_ms = core._core.now_ms, core._core.clock.ms
-    hold_s = 0.9 * liar.record.parameters.request_timeout_ms / 1000
+    hold_s = 0.9 * liar.record.settings.request_timeout_ms / 1000
     released: set[bytes] = set()
     sequences = count(10**6)
 
@@ -105,7 +105,7 @@ async def measure(directory: Path, protocol: Protocol, lie: str, ttl_s: int) -> 
     """Renew a lease once under a lying leader, and write another key until it ends."""
     async with Tasks(directory) as cluster:
         cluster.operator.protocol = protocol
-        await cluster.bootstrap(Parameters())
+        await cluster.bootstrap(Settings())
         members = [cluster.running[place.name].running for place in cluster.places]
         liar, honest = members[0], members[1]
         assert liar is not None

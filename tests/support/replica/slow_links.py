@@ -14,7 +14,7 @@ import msgspec
 from dwcp import Client
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import ModePolicy, Parameters, Protocol
+from dwcp.wire.records import ModePolicy, Protocol, Settings
 from dwcp_torture.links import Links, Pair
 from support.replica.harness import Http, Operator, Place, Processes, free_port
 
@@ -81,7 +81,7 @@ async def measure(
             operator = Operator(http, [processes.client])
             operator.protocol = protocol
             modes = ModePolicy(detect=False, probe_bytes=0)
-            genesis = await operator.bootstrap(places, Parameters(modes=modes))
+            genesis = await operator.bootstrap(places, Settings(modes=modes))
             (root / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
             processes.client.save(root / "client.key")
             await http.all_ready(places)

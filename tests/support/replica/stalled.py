@@ -12,7 +12,7 @@ from dwcp.wire.members.peer import (
     PeerMessage,
     encode_message,
 )
-from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Parameters, start_hash
+from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Settings, start_hash
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.durable import DataDirectory
 from dwcp_replica.node.running_replica import RunningReplica
@@ -37,7 +37,7 @@ def _genesis() -> EpochRecord:
         ),
         clients=(ClientIdentity("c", CLIENT.public_key),),
         admin=bytes(32),
-        parameters=Parameters(),
+        settings=Settings(),
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,

@@ -27,7 +27,7 @@ from dwcp.wire import operations as ops
 from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody
 from dwcp.wire.members.leases import LeaseVote
 from dwcp.wire.members.volume import DiskReport
-from dwcp.wire.records import EpochRecord, Parameters
+from dwcp.wire.records import EpochRecord, Settings
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.consensus.transfer.state_transfer import remove_deleted
 from dwcp_replica.durable.state_files import StateDirectory
@@ -64,8 +64,8 @@ class _Dice(Random):
     def chance(self, share: float) -> bool:
         return self.random() < share
 
-    def parameters(self) -> Parameters:
-        return Parameters(
+    def settings(self) -> Settings:
+        return Settings(
             checkpoint_interval=self.pick(3, 7, 20),
             quota_bytes=self.pick(40_000, 200_000, 10**8),
             keep_ms=self.pick(0, 5000, 10**7),
@@ -205,7 +205,7 @@ class _Comparison:
     def __init__(self, dice: _Dice, path: Path) -> None:
         self.counts: Counter[str] = Counter()
         self._dice, self._path = dice, path
-        self._genesis = self._record = replace(GENESIS, parameters=dice.parameters())
+        self._genesis = self._record = replace(GENESIS, settings=dice.settings())
         self._limits = StoreLimits(
             envelope_budget=dice.pick(400, 70_000), entry_budget=dice.pick(900, 200_000)
         )
@@ -239,7 +239,7 @@ class _Comparison:
     def _append(self) -> None:
         if self._dice.chance(0.04):
             epoch = self._record.epoch + 1
-            self._record = replace(self._record, epoch=epoch, parameters=self._dice.parameters())
+            self._record = replace(self._record, epoch=epoch, settings=self._dice.settings())
         batch = self._workload.batch()
         result = self._calm.execute(self._record, batch, lambda: None)
         self._calm.checkpoints.stable(self._calm.store.applied_index)

@@ -7,7 +7,7 @@ import msgspec
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody, decode_results, envelope_signing_bytes
 from dwcp.wire.operations import OpenSession, Operation, Result, SessionOpened
-from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Parameters, start_hash
+from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Settings, start_hash
 from dwcp_replica.store import Outcome, Store, StoreLimits
 from dwcp_sim.world.process import reraise
 
@@ -36,7 +36,7 @@ def make_genesis() -> EpochRecord:
             ClientIdentity("bob", BOB.public_key),
         ),
         admin=bytes(32),
-        parameters=Parameters(),
+        settings=Settings(),
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,

@@ -13,7 +13,7 @@ from dwcp.wire.operations import (
     Operation,
     Result,
 )
-from dwcp.wire.records import EpochRecord, Member, ModePolicy, Parameters
+from dwcp.wire.records import EpochRecord, Member, ModePolicy, Settings
 from dwcp_replica.store import Store
 from support.store.driver import ALICE, BOB, GENESIS, NOW_MS
 
@@ -23,7 +23,7 @@ GBPS = 1_000_000_000
 
 def genesis_of(n: int, policy: ModePolicy) -> EpochRecord:
     members = tuple(Member(f"m-{i}", bytes([i + 1]) * 32, bytes(32), "", "") for i in range(n))
-    return msgspec.structs.replace(GENESIS, members=members, parameters=Parameters(modes=policy))
+    return msgspec.structs.replace(GENESIS, members=members, settings=Settings(modes=policy))
 
 
 class MemberLog:

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import Settings
 from dwcp_replica.store import Store
 from dwcp_replica.store.kv.quota import Quota
 from dwcp_replica.store.machine import StateMachine
@@ -17,9 +17,9 @@ MIB = 1024**2
 
 
 class SmallStore(Driver):
-    def __init__(self, machine: StateMachine | None = None, **parameters: Any) -> None:
+    def __init__(self, machine: StateMachine | None = None, **settings: Any) -> None:
         super().__init__()
-        self.genesis = replace(GENESIS, parameters=Parameters(**parameters))
+        self.genesis = replace(GENESIS, settings=Settings(**settings))
         self.store = Store(self.genesis, machine=machine)
         self.store.on_error(reraise)
         self._session, self._sequence = self.open(), 0
@@ -38,11 +38,11 @@ class SmallStore(Driver):
         request = envelope(self._session, self._sequence, *operations, acked=self._sequence - 1)
         return results_of(self.one(request))
 
-    def change(self, **parameters: Any) -> None:
-        """Begin an epoch with other parameters."""
+    def change(self, **settings: Any) -> None:
+        """Begin an epoch with other settings."""
         record = self.store.record
-        changed = replace(record.parameters, **parameters)
-        self.store.enter(replace(record, epoch=record.epoch + 1, parameters=changed))
+        changed = replace(record.settings, **settings)
+        self.store.enter(replace(record, epoch=record.epoch + 1, settings=changed))
 
     def settle(self) -> int:
         """Add the empty entries that the store asks for, as a leader does. Returns their number."""

@@ -17,8 +17,8 @@ from dwcp.wire.records import (
     ClientIdentity,
     EpochRecord,
     Member,
-    Parameters,
     Protocol,
+    Settings,
     SignedGenesis,
     scope_of,
 )
@@ -38,10 +38,10 @@ def settings_order(
     chain: RecordChain,
     clients: Mapping[str, bytes],
     admin: Signer,
-    parameters: Parameters,
+    settings: Settings,
     protocol: Protocol,
 ) -> ClientsOrder:
-    """Sign an order that sets the clients, the parameters and the protocol of the next epoch."""
+    """Sign an order that sets the clients, the settings and the protocol of the next epoch."""
     record = chain.current
     unsigned = SettingsOrder(
         record.epoch,
@@ -49,7 +49,7 @@ def settings_order(
         record.members,
         bytes(64),
         clients=tuple(ClientIdentity(name, key) for name, key in clients.items()),
-        parameters=parameters,
+        settings=settings,
     )
     return _signed(chain, unsigned, admin)
 

@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.records import AdminChange, ClientIdentity, Member, Parameters, Protocol
+from dwcp.wire.records import AdminChange, ClientIdentity, Member, Protocol, Settings
 from dwcp.wire.signing import Count, Scope, Signature
 from dwcp.wire.sites import SitesOrder
 
@@ -83,12 +83,12 @@ class ClientsOrder(AdminSwitch, frozen=True, array_like=True, tag="clients-order
 
 
 class SettingsOrder(ClientsOrder, frozen=True, array_like=True, tag="settings-order"):
-    """An order that also replaces all parameters.
+    """An order that also replaces all settings.
 
-    The order's own `request_timeout_ms` must be 0, because `parameters` contains this setting.
+    The order's own `request_timeout_ms` must be 0, because `settings` contains this setting.
     """
 
-    parameters: Parameters = Parameters()
+    settings: Settings = Settings()
 
 
 class VersionOffer(Struct, frozen=True, array_like=True, tag="version-offer"):

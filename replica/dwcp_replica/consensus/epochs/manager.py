@@ -65,7 +65,7 @@ RECORD_BYTES: Final = 4096
 
 
 def _size_bytes(records: tuple[CertifiedRecord, ...]) -> int:
-    return sum(RECORD_BYTES + len(one.record.extension) for one in records)
+    return sum(RECORD_BYTES + len(one.record.encoded_sites) for one in records)
 
 
 class EpochManager:

@@ -43,10 +43,10 @@ def fixed_protocol(genesis: EpochRecord, record: EpochRecord) -> Protocol | None
     """The protocol that the admin or the spec chose, or None if the measured network decides."""
     if record.forced is not None:
         return record.forced
-    policy = record.parameters.modes
+    policy = record.settings.modes
     if policy.detect:
         return None
-    if policy == genesis.parameters.modes:
+    if policy == genesis.settings.modes:
         return genesis.protocol
     return PROTOCOL_OF[Mode(policy.first)]
 

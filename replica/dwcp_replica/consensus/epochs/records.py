@@ -78,23 +78,23 @@ def changed_by(record: EpochRecord, switch: Switch | None) -> EpochRecord:
     if isinstance(switch, SitesSwitch):
         sites = site_rules.after(sites_of(record), switch.order, switch.stamp_ms)
         change = switch.order.admin_change or record.admin_change
-        return successor(record, admin_change=change, **sites.record_fields(record.parameters))
+        return successor(record, admin_change=change, **sites.record_fields(record.settings))
     # Requests of members can choose nothing but the protocol.
     members = switch.members if isinstance(switch, AdminSwitch) else record.members
-    clients, parameters = record.clients, record.parameters
+    clients, settings = record.clients, record.settings
     if isinstance(switch, SettingsOrder):
-        clients, parameters = switch.clients, switch.parameters
+        clients, settings = switch.clients, switch.settings
     elif isinstance(switch, ClientsOrder):
         clients, timeout_ms = switch.clients, switch.request_timeout_ms
-        parameters = msgspec.structs.replace(
-            parameters, request_timeout_ms=timeout_ms or parameters.request_timeout_ms
+        settings = msgspec.structs.replace(
+            settings, request_timeout_ms=timeout_ms or settings.request_timeout_ms
         )
     change = admin_change_by(record, switch)
     return successor(
         record,
         members=members,
         clients=clients,
-        parameters=parameters,
+        settings=settings,
         forced=forced_by(record, switch),
         admin=record.admin if change is None else change.key,
         admin_change=change,

@@ -61,7 +61,7 @@ def timeout_ms(core: Core) -> int:
     It is much shorter if the primary's SEAL is missing although a quorum has sealed, because the
     primary is probably down.
     """
-    base = core.record.parameters.request_timeout_ms
+    base = core.record.settings.request_timeout_ms
     # With a fixed timeout, a network that is slower than it would end every view before it decides
     # (Castro and Liskov 1999, section 4.5.2).
     whole = Backoff(base, TIMEOUT_MS_MAX).wait_ms(core.ending.slot.view) + core.timers.transfer_ms

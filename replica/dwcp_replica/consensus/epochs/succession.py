@@ -161,7 +161,7 @@ def _carry_over(old: Core, new: Core) -> None:
     for logged in old.log.after(min(new.record.start_index, old.log.last)):
         new.pool.dropped(logged.requests)
     new.timers.start(old.now_ms)
-    new.peers.expect_all(old.now_ms + new.record.parameters.request_timeout_ms)
+    new.peers.expect_all(old.now_ms + new.record.settings.request_timeout_ms)
     _expect_leader(old, new)
 
 

@@ -23,4 +23,4 @@ BODY_BYTES_MAX: Final = BATCH_BYTES_MAX + MAX_ENVELOPE_BYTES + 65_536
 
 def window(record: EpochRecord) -> int:
     """The maximum number of entries above a stable checkpoint."""
-    return WINDOW_INTERVALS * max(record.parameters.checkpoint_interval, IN_FLIGHT_MAX)
+    return WINDOW_INTERVALS * max(record.settings.checkpoint_interval, IN_FLIGHT_MAX)

@@ -150,7 +150,7 @@ def readmit(core: PbftCore) -> None:
         for c in core.pbft.changes.by_member.values()
         if core.view.number < c.view <= core.view.number + core.n
     ]
-    first_wait_ms = core.record.parameters.request_timeout_ms * READMIT_TIMEOUTS
+    first_wait_ms = core.record.settings.request_timeout_ms * READMIT_TIMEOUTS
     if not wanted:
         core.pbft.readmission.end_wait()
     elif core.pbft.readmission.wait(core.now_ms, first_wait_ms):

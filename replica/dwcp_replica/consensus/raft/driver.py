@@ -83,7 +83,7 @@ def begin(core: RaftCore) -> None:
         core.out.persist(core.raft.terms.promise(1, None))
         leader_role.begin(core)
         # It takes a while to connect to new processes, so don't count them as silent yet.
-        patience_ms = STARTING_TIMEOUTS * core.record.parameters.request_timeout_ms
+        patience_ms = STARTING_TIMEOUTS * core.record.settings.request_timeout_ms
         core.raft.leader.expect_answers(core.n, core.now_ms + patience_ms)
 
 

@@ -26,7 +26,7 @@ ELECTION_FACTOR_MAX: Final = 64
 
 def election_ms(core: RaftCore) -> int:
     """The minimum time without a leader before members vote for another one."""
-    return max(ELECTION_MS_MIN, core.record.parameters.request_timeout_ms // ELECTIONS_PER_TIMEOUT)
+    return max(ELECTION_MS_MIN, core.record.settings.request_timeout_ms // ELECTIONS_PER_TIMEOUT)
 
 
 def next_election_ms(core: RaftCore) -> int:

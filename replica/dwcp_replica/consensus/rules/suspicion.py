@@ -29,7 +29,7 @@ def suspect(core: Core, leader: int) -> None:
     if not core.f or core.mute is not None:
         return
     is_new = core.suspicion.suspect_at(core.now_ms) != leader
-    lasts_ms = LASTS_TIMEOUTS * core.record.parameters.request_timeout_ms
+    lasts_ms = LASTS_TIMEOUTS * core.record.settings.request_timeout_ms
     core.suspicion.renew(leader, core.now_ms + lasts_ms)
     if is_new:
         core.out.broadcast(peers.status(core))
@@ -54,7 +54,7 @@ def _others(core: Core, member: int) -> int:
     """The number of other members that suspect this one, and are still heard."""
     # Learners have no say. And the last status of a member that has crashed would otherwise count
     # against the leader forever.
-    recent_ms = core.now_ms - core.record.parameters.request_timeout_ms
+    recent_ms = core.now_ms - core.record.settings.request_timeout_ms
     return sum(
         status.suspect == member
         and sender < core.n

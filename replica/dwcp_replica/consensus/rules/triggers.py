@@ -120,12 +120,12 @@ def admin_change_fault(membership: Membership, order: AdminSwitch) -> str | None
 
 
 def settings_fault(record: EpochRecord, order: SettingsOrder) -> str | None:
-    """Check whether these parameters may follow those of `record`. Returns None if they may.
+    """Check whether these settings may follow those of `record`. Returns None if they may.
 
     `fast_reads` never changes, because clients rely on it.
     """
-    is_unchanged = record.parameters.fast_reads == order.parameters.fast_reads
-    return None if is_unchanged else "switch-parameters"
+    is_unchanged = record.settings.fast_reads == order.settings.fast_reads
+    return None if is_unchanged else "switch-settings"
 
 
 def clients_fault(order: ClientsOrder) -> str | None:

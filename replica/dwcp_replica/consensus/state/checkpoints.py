@@ -22,9 +22,9 @@ class Checkpoints:
     """
 
     def __init__(self, record: EpochRecord) -> None:
-        self.interval = record.parameters.checkpoint_interval
+        self.interval = record.settings.checkpoint_interval
         """The number of entries between two checkpoints, at most."""
-        self.interval_bytes = checkpoint_bytes(record.parameters.quota_bytes)
+        self.interval_bytes = checkpoint_bytes(record.settings.quota_bytes)
         """Entries of this total size contain a checkpoint (store/checkpoint_store.py)."""
         self.window = window(record)
         """The number of entries between the water marks."""

@@ -144,7 +144,7 @@ class Judge:
 
     @property
     def _limit_ms(self) -> int:
-        return max(2 * self._record.parameters.request_timeout_ms, DEBT_MS_MIN)
+        return max(2 * self._record.settings.request_timeout_ms, DEBT_MS_MIN)
 
     def _round_ms(self, rtts_ms: Mapping[bytes, float]) -> float | None:
         """The network's time for an entry, or None if no link was measured."""

@@ -74,7 +74,7 @@ def are_proposals_arriving(core: Core) -> bool:
 
 def patience_ms(core: Core) -> int:
     """The time after which another member is asked. Late answers are still accepted."""
-    return max(FETCH_AGAIN_MS, core.record.parameters.request_timeout_ms // 2)
+    return max(FETCH_AGAIN_MS, core.record.settings.request_timeout_ms // 2)
 
 
 def stalled_ms(core: Core) -> int:
@@ -83,7 +83,7 @@ def stalled_ms(core: Core) -> int:
     It is shorter than the request timeout. Otherwise the replica would blame the primary for
     messages that only it has lost.
     """
-    return min(FETCH_AGAIN_MS, core.record.parameters.request_timeout_ms // 2)
+    return min(FETCH_AGAIN_MS, core.record.settings.request_timeout_ms // 2)
 
 
 def wanted_from(core: Core, status: Status) -> int | None:

@@ -97,7 +97,7 @@ class LogCompactor:
             return False
         # A deletion moves values into the history. Only the compaction after it makes the commit
         # small, so execution must go on even if all keys were deleted.
-        deleted_bytes = store.record.parameters.quota_bytes if store.target is None else 0
+        deleted_bytes = store.record.settings.quota_bytes if store.target is None else 0
         return self._state.records.unsaved_bytes > HELD_BYTES_MAX + 2 * deleted_bytes
 
     @property

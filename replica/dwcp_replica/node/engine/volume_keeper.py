@@ -137,7 +137,7 @@ class VolumeKeeper:
     def _measure(self) -> None:
         records, record = self._state.records, self._engine.record
         self._space = now = space.measure(self._directory)
-        self._shares = shares = Shares.of(record.parameters.quota_bytes, now.total_bytes)
+        self._shares = shares = Shares.of(record.settings.quota_bytes, now.total_bytes)
         self._unused_bytes = records.used_bytes - records.live_bytes
         room_bytes = now.free_bytes + now.spare_bytes + self._compactor.log_bytes
         is_low = shares.is_low(room_bytes, self._unused_bytes, was_low=self.is_low)

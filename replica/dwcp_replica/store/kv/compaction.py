@@ -1,6 +1,6 @@
 """Automatic compaction: on a schedule, and whenever the history is too large for the quota.
 
-No member decides on a compaction. It follows from the state, the epoch's parameters and the agreed
+No member decides on a compaction. It follows from the state, the epoch's settings and the agreed
 time, so all members compact at the same place in the log.
 
 *By age.* The store notes its revision sixteen times per period (`KeyHead.marks`), and compacts up
@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import Settings
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.kv.quota import Quota
 
@@ -39,10 +39,10 @@ MARKS_MAX: Final = 2 * STEPS
 class Compactor:
     """Compacts the history of `keys`."""
 
-    def __init__(self, keys: Mvcc, quota: Quota, parameters: Parameters) -> None:
+    def __init__(self, keys: Mvcc, quota: Quota, settings: Settings) -> None:
         self._keys = keys
         self._quota = quota
-        self._parameters = parameters
+        self._settings = settings
 
     @property
     def has_work(self) -> bool:
@@ -98,19 +98,19 @@ class Compactor:
     def _scheduled(self, now_ms: int) -> int:
         """The revision up to which the schedule compacts now, or -1."""
         head, revision = self._keys.head, -1
-        if keep_ms := self._parameters.keep_ms:
+        if keep_ms := self._settings.keep_ms:
             for stamp_ms, marked in head.marks:
                 if now_ms - stamp_ms < keep_ms:
                     break
                 revision = marked
-        if keep := self._parameters.keep_revisions:
+        if keep := self._settings.keep_revisions:
             oldest = head.revision - keep
             if oldest - max(head.compacted, 1) > keep // STEPS:
                 revision = max(revision, oldest)
         return revision
 
     def _needs_mark(self, now_ms: int) -> bool:
-        head, keep_ms = self._keys.head, self._parameters.keep_ms
+        head, keep_ms = self._keys.head, self._settings.keep_ms
         if not keep_ms or len(head.marks) >= MARKS_MAX:
             return False
         if not head.marks:

@@ -84,7 +84,7 @@ class DiskTable:
         before, keys = self.state, [one.identity for one in record.members]
         reports = {key: report if key == member else before.report_of(key) for key in keys}
         queue = [key for key in before.queue if reports.get(key, NO_REPORT).wants_turn]
-        turn_ms = TURN_MS_MIN + record.parameters.quota_bytes // COPIED_BYTES_PER_MS
+        turn_ms = TURN_MS_MIN + record.settings.quota_bytes // COPIED_BYTES_PER_MS
         if now_ms - before.turn_ms > turn_ms:
             queue = [key for key in queue if key != before.queue[0]]
         is_same_turn = bool(queue) and queue[0] == before.queue[0]

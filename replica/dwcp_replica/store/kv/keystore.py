@@ -58,7 +58,7 @@ from dwcp.wire.operations import (
     TxnResponse,
 )
 from dwcp.wire.query import results_hash
-from dwcp.wire.records import EpochRecord, Parameters
+from dwcp.wire.records import EpochRecord, Settings
 from dwcp.wire.sites import Sites, sites_of
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.access import GRANTS_PER_UNIT, AccessTable
@@ -129,7 +129,7 @@ class KeyStore:
         self._records = UndoRecords(records, head.size_bytes, head.history_bytes)
         self.keys = Mvcc(self._records, head)
         self._usage = self.keys.records.usage
-        self.set_parameters(Parameters())
+        self.set_settings(Settings())
         self.leases = Leases(self.keys, limits.leases)
         self._transactions = Transactions(self.keys)
         self.meter = self.keys.meter
@@ -146,13 +146,13 @@ class KeyStore:
         """Use an epoch's rules. This changes no state: members call it at different times."""
         sites = sites_of(record)
         self.leases.enter(record)
-        self.set_parameters(record.parameters, sites)
+        self.set_settings(record.settings, sites)
         self.access.set_clients(frozenset(one.key for one in record.clients), record.clients, sites)
 
-    def set_parameters(self, parameters: Parameters, sites: Sites | None = None) -> None:
+    def set_settings(self, settings: Settings, sites: Sites | None = None) -> None:
         """Use an epoch's quota and schedule of compactions. This changes no state."""
-        self.quota = Quota(self.keys, self._records, parameters.quota_bytes, sites)
-        self.compactor = Compactor(self.keys, self.quota, parameters)
+        self.quota = Quota(self.keys, self._records, settings.quota_bytes, sites)
+        self.compactor = Compactor(self.keys, self.quota, settings)
 
     def mark(self) -> None:
         """Start changes that `keep` or `undo` must end. Marks nest."""

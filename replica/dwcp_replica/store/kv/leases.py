@@ -113,7 +113,7 @@ class Leases:
         self._needed = liars(len(record.members), record.trust) + 1
         self._clients = max(1, len(record.clients))
         sites = sites_of(record)
-        most = min(self._leases_max, record.parameters.quota_bytes // _QUOTA_BYTES_PER_LEASE)
+        most = min(self._leases_max, record.settings.quota_bytes // _QUOTA_BYTES_PER_LEASE)
         self._per_site = None if sites is None else most // len(sites.lists)
 
     def set_time(self, stamp_ms: int) -> None:

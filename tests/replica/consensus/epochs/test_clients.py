@@ -61,7 +61,7 @@ def test_an_order_changes_the_request_timeout_from_the_next_epoch_on() -> None:
     talk.wait(1500)
     ordered(talk, {**web, "app": talk.client.public_key})
     records = {replica.status().record for replica in talk.replicas}
-    assert [(r.epoch, r.parameters.request_timeout_ms) for r in records] == [(2, 5000)]
+    assert [(r.epoch, r.settings.request_timeout_ms) for r in records] == [(2, 5000)]
     leader = records.pop().leader
     alive = (leader + 1) % 4
     talk.crash(leader)
@@ -104,17 +104,17 @@ def test_an_order_without_clients_or_with_shared_keys_is_refused() -> None:
     assert switch_fault(membership, forged) == "switch-signature"
 
 
-def test_parameters_and_protocol_change_for_all_members_at_once() -> None:
+def test_settings_and_protocol_change_for_all_members_at_once() -> None:
     talk = Conversation(interval=4)
     chain, web = RecordChain(talk.genesis, talk.verifier), {"web": key("web").public_key}
-    present = talk.genesis.parameters
+    present = talk.genesis.settings
     wanted = msgspec.structs.replace(
         present, checkpoint_interval=3, modes=ModePolicy(first="Datacenter")
     )
     talk._act(0, Order(settings_order(chain, web, talk.admin, wanted, "raft")))
     talk.wait(1500)
     records = {replica.status().record for replica in talk.replicas}
-    assert [(r.epoch, r.protocol, r.parameters) for r in records] == [(1, "raft", wanted)]
+    assert [(r.epoch, r.protocol, r.settings) for r in records] == [(1, "raft", wanted)]
     for i in range(8):
         talk.submit(0, "k", str(i))
         talk.wait(300)
@@ -122,12 +122,12 @@ def test_parameters_and_protocol_change_for_all_members_at_once() -> None:
     assert all(replica.status().stable > 0 for replica in talk.replicas)
     talk.crash(0)
     talk.restart(0)
-    assert talk.replicas[0].status().record.parameters == wanted
+    assert talk.replicas[0].status().record.settings == wanted
 
 
 def test_an_order_cannot_change_fast_reads() -> None:
     talk = Conversation()
     chain, web = RecordChain(talk.genesis, talk.verifier), {"web": key("web").public_key}
-    wanted = msgspec.structs.replace(talk.genesis.parameters, fast_reads=True)
+    wanted = msgspec.structs.replace(talk.genesis.settings, fast_reads=True)
     order = settings_order(chain, web, talk.admin, wanted, "pbft")
-    assert switch_fault(talk.replicas[0]._core.membership, order) == "switch-parameters"
+    assert switch_fault(talk.replicas[0]._core.membership, order) == "switch-settings"

@@ -19,7 +19,7 @@ from dwcp.wire.members.peer import (
     PrePrepare,
 )
 from dwcp.wire.quorum import faults, quorum
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import Settings
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import Submit, ViewChangeReason, ViewChangeStarted
 from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX, WINDOW_INTERVALS
@@ -149,7 +149,7 @@ def test_a_client_with_many_requests_does_not_delay_another() -> None:
 
 
 def test_a_checkpoint_is_taken_every_hundred_entries_by_default() -> None:
-    assert Parameters().checkpoint_interval == 100
+    assert Settings().checkpoint_interval == 100
     talk = Conversation()
     for number in range(101):
         talk.submit(0, "k", str(number))

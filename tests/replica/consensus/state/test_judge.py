@@ -16,7 +16,7 @@ from dwcp_replica.consensus.state.judge import FORGET_MS, Judge
 from support.replica.site_keys import NAMES, clients_of, sites_genesis
 
 SITES = sites_genesis()
-PLAIN = replace(SITES, extension=b"")
+PLAIN = replace(SITES, encoded_sites=b"")
 LEADING, _, WAITING, OTHER = (clients_of(site)[0].public_key for site in NAMES)
 NUMBERS = count()
 PUT_BYTES = 300

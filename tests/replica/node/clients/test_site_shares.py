@@ -128,7 +128,7 @@ async def test_a_site_over_its_time_waits_and_cannot_go_through_its_own_member()
 
 
 def test_a_page_of_the_largest_records_fits_into_an_answer() -> None:
-    record = msgspec.structs.replace(RECORD, extension=bytes(64 * 1024))
+    record = msgspec.structs.replace(RECORD, encoded_sites=bytes(64 * 1024))
     page = first_page([CertifiedRecord(record, 0, ())] * 64)
     assert page
     assert len(msgspec.msgpack.encode(page)) < 2**20

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody
 from dwcp.wire.members.peer import Entry, Header
 from dwcp.wire.operations import OpenSession, Operation, RangeRequest
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import Settings
 from dwcp_replica.consensus.effects import Applied
 from dwcp_replica.node.engine import runner
 from dwcp_replica.node.running_replica import RunningReplica
@@ -58,14 +58,14 @@ async def test_execution_yields_to_the_event_loop_within_an_entry(
         await replica.close()
 
 
-async def test_an_entry_runs_to_its_end_under_the_parameters_of_its_own_epoch(
+async def test_an_entry_runs_to_its_end_under_the_settings_of_its_own_epoch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Members learn of the next epoch at different times, and must make the same checkpoints."""
     monkeypatch.setattr(runner, "EXECUTE_S_MAX", 0.0)
     replica = stalled_replica(tmp_path / "m-0")
     engine, store = replica.engine, replica.store
-    following = replace(store.record, epoch=1, start_index=1, parameters=Parameters(quota_bytes=64))
+    following = replace(store.record, epoch=1, start_index=1, settings=Settings(quota_bytes=64))
     openings = [_envelope(replica, 0, 0, OpenSession(bytes([n]) * 16, STAMP_MS)) for n in range(3)]
     try:
         execution = asyncio.create_task(engine._execute([_entry(1, *openings)]))

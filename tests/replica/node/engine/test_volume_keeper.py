@@ -15,7 +15,7 @@ import pytest
 from dwcp.wire import operations as wire
 from dwcp.wire.envelope import Busy, Reply
 from dwcp.wire.members.volume import MIB, Shares
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import Settings
 from dwcp_replica.durable import space
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.node.engine import log_compactor, volume_keeper
@@ -25,7 +25,7 @@ from support.replica.wait import until
 
 pytestmark = pytest.mark.slow
 
-SMALL = Parameters(request_timeout_ms=20_000, quota_bytes=32 * MIB)
+SMALL = Settings(request_timeout_ms=20_000, quota_bytes=32 * MIB)
 
 
 @pytest.fixture(autouse=True)
@@ -100,9 +100,7 @@ async def test_the_members_end_an_epoch_whose_evidence_is_too_large(
     monkeypatch.setattr(Shares, "of", small)
     monkeypatch.setattr(log_compactor, "ENTRIES_MAX", 20)
     async with Tasks(tmp_path) as cluster:
-        client = await cluster.bootstrap(
-            Parameters(checkpoint_interval=5, request_timeout_ms=20_000)
-        )
+        client = await cluster.bootstrap(Settings(checkpoint_interval=5, request_timeout_ms=20_000))
         place = cluster.places[0]
         for number in range(400):
             assert isinstance(
@@ -145,9 +143,7 @@ async def test_full_disks_refuse_writes_and_recover_by_themselves(
     async with AsyncExitStack() as stack:
         stack.enter_context(own_volumes(cluster.places[1:3]))
         await stack.enter_async_context(cluster)
-        client = await cluster.bootstrap(
-            Parameters(request_timeout_ms=20_000, quota_bytes=128 * MIB)
-        )
+        client = await cluster.bootstrap(Settings(request_timeout_ms=20_000, quota_bytes=128 * MIB))
 
         async def alarms_are(*wanted: str) -> None:
             def holds() -> bool:

@@ -17,7 +17,7 @@ from dwcp.wire.members.volume import (
     documents_file_bytes,
     largest_quota_bytes,
 )
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import Settings
 from dwcp_replica.consensus.log.limits import ACCEPTED_INTERVALS
 from dwcp_replica.store.checkpoint_store import REPLACED_PER_LOG_BYTE, CheckpointStore
 from support.store.member_log import MemberLog, unsigned_envelope
@@ -63,8 +63,8 @@ def test_writes_are_refused_only_while_f_plus_one_members_are_low(n: int, needed
 
 def test_low_disks_compact_the_history_but_a_liar_cannot() -> None:
     log = MemberLog()
-    parameters = Parameters(quota_bytes=8 * MIB)
-    log.store.enter(msgspec.structs.replace(log.genesis, parameters=parameters))
+    settings = Settings(quota_bytes=8 * MIB)
+    log.store.enter(msgspec.structs.replace(log.genesis, settings=settings))
     quota = log.store.key_store.quota
     for _ in range(20):
         assert log.client(wire.PutRequest(b"k", bytes(50_000))) == wire.PutResponse()
@@ -131,7 +131,7 @@ def test_a_liar_decides_neither_the_size_nor_the_end_of_a_defragment(lie: int) -
 def test_large_entries_large_deletes_and_a_defragment_make_a_checkpoint_due() -> None:
     log = MemberLog()
     checkpoints = CheckpointStore(log.store)
-    step_bytes = checkpoint_bytes(log.genesis.parameters.quota_bytes)
+    step_bytes = checkpoint_bytes(log.genesis.settings.quota_bytes)
     due = []
     for _ in range(10):
         log.client(wire.PutRequest(b"k", bytes(step_bytes // 8)))
@@ -164,7 +164,7 @@ def test_a_restored_store_has_a_checkpoint_for_new_members_at_once(*, is_restore
 def test_small_requests_that_copy_large_values_make_a_checkpoint_due() -> None:
     log = MemberLog()
     checkpoints = CheckpointStore(log.store)
-    step_bytes = checkpoint_bytes(log.genesis.parameters.quota_bytes)
+    step_bytes = checkpoint_bytes(log.genesis.settings.quota_bytes)
     log.client(wire.PutRequest(b"k", bytes(step_bytes // 8)))
     due = []
     for _ in range(8 * REPLACED_PER_LOG_BYTE):

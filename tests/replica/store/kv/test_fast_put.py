@@ -20,7 +20,7 @@ from dwcp.wire.operations import (
     PutRequest,
     PutResponse,
 )
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import Settings
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store import KeyStore
 from dwcp_replica.store.records import MemoryRecords
@@ -64,7 +64,7 @@ def test_a_run_of_puts_gives_the_same_state_as_single_puts(
     one, other = MemoryRecords(), MemoryRecords()
     single, running = (KeyStore(records) for records in (one, other))
     for keys in (single, running):
-        keys.set_parameters(Parameters(quota_bytes=quota_bytes))
+        keys.set_settings(Settings(quota_bytes=quota_bytes))
     for start in range(0, len(operations), 20):
         entry = operations[start : start + 20]
         expected = [single.execute(operation, ANSWER_BYTES, CLIENT)[0] for operation in entry]

@@ -138,8 +138,8 @@ def test_a_store_that_deletes_at_once_gives_the_same_answers(
     assert answers(1) == answers(UNLIMITED)
 
 
-def filled(count: int, value: bytes = b"", lease: int = 0, **parameters: Any) -> SmallStore:
-    log = SmallStore(**parameters)
+def filled(count: int, value: bytes = b"", lease: int = 0, **settings: Any) -> SmallStore:
+    log = SmallStore(**settings)
     log.run(LeaseGrantRequest(60, 1))
     for start in range(0, count, 1000):
         numbers = range(start, min(start + 1000, count))

@@ -1,4 +1,4 @@
-"""The quota and the schedule of compactions, from the resource to an epoch's parameters."""
+"""The quota and the schedule of compactions, from the resource to an epoch's settings."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from dwcp.wire.records import Parameters
+from dwcp.wire.records import Settings
 from dwcp_operator.plan.observation import MemberObserved
-from dwcp_operator.plan.parameters import parameter_changes, parameters_of
+from dwcp_operator.plan.settings import setting_changes, settings_of
 from dwcp_operator.resource.cluster import ClusterSpec
 
 MIB, GIB = 2**20, 2**30
@@ -32,16 +32,16 @@ def spec(**fields: Any) -> ClusterSpec:
 def test_the_spec_decides_quota_and_schedule(
     fields: dict[str, Any], expected: tuple[int, int, int]
 ) -> None:
-    wanted = parameters_of(spec(**fields))
+    wanted = settings_of(spec(**fields))
     assert (wanted.quota_bytes, wanted.keep_ms, wanted.keep_revisions) == expected
-    assert bool(list(parameter_changes(parameters_of(spec()), wanted))) == bool(fields)
+    assert bool(list(setting_changes(settings_of(spec()), wanted))) == bool(fields)
 
 
 def test_the_quota_rises_only_when_all_volumes_have_grown() -> None:
     def quota_bytes(wanted: ClusterSpec, **last: Any) -> int:
         grown = MemberObserved(name="demo-0", volume_bytes=2 * GIB)
         members = (grown, MemberObserved(name="demo-1", **last))
-        return parameters_of(wanted, Parameters(quota_bytes=256 * MIB), members).quota_bytes
+        return settings_of(wanted, Settings(quota_bytes=256 * MIB), members).quota_bytes
 
     larger = spec(storage={"size": "2Gi"})
     assert quota_bytes(larger, volume_bytes=GIB) == 256 * MIB

@@ -1,4 +1,4 @@
-"""Converts the resource's mode and other settings to the parameters of an epoch record.
+"""Converts the resource's mode and other settings to the settings of an epoch record.
 
 All members must change these at the same log entry, so each change is an order signed with the
 admin key, and begins a new epoch.
@@ -12,7 +12,7 @@ from dataclasses import replace
 import msgspec
 
 from dwcp.wire.members.volume import MIB, documents_file_bytes
-from dwcp.wire.records import EpochRecord, Origin, Parameters, Protocol
+from dwcp.wire.records import EpochRecord, Origin, Protocol, Settings
 from dwcp_operator.plan.growth import has_grown
 from dwcp_operator.plan.observation import Desired, MemberObserved, ModeRule
 from dwcp_operator.resource import rules
@@ -21,10 +21,10 @@ from dwcp_operator.resource.store import Compaction
 from dwcp_operator.resource.store import quota_bytes as largest_quota
 
 
-def parameters_of(
-    spec: ClusterSpec, present: Parameters | None = None, members: Iterable[MemberObserved] = ()
-) -> Parameters:
-    """The next epoch's parameters; those that can never change are taken from `present`.
+def settings_of(
+    spec: ClusterSpec, present: Settings | None = None, members: Iterable[MemberObserved] = ()
+) -> Settings:
+    """The next epoch's settings; those that can never change are taken from `present`.
 
     The quota does not rise while one of `members` has a smaller volume than the spec asks for.
     """
@@ -35,7 +35,7 @@ def parameters_of(
     if present is not None and not all(has_grown(member, volume_bytes) for member in members):
         quota_bytes = min(quota_bytes, present.quota_bytes)
     return msgspec.structs.replace(
-        present or Parameters(fast_reads=spec.fast_reads),
+        present or Settings(fast_reads=spec.fast_reads),
         checkpoint_interval=spec.checkpoint_interval,
         request_timeout_ms=spec.request_timeout_ms,
         modes=spec.modes.policy(rules.first_mode(spec.mode, spec.trust)),
@@ -64,21 +64,21 @@ def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
     return None
 
 
-def protocol_for(record: EpochRecord, wanted: Parameters) -> Protocol:
-    """The protocol of the next epoch, once `wanted` are its parameters.
+def protocol_for(record: EpochRecord, wanted: Settings) -> Protocol:
+    """The protocol of the next epoch, once `wanted` are its settings.
 
     The present one stays if an administrator forces it, if the members choose by measuring, and if
     the mode was not changed: Raft may just have given way to PBFT after a failure.
     """
     policy = wanted.modes
-    if record.forced is not None or policy.detect or policy == record.parameters.modes:
+    if record.forced is not None or policy.detect or policy == record.settings.modes:
         return record.protocol
     return rules.PROTOCOL_OF[policy.first]
 
 
 def mode_rule(record: EpochRecord, spec: ClusterSpec) -> ModeRule:
     """What decides the mode of a cluster with this record and this resource."""
-    policy = (record.parameters if record.extension or spec.policy else parameters_of(spec)).modes
+    policy = (record.settings if record.has_sites or spec.policy else settings_of(spec)).modes
     held = {None: None, "pbft": "Internet", "raft": "Datacenter"}
     return ModeRule(
         fixed=None if policy.detect else policy.first,
@@ -88,8 +88,8 @@ def mode_rule(record: EpochRecord, spec: ClusterSpec) -> ModeRule:
     )
 
 
-def parameter_changes(before: Parameters, after: Parameters) -> Iterator[str]:
-    """What differs between the parameters of two epochs, one phrase each."""
+def setting_changes(before: Settings, after: Settings) -> Iterator[str]:
+    """What differs between the settings of two epochs, one phrase each."""
     if before.request_timeout_ms != after.request_timeout_ms:
         yield f"request timeout {after.request_timeout_ms} ms"
     if before.checkpoint_interval != after.checkpoint_interval:
@@ -118,6 +118,6 @@ def with_settings(
     """`desired` plus the settings that the record lacks. Unchanged before the genesis."""
     if record is None:
         return desired
-    wanted = parameters_of(spec, record.parameters, members)
-    due = () if desired.has_policy else tuple(parameter_changes(record.parameters, wanted))
+    wanted = settings_of(spec, record.settings, members)
+    due = () if desired.has_policy else tuple(setting_changes(record.settings, wanted))
     return replace(desired, settings=due, mode=mode_rule(record, spec))
