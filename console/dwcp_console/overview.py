@@ -12,7 +12,7 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct, structs
 
-from dwcp.wire.quorum import agreed_highest, agreed_values, liars, quorum
+from dwcp.wire.quorum import agreed_highest, agreed_values, faulty_max, liars, quorum
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.status import DiskView, LeaderChangeReason, StatusView, StoreView, agreed_store
 
@@ -169,9 +169,8 @@ def _is_plausible(measured: float | None) -> bool:
 
 def _suspected(record: EpochRecord, reports: Sequence[StatusView]) -> dict[str, str]:
     """The members whose votes the others do not get, and why."""
-    n = len(record.members)
     # More than may fail: liars accuse honest members, and a member that is cut off accuses all.
-    f = n - quorum(n, record.trust)
+    f = faulty_max(len(record.members), record.trust)
     claims = (claim for r in reports for claim in {(p.name, p.suspicion) for p in r.peers})
     return {name: _SUSPICIONS[why] for name, why in agreed_values(claims, f) if why in _SUSPICIONS}
 

@@ -42,9 +42,9 @@ spec:
                 - Byzantine
                 - Crash
               replicas:
-                description: 'Number of members. With trust Byzantine: 4, 7 or 10, of which 1, 2 or 3
-                  may lie or be down, and so on (3f+1). With trust Crash: 1, 3 or 5, of which 0, 1 or
-                  2 may be down.'
+                description: 'Number of members. With trust Byzantine: 4 to 13. Of 4, 7, 10 or 13 members,
+                  1, 2, 3 or 4 may lie or be down. On three zones, use 6: two may be down, but only one
+                  may lie. With trust Crash: 1, 3 or 5, of which 0, 1 or 2 may be down.'
                 type: integer
                 format: int32
                 default: 4
@@ -6547,31 +6547,14 @@ spec:
                         type: string
                         pattern: ^[0-9a-f]{64}$
             x-kubernetes-validations:
-            - rule: 'self.trust == ''Crash'' ? self.replicas in [1, 3, 5] : self.replicas in [4, 7, 10,
-                13, 16, 19, 22, 25, 28, 31]'
-              message: spec.replicas must be one of 4, 7, 10, 13, 16, 19, 22, 25, 28, 31; under spec.trust
-                Crash one of 1, 3, 5
+            - rule: self.trust != 'Byzantine' || self.replicas in [4, 5, 6, 7, 8, 9, 10, 11, 12, 13]
+              message: 'this value of spec.replicas is not possible with Byzantine trust: use 4 to 13'
               fieldPath: .replicas
               reason: FieldValueInvalid
-              messageExpression: 'self.trust == ''Crash'' ? ''spec.replicas is not possible with spec.trust
-                Crash: use 1, 3 or 5'' : self.replicas == 30 ? ''spec.replicas=30 is not 3f+1: use 28
-                or 31'' : self.replicas == 29 ? ''spec.replicas=29 is not 3f+1: use 28 or 31'' : self.replicas
-                == 27 ? ''spec.replicas=27 is not 3f+1: use 25 or 28'' : self.replicas == 26 ? ''spec.replicas=26
-                is not 3f+1: use 25 or 28'' : self.replicas == 24 ? ''spec.replicas=24 is not 3f+1: use
-                22 or 25'' : self.replicas == 23 ? ''spec.replicas=23 is not 3f+1: use 22 or 25'' : self.replicas
-                == 21 ? ''spec.replicas=21 is not 3f+1: use 19 or 22'' : self.replicas == 20 ? ''spec.replicas=20
-                is not 3f+1: use 19 or 22'' : self.replicas == 18 ? ''spec.replicas=18 is not 3f+1: use
-                16 or 19'' : self.replicas == 17 ? ''spec.replicas=17 is not 3f+1: use 16 or 19'' : self.replicas
-                == 15 ? ''spec.replicas=15 is not 3f+1: use 13 or 16'' : self.replicas == 14 ? ''spec.replicas=14
-                is not 3f+1: use 13 or 16'' : self.replicas == 12 ? ''spec.replicas=12 is not 3f+1: use
-                10 or 13'' : self.replicas == 11 ? ''spec.replicas=11 is not 3f+1: use 10 or 13'' : self.replicas
-                == 9 ? ''spec.replicas=9 is not 3f+1: use 7 or 10'' : self.replicas == 8 ? ''spec.replicas=8
-                is not 3f+1: use 7 or 10'' : self.replicas == 6 ? ''spec.replicas=6 is not 3f+1: use 4
-                or 7'' : self.replicas == 5 ? ''spec.replicas=5 is not 3f+1: use 4 or 7'' : self.replicas
-                == 3 ? ''spec.replicas=3 is not 3f+1: use 4 or 7'' : self.replicas == 2 ? ''spec.replicas=2
-                is not 3f+1: use 4 or 7'' : self.replicas == 1 ? ''spec.replicas=1 is not 3f+1: use 4
-                or 7'' : self.replicas > 31 ? ''spec.replicas is more than the 31 members a cluster may
-                have: use 4, 7, 10 or 13'' : ''spec.replicas is not 3f+1: use 4 or 7'''
+            - rule: self.trust != 'Crash' || self.replicas in [1, 3, 5]
+              message: 'this value of spec.replicas is not possible with Crash trust: use 1, 3 or 5'
+              fieldPath: .replicas
+              reason: FieldValueInvalid
             - rule: self.trust != 'Crash' || !self.fastReads
               message: 'spec.fastReads is not possible with spec.trust Crash: remove it'
               fieldPath: .fastReads
@@ -6841,6 +6824,10 @@ spec:
                 description: Ready members out of all members, such as 4/4.
                 type: string
                 default: 0/0
+              tolerates:
+                description: How many members may be down, and how many may lie. A liar also counts as
+                  down.
+                type: string
               readyReplicas:
                 description: Number of ready members.
                 type: integer

@@ -94,7 +94,7 @@ def rotate_admin_key(data_dir: Path, timeout_s: float) -> None:
 @TIMEOUT
 @RESULT
 def scale(replicas: int | None, file: Path | None, data_dir: Path, timeout_s: float) -> None:
-    """Change the number of members: 4, 7, 10, ... (with spec.trust Crash: 1, 3 or 5)."""
+    """Change the number of members: 4 to 13 (with spec.trust Crash: 1, 3 or 5)."""
     from dwcp_operator.local import changes
     from dwcp_operator.resource.manifest import ManifestError, load_manifest
 

@@ -53,7 +53,7 @@ from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.operations import Dropped, EnvelopeFailure, Failure, Result
 from dwcp.wire.query import QueryReply, query_reply_signing_bytes
-from dwcp.wire.quorum import agreed_highest, liars, quorum
+from dwcp.wire.quorum import agreed_highest, faulty_max, liars, quorum
 from dwcp.wire.records import EpochRecord, Member, scope_of
 from dwcp.wire.shared_replies import SharedReply, shared_signing_bytes
 from dwcp.wire.signing import Scope, Verifier
@@ -153,6 +153,7 @@ class ReplyChecker:
         self._scopes.clear()
         members = len(record.members)
         self.f = liars(members, record.trust)
+        self.faulty_max = faulty_max(members, record.trust)
         self.quorum = quorum(members, record.trust)
         self.wants_proof = record.trust == "Crash"
         self.needed = self.quorum if record.settings.fast_reads else self.f + 1

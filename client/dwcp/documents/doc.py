@@ -331,8 +331,8 @@ class Doc:
         if self._owner.is_forbidden(self.name):
             message = f"{MAY_NOT_READ} {self.name!r}: it needs the right to read the key"
             raise errors.Refused(Code.PERMISSION_DENIED, f"{message} {'documents/' + self.name!r}")
-        # With f+1, one is honest: f liars cannot make a stale copy look current.
-        return self._owner.count_in_sync(self.name) > self._owner.f
+        # Neither liars nor a zone that is cut off can make a stale copy look current.
+        return self._owner.count_in_sync(self.name) > self._owner.faulty_max
 
     async def _until(self, holds: Callable[[], bool], timeout_ms: int, what: str) -> None:
         event = self._owner.listen(self.name)
@@ -346,7 +346,7 @@ class Doc:
         except TimeoutError:
             kept = ". The edits are kept and will be sent again" if self.status == "local" else ""
             raise errors.TimedOut(
-                f"not within {timeout_ms / 1000:g} s: {self._owner.f + 1} {what} "
+                f"not within {timeout_ms / 1000:g} s: {self._owner.faulty_max + 1} {what} "
                 f"({self._owner.describe_connections()}){kept}"
             ) from None
         finally:

@@ -1,21 +1,41 @@
-"""Quorum sizes, and what f+1 members agree on. All other code uses these functions."""
+"""Quorum sizes, and what f+1 members agree on. All other code uses these functions.
+
+    members             4  5  6  7  8  9  10  11  12  13
+    may lie (f)         1  1  1  2  2  2   3   3   3   4
+    may be down (d)     1  1  2  2  2  3   3   3   4   4
+
+Answers are correct while at most f members lie, however many are down. The cluster makes progress
+while at most d members are faulty in all: a liar can stay silent, so it counts as one of the d.
+
+To believe something, ask f+1 members: one of them is honest. If members that are down, cut off or
+behind could give the same answer, ask d+1: one of them works. Never wait for more than a quorum.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Hashable, Iterable
-from typing import TypeVar
+from typing import Final, TypeVar
 
 T = TypeVar("T", bound=Hashable)
+
+SIZES: Final = {"Byzantine": tuple(range(4, 14)), "Crash": (1, 3, 5)}
+"""The possible numbers of members, by trust."""
+
+
+def size_problem(n: int, trust: str = "Byzantine") -> str | None:
+    """Why a cluster cannot have n members, or None. The text continues a sentence about n."""
+    advice = "1, 3 or 5" if trust == "Crash" else "4 to 13"
+    return None if n in SIZES[trust] else f"is not possible with {trust} trust: use {advice}"
 
 
 def faults(n: int) -> int:
     """f, the number of members that may lie: (n - 1) / 3, rounded down.
 
-    Castro and Liskov 1999, §2.
+    Castro and Liskov 1999, §2. n is 0 for a site that has yet to find its cluster.
     """
-    assert n >= 1, f"a cluster has members, got n={n}"
-    return (n - 1) // 3
+    # Three members remain if one of four sites is evicted. One may still lie, so all must vote.
+    return 1 if n == 3 else max(0, n - 1) // 3
 
 
 def liars(n: int, trust: str = "Byzantine") -> int:
@@ -37,11 +57,20 @@ def quorum(n: int, trust: str = "Byzantine") -> int:
     1, but for n = 5, 6, 8, 9, 11 or 12, 2f + 1 votes would not be enough. Crash: a majority. Either
     way, the honest members can form a quorum alone. Raises ValueError if `trust` is neither.
     """
-    if trust == "Byzantine":
-        return (n + faults(n)) // 2 + 1
-    if trust == "Crash":
-        return n // 2 + 1
-    raise ValueError(f"trust is {trust!r}: use Byzantine or Crash")
+    return (n + liars(n, trust)) // 2 + 1
+
+
+def down_max(n: int, trust: str = "Byzantine") -> int:
+    """d, the number of members that may be down while the others still form a quorum."""
+    return max(0, n - quorum(n, trust))
+
+
+def faulty_max(n: int, trust: str = "Byzantine") -> int:
+    """The number of members that may lie or be down. Among more than these, one works.
+
+    This is d, except for three members with Byzantine trust.
+    """
+    return max(liars(n, trust), down_max(n, trust))
 
 
 def agreed_values(claims: Iterable[T], f: int) -> list[T]:

@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from dwcp.wire.decoders import canonical_decoder_of, decoder_of
+from dwcp.wire.quorum import size_problem
 from dwcp.wire.signing import (
     ZERO_HASH,
     Count,
@@ -387,8 +388,8 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
     # With one key for two members, its holder would have two votes in every quorum.
     if len({m.name for m in record.members}) != n or len({m.identity for m in record.members}) != n:
         return "two members of the genesis record share a name or a key"
-    if problem := members_problem(n, record.trust):
-        return problem
+    if problem := size_problem(n, record.trust):
+        return f"a genesis record with {n} members {problem}"
     if record.leader >= n:
         return f"the genesis record's leader is member {record.leader} of {n}"
     # Sites sign through their members, each of which accepts a genesis only from its own site.
@@ -400,17 +401,6 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
         if sig and not verifier.verify(member.identity, message, sig):
             return f"the signature of member {member.name} on the genesis does not verify"
     return None
-
-
-def members_problem(n: int, trust: Trust) -> str | None:
-    """Check the number of members for this trust. Returns what is wrong, or None."""
-    if trust == "Crash":
-        if n in (1, 3, 5):
-            return None
-        return f"under Crash trust a genesis record needs 1, 3 or 5 members; this one has {n}"
-    if n >= 4 and (n - 1) % 3 == 0:
-        return None
-    return f"a genesis record needs 3f+1 members, at least 4; this one has {n}"
 
 
 def is_complete(signed: SignedGenesis) -> bool:

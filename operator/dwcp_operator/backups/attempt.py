@@ -31,7 +31,7 @@ from dwcp.wire.backup import (
     framed,
     parts_of,
 )
-from dwcp.wire.quorum import faults
+from dwcp.wire.quorum import down_max
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.sites import owner_key
 from dwcp_console.maintenance import LAST_BACKUP_FILE
@@ -253,7 +253,12 @@ class Attempt:
             # They are asked first, so that our own members have their edits by then.
             others = [member for member in record.filled if member not in sources]
             self._other_sites = await download.download_witnesses(
-                http, others, self._permit, folder, self._trust, faults(len(record.members))
+                http,
+                others,
+                self._permit,
+                folder,
+                self._trust,
+                down_max(len(record.members), record.trust),
             )
             # A site that answers late must not delay the state once we have the documents. It could
             # have one compacted meanwhile, and our members alone cannot vouch for the older image.

@@ -23,7 +23,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import Permit
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.members.volume import QUOTA_BYTES_MAX
-from dwcp.wire.quorum import agreed_highest, faults, liars
+from dwcp.wire.quorum import agreed_highest, down_max, liars
 from dwcp.wire.records import EpochRecord, Member
 
 PERMIT_HEADER: Final = "DWCP-Permit"
@@ -37,7 +37,7 @@ EXTRA_BYTES_MAX: Final = 320 * 1024**2
 WITNESS_BYTES_MAX: Final = 16 * 1024**2
 STRAGGLERS_S: Final = 5.0
 ALL_S_MAX: Final = 3600.0
-"""Ends the downloads from all members even if more than f of them keep sending slowly."""
+"""Ends the downloads from all members even if too many of them keep sending slowly."""
 PATIENCE_S: Final = 2.0
 PAUSE_S_MAX: Final = 30.0
 """How long a member may send nothing, while it prepares a backup."""
@@ -73,10 +73,16 @@ async def download_documents(
 ) -> dict[bytes, Path]:
     """Save the documents of every member that answers, by its key. Raises NotTakenError.
 
-    A quorum is not enough: an edit may be confirmed by f liars and one slow member.
+    A quorum is not enough: an edit may be confirmed by liars and slow members.
     """
     files, problems = await _save_all(
-        http, record.members, faults(len(record.members)), "documents", permit, folder, trust
+        http,
+        record.members,
+        down_max(len(record.members), record.trust),
+        "documents",
+        permit,
+        folder,
+        trust,
     )
     if not files:
         raise NotTakenError(f"no member sent its documents: {'; '.join(problems)}")
@@ -89,27 +95,27 @@ async def download_witnesses(
     permit: bytes,
     folder: Path,
     trust: Trust,
-    f: int = 0,
+    down: int = 0,
 ) -> dict[bytes, Path]:
     """Save which versions of the documents these members of other sites have, by their keys.
 
-    `f` of them may lie. The backup warns if too few answer.
+    `down` of them may be down. The backup warns if too few answer.
     """
     whole = msgspec.msgpack.decode(permit, type=Permit)
     shown = msgspec.msgpack.encode(msgspec.structs.replace(whole, sig=bytes(64)))
-    return (await _save_all(http, members, f, "witness", shown, folder, trust))[0]
+    return (await _save_all(http, members, down, "witness", shown, folder, trust))[0]
 
 
 async def _save_all(
     http: aiohttp.ClientSession,
     members: Sequence[Member],
-    f: int,
+    down: int,
     what: str,
     permit: bytes,
     folder: Path,
     trust: Trust,
 ) -> tuple[dict[bytes, Path], list[str]]:
-    """Download from all at once. The last f get three times as long again as the others needed."""
+    """Download from all at once. The last `down` get three times as long again as the others."""
     began_s = time.monotonic()
     bytes_max = WITNESS_BYTES_MAX if what == "witness" else DOCUMENTS_BYTES_MAX
     files: dict[bytes, Path] = {}
@@ -124,7 +130,7 @@ async def _save_all(
         limit = asyncio.timeout(None)
         async with asyncio.timeout(ALL_S_MAX), limit, as_answered(map(save, members)) as answers:
             for answer in answers:
-                if limit.when() is None and len(files) >= len(members) - f:
+                if limit.when() is None and len(files) >= len(members) - down:
                     more_s = STRAGGLERS_S + 3 * (time.monotonic() - began_s)
                     limit.reschedule(asyncio.get_running_loop().time() + more_s)
                 try:

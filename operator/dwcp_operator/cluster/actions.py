@@ -64,7 +64,9 @@ class ClusterView:
 
     @property
     def _agreed(self) -> Agreement:
-        return agreement(verified_reports(self.observed), len(self._members))
+        return agreement(
+            verified_reports(self.observed), len(self._members), self.chain.current.trust
+        )
 
     def patch(self, action: Action) -> Tree:
         """The action as a merge patch. Raises errors.Refused."""

@@ -19,7 +19,6 @@ from dwcp_operator.errors import ActionError, RefusedError
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, roll_reason
-from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.plan.steps import Step
 from dwcp_operator.platform import Platform
 from dwcp_operator.status.conditions import Situation
@@ -52,7 +51,7 @@ class Executor:
         The platform was read in this round. Raises LeaseLostError.
         """
         self.failures, self.files_changed = {}, False
-        votes = len(seen.good) >= quorum(seen.n) and not seen.desired.hibernate
+        votes = len(seen.good) >= seen.quorum and not seen.desired.hibernate
         # First, because members carry out only one order in each epoch, and this one is urgent.
         await self._try("admin key", self.admin_key.round(votes=votes))
         for what, action in self._platform.upkeep(seen):

@@ -5,17 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, get_args
 
+from dwcp.wire.quorum import SIZES
 from dwcp.wire.records import Mode
 from dwcp_console.actions import Offer
-from dwcp_operator.resource import rules
 
 MODES: Final = ("Auto", *get_args(Mode))
 
 
 def offers_of(spec: Mapping[str, Any], members: Sequence[str], leader: str | None) -> list[Offer]:
     """The actions that change the resource. `spec` has its defaults, `members` are our own."""
-    counts = range(1, rules.REPLICAS_MAX + 1)
-    sizes = tuple(str(n) for n in counts if rules.replicas_problem(n, spec["trust"]) is None)
+    sizes = tuple(map(str, SIZES[spec["trust"]]))
     alone = "No other member can take over." if len(members) == 1 else ""
     shared = "The sites decide this together: change spec.policy." if "policy" in spec else ""
     if shared:

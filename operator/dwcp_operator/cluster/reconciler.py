@@ -37,7 +37,6 @@ from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, desired, rollout
 from dwcp_operator.plan.observation import Desired, Observed, RequestResult
 from dwcp_operator.plan.planner import plan
-from dwcp_operator.plan.quorum import faulty_max, quorum
 from dwcp_operator.plan.roll import may_drain
 from dwcp_operator.plan.settings import with_settings
 from dwcp_operator.plan.steps import Action, Step, WaitFor, WaitReason
@@ -233,7 +232,7 @@ class Reconciler:
         await self._write(seen, target, trouble)
         if (stored := self._platform.state.status) is not None:
             self._labels = (state.cluster.metadata.namespace, state.cluster.metadata.name)
-            self._metrics.votes_needed.labels(*self._labels).set(votes_needed(stored))
+            self._metrics.votes_needed.labels(*self._labels).set(votes_needed(stored, seen.quorum))
             self._metrics.votes.labels(*self._labels).set(stored.ready_replicas)
         return self._delay_s(seen.steps)
 
@@ -312,10 +311,10 @@ class Reconciler:
 
     async def _with_request(self, seen: Situation, *, full: bool) -> Situation:
         """Send a request if a quorum votes. It is urgent if an honest member reports a stall."""
-        if not seen.begun or len(seen.good) < quorum(seen.n):
+        if not seen.begun or len(seen.good) < seen.quorum:
             return seen
         ill = sum(bool(m.report and m.report.illness) for m in seen.observed.members)
-        self._check.start_if_due(self._request_timeout_ms, is_urgent=ill > faulty_max(seen.n))
+        self._check.start_if_due(self._request_timeout_ms, is_urgent=ill > seen.down_max)
         if full:  # a busy operator's next round can be far away
             await self._check.wait_for_first(BUSY_S)
         request = self._check.result or seen.observed.request
@@ -346,7 +345,7 @@ class Reconciler:
         target = rollout(self._platform.state.cluster, self._platform.state.status)
         try:
             seen = await self._observe_and_plan(target)
-            if seen.begun and len(seen.good) >= quorum(seen.n):
+            if seen.begun and len(seen.good) >= seen.quorum:
                 await self._check.run(self._request_timeout_ms)
             observed = replace(seen.observed, request=self._check.result)
             return self._status(self._with_waits(replace(seen, observed=observed)), target)
@@ -382,10 +381,10 @@ class Reconciler:
         before, after = self._platform.state.status, self._status(seen, target, trouble)
         if before is None or before.membership != after.membership:
             self._stale = True  # what is created for new members is looked up by name
-        self._unconfirmed = self._quorum_loss.is_unconfirmed(before, after)
+        self._unconfirmed = self._quorum_loss.is_unconfirmed(before, after, seen.quorum)
         if self._unconfirmed:
             return
-        votes = len(seen.good) >= quorum(seen.n)
+        votes = len(seen.good) >= seen.quorum
         if not votes:
             await self._check.close()  # its result says nothing about the next quorum
         if votes and self._quorum_since is None:

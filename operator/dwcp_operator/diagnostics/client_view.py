@@ -40,7 +40,6 @@ from dwcp_operator.plan.observation import (
     Report,
     RequestResult,
 )
-from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.status.cluster_status import cluster_status
 from dwcp_operator.status.conditions import Reason, Situation, situation
 from dwcp_operator.status.sites import site_status
@@ -85,7 +84,7 @@ class ClientView:
             for m in record.filled
         }
         seen = situation_of(self._genesis, record, by_name, None)
-        request = await self._check(record) if len(seen.good) >= quorum(seen.n) else None
+        request = await self._check(record) if len(seen.good) >= seen.quorum else None
         return status_of(self._genesis, record, by_name, request)
 
     async def reports(self) -> dict[str, Any]:
@@ -144,7 +143,9 @@ def situation_of(
         near_ms=policy.rtt_low_us // 1000,
         far_ms=policy.rtt_high_us // 1000,
     )
-    desired = Desired(record.cluster, tuple(member.name for member in members), mode=rule)
+    desired = Desired(
+        record.cluster, tuple(member.name for member in members), trust=record.trust, mode=rule
+    )
     held = GenesisHeld(genesis.hash(), {}, frozenset(), published=True)
     return situation(desired, Observed(genesis=held, members=members, request=request), ())
 
@@ -203,7 +204,7 @@ def _doubts(
     seen: Situation, silent: Mapping[str, str], request: RequestResult | None
 ) -> dict[str, dict[str, str]]:
     """What differs in the conditions that a client cannot decide, by their type."""
-    need, votes = quorum(seen.n), f"{len(seen.good)} of {len(seen.filled)} members are seen to vote"
+    need, votes = seen.quorum, f"{len(seen.good)} of {len(seen.filled)} members are seen to vote"
     why = {}
     could_vote = len(seen.good) + len(silent) >= need or len(seen.filled) - len(silent) < need
     if silent and len(seen.good) <= need and could_vote:

@@ -6,10 +6,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from dwcp.wire.quorum import agreed_highest, agreed_values
+from dwcp.wire.quorum import agreed_highest, agreed_values, faulty_max, quorum
 from dwcp.wire.status import StoreView, agreed_store
 from dwcp_operator.plan.observation import Membership, Observed, Report, SwitchSeen
-from dwcp_operator.plan.quorum import faulty_max, quorum
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,11 +42,12 @@ def verified_reports(observed: Observed) -> dict[str, Report]:
     return {m.name: m.report for m in observed.members if m.running and m.report is not None}
 
 
-def agreement(reports: Mapping[str, Report], n: int) -> Agreement:
-    """The values on which f+1 of these reports agree, in a cluster of n members."""
+def agreement(reports: Mapping[str, Report], n: int, trust: str) -> Agreement:
+    """The values on which more of these reports agree than n members may have faults."""
     # Up to f members can sign the same lie. Believing fewer than f+1 would let them get an honest
-    # member replaced.
-    f = faulty_max(n)
+    # member replaced. The members of a zone that is cut off also agree: on old values, and that
+    # all others are silent. So f stands for all that may lie or be down here.
+    f = faulty_max(n, trust)
     active = [r for r in reports.values() if r.active]
     epochs = agreed_values((r.epoch for r in reports.values()), f)
     views = agreed_values(((r.epoch, r.view, r.primary) for r in active), f)
@@ -69,7 +69,7 @@ def agreement(reports: Mapping[str, Report], n: int) -> Agreement:
         claimed=claimed,
         suspected=dict(sorted(agreed_values(suspicions, f))),
         switch=max(switches, key=lambda switch: switch.index, default=None),
-        round_trip_us=_median((r.round_trip_us for r in reports.values()), quorum(n)),
+        round_trip_us=_median((r.round_trip_us for r in reports.values()), quorum(n, trust)),
         store=agreed_store((r.store for r in reports.values()), f),
     )
 
@@ -123,11 +123,11 @@ def _state_mismatches(reports: Mapping[str, Report], f: int) -> dict[str, str]:
     }
 
 
-def has_settled(known: Membership, reports: Mapping[str, Report]) -> bool:
+def has_settled(known: Membership, reports: Mapping[str, Report], trust: str) -> bool:
     """Whether a quorum of the members has the start of their epoch."""
     shown = (reports[name] for name in known.members if name in reports)
     settled = [report for report in shown if report.settled and report.epoch >= known.epoch]
-    return known.epoch == 0 or len(settled) >= quorum(len(known.members))
+    return known.epoch == 0 or len(settled) >= quorum(len(known.members), trust)
 
 
 def good_members(

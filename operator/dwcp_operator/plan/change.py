@@ -20,6 +20,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from itertools import count, islice
 
+from dwcp.wire.quorum import quorum
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.agreement import (
     Agreement,
@@ -30,7 +31,6 @@ from dwcp_operator.plan.agreement import (
 )
 from dwcp_operator.plan.departures import LAG_MAX, DepartureReason, leaving
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
-from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
 
 
@@ -119,7 +119,7 @@ def _advance(
     known = observed.membership
     assert known is not None, "a change is wanted"
     reports = verified_reports(observed)
-    agreed = agreement(reports, len(known.members))
+    agreed = agreement(reports, len(known.members), desired.trust)
     good = good_members(known.members, reports, agreed)
     waits = []
     for member in joining:
@@ -135,13 +135,13 @@ def _advance(
         if not _has_caught_up(member, agreed):
             waits.append(member.name)
     learners = tuple(m.name for m in joining if m.report is not None)
-    # Members forget their learners with each epoch, and after ten minutes.
-    behind = waits or _without_documents(wanted, observed)
-    if behind and len(learners) == len(joining):
+    # Members forget a site's learners with each epoch, and its list is their only announcement.
+    behind = waits or _without_documents(desired, wanted, observed)
+    if (behind if desired.has_policy else waits) and len(learners) == len(joining):
         yield steps.AnnounceMembers(wanted.members)
     if behind:
         yield WaitFor(WaitReason.LEARNERS, tuple(behind))
-    elif _is_safe(wanted, known.members, good):
+    elif _is_safe(desired, wanted, known.members, good):
         yield steps.OrderMembers(wanted.members)
     else:
         yield WaitFor(WaitReason.QUORUM, wanted.members)
@@ -160,7 +160,7 @@ def _has_caught_up(member: MemberObserved, agreed: Agreement) -> bool:
     return agreed.final_index - report.applied_index <= LAG_MAX
 
 
-def _without_documents(wanted: Change, observed: Observed) -> list[str]:
+def _without_documents(desired: Desired, wanted: Change, observed: Observed) -> list[str]:
     """The next members that lack documents, unless enough others have them.
 
     Documents are not in the log, and former members are not asked for them.
@@ -169,18 +169,18 @@ def _without_documents(wanted: Change, observed: Observed) -> list[str]:
     reports = {m.name: m.report for m in (*observed.members, *observed.joining) if m.report}
     staying = [name for name in wanted.members if name in reports]
     behind = [name for name in staying if reports[name].documents_behind]
-    needed = quorum(min(len(observed.membership.members), len(wanted.members)))
+    needed = quorum(min(len(observed.membership.members), len(wanted.members)), desired.trust)
     return behind if len(staying) - len(behind) < needed else []
 
 
-def _is_safe(wanted: Change, present: tuple[str, ...], good: set[str]) -> bool:
+def _is_safe(desired: Desired, wanted: Change, present: tuple[str, ...], good: set[str]) -> bool:
     """True if a quorum can vote for the change, and a quorum of the next members works."""
-    if len(good) < quorum(len(present)):
+    if len(good) < quorum(len(present), desired.trust):
         return False
     # Only a quorum of the next members can change the members again. Ordering an epoch without one
     # would stop the cluster for good.
     sound = [name for name in wanted.members if name in good or name in wanted.joining]
-    return len(sound) >= quorum(len(wanted.members))
+    return len(sound) >= quorum(len(wanted.members), desired.trust)
 
 
 def is_under_way(step: Step) -> bool:
@@ -194,7 +194,7 @@ def _clean_up(desired: Desired, observed: Observed, joining: tuple[str, ...]) ->
     if known is None or not known.is_current:
         return
     reports = verified_reports(observed)
-    settled = has_settled(known, reports)
+    settled = has_settled(known, reports, desired.trust)
     abandoned = [m.name for m in observed.joining if m.running and m.name not in joining]
     for name in (*observed.former, *abandoned):
         if desired.site is not None and name in known.members:

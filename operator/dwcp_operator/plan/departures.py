@@ -16,9 +16,9 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final
 
+from dwcp.wire.quorum import quorum
 from dwcp_operator.plan.agreement import Agreement, agreement, good_members, verified_reports
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
-from dwcp_operator.plan.quorum import quorum
 
 LAG_MAX: Final = 100
 """A member has caught up if it is at most this many entries behind the agreed final index."""
@@ -52,11 +52,11 @@ def leaving(
 ) -> Mapping[str, DepartureReason]:
     """The members that should leave, broken ones first."""
     reports = verified_reports(observed)
-    agreed = agreement(reports, len(present))
+    agreed = agreement(reports, len(present), desired.trust)
     good = good_members(present, reports, agreed)
     members = list(observed.own(present))
     # Do not abandon a running change because one observation found no quorum.
-    may_time_out = len(good) >= quorum(len(present)) or bool(observed.joining)
+    may_time_out = len(good) >= quorum(len(present), desired.trust) or bool(observed.joining)
     reasons: dict[str, DepartureReason] = {}
     for member in members:
         if member.volume is Volume.ABSENT:

@@ -55,6 +55,7 @@ def desired(
     return Desired(
         cluster=cluster.metadata.name,
         members=cluster.member_names if present is None else present,
+        trust=cluster.spec.trust,
         count=cluster.spec.replicas,
         restore=cluster.spec.restore is not None,
         revision=target.template.revision,

@@ -132,6 +132,7 @@ class Desired:
     hand_over: str | None = None
     limits_nodes: bool = False
     site: SiteRule | None = None
+    trust: str = "Byzantine"
 
     @property
     def prefix(self) -> str:

@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from dwcp.wire.quorum import quorum
 from dwcp_operator.plan.agreement import (
     Agreement,
     agreement,
@@ -26,7 +27,6 @@ from dwcp_operator.plan.agreement import (
 from dwcp_operator.plan.backoff import restart_delay_ms
 from dwcp_operator.plan.departures import LAG_MAX
 from dwcp_operator.plan.observation import Desired, GenesisHeld, MemberObserved, Observed, Volume
-from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.plan.steps import ReportRollFailed, RollMember, Step, WaitFor, WaitReason
 
 TURN_MS: Final = 6000
@@ -53,7 +53,7 @@ def roll(desired: Desired, observed: Observed) -> Iterator[Step]:
         yield from (RollMember(m.name) for m in outdated)
         return
     reports = verified_reports(observed)
-    agreed = agreement(reports, len(desired.members))
+    agreed = agreement(reports, len(desired.members), desired.trust)
     others = tuple(m for m in members if m not in outdated)
     busy = tuple(m for m in others if _is_returning(m, agreed))
     # A member that votes is late too, if a failing sidecar keeps clients away from its Pod.
@@ -96,7 +96,7 @@ def _next(
         return WaitFor(WaitReason.WINDOW, names, desired.rolling.opens_in_ms)
     # Non-voters come first and the primary last. If the first may not stop, none may.
     first = min(outdated, key=lambda m: (m.name in good, m.serving, m.name == agreed.primary)).name
-    if len(good - {first}) >= quorum(len(desired.members)):
+    if len(good - {first}) >= quorum(len(desired.members), desired.trust):
         has_turn = _has_turn(desired, observed, good - {first})
         return RollMember(first) if has_turn else WaitFor(WaitReason.TURN, names)
     return WaitFor(WaitReason.QUORUM, names)
@@ -123,7 +123,9 @@ def may_drain(desired: Desired, observed: Observed) -> bool:
     if desired.site is None or desired.site.turn is None or observed.joining or observed.former:
         return False
     reports = verified_reports(observed)
-    good = good_members(desired.members, reports, agreement(reports, len(desired.members)))
+    good = good_members(
+        desired.members, reports, agreement(reports, len(desired.members), desired.trust)
+    )
     return all(_has_turn(desired, observed, good - {m.name}) for m in observed.own(desired.members))
 
 

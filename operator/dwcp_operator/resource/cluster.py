@@ -20,6 +20,7 @@ from pydantic import (
 )
 
 from dwcp.wire.members.volume import MIB, VOLUME_PER_QUOTA
+from dwcp.wire.quorum import size_problem
 from dwcp.wire.sites import PREFIXES_MAX
 from dwcp_operator.resource import rules, sites
 from dwcp_operator.resource.access import (
@@ -126,7 +127,7 @@ _SHARED: Final = (
 
 
 def _replicas(value: int, info: ValidationInfo) -> int:
-    refuse(rules.replicas_problem(value, info.data.get("trust", "Byzantine")))
+    refuse(size_problem(value, info.data.get("trust", "Byzantine")))
     return value
 
 
@@ -200,8 +201,9 @@ class ClusterSpec(Model):
         AfterValidator(_replicas),
         Field(json_schema_extra={"format": "int32"}, validate_default=True),
     ] = 4
-    """Number of members. With trust Byzantine: 4, 7 or 10, of which 1, 2 or 3 may lie or be down,
-    and so on (3f+1). With trust Crash: 1, 3 or 5, of which 0, 1 or 2 may be down."""
+    """Number of members. With trust Byzantine: 4 to 13. Of 4, 7, 10 or 13 members, 1, 2, 3 or 4 may
+    lie or be down. On three zones, use 6: two may be down, but only one may lie. With trust Crash:
+    1, 3 or 5, of which 0, 1 or 2 may be down."""
     mode: Literal["Auto", "Datacenter", "Hybrid", "Internet"] = "Auto"
     """The mode: Datacenter and Hybrid run Raft, and PBFT after failures; Internet runs PBFT. Auto
     starts with Internet and follows the measured network. With trust Crash, Auto is Datacenter."""
@@ -517,6 +519,8 @@ class ClusterStatus(Model):
     """The member that leads now."""
     ready: str = "0/0"
     """Ready members out of all members, such as 4/4."""
+    tolerates: str | None = None
+    """How many members may be down, and how many may lie. A liar also counts as down."""
     ready_replicas: int = 0
     """Number of ready members."""
     replicas: int = 0

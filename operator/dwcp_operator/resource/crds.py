@@ -16,6 +16,7 @@ import yaml
 from pydantic import BaseModel
 
 from dwcp.wire.members.volume import MIB, QUOTA_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_PER_QUOTA
+from dwcp.wire.quorum import SIZES, size_problem
 from dwcp_operator.resource import access, backup_store, backups, rules, sites, store
 from dwcp_operator.resource import cluster as resources
 from dwcp_operator.resource.backups import DWCPBackup
@@ -264,27 +265,10 @@ def _root_rules() -> Iterator[Schema]:
 
 
 def _spec_rules() -> Iterator[Schema]:
-    counts = range(1, rules.REPLICAS_MAX + 1)
-    rule = _allowed(
-        "replicas",
-        [n for n in counts if rules.replicas_problem(n) is None],
-        [(n, problem) for n in counts if (problem := rules.replicas_problem(n)) is not None],
-        # No maximum in the schema: the API server's own words would not say what to write.
-        otherwise=(
-            f"self.replicas > {rules.REPLICAS_MAX} "
-            f"? 'spec.replicas {rules.replicas_problem(rules.REPLICAS_MAX + 1)}' "
-            f": 'spec.replicas {rules.replicas_problem(0)}'"
-        ),
-    )
-    trusting = ", ".join(map(str, rules.CRASH_TRUST_SIZES))
-    yield rule | {
-        "rule": f"self.trust == 'Crash' ? self.replicas in [{trusting}] : {rule['rule']}",
-        "message": f"{rule['message']}; under spec.trust Crash one of {trusting}",
-        "messageExpression": (
-            f"self.trust == 'Crash' ? 'spec.replicas {rules.REPLICAS_CRASH}' : "
-            f"{rule['messageExpression']}"
-        ),
-    }
+    # No limits in the schema: the API server's own words would not say what to write.
+    for trust, sizes in SIZES.items():
+        rule = f"self.trust != '{trust}' || self.replicas in {list(sizes)}"
+        yield _rule(rule, f"this value of spec.replicas {size_problem(0, trust)}", ".replicas")
     unsafe_reads = f"spec{rules.FAST_READS_CRASH}"
     yield _rule("self.trust != 'Crash' || !self.fastReads", unsafe_reads, ".fastReads")
     yield from _duration_rules()
@@ -433,25 +417,6 @@ def _site_rules() -> Iterator[Schema]:
 
 def _literal(value: str | int) -> str:
     return str(value) if isinstance(value, int) else f"'{value}'"
-
-
-def _allowed(
-    field: str, allowed: list[Any], refused: list[tuple[Any, str]], otherwise: str = ""
-) -> Schema:
-    """A rule that accepts only `allowed` values, and has a message for each refused one.
-
-    `otherwise` is the expression for values outside both lists; without it there are none.
-    """
-    if otherwise:
-        message, others = otherwise, refused
-    else:
-        message, others = "'spec.{}={} {}'".format(field, *refused[0]), refused[1:]
-    for value, problem in others:
-        sentence = f"'spec.{field}={value} {problem}'"
-        message = f"self.{field} == {_literal(value)} ? {sentence} : {message}"
-    rule = f"self.{field} in [{', '.join(_literal(v) for v in allowed)}]"
-    fixed = f"spec.{field} must be one of {', '.join(str(v) for v in allowed)}"
-    return {**_rule(rule, fixed, f".{field}"), "messageExpression": message}
 
 
 def _unchanged(path: tuple[str, ...]) -> str:

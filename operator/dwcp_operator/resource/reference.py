@@ -44,27 +44,25 @@ restore](../how-to/backup.md). The short name for `kubectl` is `{backups.SHORT_N
 
 def render() -> str:
     """The page about clusters, as Markdown."""
-    count = "spec.replicas must be 4, 7, 10 and so on (3f+1), or with spec.trust Crash 1, 3 or 5."
     head = f"{_HEADER}\n{_EXAMPLE}"
-    return _page(head, crds.schema(), [f"- {count}"], crds.PRINTER_COLUMNS, "dwcp")
+    return _page(head, crds.schema(), crds.PRINTER_COLUMNS, "dwcp")
 
 
 def render_backups() -> str:
     """The page about backups, as Markdown."""
-    return _page(_BACKUP, crds.backup_schema(), [], crds.BACKUP_COLUMNS, "dwcpb")
+    return _page(_BACKUP, crds.backup_schema(), crds.BACKUP_COLUMNS, "dwcpb")
 
 
 def _page(
     head: str,
     schema: dict[str, Any],
-    refused: list[str],
     columns: tuple[tuple[str, str, str, str], ...],
     short: str,
 ) -> str:
     properties = schema["properties"]
     rows = ["| Field | Type | Default | Description |", "|---|---|---|---|"]
     validations = properties["spec"]["x-kubernetes-validations"]
-    refused += [f"- {rule['message']}." for rule in validations if "messageExpression" not in rule]
+    refused = [f"- {rule['message']}." for rule in validations if "messageExpression" not in rule]
     parts = {
         "spec": [*rows, *_rows(properties["spec"], "spec")],
         "Validation": refused,

@@ -14,7 +14,6 @@ from fractions import Fraction
 from functools import lru_cache
 from typing import Final, Literal
 
-REPLICAS_MAX: Final = 31
 NAME_LENGTH_MAX: Final = 50
 """Leaves room in a DNS label for a member's number and a Service's suffix."""
 REQUEST_TIMEOUT_MS_MIN: Final = 100
@@ -54,7 +53,6 @@ OWN_SECRET: Final = (
     "-client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten digits"
 )
 OWN_CLAIM: Final = "is reserved for a member's volume, which holds its key: use another claim"
-REPLICAS_CRASH: Final = "is not possible with spec.trust Crash: use 1, 3 or 5"
 FAST_READS_CRASH: Final = ".fastReads is not possible with spec.trust Crash: remove it"
 
 _UNITS: Final = {
@@ -71,27 +69,11 @@ PROTOCOL_OF: Final[Mapping[str, Literal["pbft", "raft"]]] = {
     "Internet": "pbft",
 }
 """The protocol of a new cluster, by its mode."""
-TRUSTS: Final = ("Byzantine", "Crash")
-CRASH_TRUST_SIZES: Final = (1, 3, 5)
-"""The possible sizes with spec.trust Crash. All other clusters have 3f+1 members."""
 
 
 def first_mode(mode: str, trust: str) -> str:
     """The initial mode of a cluster. Under Crash trust, Auto means Datacenter."""
     return "Datacenter" if (mode, trust) == ("Auto", "Crash") else mode
-
-
-def replicas_problem(replicas: int, trust: str = "Byzantine") -> str | None:
-    """Why this number of replicas is invalid under this trust, or None."""
-    if trust == "Crash":
-        return None if replicas in CRASH_TRUST_SIZES else REPLICAS_CRASH
-    if replicas > REPLICAS_MAX:
-        return f"is more than the {REPLICAS_MAX} members a cluster may have: use 4, 7, 10 or 13"
-    if replicas < 4 or (replicas - 1) % 3:
-        low = max(4, (replicas - 1) // 3 * 3 + 1)
-        high = min(low + 3, REPLICAS_MAX)
-        return f"is not 3f+1: use {low} or {high}"
-    return None
 
 
 def parse_duration_ms(text: str) -> int | None:

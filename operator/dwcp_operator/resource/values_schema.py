@@ -9,6 +9,7 @@ import json
 import sys
 from typing import Any
 
+from dwcp.wire.quorum import SIZES
 from dwcp_operator.resource import crds, rules
 
 Schema = dict[str, Any]
@@ -24,10 +25,7 @@ _OWN: Schema = {
 def values_schema() -> Schema:
     """JSON schema (draft 7) of the values."""
     spec = _closed(crds.schema()["properties"]["spec"])
-    counts = range(1, rules.REPLICAS_MAX + 1)
-    spec["properties"]["replicas"]["enum"] = [
-        n for n in counts if any(rules.replicas_problem(n, trust) is None for trust in rules.TRUSTS)
-    ]
+    spec["properties"]["replicas"]["enum"] = sorted({n for ns in SIZES.values() for n in ns})
     return {
         "$schema": "https://json-schema.org/draft-07/schema#",
         "type": "object",

@@ -70,6 +70,7 @@ def cluster_status(
         term=agreed.view,
         leader=agreed.primary,
         ready=f"{ready}/{seen.n}",
+        tolerates=f"{seen.down_max} down, {seen.liars} lying",
         ready_replicas=ready,
         replicas=len([m for m in members if m.role not in ("stopped", "vacant")]),
         selector=f"{SELECTOR_LABEL}={seen.desired.cluster}",

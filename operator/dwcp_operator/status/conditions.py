@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final, Literal
 
-from dwcp.wire.quorum import agreed_values
+from dwcp.wire.quorum import agreed_values, down_max, faulty_max, liars, quorum
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.agreement import (
     Agreement,
@@ -21,10 +21,8 @@ from dwcp_operator.plan.agreement import (
     verified_reports,
 )
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed
-from dwcp_operator.plan.quorum import faulty_max, quorum
 from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
 from dwcp_operator.resource.cluster import Condition, ConditionType
-from dwcp_operator.resource.rules import CRASH_TRUST_SIZES
 from dwcp_operator.resource.sites import HOW_TO
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
 from dwcp_operator.status.grouping import grouped
@@ -133,6 +131,21 @@ class Situation:
         return len(self.desired.members)
 
     @property
+    def quorum(self) -> int:
+        """How many members must vote."""
+        return quorum(self.n, self.desired.trust)
+
+    @property
+    def down_max(self) -> int:
+        """How many members may be down."""
+        return down_max(self.n, self.desired.trust)
+
+    @property
+    def liars(self) -> int:
+        """How many members may lie."""
+        return liars(self.n, self.desired.trust)
+
+    @property
     def filled(self) -> list[str]:
         """The members' names without the vacant places, which count only for the quorum."""
         return [name for name in self.desired.members if not self.observed.member(name).is_vacant]
@@ -151,7 +164,7 @@ class Situation:
 def situation(desired: Desired, observed: Observed, steps: tuple[Step, ...]) -> Situation:
     """Evaluate an observation once for all conditions."""
     reports = verified_reports(observed)
-    agreed = agreement(reports, len(desired.members))
+    agreed = agreement(reports, len(desired.members), desired.trust)
     good = good_members(desired.members, reports, agreed)
     return Situation(desired, observed, steps, agreed, tuple(sorted(good)))
 
@@ -168,8 +181,9 @@ def _refusing(seen: Situation, previous: tuple[Condition, ...]) -> tuple[str, ..
     """
     claims = [one for r in verified_reports(seen.observed).values() for one in r.refusing]
     shown = "".join(c.message for c in previous if c.type == "LimitReached")
-    names = {one for one in agreed_values(claims, faulty_max(seen.n)) if one in shown}
-    names.update(agreed_values(claims, quorum(seen.n) - 1))
+    faulty = faulty_max(seen.n, seen.desired.trust)
+    names = {one for one in agreed_values(claims, faulty) if one in shown}
+    names.update(agreed_values(claims, seen.quorum - 1))
     # Another site can run into its own limits whenever it likes.
     site = seen.desired.site if seen.desired.has_policy else None
     return tuple(sorted(one for one in names if not site or one.endswith(f"/{site.name})")))
@@ -192,7 +206,7 @@ def _with_planned(seen: Situation, previous: tuple[Condition, ...]) -> Situation
     if not seen.begun or seen.desired.paused or is_late:
         return seen
     was_available = any((c.type, c.status) == ("Available", "True") for c in previous)
-    has_lost_quorum = was_available and len(seen.good) < quorum(seen.n)
+    has_lost_quorum = was_available and len(seen.good) < seen.quorum
     if was in _STARTING and (missing or not seen.good) and not has_lost_quorum:
         return replace(seen, planned=Reason.STARTING_MEMBERS)
     if len(missing) == 1 and (was == Reason.ROLLING or not rolling.settled or missing[0].evicted):
@@ -241,7 +255,7 @@ def summary(seen: Situation) -> str:
         return "Hibernating" if down < len(seen.filled) else "Hibernated"
     if seen.planned is Reason.STARTING_MEMBERS and not _causes(seen):
         return "Starting"
-    if len(seen.good) < quorum(seen.n):
+    if len(seen.good) < seen.quorum:
         return f"No quorum: {_votes(seen)}{_vacancies(seen)}"
     if (request := seen.observed.request) is None or (request.problem and request.was_sent):
         return "Starting" if request is None else "Requests fail"
@@ -303,7 +317,7 @@ def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
 
 def _available(seen: Situation) -> Verdict:
     votes = _votes(seen)
-    need = quorum(seen.n)
+    need = seen.quorum
     if not seen.begun:
         return "False", Reason.BOOTSTRAPPING, "the members have not yet agreed on the genesis"
     if seen.agreed.view is not None and len(seen.good) >= need:
@@ -430,7 +444,7 @@ def _fault(seen: Situation) -> tuple[StrEnum, str] | None:
         if member.report is not None and member.report.mute is not None:
             message = (
                 f"{member.name} signs nothing ({member.report.mute}): it learns and answers, and "
-                f"counts as one of the {faulty_max(seen.n)} that may fail"
+                f"counts as one of the {seen.down_max} that may fail"
             )
             if member.has_lost_its_log:
                 message += ". Its log cannot be repaired, so it is replaced while a quorum votes"
@@ -492,7 +506,7 @@ def _trouble(step: Step) -> tuple[Reason, str] | None:
 def _quorum_at_risk(seen: Situation) -> Verdict:
     if not seen.begun:
         return "Unknown", Reason.BOOTSTRAPPING, "the members have not yet agreed on the genesis"
-    spare = len(seen.good) - quorum(seen.n)
+    spare = len(seen.good) - seen.quorum
     if seen.hibernates:
         return "Unknown", Reason.HIBERNATED, _HIBERNATED
     if spare < 0 and seen.planned is Reason.STARTING_MEMBERS:
@@ -515,7 +529,7 @@ def _byzantine_fault(seen: Situation) -> Verdict:
     if seen.agreed.claimed:
         claims = "; ".join(seen.agreed.claimed)
         return "Unknown", Reason.CLAIM, f"too few members confirm it: {claims}"
-    if seen.n in CRASH_TRUST_SIZES and seen.desired.site is None:
+    if seen.desired.trust == "Crash":
         return (
             "False",
             Reason.NO_LIES_TOLERATED,
@@ -547,7 +561,7 @@ def _store_full(seen: Situation) -> Verdict:
         m.name for m in seen.observed.members if m.report and m.report.disk and m.report.disk.is_low
     ]
     on_disks = f"low on disk space: {', '.join(low)}; compact, or raise spec.storage.size"
-    if store.full and len(low) > seen.n - quorum(seen.n):
+    if store.full and len(low) > seen.down_max:
         return "True", Reason.DISK_LOW, f"puts fail with NOSPACE; {on_disks}"
     if store.full:
         return "True", Reason.NO_SPACE, f"puts fail with NOSPACE: {advice}"
@@ -591,7 +605,7 @@ def _spread(seen: Situation, what: Literal["zone", "node"]) -> Verdict:
     spread, too_full, not_known = _SPREAD_REASONS[what]
     places = {name: getattr(seen.observed.member(name), what) for name in seen.desired.members}
     counts = Counter(place for place in places.values() if place is not None)
-    bound = faulty_max(seen.n)
+    bound = seen.down_max
     full = [f"{place} holds {n}" for place, n in sorted(counts.items()) if n > bound]
     if full:
         return (

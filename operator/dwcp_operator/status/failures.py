@@ -17,7 +17,6 @@ from typing import Final
 
 from dwcp_operator.plan.departures import is_caught_up_voter
 from dwcp_operator.plan.observation import Observed
-from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.status.cluster_status import has_quorum
 from dwcp_operator.status.conditions import Situation
@@ -73,7 +72,7 @@ def failing_since(seen: Situation, before: ClusterStatus | None, now: str) -> Ma
     good = set(seen.good)
     members = before.members if before is not None else ()
     known = {m.name: m.failing_since for m in members if m.failing_since is not None}
-    if len(good) < quorum(seen.n) and not seen.observed.joining:
+    if len(good) < seen.quorum and not seen.observed.joining:
         return known if _lost_for_s(before, now) < GRACE_S else {}
     return {
         name: known.get(name) or now

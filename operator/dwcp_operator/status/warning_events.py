@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.status.conditions import PLANNED, Reason
 from dwcp_operator.status.event_reasons import EventReason
@@ -48,12 +47,12 @@ class Warnings:
         return due
 
 
-def votes_needed(status: ClusterStatus) -> int:
+def votes_needed(status: ClusterStatus, quorum: int) -> int:
     """How many members must vote for nobody to be alarmed: a quorum, or none while they start."""
     degraded = ((c.status, c.reason) for c in status.conditions if c.type == "Degraded")
     is_expected = any(state == "False" and reason in _EXPECTED for state, reason in degraded)
     is_hibernated = any(c.reason == Reason.HIBERNATED for c in status.conditions)
-    return 0 if is_expected or is_hibernated or not status.members else quorum(len(status.members))
+    return 0 if is_expected or is_hibernated or not status.members else quorum
 
 
 def _problems(status: ClusterStatus) -> Iterator[_Problem]:

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct
 
+from dwcp.wire.quorum import size_problem
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.modes.predict import Costs, Prediction, ranking
 
@@ -62,9 +63,8 @@ class Sites(Struct, forbid_unknown_fields=True):
     def predictions(self) -> list[Prediction]:
         """Predict each protocol that the trust allows, fastest leader first. Raises SitesError."""
         n = len(self.members)
-        if self.trust == "Byzantine" and (n < 4 or (n - 1) % 3):
-            low = max(4, (n - 1) // 3 * 3 + 1)
-            raise SitesError(f"{n} members are not 3f+1: use {low} or {low + 3}")
+        if self.trust == "Byzantine" and (problem := size_problem(n)):
+            raise SitesError(f"a cluster of {n} members {problem}")
         matrix, client_ms = self.matrix_ms(), self.client_ms()
         costs = Costs(self.persist_ms, self.handle_ms)
         protocols: tuple[Protocol, ...] = ("raft",) if self.trust == "Crash" else ("pbft", "raft")

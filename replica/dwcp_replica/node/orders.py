@@ -22,8 +22,7 @@ _MESSAGES: Final = {
     "switch-signature": "the order does not carry the signature of the cluster's admin key under "
     "the record of epoch {epoch}",
     "switch-members": "each member in an order needs a unique name and key",
-    "switch-count": "cannot have {n} members: Byzantine trust needs 3f+1 (4, 7, 10, ...), "
-    "and Crash trust 1, 3 or 5",
+    "switch-count": "cannot have {n} members: use 4 to 13, or with Crash trust 1, 3 or 5",
     "switch-clients": "an order for clients must list at least one. "
     "Each needs a unique name and key, and must not use a member's key",
     "switch-admin": "a new admin key must be unused, and both the current key and the new one "

@@ -41,10 +41,12 @@ def run_up(*arguments: str) -> Result:
 
 def test_a_bad_manifest_is_refused_with_the_fix_and_creates_nothing(tmp_path: Path) -> None:
     manifest = tmp_path / "demo.yaml"
-    manifest.write_text(HEAD + "spec:\n  replicas: 5\n")
+    manifest.write_text(HEAD + "spec:\n  replicas: 14\n")
     result = run_up("-f", str(manifest), "--data", str(tmp_path / "d"))
     assert result.exit_code == 2
-    assert result.stderr == f"Error: {manifest}:6: spec.replicas=5 is not 3f+1: use 4 or 7\n"
+    assert result.stderr == (
+        f"Error: {manifest}:6: spec.replicas=14 is not possible with Byzantine trust: use 4 to 13\n"
+    )
     assert not (tmp_path / "d").exists()
 
 

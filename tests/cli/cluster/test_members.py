@@ -189,9 +189,11 @@ def test_scaling_to_seven_members_and_back_loses_no_write(cluster: Local, tmp_pa
 
 
 def test_a_number_of_members_that_is_not_3f_plus_1_is_refused(shared: Local) -> None:
-    assert "spec.replicas=5 is not 3f+1: use 4 or 7" in shared.refused("scale", "--replicas=5")
-    assert "spec.replicas=5 is not 3f+1" in shared.refused("scale", "--replicas", "5")
-    assert "spec.replicas=3 is not 3f+1" in shared.refused("admin remove", shared.names()[0])
+    assert "spec.replicas=14 is not possible with Byzantine trust: use 4 to 13" in shared.refused(
+        "scale", "--replicas=14"
+    )
+    assert "spec.replicas=14 is not possible" in shared.refused("scale", "--replicas", "14")
+    assert "spec.replicas=3 is not possible" in shared.refused("admin remove", shared.names()[0])
 
 
 @pytest.mark.slow

@@ -76,11 +76,14 @@ def test_the_demo_passes_its_checks_and_leaves_nothing_behind(tmp_path: Path, pr
 
 def test_a_failing_demo_says_how_to_repeat_it_and_ends_with_the_reason(tmp_path: Path) -> None:
     manifest = tmp_path / "bad.yaml"
-    manifest.write_text((ROOT / "examples/quickstart.yaml").read_text().replace("4", "5"))
+    manifest.write_text((ROOT / "examples/quickstart.yaml").read_text().replace("4", "14"))
     temporary = tmp_path / "t"
     temporary.mkdir()
     done = run_demo(temporary, "--file", str(manifest))
     assert done.returncode == 1
-    assert "spec.replicas=5 is not 3f+1: use 4 or 7" in done.stderr.splitlines()[-1]
+    assert (
+        "spec.replicas=14 is not possible with Byzantine trust: use 4 to 13"
+        in done.stderr.splitlines()[-1]
+    )
     assert f"Repeat it: dwcp demo --file '{manifest}'" in done.stderr
     assert list(temporary.iterdir()) == []

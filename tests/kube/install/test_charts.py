@@ -56,7 +56,7 @@ def test_helm_refuses_invalid_values_for_the_operator(sandbox: Sandbox, bad: str
         sandbox.helm("template", "trial", CHARTS / "dwcp-operator", f"--set={bad}")
 
 
-@pytest.mark.parametrize("bad", ["replicas=6", "upgrade.rolback=true", "mode=Fast"])
+@pytest.mark.parametrize("bad", ["replicas=14", "upgrade.rolback=true", "mode=Fast"])
 def test_helm_refuses_invalid_values_for_a_cluster(sandbox: Sandbox, bad: str) -> None:
     with pytest.raises(CommandError, match=r"values don't meet|schema"):
         sandbox.helm("template", "trial", CHARTS / "dwcp-cluster", f"--set={bad}")

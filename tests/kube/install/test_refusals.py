@@ -27,10 +27,10 @@ pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 @pytest.mark.parametrize(
     ("spec", "sentence"),
     [
-        ({"replicas": 5}, "spec.replicas=5 is not 3f+1: use 4 or 7"),
-        ({"replicas": 0}, "spec.replicas is not 3f+1: use 4 or 7"),
-        ({"replicas": 3}, "spec.replicas=3 is not 3f+1: use 4 or 7"),
-        ({"trust": "Crash"}, "spec.replicas is not possible with spec.trust Crash: use 1, 3 or 5"),
+        ({"replicas": 14}, "spec.replicas is not possible with Byzantine trust: use 4 to 13"),
+        ({"replicas": 0}, "spec.replicas is not possible with Byzantine trust: use 4 to 13"),
+        ({"replicas": 3}, "spec.replicas is not possible with Byzantine trust: use 4 to 13"),
+        ({"trust": "Crash"}, "spec.replicas is not possible with Crash trust: use 1, 3 or 5"),
         ({"requestTimeout": "61s"}, "out of range: use 100ms to 60s"),
         ({"bootstrap": {}}, "spec.bootstrap.backup: Required value"),
         ({"replaceAfter": "5s"}, "use 30s or more, or 0s for never"),
@@ -76,10 +76,12 @@ def test_changes_are_refused_with_their_reason(make: Make, sandbox: Sandbox) -> 
         return refused.value.output
 
     scale = ("scale", "dwcpcluster/fixed")
-    assert "is not 3f+1: use 4 or 7" in refuse(*scale, "--replicas=5")
-    assert "more than the 31 members" in refuse(*scale, "--replicas=34")
+    assert "is not possible with Byzantine trust: use 4 to 13" in refuse(*scale, "--replicas=14")
+    assert "use 4 to 13" in refuse(*scale, "--replicas=34")
     patch = ("patch", "dwcpcluster", "fixed", "--type=merge", "--patch")
-    assert "is not 3f+1: use 7 or 10" in refuse(*patch, '{"spec":{"replicas":8}}')
+    assert "is not possible with Byzantine trust: use 4 to 13" in refuse(
+        *patch, '{"spec":{"replicas":2}}'
+    )
     assert "part of the cluster's genesis" in refuse(*patch, '{"spec":{"fastReads":true}}')
     # Removing the field first does not bypass the rule.
     assert "genesis" in refuse(

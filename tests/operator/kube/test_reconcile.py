@@ -237,16 +237,16 @@ async def test_a_lost_claim_is_recreated_before_the_genesis() -> None:
 
 async def test_an_invalid_resource_is_reported_and_left_alone() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
-        raw = resource(replicas=5)
+        raw = resource(replicas=14)
         server.put("dwcpclusters", raw)
         assert await reconciler(api, http).round() is not None
         (event,) = [v for k, v in server.objects.items() if k[0] == "events"]
         assert event["reason"] == "ResourceUnreadable"
-        assert "use 4 or 7" in event["note"]
+        assert "use 4 to 13" in event["note"]
         assert not writes(server)
         degraded = condition(server, "Degraded")
         assert degraded["reason"] == "ResourceUnreadable"
-        assert "use 4 or 7" in degraded["message"]
+        assert "use 4 to 13" in degraded["message"]
         mark = len(server.writes)
         await reconciler(api, http).round()
         assert [w for w in server.writes[mark:] if w.endswith("/status")] == []

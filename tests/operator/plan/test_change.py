@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from dwcp.wire.quorum import quorum
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.departures import DepartureReason
 from dwcp_operator.plan.forecast import Forecast, forecast
@@ -26,7 +27,6 @@ from dwcp_operator.plan.observation import (
     Volume,
 )
 from dwcp_operator.plan.planner import plan
-from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.plan.steps import (
     AnnounceMembers,
     CreateVolume,

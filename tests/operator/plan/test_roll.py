@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+from dwcp.wire.quorum import quorum
 from dwcp_operator.plan.observation import (
     Desired,
     EvidenceSeen,
@@ -23,7 +24,6 @@ from dwcp_operator.plan.observation import (
     Volume,
 )
 from dwcp_operator.plan.planner import plan
-from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.plan.steps import (
     ReportRollFailed,
     RollMember,

@@ -116,8 +116,8 @@ def test_reports_of_the_epoch_before_do_not_stop_a_former_member() -> None:
     """A liar can show the new record while the other sites' reports are seconds old."""
     known = Membership(5, SITES, frozenset(SITES))
     old, new = (healthy_report(epoch=epoch, primary="ohio", settled=True) for epoch in (4, 5))
-    assert not has_settled(known, {"ohio": old, "tokyo": old, "perth": new})
-    assert has_settled(known, {"ohio": new, "tokyo": new, "perth": new})
+    assert not has_settled(known, {"ohio": old, "tokyo": old, "perth": new}, "Byzantine")
+    assert has_settled(known, {"ohio": new, "tokyo": new, "perth": new}, "Byzantine")
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -93,32 +93,13 @@ def test_the_crd_has_its_subresources_and_printer_columns() -> None:
     assert conditions["x-kubernetes-list-map-keys"] == ["type"]
 
 
-def test_each_invalid_replica_count_has_a_literal_message() -> None:
-    rule = spec_schema()["x-kubernetes-validations"][0]
-    assert (
-        "self.replicas == 5 ? 'spec.replicas=5 is not 3f+1: use 4 or 7'"
-        in (rule["messageExpression"])
-    )
-    assert "string(" not in rule["messageExpression"], "string() costs more than is allowed"
-    assert (
-        f"self.replicas > {rules.REPLICAS_MAX} ? 'spec.replicas is more than the"
-        in (rule["messageExpression"])
-    )
+def test_each_trust_has_a_rule_for_its_sizes() -> None:
+    byzantine, crash = spec_schema()["x-kubernetes-validations"][:2]
+    assert byzantine["rule"].endswith(f"'Byzantine' || self.replicas in {list(range(4, 14))}")
+    assert byzantine["message"].endswith("use 4 to 13")
+    assert crash["rule"] == "self.trust != 'Crash' || self.replicas in [1, 3, 5]"
+    assert crash["message"].endswith("use 1, 3 or 5")
     assert {"minimum", "maximum"}.isdisjoint(spec_schema()["properties"]["replicas"])
-    for n in range(1, rules.REPLICAS_MAX + 1):
-        refused = f"'spec.replicas={n} " in rule["messageExpression"]
-        assert refused == (rules.replicas_problem(n) is not None)
-
-
-def test_crash_trust_allows_one_three_or_five_replicas() -> None:
-    rule = spec_schema()["x-kubernetes-validations"][0]
-    assert rule["rule"].startswith("self.trust == 'Crash' ? self.replicas in [1, 3, 5] : ")
-    assert (
-        "'spec.replicas is not possible with spec.trust Crash: use 1, 3 or 5'"
-        in (rule["messageExpression"])
-    )
-    counts = {n for n in range(1, 32) if rules.replicas_problem(n, "Crash") is None}
-    assert counts == {1, 3, 5}
 
 
 def test_fixed_fields_are_compared_on_their_parent_with_has() -> None:

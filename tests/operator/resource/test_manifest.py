@@ -15,14 +15,10 @@ def spec(*lines: str) -> str:
 
 
 SPEC_PROBLEMS = {
-    "replicas: 5": "spec.replicas=5 is not 3f+1: use 4 or 7",
-    "replicas: 1": "spec.replicas=1 is not 3f+1: use 4 or 7",
-    "replicas: 0": "spec.replicas=0 is not 3f+1: use 4 or 7",
-    "replicas: -3": "spec.replicas=-3 is not 3f+1: use 4 or 7",
-    "replicas: 8": "spec.replicas=8 is not 3f+1: use 7 or 10",
-    "replicas: 30": "spec.replicas=30 is not 3f+1: use 28 or 31",
-    "replicas: 34": "spec.replicas=34 is more than the 31 members a cluster may have: "
-    "use 4, 7, 10 or 13",
+    "replicas: 14": "spec.replicas=14 is not possible with Byzantine trust: use 4 to 13",
+    "replicas: 1": "spec.replicas=1 is not possible with Byzantine trust: use 4 to 13",
+    "replicas: 0": "spec.replicas=0 is not possible with Byzantine trust: use 4 to 13",
+    "replicas: -3": "spec.replicas=-3 is not possible with Byzantine trust: use 4 to 13",
     'replicas: "4"': 'spec.replicas="4" is not a whole number: '
     "write digits without quotes, such as 4",
     "replicas: true": "spec.replicas=true is not a whole number: "
@@ -31,8 +27,8 @@ SPEC_PROBLEMS = {
     "write digits without quotes, such as 4",
     "replicas:": "spec.replicas=null is not a whole number: write digits without quotes, such as 4",
     "mode: internet": "spec.mode=internet is not known: use Auto, Datacenter, Hybrid or Internet",
-    "trust: Crash": "spec.replicas=4 is not possible with spec.trust Crash: use 1, 3 or 5",
-    "{replicas: 7, trust: Crash}": "spec.replicas=7 is not possible with spec.trust Crash: "
+    "trust: Crash": "spec.replicas=4 is not possible with Crash trust: use 1, 3 or 5",
+    "{replicas: 7, trust: Crash}": "spec.replicas=7 is not possible with Crash trust: "
     "use 1, 3 or 5",
     "{replicas: 3, trust: Crash, fastReads: true}": "spec.fastReads is not possible with "
     "spec.trust Crash: remove it",
@@ -134,8 +130,10 @@ DOCUMENT_PROBLEMS = {
     HEAD: "manifest:1: spec is missing: write it",
     f"{HEAD}spec:": "manifest:5: spec=null is not a mapping: write its fields below it, indented",
     spec("replicas: 4", "replicas: 7"): "manifest:7: spec.replicas is given twice: keep one",
-    spec("mode: Auto", "replicas: 5"): "manifest:7: spec.replicas=5 is not 3f+1: use 4 or 7",
-    spec("replicas: 5", "mode: X"): "manifest:6: spec.replicas=5 is not 3f+1: use 4 or 7\n"
+    spec("mode: Auto", "replicas: 14"): "manifest:7: spec.replicas=14 "
+    "is not possible with Byzantine trust: use 4 to 13",
+    spec("replicas: 14", "mode: X"): "manifest:6: spec.replicas=14 "
+    "is not possible with Byzantine trust: use 4 to 13\n"
     "manifest:7: spec.mode=X is not known: use Auto, Datacenter, Hybrid or Internet",
     HEAD.replace("demo", "Demo_1") + "spec: {}": "manifest:4: metadata.name=Demo_1 is not a DNS "
     "label: use lower-case letters, digits and hyphens, beginning with a letter, such as demo",

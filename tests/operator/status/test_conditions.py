@@ -167,7 +167,9 @@ def test_under_crash_trust_the_status_says_that_no_lies_are_tolerated() -> None:
     names = NAMES[:3]
     seen = observed(report(), report(), None, None)
     seen = replace(seen, members=seen.members[:3])
-    computed = conditions(situation(Desired(cluster="demo", members=names), seen, ()), 3, (), NOW)
+    computed = conditions(
+        situation(Desired(cluster="demo", members=names, trust="Crash"), seen, ()), 3, (), NOW
+    )
     by_type = {c.type: (c.status, c.reason, c.message) for c in computed}
     assert by_type["Available"][:2] == ("True", "RequestsSucceed")
     assert by_type["QuorumAtRisk"][:2] == ("True", "NoSpareMember")
@@ -219,7 +221,7 @@ def test_a_member_that_never_comes_up_is_named() -> None:
 
 def test_one_liar_cannot_change_the_reported_view_primary_or_mode() -> None:
     lie = report(view=9, primary="demo-3", epoch=4, final_index=10**9, mode="Datacenter")
-    agreed = agreement({n: report() for n in NAMES[:3]} | {"demo-3": lie}, 4)
+    agreed = agreement({n: report() for n in NAMES[:3]} | {"demo-3": lie}, 4, "Byzantine")
     assert (agreed.epoch, agreed.view, agreed.primary, agreed.mode) == (0, 1, "demo-0", "Internet")
     assert agreed.final_index == 120
     verdict = verdicts(observed(report(), report(), report(), lie))
@@ -228,18 +230,18 @@ def test_one_liar_cannot_change_the_reported_view_primary_or_mode() -> None:
 
 
 def test_one_report_agrees_on_nothing() -> None:
-    agreed = agreement({"demo-0": report()}, 4)
+    agreed = agreement({"demo-0": report()}, 4, "Byzantine")
     assert (agreed.epoch, agreed.view, agreed.primary, agreed.mode) == (None, None, None, None)
 
 
 def test_the_newer_view_counts_when_both_have_enough_reports() -> None:
     old, new = report(), report(view=2, primary="demo-1")
-    agreed = agreement(dict(zip(NAMES, (old, old, new, new), strict=True)), 4)
+    agreed = agreement(dict(zip(NAMES, (old, old, new, new), strict=True)), 4, "Byzantine")
     assert (agreed.view, agreed.primary) == (2, "demo-1")
 
 
 def test_no_view_is_reported_during_a_view_change() -> None:
-    agreed = agreement({n: report(active=False) for n in NAMES}, 4)
+    agreed = agreement({n: report(active=False) for n in NAMES}, 4, "Byzantine")
     assert agreed.view is None
     assert agreed.epoch == 0
 

@@ -106,7 +106,7 @@ def test_a_slow_creation_and_waking_up_cause_no_warning() -> None:
         for missing in (4, 2, 1):
             assert story.see(*[SILENT] * missing, for_s=60) == "InProgress"
             assert story.status is not None
-            assert votes_needed(story.status) == 0
+            assert votes_needed(story.status, 3) == 0
         assert story.see() == "Current"
         story.desired = replace(story.desired, hibernate=True)
         assert story.see(*[STOPPED] * 4, for_s=999) == "Current"
@@ -129,7 +129,7 @@ def test_a_start_that_takes_too_long_warns_and_stalls() -> None:
     assert story.see(*[replace(SILENT, unready_for_ms=300_000)] * 2, for_s=300) == "Failed"
     assert {*story.warnings} == {"MemberNotReady", "QuorumAtRisk", "Unavailable", "Degraded"}
     assert story.status is not None
-    assert votes_needed(story.status) == 3
+    assert votes_needed(story.status, 3) == 3
 
 
 def test_a_member_that_never_starts_does_not_hide_a_lost_quorum() -> None:

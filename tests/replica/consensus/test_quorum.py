@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.wire.quorum import faults, quorum
+from dwcp.wire.quorum import down_max, faults, quorum, size_problem
 from dwcp.wire.records import EpochRecord
 from support.consensus.conversation import Conversation
 
@@ -34,6 +34,14 @@ def test_quorum_is_the_smallest_safe_one(n: int) -> None:
 @pytest.mark.parametrize(("n", "votes"), [(1, 1), (3, 2), (4, 3), (5, 3), (7, 4)])
 def test_crash_trust_needs_a_majority(n: int, votes: int) -> None:
     assert quorum(n, "Crash") == votes
+
+
+@pytest.mark.parametrize(
+    ("n", "lying", "down"), [(4, 1, 1), (5, 1, 1), (6, 1, 2), (7, 2, 2), (9, 2, 3), (12, 3, 4)]
+)
+def test_more_members_may_be_down_than_may_lie_at_some_sizes(n: int, lying: int, down: int) -> None:
+    assert size_problem(n) is None
+    assert (faults(n), down_max(n)) == (lying, down)
 
 
 def test_unknown_trust_is_refused() -> None:

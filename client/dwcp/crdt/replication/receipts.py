@@ -1,7 +1,7 @@
-"""An author's outbox: it keeps operations until f+1 members have confirmed that they stored them.
+"""An author's outbox: it keeps operations until d+1 members have confirmed that they stored them.
 
-A single member may lie or lose an operation. If f+1 members signed a receipt, at least one of them
-is honest, and it passes the operation on to the others. Until then, the author sends the operation
+A single member may lie or lose an operation. If d+1 members signed a receipt, at least one of them
+works, and it passes the operation on to the others. Until then, the author sends the operation
 again.
 """
 
@@ -18,7 +18,7 @@ from dwcp.wire.documents.operations import (
     decode_operation_header,
     receipt_signing_bytes,
 )
-from dwcp.wire.quorum import faults
+from dwcp.wire.quorum import faulty_max
 from dwcp.wire.signing import SIGNATURE_BYTES, Scope, Signer, Verifier
 
 OUTBOX_MAX: Final = 10_000
@@ -33,11 +33,12 @@ class Voters:
     epoch: int
     scope: Scope
     keys: Sequence[bytes]
+    trust: str = "Byzantine"
 
     @property
     def faults_max(self) -> int:
-        """f, the number of members that may lie."""
-        return faults(len(self.keys))
+        """d, the number of members that may lie or be down."""
+        return faulty_max(len(self.keys), self.trust)
 
 
 def make_receipt(
@@ -61,7 +62,7 @@ class _Waiting:
 
 @dataclass(slots=True)
 class Outbox:
-    """An author's operations of one document, until f+1 members of the epoch have stored them.
+    """An author's operations of one document, until d+1 members of the epoch have stored them.
 
     Receipts of an earlier epoch no longer count. After a change of members, ask for new ones.
     """
@@ -108,7 +109,7 @@ class Outbox:
             )
 
     def status(self, operation: bytes) -> Status:
-        """`local` before f+1 receipts, and `safe` after.
+        """`local` before d+1 receipts, and `safe` after.
 
         `unknown` means that the operation was never here, or too long ago.
         """
@@ -132,7 +133,8 @@ class Outbox:
             self.refused += 1
             return False
         waiting.members.add(receipt.member)
-        # f liars can confirm an operation and then lose it. One more receipt is an honest one.
+        # A liar can confirm an operation and then lose it, and so can a zone that burns down. With
+        # one more receipt, every quorum has the operation. Backups and new members rely on that.
         if len(waiting.members) <= self.voters.faults_max:
             return False
         del self._waiting[receipt.operation]

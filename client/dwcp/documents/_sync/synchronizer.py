@@ -1,8 +1,8 @@
 """Documents of a client: an offline replica that syncs with the members it reaches.
 
 Edits are made locally, and are durable if the client has a document file. An edit is `local`, and
-is resent, until f+1 members have signed receipts. Members cannot forge edits, because each
-operation is signed by its author. Nor can one member hide edits: `synced` waits until f+1 members
+is resent, until d+1 members have signed receipts. Members cannot forge edits, because each
+operation is signed by its author. Nor can one member hide edits: `synced` waits until d+1 members
 have the same version as the client.
 """
 
@@ -201,9 +201,9 @@ class Documents:
     # --- for its documents ---------------------------------------------------------------------
 
     @property
-    def f(self) -> int:
-        """How many members may lie."""
-        return self._hooks.checker.f
+    def faulty_max(self) -> int:
+        """How many members may lie or be down."""
+        return self._hooks.checker.faulty_max
 
     @property
     def epoch(self) -> int:
@@ -230,9 +230,9 @@ class Documents:
         return count
 
     def is_forbidden(self, name: str) -> bool:
-        """True if all but f members refuse to show a document. Fewer may lie, or lag behind."""
-        members = self._hooks.checker.current
-        return len(self._refusing.get(name, set()).intersection(members)) >= len(members) - self.f
+        """True if a quorum refuses to show a document. Fewer may lie, or lag behind."""
+        checker = self._hooks.checker
+        return len(self._refusing.get(name, set()).intersection(checker.current)) >= checker.quorum
 
     def ask_again(self, name: str) -> None:
         """Ask the members that refused to show a document: the rights may have changed."""
@@ -369,7 +369,7 @@ class Documents:
     def _voters(self) -> Voters:
         record = self._hooks.checker.records.current
         keys = [member.identity for member in record.members]
-        return Voters(record.epoch, scope_of(self._hooks.genesis, record), keys)
+        return Voters(record.epoch, scope_of(self._hooks.genesis, record), keys, record.trust)
 
     def _restore(self, waiting: frozenset[bytes]) -> None:
         """Refill the outboxes with the operations that were unconfirmed at the last close."""
@@ -411,7 +411,7 @@ class Documents:
     @property
     def _needs_relay(self) -> bool:
         """True if the connected members must fetch the receipts of others, once for each claim."""
-        return len(self.connected_members()) <= self.f
+        return len(self.connected_members()) <= self.faulty_max
 
     def _request_receipts(self, name: str, operations: Sequence[Operation], *only: int) -> None:
         """Ask all members, or `only` these."""

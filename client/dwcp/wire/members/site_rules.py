@@ -15,8 +15,8 @@ from typing import Final
 import msgspec
 
 from dwcp.wire.members.volume import QUOTA_BYTES_MAX
-from dwcp.wire.quorum import faults, quorum
-from dwcp.wire.records import NO_ADMIN, EpochRecord, members_problem
+from dwcp.wire.quorum import faults, quorum, size_problem
+from dwcp.wire.records import NO_ADMIN, EpochRecord
 from dwcp.wire.signing import ZERO_HASH, Verifier
 from dwcp.wire.sites import (
     SITES_MAX,
@@ -54,7 +54,7 @@ def policy_problem(policy: Policy) -> str | None:
     names = {site.name for site in sites}
     if not len(sites) == len(names) == len({site.key for site in sites}):
         return "two sites share a name or a key: give each site its own"
-    if n > SITES_MAX or members_problem(n, "Byzantine"):
+    if n > SITES_MAX or size_problem(n, "Byzantine"):
         return f"the policy has {n} places, but needs 4, 7, 10 or 13: change `sites` or `vacant`"
     if policy.vacant > faults(n):
         return f"{policy.vacant} of {n} places are vacant, so there would be no quorum: add a site"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp.wire.quorum import quorum
 from dwcp_operator.kube.objects.names import Object, Subject
-from dwcp_operator.plan.quorum import quorum
 
 TURNS_ANNOTATION: Final = "dwcp.dev/takes-turns"
 
@@ -19,7 +19,7 @@ def disruption_budget(subject: Subject, ready_but_faulty: int) -> Object:
     n = len(subject.members)
     assert 0 <= ready_but_faulty <= n, f"{ready_but_faulty} of {n} members"
     # A liar passes its readiness probe, but its vote cannot be counted on.
-    least = min(n, quorum(n) + ready_but_faulty)
+    least = min(n, quorum(n, subject.cluster.spec.trust) + ready_but_faulty)
     if subject.joining:
         least = n  # allow no evictions during a change of members
     return _budget(subject, least)

@@ -6,10 +6,10 @@ import json
 from collections.abc import Iterator
 from typing import Final
 
+from dwcp.wire.quorum import quorum
 from dwcp.wire.status import CLOCK_SKEW_S
 from dwcp_operator.kube.objects import gateway
 from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject
-from dwcp_operator.plan.quorum import quorum
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
 
 API_VERSION: Final = "monitoring.coreos.com/v1"
@@ -142,7 +142,7 @@ def _labels(subject: Subject) -> str:
 
 def _quorum_alerts(subject: Subject) -> Iterator[Object]:
     labels, n = _labels(subject), len(subject.urls if subject.has_other_sites else subject.members)
-    need, where = quorum(max(n, 1)), f"{subject.namespace}/{subject.name}"
+    need, where = quorum(n, subject.cluster.spec.trust), f"{subject.namespace}/{subject.name}"
     votes = f"(sum(dwcp_ready{{{labels}}}) or vector(0))"
     # Prometheus takes minutes to load changed rules, so the operator's figure comes first.
     cluster = f'cluster_namespace="{subject.namespace}",cluster_name="{subject.name}"'

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp.wire.quorum import down_max
 from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject
-from dwcp_operator.plan.quorum import faulty_max
 from dwcp_operator.resource.pods import Placement
 
 _MORE_THAN_ALL_NODES: Final = 1_000_000
@@ -27,7 +27,8 @@ def node_limit(subject: Subject, member: str, placement: Placement) -> list[Obje
         ]
     return [
         {
-            "maxSkew": max(1, faulty_max(len(voters))),  # a single member must run somewhere
+            # A single member must run somewhere.
+            "maxSkew": max(1, down_max(len(voters), subject.cluster.spec.trust)),
             # With fewer nodes than minDomains, the scheduler measures the skew from 0 instead of
             # from the emptiest node. That makes maxSkew a limit for each node.
             "minDomains": _MORE_THAN_ALL_NODES,

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, Literal
 
-from dwcp.wire.quorum import faults, quorum
+from dwcp.wire.quorum import liars, quorum
 
 Matrix = Sequence[Sequence[float]]
 Protocol = Literal["pbft", "raft"]
@@ -121,7 +121,7 @@ def predict(
     executed = executed_ms(protocol, leader, delay_ms, trust, costs or Costs())
     # Under Crash trust the leader's answer is enough. Otherwise, f liars must not be able to fake
     # it.
-    enough = 1 if trust == "Crash" else faults(n) + 1
+    enough = liars(n, trust) + 1
     answering = [leader] if trust == "Crash" else range(n)
     commit_ms = kth([executed[i] for i in answering], enough)
     answer_ms = None

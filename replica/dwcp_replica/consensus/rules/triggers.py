@@ -1,7 +1,7 @@
 """The reasons that end an epoch, and how each is proven (epochs.md, Switching, step 1).
 
-The word of a single member is never enough. A SWITCH contains signed requests of f+1 members or the
-admin's order, PANICs count from f+1 members on, and two signatures of a leader prove equivocation.
+The word of a single member is never enough. A SWITCH contains signed requests of d+1 members or the
+admin's order, PANICs count from d+1 members on, and two signatures of a leader prove equivocation.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from dwcp.wire.members.switch import (
     VersionOffer,
     VersionSwitch,
 )
-from dwcp.wire.quorum import faults
-from dwcp.wire.records import NO_ADMIN, EpochRecord, Member, Trust, members_problem
+from dwcp.wire.quorum import faulty_max, size_problem
+from dwcp.wire.records import NO_ADMIN, EpochRecord, Member, Trust
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules import evidence
 
@@ -36,11 +36,9 @@ PROTOCOLS: Final = frozenset({"pbft", "raft"})
 def needed_to_end(membership: Membership) -> int:
     """The number of members that must agree to end an epoch.
 
-    It is f+1, so that one of them is honest, or a majority under Crash trust.
+    It is d+1, so that neither liars nor a zone that is cut off can end it.
     """
-    if membership.record.trust == "Crash":
-        return membership.quorum
-    return faults(membership.n) + 1
+    return faulty_max(membership.n, membership.record.trust) + 1
 
 
 def switch_fault(membership: Membership, switch: Switch) -> str | None:
@@ -147,7 +145,7 @@ def members_fault(members: tuple[Member, ...], trust: Trust) -> str | None:
     # One key under two names would have two votes, and a single liar would count as two of the f.
     if len({m.name for m in members}) != n or len({m.identity for m in members}) != n:
         return "switch-members"
-    return None if members_problem(n, trust) is None else "switch-count"
+    return None if size_problem(n, trust) is None else "switch-count"
 
 
 def _requests_fault(membership: Membership, switch: RequestedSwitch) -> str | None:
@@ -156,7 +154,7 @@ def _requests_fault(membership: Membership, switch: RequestedSwitch) -> str | No
     # current one, which is how a mute member gets a new epoch (epochs.md, Damaged tail).
     if record.forced is not None and switch.protocol not in (record.forced, record.protocol):
         return "switch-forced"
-    # Among f+1 different members one is honest, and has waited for its cool-down. With fewer, liars
+    # Among d+1 different members one is honest, and has waited for its cool-down. With fewer, liars
     # could send the cluster back to Raft right after it has failed (epochs.md, Switching, step 1).
     askers = [request.member for request in switch.requests]
     if len(set(askers)) != len(askers) or len(askers) < needed_to_end(membership):

@@ -6,7 +6,7 @@
 - *Nothing is missing.* Each witness is a member that has signed the heads of all its documents. A
   head's hash covers its whole history, and the backup must contain every head.
 
-An edit is confirmed by f+1 members, so it is in the backup unless more than f members lied or did
+An edit is confirmed by d+1 members, so it is in the backup unless more than d members lied or did
 not answer.
 """
 
@@ -36,7 +36,7 @@ from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.documents.operations import MAX_HEADS, decode_operation
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.operations import DocumentRequest
-from dwcp.wire.quorum import faults, liars
+from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH, Signer, Verifier, digest
 from dwcp_replica.store.backup.errors import BackupFaultError
 
@@ -257,7 +257,7 @@ class DocumentImporter:
     def _warning(self, keys: set[bytes], lost: list[str]) -> str:
         members = self._chain.current.members
         count, problems = sum(one.identity in keys for one in members), []
-        if count < len(members) - faults(len(members)):
+        if count < quorum(len(members), self._chain.current.trust):
             problems.append(
                 f"the documents are from only {count} of {len(members)} members, so recent edits "
                 "may be missing"

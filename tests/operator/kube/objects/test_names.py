@@ -20,7 +20,7 @@ def test_a_new_cluster_of_the_same_name_shares_no_volume_key_or_token() -> None:
 
 
 def test_names_fit_for_the_longest_cluster_name() -> None:
-    cluster = subject(replicas=31)
+    cluster = subject(replicas=13)
     long = type(cluster)(
         cluster.cluster.model_copy(
             update={"metadata": cluster.cluster.metadata.model_copy(update={"name": "x" * 50})}

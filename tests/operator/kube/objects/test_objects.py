@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from dwcp.wire.quorum import quorum
 from dwcp_operator.kube.objects import disruption, network, secrets, storage
-from dwcp_operator.plan.quorum import quorum
 from support.kube.subjects import UID, subject
 
 
