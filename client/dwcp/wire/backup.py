@@ -239,22 +239,23 @@ class Permit(Struct, frozen=True, array_like=True):
     """The admin's permission to read the whole state until `expires_ms` (Unix milliseconds).
 
     `witness_sig` allows only reading the documents' names and versions. A site shows nothing else
-    to other sites, because they could replay `sig` at its own members.
+    to other sites, because they could replay `sig` at its own members. It ends with the version
+    of the policy, so that an evicted site cannot replay it either.
     """
 
     expires_ms: Count
     sig: Signature
     witness_sig: Signature = bytes(64)
 
-    def signed(self, genesis: bytes, signer: Signer) -> Permit:
+    def signed(self, genesis: bytes, signer: Signer, policy_version: int = 0) -> Permit:
         """A copy with both signatures."""
-        texts = self.signing_bytes(genesis), self.witness_bytes(genesis)
+        texts = self.signing_bytes(genesis), self.witness_bytes(genesis, policy_version)
         return Permit(self.expires_ms, *map(signer.sign, texts))
 
-    def witness_bytes(self, genesis: bytes) -> bytes:
+    def witness_bytes(self, genesis: bytes, policy_version: int) -> bytes:
         """The bytes that `witness_sig` covers."""
         return Scope(genesis, ZERO_HASH).signing_bytes(
-            "witness-permit", self.expires_ms.to_bytes(8, "big")
+            "witness-permit", self.expires_ms.to_bytes(8, "big") + policy_version.to_bytes(8, "big")
         )
 
     def signing_bytes(self, genesis: bytes) -> bytes:

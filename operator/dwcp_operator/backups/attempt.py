@@ -33,7 +33,7 @@ from dwcp.wire.backup import (
 )
 from dwcp.wire.quorum import down_max
 from dwcp.wire.records import EpochRecord, Member
-from dwcp.wire.sites import owner_key
+from dwcp.wire.sites import owner_key, sites_of
 from dwcp_console.maintenance import LAST_BACKUP_FILE
 from dwcp_operator.admin.directory import Warn, load_admin_key, load_genesis, load_records
 from dwcp_operator.admin.epochs import fetch_chain
@@ -102,7 +102,8 @@ class Attempt:
         """A new one for each request: a download can outlast it. The operator renews the file."""
         if self._permit_file is not None:
             return self._permit_file.read_bytes()
-        return download.make_permit(self._genesis, load_admin_key(self._data_dir, self._record))
+        key, sites = load_admin_key(self._data_dir, self._record), sites_of(self._record)
+        return download.make_permit(self._genesis, key, sites.policy.version if sites else 0)
 
     def run(
         self,

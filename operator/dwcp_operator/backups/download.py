@@ -47,10 +47,10 @@ class NotTakenError(Exception):
     """A member sent no backup, or an invalid one."""
 
 
-def make_permit(genesis: EpochRecord, admin: Ed25519Signer) -> bytes:
+def make_permit(genesis: EpochRecord, admin: Ed25519Signer, policy_version: int = 0) -> bytes:
     """Sign a permit to download backups. It is valid for 15 minutes."""
     unsigned = Permit(int(time.time() * 1000) + PERMIT_MS, bytes(64))
-    return msgspec.msgpack.encode(unsigned.signed(genesis.hash(), admin))
+    return msgspec.msgpack.encode(unsigned.signed(genesis.hash(), admin, policy_version))
 
 
 async def download(

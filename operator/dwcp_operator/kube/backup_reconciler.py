@@ -145,7 +145,7 @@ class BackupReconciler:
         genesis = bytes.fromhex(cluster["status"]["genesisHash"])
         is_signed = Ed25519Verifier.check(key.public_key, old.signing_bytes(genesis), old.sig)
         if is_signed and old.expires_ms > time.time() * 1000:
-            same, new = {"uid": secret["metadata"]["uid"]}, _permit(attempt, key, genesis)
+            same, new = {"uid": secret["metadata"]["uid"]}, _permit(attempt, key, cluster["status"])
             await self._writer.merge(secret, {"metadata": same, "data": new["data"]})
 
     async def _finish_attempt(self, raw: Object, pod: Object) -> None:
@@ -233,7 +233,7 @@ class BackupReconciler:
             key = Ed25519Signer.generate()
             if wanted.spec.from_volume is None:  # only members want a valid permit
                 key = await self._key(subject, cluster["status"])
-            secret = await self._writer.create(_permit(attempt, key, bytes.fromhex(genesis)))
+            secret = await self._writer.create(_permit(attempt, key, cluster["status"]))
             try:
                 pod = build.backup_pod(attempt, subject, self._settings.pod)
                 await self._writer.create_pod(pod)
@@ -380,6 +380,8 @@ def _taken(outcome: dict[str, Any]) -> BackupTaken | None:
         return None
 
 
-def _permit(attempt: build.Attempt, admin: Ed25519Signer, genesis: bytes) -> Object:
+def _permit(attempt: build.Attempt, admin: Ed25519Signer, status: Object) -> Object:
+    genesis, version = bytes.fromhex(status["genesisHash"]), status.get("policy", {}).get("version")
     unsigned = Permit(int(time.time() * 1000) + PERMIT_MS, bytes(64))
-    return build.permit(attempt, msgspec.msgpack.encode(unsigned.signed(genesis, admin)))
+    signed = unsigned.signed(genesis, admin, version or 0)
+    return build.permit(attempt, msgspec.msgpack.encode(signed))

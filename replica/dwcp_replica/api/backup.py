@@ -189,7 +189,7 @@ def _permitting_site(
     sites, permit = sites_of((records[-1] if records else genesis).record), _permit_in(request)
     if sites is None or permit is None or not _is_current(permit):
         return None
-    signed = permit.witness_bytes(genesis.record.hash()), permit.witness_sig
+    signed = permit.witness_bytes(genesis.record.hash(), sites.policy.version), permit.witness_sig
     return next((s.name for s in sites.policy.sites if Ed25519Verifier.check(s.key, *signed)), None)
 
 

@@ -103,11 +103,12 @@ async def test_any_site_may_ask_a_witness_but_gets_no_data(tmp_path: Path) -> No
     async with named(Tasks(tmp_path)) as cluster:
         chain, http = (await grow(cluster)).records, cluster.http.session
         paris = chain.current.members[0]
-        permits = {site: make_permit(chain.genesis, signer(site)) for site in NAMES}
+        permits = {site: make_permit(chain.genesis, signer(site), 1) for site in NAMES}
         own = msgspec.msgpack.decode(permits["paris"], type=Permit)
-        expired = replace(own, expires_ms=1).signed(chain.genesis.hash(), signer("ohio"))
+        expired = replace(own, expires_ms=1).signed(chain.genesis.hash(), signer("ohio"), 1)
         permits["expired"] = msgspec.msgpack.encode(expired)
-        for name, count in (("ohio", 1), ("perth", 0), ("expired", 0)):
+        permits["of another policy"] = make_permit(chain.genesis, signer("ohio"), 2)
+        for name, count in (("ohio", 1), ("perth", 0), ("expired", 0), ("of another policy", 0)):
             files = await download_witnesses(http, [paris], permits[name], tmp_path, pinned)
             assert len(files) == count, name
         replayed = msgspec.msgpack.encode(replace(own, sig=own.witness_sig))
@@ -129,7 +130,7 @@ async def test_an_unfinished_list_is_charged_and_frees_the_sites_place(
                 edit.increment("count")
             submit = partial(replica.documents().submit, name, list(document.operations()))
             await cluster.http.eventually(submit, what="a receipt")
-        paris, permit = chain.current.members[0], make_permit(chain.genesis, signer("ohio"))
+        paris, permit = chain.current.members[0], make_permit(chain.genesis, signer("ohio"), 1)
         ask = partial(download_witnesses, cluster.http.session, [paris], permit, tmp_path, pinned)
         # A member remembers what an address has used only while it has a connection.
         async with cluster.http.session.ws_connect(f"{paris.client}/dwcp/v1/connect", ssl=False):
@@ -156,7 +157,7 @@ async def test_a_backup_waits_for_no_other_site_once_it_has_the_documents(tmp_pa
         chain, tokyo = (await grow(cluster)).records, cluster.places[2]
         genesis, permit = cluster.running[tokyo.name].genesis(), tmp_path / "permit"
         (tmp_path / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
-        permit.write_bytes(make_permit(chain.genesis, signer("paris")))
+        permit.write_bytes(make_permit(chain.genesis, signer("paris"), 1))
         await cluster.stop(tokyo)
         hostile = web.ServerRunner(web.Server(answer))
         await hostile.setup()
