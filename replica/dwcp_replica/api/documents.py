@@ -98,9 +98,8 @@ class _FrameSource:
 
     def __call__(self) -> bytes | None:
         """The next frame, if any. Raises _PermissionsChangedError."""
-        rights = self._documents.rights(self._client)
-        self._rights = self._rights or rights
-        if rights is not None and rights != self._rights:
+        # They are unknown during a state transfer, and may have ended in the skipped entries.
+        if self._documents.rights(self._client) != self._rights:
             raise _PermissionsChangedError
         return self._documents.next_frame(self._link)
 
