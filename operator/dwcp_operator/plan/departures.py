@@ -73,6 +73,8 @@ def leaving(
             and not is_caught_up_voter(member, agreed, good)
         ):
             reasons[member.name] = DepartureReason.FAILING
+        elif may_time_out and desired.is_misplaced(member) and member.name not in good:
+            reasons[member.name] = DepartureReason.MISPLACED  # its old address may be gone
     staying = [member for member in members if member.name not in reasons]
     reasons |= dict.fromkeys(_surplus(desired, staying, good), DepartureReason.FEWER)
     if not reasons and len(members) == desired.count:
