@@ -13,8 +13,9 @@ import psutil
 import pytest
 import yaml
 
-from support.cli.sites import NAMES, free_address, local_sites
+from support.cli.sites import NAMES, agree, free_address, local_sites
 from support.collector import collecting
+from support.gateway.json_api import b64
 from support.pages import DOCS, Page, stop, until
 from support.peers.s3 import s3_server
 from support.replica.authority import Authority
@@ -73,6 +74,42 @@ def test_the_sites_guide_works(here: Path) -> None:
         for site in others:
             site.apply(**yaml.safe_load((here / "policy.yaml").read_text()))
         assert "Available" in page.run("dwcp up")
+        page.sh("dwcp put shared/a hello")
+
+        def wait_for(member: str) -> None:
+            ohio = others[0]
+            ohio.wait(
+                member, lambda: member in ohio.names() and ohio.status()["ready"] == "4/4", 60
+            )
+
+        page.sh("dwcp down")
+        edits = f"s/paris.example:7000/{free_address()}/; s/version: 1/version: 2/"
+        page.sh(f"sed -i.old '{edits}' site.yaml")
+        agree(others, yaml.safe_load((here / "site.yaml").read_text())["spec"]["policy"])
+        page.run("dwcp up")
+        wait_for("ledger-paris-1")
+
+        page.sh("dwcp down && mv .dwcp lost")
+        page.own["/safe/"] = "lost/"
+        page.run("mkdir", "cp", "dwcp up")
+        wait_for("ledger-paris-2")
+        assert "hello" in page.sh("dwcp get shared/a")
+
+        listen = f"127.0.0.1:{free_port()}"
+        page.own["dwcp gateway user"] = "echo secret | dwcp gateway user"
+        page.own["--users"] = f"--listen {listen} --users"
+        page.run("dwcp admin client add", "dwcp gateway user", "dwcp up")
+        page.serve("dwcp gateway --users", ready="on http://")
+
+        def call(path: str, token: str = "", **body: str) -> str:
+            return page.sh(
+                f"curl -s {listen}/v3/{path} -H 'Authorization: {token}' -d '{json.dumps(body)}'"
+            )
+
+        token = json.loads(call("auth/authenticate", name="ann", password="secret"))["token"]
+        assert b64("hello") in call("kv/range", token, key=b64("shared/a"))
+        assert "permission denied" in call("kv/put", token, key=b64("shared/a"))
+        assert "user name is empty" in call("kv/range", key=b64("shared/a"))
 
 
 def test_the_members_guide_works(here: Path) -> None:
