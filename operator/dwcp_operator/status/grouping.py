@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-_MEMBER: Final = "<member>"
+_MEMBER: Final = "\0"
 
 
 def listed(names: Sequence[str]) -> str:
@@ -15,7 +15,10 @@ def listed(names: Sequence[str]) -> str:
 
 
 def grouped(cluster: str, messages: Iterable[str]) -> str:
-    """The messages in one text. Those that differ only in their member become "a and b: ..."."""
+    """The messages in one text. Those that differ only in their member become "a and b: ...".
+
+    If the rest names the member again, the first one serves as the example.
+    """
     groups: dict[str, dict[str, str]] = {}
     for message in messages:
         first = re.search(rf"(?<![\w-]){re.escape(cluster)}-\d+\b", message)
@@ -29,5 +32,6 @@ def grouped(cluster: str, messages: Iterable[str]) -> str:
         else:
             rest = re.sub(rf"^{_MEMBER}:? |^(\w+) {_MEMBER}(: )", r"\1\2", common)
             names = sorted(by_member, key=lambda name: (len(name), name))
-            parts.append(f"{listed(names)}: {rest}")
+            example = "for example, " if _MEMBER in rest else ""
+            parts.append(f"{listed(names)}: {example}{rest.replace(_MEMBER, names[0])}")
     return "; ".join(parts)

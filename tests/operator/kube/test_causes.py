@@ -80,7 +80,8 @@ async def test_a_pod_waits_for_its_volume_and_then_the_status_says_why_there_is_
             server.objects["pods", "shop", name]["status"] = unscheduled("unbound claims")
         await rounds(loop, 1)
         assert condition(server, "Progressing")["message"] == (
-            f"demo-0, demo-1, demo-2 and demo-3: the claim <member>-{UID[:8]} gets no volume "
+            f"demo-0, demo-1, demo-2 and demo-3: for example, "
+            f"the claim demo-0-{UID[:8]} gets no volume "
             "(full): check the StorageClass fast"
         )
         assert condition(server, "Ready")["reason"] == "VolumeUnbound"
