@@ -38,6 +38,8 @@ class ClusterState:
     """Replicas that will become members."""
     orphans: tuple[str, ...]
     """Replicas that run and are neither members nor joining."""
+    retained: Mapping[str, str] = field(default_factory=dict)
+    """The volumes of replicas that are neither members nor joining, by the replica's name."""
     is_adopted: bool = False
     """Whether an earlier resource has created the cluster."""
     is_recovered: bool = False

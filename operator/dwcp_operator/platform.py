@@ -82,6 +82,9 @@ class Platform(Protocol):
     async def ensure_volume(self, name: str) -> None:
         """Create the member's volume, or grow it to the size in the resource."""
 
+    async def keep_volume(self, name: str) -> None:
+        """Protect the volume from deletion, before its replica gets a genesis or an invitation."""
+
     async def start_member(
         self,
         name: str,

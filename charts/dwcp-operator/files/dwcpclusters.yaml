@@ -6679,28 +6679,6 @@ spec:
               message: 'spec.policy lets one site stop the cluster and forge answers: give each site fewer
                 than a third of the members, or set `allowDominantSite`'
               reason: FieldValueInvalid
-            - rule: self.clients[0] == oldSelf.clients[0]
-              message: 'the first name in spec.clients cannot be changed, since programs use this client
-                by default: add and remove others after it'
-              reason: FieldValueForbidden
-            - rule: has(self.trust) == has(oldSelf.trust) && (!has(self.trust) || self.trust == oldSelf.trust)
-              message: 'spec.trust cannot be changed: it is part of the cluster''s genesis; create a new
-                cluster instead'
-              reason: FieldValueForbidden
-            - rule: has(self.fastReads) == has(oldSelf.fastReads) && (!has(self.fastReads) || self.fastReads
-                == oldSelf.fastReads)
-              message: 'spec.fastReads cannot be changed: it is part of the cluster''s genesis; create
-                a new cluster instead'
-              reason: FieldValueForbidden
-            - rule: (has(self.tls) && has(self.tls.secretName)) == (has(oldSelf.tls) && has(oldSelf.tls.secretName))
-                && (!(has(self.tls) && has(self.tls.secretName)) || self.tls.secretName == oldSelf.tls.secretName)
-              message: 'spec.tls.secretName cannot be changed: running clients would refuse the members''
-                new certificates'
-              reason: FieldValueForbidden
-            - rule: has(self.bootstrap) == has(oldSelf.bootstrap) && (!has(self.bootstrap) || self.bootstrap
-                == oldSelf.bootstrap)
-              message: 'spec.bootstrap cannot be changed: it is read once, when the cluster is created'
-              reason: FieldValueForbidden
           status:
             description: The observed state of the cluster. A member's report about itself may be false,
               so epoch, term, leader and mode are shown only when f+1 verified reports agree.
@@ -6940,10 +6918,17 @@ spec:
                       description: What is wrong with the site, or how its policy differs.
                       type: string
               storageSize:
-                description: The size that was last requested for the volumes, such as 2Gi. spec.storage.size
-                  cannot be smaller.
+                description: The size that the volumes have reached, such as 2Gi. spec.storage.size cannot
+                  be smaller.
                 type: string
                 maxLength: 32
+              retainedVolumes:
+                description: 'The claims of former members, at most the newest 64. They cost money and
+                  hold a copy of the data: delete them when the cluster is healthy.'
+                type: array
+                default: []
+                items:
+                  type: string
               store:
                 description: The size of the store, and its quota.
                 type: object
@@ -7482,11 +7467,41 @@ spec:
         - rule: '!has(self.spec.site) || size(self.metadata.name) + size(self.spec.site.name) <= 56'
           message: 'metadata.name and spec.site.name are too long: use 56 characters for both'
           reason: FieldValueInvalid
-        - rule: quantity(self.spec.storage.size).compareTo(quantity(oldSelf.spec.storage.size)) >= 0 ||
-            has(oldSelf.status) && has(oldSelf.status.storageSize) && quantity(self.spec.storage.size).compareTo(quantity(oldSelf.status.storageSize))
-            >= 0
+        - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
+            || quantity(self.spec.storage.size).compareTo(quantity(oldSelf.spec.storage.size)) >= 0 ||
+            has(oldSelf.status.storageSize) && quantity(self.spec.storage.size).compareTo(quantity(oldSelf.status.storageSize))
+            >= 0'
           message: spec.storage.size cannot be reduced, because volumes cannot shrink; only an increase
             that was refused can be undone
+          reason: FieldValueForbidden
+        - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
+            || self.spec.clients[0] == oldSelf.spec.clients[0]'
+          message: 'the first name in spec.clients cannot be changed, since programs use this client by
+            default: add and remove others after it'
+          reason: FieldValueForbidden
+        - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
+            || (has(self.spec) && has(self.spec.trust)) == (has(oldSelf.spec) && has(oldSelf.spec.trust))
+            && (!(has(self.spec) && has(self.spec.trust)) || self.spec.trust == oldSelf.spec.trust)'
+          message: 'spec.trust cannot be changed: it is part of the cluster''s genesis; create a new cluster
+            instead'
+          reason: FieldValueForbidden
+        - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
+            || (has(self.spec) && has(self.spec.fastReads)) == (has(oldSelf.spec) && has(oldSelf.spec.fastReads))
+            && (!(has(self.spec) && has(self.spec.fastReads)) || self.spec.fastReads == oldSelf.spec.fastReads)'
+          message: 'spec.fastReads cannot be changed: it is part of the cluster''s genesis; create a new
+            cluster instead'
+          reason: FieldValueForbidden
+        - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
+            || (has(self.spec) && has(self.spec.tls) && has(self.spec.tls.secretName)) == (has(oldSelf.spec)
+            && has(oldSelf.spec.tls) && has(oldSelf.spec.tls.secretName)) && (!(has(self.spec) && has(self.spec.tls)
+            && has(self.spec.tls.secretName)) || self.spec.tls.secretName == oldSelf.spec.tls.secretName)'
+          message: 'spec.tls.secretName cannot be changed: running clients would refuse the members''
+            new certificates'
+          reason: FieldValueForbidden
+        - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
+            || (has(self.spec) && has(self.spec.bootstrap)) == (has(oldSelf.spec) && has(oldSelf.spec.bootstrap))
+            && (!(has(self.spec) && has(self.spec.bootstrap)) || self.spec.bootstrap == oldSelf.spec.bootstrap)'
+          message: 'spec.bootstrap cannot be changed: it is read once, when the cluster is founded'
           reason: FieldValueForbidden
     subresources:
       status: {}

@@ -56,9 +56,10 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | quote }}
 - apiGroups: [""]
   resources: [pods/eviction]
   verbs: [create]
+# The operator deletes only claims that never held data.
 - apiGroups: [""]
   resources: [persistentvolumeclaims]
-  verbs: [get, list, watch, create, patch]
+  verbs: [get, list, watch, create, patch, delete]
 # By name only: the operator cannot list Secrets.
 - apiGroups: [""]
   resources: [secrets]
@@ -82,7 +83,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | quote }}
   verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [networking.k8s.io]
   resources: [networkpolicies]
-  verbs: [get, list, watch, create, patch]
+  verbs: [get, list, watch, create, patch, delete]
 - apiGroups: [monitoring.coreos.com]
   resources: [podmonitors, prometheusrules]
   verbs: [get, list, watch, create, patch, delete]
@@ -98,12 +99,9 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | quote }}
   verbs: [create]
 {{- if .Capabilities.APIVersions.Has "security.openshift.io/v1" }}
 # On OpenShift, only those who may delete an object may change its owner. The operator does that when
-# spec.storage.reclaim changes, and when it adopts a cluster.
+# it adopts a cluster.
 - apiGroups: [""]
-  resources: [persistentvolumeclaims, serviceaccounts]
-  verbs: [delete]
-- apiGroups: [networking.k8s.io]
-  resources: [networkpolicies]
+  resources: [serviceaccounts]
   verbs: [delete]
 {{- end }}
 {{- end }}

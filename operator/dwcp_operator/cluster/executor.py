@@ -163,6 +163,7 @@ class Executor:
                 assert genesis.signed is not None, "the record is stored before it is delivered"
                 probe = self._observer.probe(member)
                 if probe is not None:
+                    await self._platform.keep_volume(member)
                     token = self._platform.contact(member).token
                     genesis.collect(await probe.deliver(genesis.signed, token))
             case steps.CompleteGenesis():
@@ -175,6 +176,7 @@ class Executor:
         changes, report = self._changes, self._platform.report
         match step:
             case steps.InviteMember(member):
+                await self._platform.keep_volume(member)
                 await changes.invite(member)
                 note = f"{member} is invited, and copies the members' state"
                 await report(EventReason.MEMBER_INVITED, note)
@@ -190,7 +192,7 @@ class Executor:
                 await report(EventReason.KEY_CHANGED, note)
             case steps.RemoveMember(member):
                 if await self._platform.stop_member(member):
-                    note = f"{member} is no longer a member: it is stopped, and its volume kept"
+                    note = f"{member} is no longer a member: it is stopped"
                     await report(EventReason.MEMBER_REMOVED, note)
             case _:
                 raise AssertionError(f"{step} is not an action")

@@ -33,13 +33,13 @@ from dwcp.wire.records import (
     start_hash,
 )
 from dwcp.wire.signing import ZERO_HASH
-from dwcp_operator.errors import StoreError
+from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.plan.observation import GenesisHeld, Membership
 from dwcp_operator.plan.settings import settings_of
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource import rules
-from dwcp_operator.resource.cluster import MembershipStatus
+from dwcp_operator.resource.cluster import ClusterStatus, MembershipStatus
 
 TOKEN_BYTES: Final = 32
 
@@ -192,6 +192,12 @@ class Genesis:
         )
         problem = check_genesis(signed, Ed25519Verifier())
         assert problem is None, f"created an invalid genesis: {problem}"
+        # With this hash in the status, Kubernetes refuses changes of the fixed fields. The write
+        # fails if one has changed since we read it.
+        status = self._platform.state.status or ClusterStatus()
+        founded = status.model_copy(update={"genesis_hash": record.hash().hex()})
+        if not await self._platform.write_status(founded):
+            raise ActionError("the resource has just changed")
         await self._store(signed, RecordChain(record, Ed25519Verifier()))
 
     def _record(self, identities: Mapping[str, Identity], admin: bytes) -> EpochRecord:

@@ -21,7 +21,14 @@ from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.polls import Polls
 from dwcp_operator.cluster.probe import NEARBY_S_MAX, Probe, remote_probe
 from dwcp_operator.plan.backoff import restart_delay_ms
-from dwcp_operator.plan.observation import GenesisSeen, MemberObserved, Observed, Report, Volume
+from dwcp_operator.plan.observation import (
+    GenesisSeen,
+    MemberObserved,
+    Observed,
+    Report,
+    Source,
+    Volume,
+)
 from dwcp_operator.platform import Platform
 
 PATIENCE_S: Final = 1.5
@@ -105,7 +112,8 @@ class Observer:
         joining = await asyncio.gather(*map(self._learner, self._platform.state.joining))
         signed = self._genesis.signed is not None
         backup = await self._platform.served_backup(begun=signed)
-        self._genesis.origin = backup.origin or self._genesis.origin
+        if backup.origin or backup.state is Source.ABSENT:  # spec.bootstrap may have changed
+            self._genesis.origin = backup.origin
         if backup.problem:
             self.problems["backup"] = backup.problem
         return Observed(
@@ -116,6 +124,7 @@ class Observer:
             membership=self._genesis.membership(),
             joining=tuple(joining),
             former=self._platform.state.orphans,
+            retained=tuple(self._platform.state.retained),
         )
 
     async def _observe_members(self) -> list[MemberObserved]:

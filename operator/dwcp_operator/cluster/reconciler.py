@@ -430,9 +430,10 @@ class Reconciler:
             failing=failing_since(seen, *self._failure_times(seen.observed)),
         )
         update = {"storage_size": state.storage_size, "gateway": state.gateway}
+        volumes = {"retained_volumes": newest_names([*state.retained.values()])}
         admin_key, certificates = self._admin_key.status(now), state.certificates
         keys = {"admin_key": admin_key, "certificates": certificate_status(certificates)}
-        status = status.model_copy(update={**update, **keys})
+        status = status.model_copy(update={**update, **keys, **volumes})
         if (chain := self._genesis.chain) is not None:
             ids = {"cluster_id": chain.genesis.cluster_id.hex()}
             status = status.model_copy(update={**ids, "cluster_version": chain.current.version})

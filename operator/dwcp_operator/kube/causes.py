@@ -8,9 +8,10 @@ from one attempt to the next, and can be grouped.
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any, Final
 
 from dwcp_operator.kube.api import CLAIM, POD, ApiError, Kind, KubeApi
@@ -93,8 +94,7 @@ def is_being_provisioned(claim: Object) -> bool:
 def age_s(resource: Mapping[str, Any]) -> float:
     """The age of an object. A timestamp from the future counts as old, so that no wait hangs."""
     created = resource["metadata"].get("creationTimestamp")
-    age = datetime.now(UTC) - datetime.fromisoformat(created or "2000-01-01T00:00:00Z")
-    return abs(age.total_seconds())
+    return abs(time.time() - datetime.fromisoformat(created or "2000-01-01T00:00:00Z").timestamp())
 
 
 def _of_containers(pod: Object) -> Iterator[Cause]:

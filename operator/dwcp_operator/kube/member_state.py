@@ -12,9 +12,10 @@ from typing import Any, Final, TypedDict
 
 from dwcp_operator.kube import sites
 from dwcp_operator.kube.api import CLAIM, POD
-from dwcp_operator.kube.objects.pod import SPEC_HASH, scheme_of
+from dwcp_operator.kube.objects.pod import SPEC_HASH, has_first_secrets, scheme_of
+from dwcp_operator.kube.objects.storage import blank_generation
 from dwcp_operator.kube.snapshot import Snapshot
-from dwcp_operator.plan.observation import MemberObserved, Volume
+from dwcp_operator.plan.observation import CauseReason, MemberObserved, Volume
 from dwcp_operator.resource.rules import size_bytes
 from dwcp_runtime.addresses import join_address
 
@@ -24,6 +25,7 @@ volume that has not grown after this long needs a restart."""
 ZONE_LABEL: Final = "topology.kubernetes.io/zone"
 ENDED_PHASES: Final = frozenset({"Failed", "Succeeded"})
 FORGET_S: Final = 3600.0
+_ABOUT_THE_CLAIM: Final = (CauseReason.UNBOUND, CauseReason.UNSCHEDULABLE, CauseReason.MOUNT)
 
 _Age = Callable[[str, str | None], int]
 """`Ages.age_ms` for one member."""
@@ -92,12 +94,41 @@ def termination_message(pod: Mapping[str, Any], container: str) -> str:
     return ""
 
 
+def is_discarded(snapshot: Snapshot, name: str, *, begun: bool) -> bool:
+    """True if this replica's claim is blank, and is not needed or must be created again.
+
+    A claim's class and node cannot change, and its size may not. A claim that could still work
+    stays, since a PersistentVolume that somebody made by hand can be bound only once.
+    """
+    subject, wanted = snapshot.subject, snapshot.subject.cluster.spec.storage
+    claim = snapshot.find(CLAIM, subject.claim(name))
+    if claim is None or (generation := blank_generation(claim)) is None:
+        return False
+    # The annotation can come back with a restored claim, so the records have a veto.
+    known = snapshot.status.membership if snapshot.status else None
+    if known is None and (begun or subject.adopted_id):
+        return False
+    if known and name in (*subject.members, *known.names, *known.used):
+        return False
+    cause, spec = snapshot.causes.get(name), claim["spec"]
+    is_wrong = (
+        wanted.storage_class_name not in (None, spec.get("storageClassName"))
+        or _storage(spec["resources"]["requests"]) != size_bytes(wanted.size)
+        or (cause is not None and cause.reason in _ABOUT_THE_CLAIM)
+    )
+    # Only once for each edit: the next claim may fare no better.
+    is_outdated = is_wrong and generation != str(snapshot.generation)
+    return is_outdated or name not in subject.everyone or is_terminating(claim)
+
+
 def member_state(snapshot: Snapshot, name: str, ages: Ages, *, begun: bool) -> MemberObserved:
     """A member's Pod and volume. `begun`: a genesis exists, so a missing volume counts as lost.
 
     A Pod or volume that is still terminating is reported as a process that has just ended. The
     planner then waits instead of starting a second Pod.
     """
+    if is_discarded(snapshot, name, begun=begun):
+        return MemberObserved(name=name, volume=Volume.PRESENT, attempts=1)
     pod = snapshot.find(POD, name)
     claim = snapshot.find(CLAIM, snapshot.subject.claim(name))
     running = pod is not None and not is_terminating(pod) and not has_ended(pod)
@@ -118,9 +149,11 @@ def member_state(snapshot: Snapshot, name: str, ages: Ages, *, begun: bool) -> M
         cause=snapshot.causes.get(name),
         evicted=is_terminating(pod) and _is_evicted(pod or {}),
         **_of_pod(pod, age_ms, running=running),
-        **_of_claim(claim, pod, age_ms),
+        **_of_claim(claim, pod, age_ms, snapshot.subject.cluster.spec.storage.size),
     )
-    return replace(member, revision="unknown") if sites.must_restart(snapshot, name) else member
+    is_outdated = pod is not None and not begun and not has_first_secrets(snapshot.subject, pod)
+    must_restart = is_outdated or sites.must_restart(snapshot, name)
+    return replace(member, revision="unknown") if must_restart else member
 
 
 def _is_evicted(pod: Mapping[str, Any]) -> bool:
@@ -166,11 +199,13 @@ def _of_pod(pod: Mapping[str, Any] | None, age_ms: _Age, *, running: bool) -> _O
 
 
 def _of_claim(
-    claim: Mapping[str, Any] | None, pod: Mapping[str, Any] | None, age_ms: _Age
+    claim: Mapping[str, Any] | None, pod: Mapping[str, Any] | None, age_ms: _Age, size: str
 ) -> _OfClaim:
     """A volume's requested size, whether it has that size, and whether it needs a restart."""
     asked = _storage((claim or {}).get("spec", {}).get("resources", {}).get("requests"))
     holds = _storage((claim or {}).get("status", {}).get("capacity"))
+    if 0 < holds < asked > (size_bytes(size) or 0):
+        asked = holds  # the user has taken back an increase that did not happen
     pending = _condition(claim or {}, "FileSystemResizePending")
     created_ms = age_ms("created", (pod or {}).get("metadata", {}).get("creationTimestamp"))
     waits = pending is not None and pending["status"] == "True"

@@ -45,6 +45,7 @@ from dwcp_operator.kube.member_state import (
     Ages,
     container_status,
     has_ended,
+    is_discarded,
     is_terminating,
     member_state,
     pod_url,
@@ -69,7 +70,7 @@ from dwcp_operator.plan.observation import MemberObserved, Volume
 from dwcp_operator.plan.steps import WaitFor, WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus, Condition
 from dwcp_operator.resource.pods import PodTemplate
-from dwcp_operator.resource.rules import size_bytes
+from dwcp_operator.resource.rules import amount
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventKind, EventReason
@@ -152,6 +153,7 @@ class KubePlatform:
             genesis=self._genesis(),
             joining=snapshot.subject.joining,
             orphans=snapshot.orphans,
+            retained=snapshot.retained,
             is_adopted=snapshot.subject.adopted_id is not None,
             is_recovered=_is_recovered(snapshot),
             concerns=snapshot.concerns,
@@ -267,6 +269,9 @@ class KubePlatform:
             yield from self._used_tokens()
         for member, member_pod in lost_secrets.lost_tokens(snapshot):
             yield f"token of {member}", self._renew_token(member, member_pod, begun=seen.begun)
+        for member in (*subject.everyone, *snapshot.retained):
+            if is_discarded(snapshot, member, begun=self.state.genesis is not None):
+                yield f"volume of {member}", self._discard(member)
         yield "restarts", self._report_restarts()
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
@@ -366,6 +371,20 @@ class KubePlatform:
         else:
             await self._writer.merge(claim, storage.growth_patch(subject, claim))
 
+    async def keep_volume(self, name: str) -> None:
+        """Mark the claim as used. A deletion that is under way then fails its precondition."""
+        claim = self._current.find(CLAIM, self._subject.claim(name))
+        if claim is not None and storage.blank_generation(claim) is not None:
+            await self._patch(claim, {"metadata": {"annotations": {storage.BLANK: None}}})
+
+    async def _discard(self, name: str) -> None:
+        """Delete a blank claim. It goes last, so that the next operator can finish the job."""
+        claim = self._current.objects[CLAIM.kind, self._subject.claim(name)]
+        await self.stop_member(name)
+        if not is_terminating(claim):
+            await self._writer.delete(claim)
+            await self.report(EventReason.VOLUME_DELETED, f"deleted the unused volume of {name}")
+
     async def start_member(
         self,
         name: str,
@@ -444,12 +463,12 @@ class KubePlatform:
     async def stop_member(self, name: str) -> bool:
         """Delete the member's Pod, and the token of a replica that will never be a member."""
         existing, subject = self._current.find(POD, name), self._subject
-        if existing is None or is_terminating(existing):
-            return False
-        await self._writer.delete(existing)
+        is_running = existing is not None and not is_terminating(existing)
+        if existing and is_running:
+            await self._writer.delete(existing)
         if name not in subject.everyone:  # second, or the kubelet might fail to mount it again
             await self._delete_secret(subject.token_secret(name))
-        return True
+        return is_running
 
     # --- keys ------------------------------------------------------------------------------------
 
@@ -469,15 +488,15 @@ class KubePlatform:
         """Add a new key to the admin's Secret."""
         secret, seed = credentials.admin_secret(self._current), Ed25519Signer.generate().seed
         asked = self.state.cluster.admin_key_rotation
-        await self._patch_secret(secret, secrets.next_admin_patch(secret, seed, asked))
+        await self._patch(secret, secrets.next_admin_patch(secret, seed, asked))
 
     async def promote_admin_key(self) -> None:
         """Overwrite the admin key in its Secret with the next one."""
         secret = credentials.admin_secret(self._current)
-        await self._patch_secret(secret, secrets.promotion_patch(secret))
+        await self._patch(secret, secrets.promotion_patch(secret))
 
-    async def _patch_secret(self, secret: Object, patch: Object) -> None:
-        self._remember(self._current.with_object(await self._writer.merge(secret, patch)))
+    async def _patch(self, existing: Object, patch: Object) -> None:
+        self._remember(self._current.with_object(await self._writer.merge(existing, patch)))
 
     def client_keys(self) -> Mapping[str, ClientKey]:
         """The clients' keys, except for those that are missing or damaged."""
@@ -678,7 +697,10 @@ def _is_recovered(snapshot: Snapshot) -> bool:
 
 
 def _storage_size(snapshot: Snapshot) -> str | None:
-    """The largest size that was requested for a member's volume."""
+    """The largest size that was requested for a member's volume, as far as it has grown."""
     claims = (snapshot.find(CLAIM, snapshot.subject.claim(m)) for m in snapshot.subject.members)
-    sizes = [c["spec"]["resources"]["requests"]["storage"] for c in claims if c is not None]
-    return max(sizes, key=lambda size: size_bytes(size) or 0, default=None)
+    sizes = []
+    for claim in filter(None, claims):
+        both = (claim["spec"]["resources"]["requests"], claim.get("status", {}).get("capacity"))
+        sizes.append(min((one["storage"] for one in both if one), key=amount))
+    return max(sizes, key=amount, default=None)

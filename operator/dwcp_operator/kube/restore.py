@@ -15,12 +15,13 @@ from dwcp.wire.records import Origin
 from dwcp_operator.cluster.probe import NEARBY_S_MAX
 from dwcp_operator.cluster_state import ServedBackup
 from dwcp_operator.errors import StoreError
-from dwcp_operator.kube.api import POD, SECRET, SERVICE
+from dwcp_operator.kube.api import POD, POLICY, SECRET, SERVICE
 from dwcp_operator.kube.member_state import is_terminating, pod_url, termination_message
 from dwcp_operator.kube.objects import backup, secrets
 from dwcp_operator.kube.objects.names import ORIGIN_PORT, Object, Subject
+from dwcp_operator.kube.objects.pod import SPEC_HASH
 from dwcp_operator.kube.objects.restore_keys import MEMBER, SERVER
-from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.snapshot import Snapshot, is_ours
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.plan.observation import Source
 from dwcp_operator.plan.settings import restore_problem
@@ -37,6 +38,8 @@ def actions(writer: Writer, snapshot: Snapshot) -> Iterator[tuple[str, Awaitable
     """Reconcile the objects that the server and the members need for a restore."""
     subject = snapshot.subject
     if not subject.restores:
+        if subject.adopted_id is None and snapshot.find(POLICY, subject.restore_name):
+            yield "removal of the restore", _remove(writer, subject)
         return
     # Members mount it long after the restore, and cannot start if a file is missing.
     held = snapshot.find(SECRET, subject.restore_secret)
@@ -52,9 +55,17 @@ def actions(writer: Writer, snapshot: Snapshot) -> Iterator[tuple[str, Awaitable
 
 
 def _is_outdated(subject: Subject, server_pod: Object) -> bool:
-    """True if the sites have agreed on a first revision since the Pod was created."""
-    arguments = (word for one in server_pod["spec"]["containers"] for word in one.get("args", ()))
-    return not {*backup.revision_option(subject)}.issubset(arguments)
+    """True if the spec was corrected, or sites have agreed on a first revision."""
+    annotations: dict[str, str] = server_pod["metadata"].get("annotations", {})
+    return annotations.get(SPEC_HASH) != backup.restore_hash(subject)
+
+
+async def _remove(writer: Writer, subject: Subject) -> None:
+    """spec.bootstrap was removed before the founding. The policy shows that work is left."""
+    for kind in (POD, SECRET, SERVICE, POLICY):
+        name = subject.restore_secret if kind is SECRET else subject.restore_name
+        if (one := await writer.api.get(kind, subject.namespace, name)) and is_ours(subject, one):
+            await writer.delete(one)
 
 
 def new_secret(subject: Subject) -> Object:

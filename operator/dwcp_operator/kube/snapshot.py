@@ -105,6 +105,14 @@ class Snapshot:
         )
 
     @property
+    def retained(self) -> dict[str, str]:
+        """The claims of replicas that are neither members nor joining, by the replica's name."""
+        names = sorted(name for kind, name in (*self.objects, *self.taken) if kind == CLAIM.kind)
+        subject, end = self.subject, self.subject.claim("")
+        claims = {name.removesuffix(end): name for name in names if name.endswith(end)}
+        return {member: name for member, name in claims.items() if member not in subject.everyone}
+
+    @property
     def generation(self) -> int:
         """The generation of the spec that was read."""
         return self.subject.cluster.metadata.generation

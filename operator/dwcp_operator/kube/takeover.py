@@ -181,8 +181,6 @@ def _created_once(snapshot: Snapshot) -> Iterator[tuple[Object, Object]]:
 
 def _reclaimed(snapshot: Snapshot) -> Iterator[Object]:
     """The volumes and their keys: the objects that spec.storage.reclaim applies to."""
-    subject = snapshot.subject
-    for place in (*subject.kept, *((CLAIM.kind, subject.claim(m)) for m in subject.everyone)):
-        kept = snapshot.objects.get(place)
-        if kept is not None and not is_terminating(kept):
+    for place, kept in snapshot.objects.items():
+        if (place[0] == CLAIM.kind or place in snapshot.subject.kept) and not is_terminating(kept):
             yield kept

@@ -250,7 +250,7 @@ def prepare(
     layout.root.mkdir(parents=True, exist_ok=True, mode=0o700)
     lock = Lock.take(layout)
     try:
-        if layout.cluster_file.exists():
+        if layout.cluster_file.exists() and not _starts_over(layout, wanted):
             apply(layout, wanted, announce)
         else:
             _make(layout, wanted)
@@ -258,6 +258,17 @@ def prepare(
         lock.release()
         raise
     return layout, lock
+
+
+def _is_founded(layout: Layout) -> bool:
+    """True once there is a genesis, even if only a member still has it."""
+    return layout.record.exists() or any(layout.root.rglob(layout.genesis.name))
+
+
+def _starts_over(layout: Layout, wanted: DWCPCluster) -> bool:
+    """True if a fixed field is corrected before the founding. Raises RefusedChangeError."""
+    before = open_layout(layout.root)[2]
+    return not _is_founded(layout) and bool(_fixed_changes(layout, before, wanted))
 
 
 def check_new(path: Path, wanted: DWCPCluster) -> None:
@@ -327,8 +338,7 @@ def _make(layout: Layout, wanted: DWCPCluster) -> None:
     annotations = {APPLIED_ANNOTATION: _as_applied(wanted), **wanted.metadata.annotations}
     _store_manifest(layout, _with(wanted, wanted.spec, annotations), 1)
     # The cluster file comes last: with it, everything that `open_layout` reads is there.
-    created = write_once(layout.cluster_file, _indented(cluster))
-    assert created, "the lock is held and the file was missing"
+    store_cluster(layout, cluster)
 
 
 @contextmanager
@@ -423,6 +433,13 @@ def replace_manifest(layout: Layout, wanted: DWCPCluster) -> int:
 
 
 def _check_change(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> None:
+    if refused := _fixed_changes(layout, before, wanted):
+        advice = f"this change needs a new start: run `dwcp down {layout.flag}`, then `dwcp up`"
+        raise RefusedChangeError("\n".join(refused) if _is_founded(layout) else advice)
+
+
+def _fixed_changes(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> tuple[str, ...]:
+    """The changes that a founded cluster refuses. Raises RefusedChangeError for other mistakes."""
     cluster = open_layout(layout.root)[1]
     _refuse_foreign_fields(layout, wanted)
     for field, held, asked in (
@@ -435,8 +452,7 @@ def _check_change(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> N
                 f"{asked}: name another directory with --data"
             )
     _check_site(layout, before.spec, wanted.spec)
-    if refused := rules.forbidden_changes(before.spec.manifest(), wanted.spec.manifest()):
-        raise RefusedChangeError("\n".join(refused))
+    return rules.forbidden_changes(before.spec.manifest(), wanted.spec.manifest())
 
 
 def _without_applied(cluster: DWCPCluster) -> dict[str, str]:
@@ -450,11 +466,7 @@ def _with(cluster: DWCPCluster, spec: ClusterSpec, annotations: dict[str, str]) 
 
 def store_cluster(layout: Layout, cluster: ClusterFile) -> None:
     """Write cluster.json."""
-    replace_file(layout.cluster_file, _indented(cluster))
-
-
-def _indented(cluster: ClusterFile) -> bytes:
-    return msgspec.json.format(msgspec.json.encode(cluster), indent=2) + b"\n"
+    replace_file(layout.cluster_file, msgspec.json.format(msgspec.json.encode(cluster)) + b"\n")
 
 
 def _store_manifest(layout: Layout, wanted: DWCPCluster, generation: int) -> None:

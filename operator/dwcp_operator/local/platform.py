@@ -282,9 +282,10 @@ class LocalPlatform:
 
     async def ensure_volume(self, name: str) -> None:
         """Choose ports, and create the directory. Local volumes have no size."""
+        # Without a genesis, which may only be lost, it could be a former member's directory.
+        if name in self._joining and (self._layout.volume(name) / FORMER_FILE).exists():
+            shutil.rmtree(self._layout.volume(name))  # a learner that never joined had this name
         if (site := self._cluster.spec.site) and self._ports(name) is None:
-            if (self._layout.volume(name) / FORMER_FILE).exists():  # a learner that never joined
-                shutil.rmtree(self._layout.volume(name))
             self._take_slot(name, site.address)
         elif self._ports(name) is None:
             proxied = any(member.listen_port for member in self._file.members)
@@ -292,6 +293,9 @@ class LocalPlatform:
             new_ports = MemberPorts(name, client, peer, listen_port=own if proxied else 0)
             self._store(members=(*self._file.members, new_ports))
         make_directory(self._layout.volume(name), 0o700)
+
+    async def keep_volume(self, name: str) -> None:
+        """Do nothing: a directory fits every manifest, so no edit deletes it."""
 
     def _store(self, **changes: object) -> None:
         self._file = msgspec.structs.replace(self._file, **changes)

@@ -71,7 +71,7 @@ def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]
         if m.name not in known.used and not _is_given_up(desired, m) and not desired.is_misplaced(m)
     ][:need]
     prefix = desired.prefix
-    taken = {*known.used, *(m.name for m in observed.joining)}
+    taken = {*known.used, *observed.retained, *(m.name for m in observed.joining)}
     # The thief of a site's former key may have used the highest possible number.
     ours = {m.name for m in (*observed.own(known.members), *observed.joining)}
     below = ours if desired.has_policy else taken

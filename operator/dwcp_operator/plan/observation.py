@@ -342,6 +342,7 @@ class Observed:
 
     `source` is the state of the backup server during a restore. `joining` are future members, whose
     reports count only for themselves. `former` are removed members that still have a process.
+    `retained` are replicas that are no longer wanted, and still have a volume.
     `request` is None until the operator's first request since the quorum formed has a result.
     """
 
@@ -352,6 +353,7 @@ class Observed:
     membership: Membership | None = None
     joining: tuple[MemberObserved, ...] = ()
     former: tuple[str, ...] = ()
+    retained: tuple[str, ...] = ()
     request: RequestResult | None = None
 
     def own(self, names: tuple[str, ...]) -> tuple[MemberObserved, ...]:

@@ -31,7 +31,7 @@ from dwcp_operator.plan.observation import (
     Volume,
 )
 from dwcp_operator.plan.rekey import rekey
-from dwcp_operator.plan.roll import is_begun, roll
+from dwcp_operator.plan.roll import is_begun, is_outdated, roll
 from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
 
 SERVE_AGAIN_MS: Final = 20_000
@@ -138,7 +138,7 @@ def _begin(desired: Desired, source: Source, members: tuple[MemberObserved, ...]
         yield WaitFor(WaitReason.ADOPTED_VOLUME, tuple(m.name for m in members))
     elif desired.restore and source is not Source.SERVING:
         yield WaitFor(WaitReason.BACKUP, ())
-    else:
+    elif not any(is_outdated(desired, m) for m in members):  # their successors may never start
         yield steps.CreateGenesis()
 
 

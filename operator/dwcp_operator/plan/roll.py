@@ -47,7 +47,7 @@ def roll(desired: Desired, observed: Observed) -> Iterator[Step]:
     if not desired.revision:
         return
     members = observed.own(desired.members)
-    outdated = tuple(m for m in members if _is_outdated(desired, m))
+    outdated = tuple(m for m in members if is_outdated(desired, m))
     if not is_begun(observed.genesis):
         # No member votes yet, so restart all outdated ones at once.
         yield from (RollMember(m.name) for m in outdated)
@@ -141,7 +141,8 @@ def _recently_ready(desired: Desired, members: tuple[MemberObserved, ...]) -> tu
     return tuple(name for name in fresh if name not in mute)
 
 
-def _is_outdated(desired: Desired, member: MemberObserved) -> bool:
+def is_outdated(desired: Desired, member: MemberObserved) -> bool:
+    """True for a running member that needs a restart."""
     known = member.running and member.revision != ""
     differs = member.revision != desired.revision or member.wrong_scheme
     return known and (differs or member.needs_restart)

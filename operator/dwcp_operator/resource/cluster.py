@@ -538,8 +538,10 @@ class ClusterStatus(Model):
     sites: Annotated[tuple[SiteStatus, ...], Field(strict=False)] | None = None
     """The sites of the agreed policy, and those that this site wants to add."""
     storage_size: Annotated[str, Field(max_length=32)] | None = None
-    """The size that was last requested for the volumes, such as 2Gi. spec.storage.size cannot be
-    smaller."""
+    """The size that the volumes have reached, such as 2Gi. spec.storage.size cannot be smaller."""
+    retained_volumes: Annotated[tuple[str, ...], Field(strict=False)] = ()
+    """The claims of former members, at most the newest 64. They cost money and hold a copy of the
+    data: delete them when the cluster is healthy."""
     store: StoreStatus | None = None
     """The size of the store, and its quota."""
     upgrade: UpgradeStatus | None = None

@@ -1,6 +1,6 @@
 """Generates the CRDs from the models: `python -m dwcp_operator.resource.crds [backups]`.
 
-CEL rules that compare with oldSelf are attached to the spec, never to the field: removing the field
+CEL rules that compare with oldSelf are attached to a parent, never to the field: removing the field
 first would bypass a rule on it. Messages are literal ternaries, because building them with string()
 costs more than the API server allows.
 """
@@ -254,14 +254,19 @@ def _root_rules() -> Iterator[Schema]:
         f"size(self.metadata.name) + size(self.spec.site.name) <= {sites.NAMES_LENGTH_MAX}",
         sites.NAMES_TOO_LONG,
     )
-    # The status says which size volumes have already been asked for.
-    yield _rule(
-        "quantity(self.spec.storage.size).compareTo(quantity(oldSelf.spec.storage.size)) >= 0"
-        " || has(oldSelf.status) && has(oldSelf.status.storageSize) && "
-        "quantity(self.spec.storage.size).compareTo(quantity(oldSelf.status.storageSize)) >= 0",
-        rules.SHRINKS,
-        reason="FieldValueForbidden",
-    )
+    is_new = "!has(oldSelf.status) || !has(oldSelf.status.genesisHash)"
+    is_new += " && !has(oldSelf.status.membership)"  # this one outlasts a lost ConfigMap
+    for rule, message in _rules_once_founded():
+        yield _rule(f"{is_new} || {rule}", message, reason="FieldValueForbidden")
+
+
+def _rules_once_founded() -> Iterator[tuple[str, str]]:
+    at_least = "quantity(self.spec.storage.size).compareTo(quantity(oldSelf.{})) >= 0".format
+    is_undone = f"has(oldSelf.status.storageSize) && {at_least('status.storageSize')}"
+    yield f"{at_least('spec.storage.size')} || {is_undone}", rules.SHRINKS
+    yield "self.spec.clients[0] == oldSelf.spec.clients[0]", rules.FIRST_CLIENT
+    for fixed in rules.FIXED:
+        yield _unchanged(("spec", *fixed.path)), fixed.sentence()
 
 
 def _spec_rules() -> Iterator[Schema]:
@@ -276,10 +281,6 @@ def _spec_rules() -> Iterator[Schema]:
     yield from _bootstrap_rules()
     yield from _access_rules()
     yield from _site_rules()
-    first = "self.clients[0] == oldSelf.clients[0]"
-    yield _rule(first, rules.FIRST_CLIENT, reason="FieldValueForbidden")
-    for fixed in rules.FIXED:
-        yield _rule(_unchanged(fixed.path), fixed.sentence(), reason="FieldValueForbidden")
 
 
 def _duration_rules() -> Iterator[Schema]:

@@ -41,6 +41,8 @@ Writes backups of a cluster to a volume or to S3, once or regularly. See [how to
 restore](../how-to/backup.md). The short name for `kubectl` is `{backups.SHORT_NAMES[0]}`.
 """
 
+_RULES = "x-kubernetes-validations"
+
 
 def render() -> str:
     """The page about clusters, as Markdown."""
@@ -61,7 +63,7 @@ def _page(
 ) -> str:
     properties = schema["properties"]
     rows = ["| Field | Type | Default | Description |", "|---|---|---|---|"]
-    validations = properties["spec"]["x-kubernetes-validations"]
+    validations = (r for n in (properties["spec"], schema) for r in n.get(_RULES, ()))
     refused = [f"- {rule['message']}." for rule in validations if "messageExpression" not in rule]
     parts = {
         "spec": [*rows, *_rows(properties["spec"], "spec")],

@@ -242,7 +242,7 @@ def label_problem(name: str) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class Fixed:
-    """A field of the spec that keeps the value it was created with, and why."""
+    """A field of the spec that cannot change once the cluster has a genesis, and why."""
 
     path: tuple[str, ...]
     reason: str
@@ -263,7 +263,7 @@ FIXED: Final = (
     Fixed(("trust",), _IN_GENESIS),
     Fixed(("fastReads",), _IN_GENESIS),
     Fixed(("tls", "secretName"), "running clients would refuse the members' new certificates"),
-    Fixed(("bootstrap",), "it is read once, when the cluster is created"),
+    Fixed(("bootstrap",), "it is read once, when the cluster is founded"),
 )
 
 FIRST_CLIENT: Final = (

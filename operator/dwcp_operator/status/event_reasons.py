@@ -19,6 +19,7 @@ class EventReason(StrEnum):
     MEMBER_RESTARTED = "MemberRestarted"
     MEMBER_ROLLED = "MemberRolled"
     MEMBER_STOPPED = "MemberStopped"
+    VOLUME_DELETED = "VolumeDeleted"
     VOLUME_GROWN = "VolumeGrown"
     ROLLED_BACK = "RolledBack"
     PAUSED = "Paused"

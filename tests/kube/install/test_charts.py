@@ -76,7 +76,7 @@ def may(sandbox: Sandbox, *words: str) -> bool:
     [
         ("list", "secrets"),
         ("watch", "secrets"),
-        ("delete", "persistentvolumeclaims"),
+        ("delete", "persistentvolumes"),
         ("patch", "dwcpclusters.dwcp.dev"),
         ("delete", "serviceaccounts"),
         ("update", "dwcpclusters.dwcp.dev"),

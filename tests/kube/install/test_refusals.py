@@ -69,6 +69,7 @@ def test_a_backup_cannot_name_the_operators_secrets_or_volumes(
 
 def test_changes_are_refused_with_their_reason(make: Make, sandbox: Sandbox) -> None:
     cluster = make("fixed")
+    cluster.wait_all_ready()  # until it is founded, any field may change
 
     def refuse(*words: str) -> str:
         with pytest.raises(CommandError) as refused:
@@ -96,6 +97,16 @@ def test_changes_are_refused_with_their_reason(make: Make, sandbox: Sandbox) -> 
     assert "cannot be changed" in refuse(*patch, '{"spec":{"trust":"Crash"}}')
     assert "secretName cannot be changed" in refuse(*patch, '{"spec":{"tls":{"secretName":"a"}}}')
     cluster.wait_all_ready()
+
+
+def test_every_mistake_can_be_corrected_before_the_founding(make: Make, sandbox: Sandbox) -> None:
+    storage = {"storageClassName": "typo", "size": "9Gi"}
+    cluster = make("typos", replicas=7, storage=storage, clients=["typo"])
+    cluster.wait_condition("Degraded", "VolumeUnbound")
+    cluster.patch(trust="Crash", replicas=3, storage=None, clients=None)
+    cluster.wait_all_ready()
+    claims = sandbox.get("pvc", cluster.where, "--selector=dwcp.dev/cluster=typos")["items"]
+    assert [claim["spec"]["resources"]["requests"]["storage"] for claim in claims] == ["1Gi"] * 3
 
 
 def generated(count: int) -> list[dict[str, Any]]:

@@ -8,6 +8,7 @@ import aiohttp
 import pytest
 
 from dwcp_operator.cluster.reconciler import IDLE_S
+from dwcp_operator.kube.objects.storage import BLANK
 from dwcp_operator.kube.process.elector import LeaseLostError
 from support.kube.apiserver import ApiServer, now, serving
 from support.kube.genesis_setup import published, reconciler
@@ -157,12 +158,19 @@ def sizes(server: ApiServer) -> set[str]:
     }
 
 
+def use_claims(server: ApiServer) -> None:
+    """Blank claims would be created again instead of growing."""
+    for body in server.objects.values():
+        body["metadata"].get("annotations", {}).pop(BLANK, None)
+
+
 async def test_claims_grow_with_the_resource_although_no_member_answers() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         change(server)
         loop = reconciler(api, http)
         await rounds(loop, 3)
         assert status_of(server)["storageSize"] == "1Gi"
+        use_claims(server)
         change(server, storage={"size": "3Gi"})
         await rounds(loop, 2)
         assert sizes(server) == {"3Gi"}
@@ -177,6 +185,7 @@ async def test_a_refused_expansion_is_reported_and_can_be_undone() -> None:
         change(server)
         loop = reconciler(api, http)
         await rounds(loop, 3)
+        use_claims(server)
         server.fail = lambda method, path: method == "PATCH" and "persistentvolumeclaims" in path
         change(server, storage={"size": "3Gi"})
         await rounds(loop, 8)

@@ -90,10 +90,23 @@ def test_a_refused_change_changes_nothing(
 ) -> None:
     make(tmp_path / "d", manifest())
     layout, *before = open_layout(tmp_path / "d")
+    layout.volume("demo-2").mkdir(parents=True)
+    (layout.volume("demo-2") / layout.genesis.name).touch()  # the only copy that is left
     with pytest.raises(RefusedChangeError, match=sentence):
         prepare(tmp_path / "d", wanted)
     assert [*open_layout(tmp_path / "d")[1:]] == before
     Lock.take(layout).release()
+
+
+def test_fixed_fields_can_be_corrected_before_the_founding(tmp_path: Path) -> None:
+    make(tmp_path, manifest("{storage: {size: 9Gi}}"))
+    corrected = manifest("{trust: Crash, replicas: 3, clients: [app]}")
+    with pytest.raises(RefusedChangeError, match="run `dwcp down"):
+        apply(Layout(tmp_path), corrected)  # a running supervisor may be founding it just now
+    make(tmp_path, corrected)
+    _, cluster, stored = open_layout(tmp_path)
+    assert stored.spec == corrected.spec
+    assert len(cluster.members) == 3
 
 
 def test_a_second_supervisor_is_refused(tmp_path: Path) -> None:

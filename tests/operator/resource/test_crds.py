@@ -103,11 +103,13 @@ def test_each_trust_has_a_rule_for_its_sizes() -> None:
 
 
 def test_fixed_fields_are_compared_on_their_parent_with_has() -> None:
-    texts = [r["rule"] for r in spec_schema()["x-kubernetes-validations"]]
+    texts = [r["rule"] for r in crds.schema()["x-kubernetes-validations"]]
     for fixed in rules.FIXED:
-        path = ".".join(fixed.path)
+        path = fixed.name
         assert any(f"has(oldSelf.{path})" in text and f"self.{path} ==" in text for text in texts)
-    assert any("(has(oldSelf.tls) && has(oldSelf.tls.secretName))" in text for text in texts)
+    assert any(
+        "has(oldSelf.spec.tls) && has(oldSelf.spec.tls.secretName)" in text for text in texts
+    )
     for path, node in nodes(crds.schema()):
         if path not in ("", ".spec"):
             for rule in node.get("x-kubernetes-validations", []):
@@ -117,7 +119,7 @@ def test_fixed_fields_are_compared_on_their_parent_with_has() -> None:
 def test_the_crd_allows_undoing_a_refused_expansion() -> None:
     """Otherwise a StorageClass that cannot expand would leave the resource degraded forever."""
     rules_of_root = crds.schema()["x-kubernetes-validations"]
-    (growth,) = [r for r in rules_of_root if "oldSelf" in r["rule"]]
+    (growth,) = [r for r in rules_of_root if "storage.size" in r["rule"]]
     assert "oldSelf.status.storageSize" in growth["rule"]
     assert growth["message"] == rules.SHRINKS
 

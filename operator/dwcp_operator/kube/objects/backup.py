@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
 from dataclasses import dataclass
 from typing import Any, Final
@@ -17,7 +18,7 @@ from dwcp_operator.kube.objects.names import (
     Object,
     Subject,
 )
-from dwcp_operator.kube.objects.pod import PodSettings, container_security
+from dwcp_operator.kube.objects.pod import SPEC_HASH, PodSettings, container_security
 from dwcp_operator.kube.objects.probes import startup
 from dwcp_operator.kube.objects.resources import of_job
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
@@ -198,10 +199,18 @@ def restore_pod(
     keys, mount = restore_keys.volume(subject, restore_keys.SERVER), restore_keys.mount()
     body = _pod(subject, restore_metadata(subject), arguments, [keys], [mount], settings)
     _add_store(body, source, read_only=True)
+    body["metadata"]["annotations"] = {SPEC_HASH: restore_hash(subject)}
     container = body["spec"]["containers"][0]
     container["ports"] = [{"name": "serve", "containerPort": SERVE_PORT}]
     container["startupProbe"] = startup(f"tcp://localhost:{ORIGIN_PORT}")
     return _as_job(body, subject)
+
+
+def restore_hash(subject: Subject) -> str:
+    """Names the fields of the spec from which the restore Pod is made."""
+    fields = {"bootstrap", "job_pod_template", "resources"}
+    text = subject.cluster.spec.model_dump_json(include=fields, exclude_defaults=True)
+    return hashlib.sha256(f"{text}{revision_option(subject)}".encode()).hexdigest()[:16]
 
 
 def revision_option(subject: Subject) -> list[str]:

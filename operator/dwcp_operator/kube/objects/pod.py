@@ -122,6 +122,13 @@ def scheme_of(pod: Mapping[str, Any]) -> str:
     return "https" if any(word.startswith("--client-tls") for word in replica["args"]) else "http"
 
 
+def has_first_secrets(subject: Subject, pod: Mapping[str, Any]) -> bool:
+    """Whether a founder's Pod fits spec.tls and spec.bootstrap, which no revision covers."""
+    held = {v["name"]: v["secret"]["secretName"] for v in pod["spec"]["volumes"] if "secret" in v}
+    restores = subject.restore_secret in held.values()
+    return (held.get(_TLS), restores) == (subject.tls_secret, subject.restores)
+
+
 def environment(variables: Mapping[str, str]) -> list[Object]:
     """The `env` of a container."""
     return [{"name": name, "value": value} for name, value in variables.items()]

@@ -11,6 +11,9 @@ from dwcp_operator.resource.cluster import ORIGINAL_ANNOTATION
 AccessMode = Literal["ReadWriteOnce", "ReadWriteOncePod"]
 ADDED_KEYS: Final = "dwcp.dev/added-metadata"
 """Annotation: the keys that a claim has from spec.storage, so that we remove only those."""
+BLANK: Final = "dwcp.dev/blank"
+"""Annotation: the generation of the resource for which a claim was created. It is removed before
+the replica gets a genesis or an invitation, so a claim that has it holds neither data nor votes."""
 
 
 def claim(subject: Subject, member: str, access_mode: AccessMode) -> Object:
@@ -27,6 +30,7 @@ def claim(subject: Subject, member: str, access_mode: AccessMode) -> Object:
         spec["storageClassName"] = storage.storage_class_name
     metadata = subject.reclaimed_metadata(subject.claim(member), member)
     metadata["annotations"] = {ORIGINAL_ANNOTATION: subject.uid}  # it has no UID of its own yet
+    metadata["annotations"][BLANK] = str(subject.cluster.metadata.generation)
     # Storage drivers read labels and annotations only when they create the volume.
     metadata |= {part: {**added, **metadata[part]} for part, added in _added(subject).items()}
     return {
@@ -67,6 +71,12 @@ def is_original(subject: Subject, existing: Mapping[str, Any]) -> bool:
     # An earlier version of the operator has created it for this resource.
     is_own: bool = metadata.get("labels", {}).get(CLUSTER_ID_LABEL) == subject.uid.replace("-", "")
     return is_own and any(one["manager"] == MANAGER for one in metadata.get("managedFields", ()))
+
+
+def blank_generation(existing: Mapping[str, Any]) -> str | None:
+    """The annotation BLANK. None for a claim that may hold data."""
+    generation: str | None = (existing["metadata"].get("annotations") or {}).get(BLANK)
+    return generation
 
 
 def is_unused(existing: Mapping[str, Any]) -> bool:
