@@ -28,10 +28,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 from targets import bench
 
 from dwcp.wire.records import ModePolicy, Protocol, Settings
-from dwcp_operator.resource.modes import Modes
 from dwcp_replica.consensus.modes.decide import Mode, classify
 from dwcp_replica.consensus.modes.reach import Reach
-from dwcp_replica.store.modes import rules_of
 from dwcp_sim.command import commit
 from dwcp_sim.page import rewritten
 from support.replica.harness import Http, Operator, Processes, proxied
@@ -83,7 +81,7 @@ async def measure(members: int, protocol: Protocol, options: argparse.Namespace)
 
 def automatic(round_trip_ms: float) -> Protocol:
     """What `mode: Auto` runs at this distance, with the default thresholds."""
-    rules = rules_of(Modes().policy("Auto"))
+    rules = ModePolicy()
     mode = classify(Reach(rtt_us=round(1000 * round_trip_ms)), rules)
     return "pbft" if mode is Mode.INTERNET else "raft"
 

@@ -185,13 +185,13 @@ class Simulation:
             members=tuple(members),
             clients=tuple(known),
             admin=clients[0].public_key,
-            settings=Settings(
+            encoded_settings=Settings(
                 **self._store_settings(),
                 checkpoint_interval=self.scenario.interval,
                 request_timeout_ms=self.scenario.timeout_ms,
                 fast_reads=self.scenario.fast_reads,
                 modes=self.scenario.modes,
-            ),
+            ).encoded(),
             start_index=0,
             start_hash=start_hash(cluster_id),
             leader=0,

@@ -310,8 +310,6 @@ class SitePlan:
     attacks: tuple[str, ...]
     is_grown: bool = False
     """The cluster starts with an admin key."""
-    is_old: bool = False
-    """It also starts with cluster version 1."""
     is_calm: bool = False
     """No fault excuses a slow change."""
     sends_once: bool = False

@@ -216,7 +216,7 @@ COUNTS: dict[str, Callable[[History], Count]] = {
 
 def history_for(count: str, change: Change) -> History:
     settings = replace(KEYS.genesis.settings, fast_reads=count == "linearizable reads")
-    return History(change, settings=settings)
+    return History(change, encoded_settings=settings.encoded())
 
 
 @pytest.mark.parametrize("early", [0, 1], ids=["after the record", "one before the record"])

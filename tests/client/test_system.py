@@ -48,7 +48,7 @@ def genesis_at(port: int) -> EpochRecord:
         ),
         clients=(ClientIdentity("app", KEY.public_key),),
         admin=Ed25519Signer.generate().public_key,
-        settings=Settings(),
+        encoded_settings=Settings().encoded(),
         start_index=0,
         start_hash=bytes(32),
         leader=0,

@@ -18,6 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 MODES = ModePolicy(
     detect=True,
+    rtt_high_us=50_000,
     measure_ms=400,
     dwell_ms=800,
     cooldown_ms=1000,

@@ -41,10 +41,10 @@ from dwcp.wire.chain import Certificate, Entry, Header
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.operations import MAX_HEADS, DocumentName, Operation
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.records import OLDER_FORMAT, SignedGenesis
+from dwcp.wire.records import OLDER_FORMAT, STATE_FORMAT, SignedGenesis
 from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, Scope, Signature, Signer
 
-FORMAT: Final = 2
+FORMAT: Final = STATE_FORMAT
 PART_BYTES_MAX: Final = 32 * 1024 * 1024
 PERMIT_MS_MAX: Final = 3_600_000
 """The longest time for which a permit is valid: one hour."""
@@ -181,7 +181,7 @@ BackupPart = (
 
 _encoder: Final = msgspec.msgpack.Encoder()
 _decode: Callable[[bytes], BackupPart] = decoder_of(BackupPart)
-_OLDER_HEADS: Final = [_encoder.encode(("backup-head", older))[1:] for older in range(FORMAT)]
+_OLDER_HEADS: Final = tuple(_encoder.encode(("backup-head", older))[1:] for older in range(FORMAT))
 """How the heads of older formats begin, after the byte that counts their fields."""
 
 
@@ -227,11 +227,11 @@ def parts_of(pieces: Iterable[bytes]) -> Iterator[BackupPart]:
 
 
 def _decoded(body: bytes) -> BackupPart:
+    if body.startswith(_OLDER_HEADS, 1):
+        raise BackupDamagedError(OLDER_FORMAT)
     try:
         return _decode(body)
     except msgspec.DecodeError as error:
-        if any(body[1:].startswith(head) for head in _OLDER_HEADS):
-            raise BackupDamagedError(OLDER_FORMAT) from None
         raise BackupDamagedError(f"a part of the backup cannot be decoded: {error}") from None
 
 

@@ -29,7 +29,7 @@ from msgspec import Struct
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
 from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord, Member, SignedGenesis
+from dwcp.wire.records import EpochRecord, Member, SignedGenesis, settings_problem
 from dwcp.wire.signing import Count, Hash, Scope, Signature, Signer, Verifier, digest
 
 RECENT_MAX: Final = 64
@@ -122,6 +122,8 @@ def _configuration_digest(previous: EpochRecord, record: EpochRecord) -> bytes:
 
 
 def _contradicts_itself(record: EpochRecord) -> bool:
+    if settings_problem(record.encoded_settings, record.version):
+        return True
     numbers = (record.leader, *record.barred)
     return max(numbers) >= len(record.members) or record.leader in record.barred
 

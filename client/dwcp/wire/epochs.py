@@ -35,8 +35,6 @@ from dwcp.wire.chain import (
 )
 from dwcp.wire.members.switch import (
     AdminSwitch,
-    ClientsOrder,
-    SettingsOrder,
     SwitchRequest,
     VersionOffer,
 )
@@ -265,8 +263,6 @@ EpochMessage = (
     | SwitchRequest
     | VersionOffer
     | AdminSwitch
-    | ClientsOrder
-    | SettingsOrder
     | SitesOrder
     | Seal
     | SlotProposal

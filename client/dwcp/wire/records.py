@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import lru_cache
 from itertools import zip_longest
 from typing import Annotated, Final, Literal
 
@@ -33,12 +34,16 @@ Protocol = Literal["pbft", "raft"]
 Mode = Literal["Datacenter", "Hybrid", "Internet"]
 Name = Annotated[str, Meta(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$")]
 """A DNS label, like names in Kubernetes."""
+EncodedSettings = Annotated[bytes, Meta(max_length=4096)]
+"""Settings travel as bytes, so that code that lacks some of them computes the same hashes."""
 
 CLUSTER_ID_BYTES: Final = 16
-STATE_FORMAT: Final = 8
-"""Tells apart the clusters that were created before there was a cluster version."""
-CLUSTER_VERSION: Final = 2
+STATE_FORMAT: Final = 9
+"""Marks clusters and backups, so that those of development versions are refused."""
+CLUSTER_VERSION: Final = 1
 """The highest cluster version that this code supports (docs/design/versions.md)."""
+ADDED_IN: Final[dict[str, int]] = {}
+"""The first cluster version of each setting that version 1 does not have."""
 NO_ADMIN: Final = digest("no-admin")
 """The admin key of a cluster of sites. It is a hash, so nobody has its private key."""
 _NOWHERE: Final = "127.0.0.1:0"
@@ -97,9 +102,9 @@ class ModePolicy(Struct, frozen=True, array_like=True):
     first: Mode = "Internet"
     forced: bool = False
     pinned: bool = False
-    rtt_low_us: Annotated[int, Meta(ge=1, le=3_600_000_000)] = 10_000
-    rtt_high_us: Annotated[int, Meta(ge=1, le=3_600_000_000)] = 50_000
-    rate_bps: Count = 1_000_000_000
+    rtt_low_us: Annotated[int, Meta(ge=1, le=3_600_000_000)] = 4000
+    rtt_high_us: Annotated[int, Meta(ge=1, le=3_600_000_000)] = 4000
+    rate_bps: Count = 0
     hysteresis_permille: Annotated[int, Meta(ge=0, le=999)] = 100
     dwell_ms: Annotated[int, Meta(ge=0, le=86_400_000)] = 20_000
     cooldown_ms: Annotated[int, Meta(ge=0, le=86_400_000)] = 30_000
@@ -107,8 +112,8 @@ class ModePolicy(Struct, frozen=True, array_like=True):
     probe_bytes: Annotated[int, Meta(ge=0, le=4_194_304)] = 1_048_576
 
 
-class Settings(Struct, frozen=True, array_like=True):
-    """Settings that all members and clients must share.
+class Settings(Struct, frozen=True):
+    """What all members must share. The resource and a policy take their defaults from here.
 
     - `checkpoint_interval` is a number of log entries.
     - `fast_reads` lets a quorum answer reads that skip the log; otherwise all members must. Clients
@@ -126,6 +131,35 @@ class Settings(Struct, frozen=True, array_like=True):
     quota_bytes: Annotated[int, Meta(ge=1, le=8 * 1024**3)] = 2 * 1024**3
     keep_ms: Count = 3_600_000
     keep_revisions: Count = 0
+
+    def encoded(self, version: int = CLUSTER_VERSION) -> bytes:
+        """The only valid encoding in this cluster version: a map, sorted by name.
+
+        A setting from ADDED_IN is left out before its version, and while it has its default. That
+        default must therefore mean the behavior without the setting, and can never change.
+        """
+        values = msgspec.structs.asdict(self)
+        for name, added in ADDED_IN.items():
+            if added > version or values[name] == getattr(DEFAULTS, name):
+                del values[name]
+        return msgspec.msgpack.encode(dict(sorted(values.items())))
+
+
+DEFAULTS: Final = Settings()
+decode_settings: Callable[[bytes], Settings] = lru_cache(maxsize=64)(decoder_of(Settings))
+"""Skips unknown settings. Check untrusted bytes with `settings_problem` first."""
+
+
+def settings_problem(data: bytes, version: int = CLUSTER_VERSION) -> str | None:
+    """Why these bytes are not settings of this cluster version, or None if they are.
+
+    Older and newer code agree on every version that both support. An unknown setting is refused
+    whether or not the stack is deep enough to skip it. Only clients meet a later version.
+    """
+    with suppress(msgspec.DecodeError):
+        if decode_settings(data).encoded(version) == data or version > CLUSTER_VERSION:
+            return None
+    return f"the settings are not valid in cluster version {version}: update all members first"
 
 
 class AdminChange(Struct, frozen=True, array_like=True):
@@ -165,8 +199,9 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     - `configuration` is a digest of all changes of members, clients and the admin key since
       genesis, where it is zero. It shows that a chain with gaps lacks none of them.
     - `admin_change` is the change that made `admin` the admin key, or None for the first key.
-    - `version` is the cluster version. `extension` encodes what later versions have added. Never
-      add a field: older code would drop it, and compute another hash.
+    - `version` is the cluster version. Later versions add settings, never fields: older code would
+      refuse the record.
+    - `encoded_sites` has the policy and the sites' lists, if the cluster has sites.
     """
 
     cluster_id: Annotated[bytes, Meta(min_length=CLUSTER_ID_BYTES, max_length=CLUSTER_ID_BYTES)]
@@ -178,7 +213,7 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     members: tuple[Member, ...]
     clients: tuple[ClientIdentity, ...]
     admin: PublicKey
-    settings: Settings
+    encoded_settings: EncodedSettings
     start_index: Count
     start_hash: Hash
     leader: Count
@@ -191,6 +226,11 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     admin_change: AdminChange | None = None
     version: Count = CLUSTER_VERSION
     encoded_sites: bytes = b""
+
+    @property
+    def settings(self) -> Settings:
+        """The settings of a verified record, as far as this code knows them."""
+        return decode_settings(self.encoded_settings)
 
     @property
     def has_sites(self) -> bool:
@@ -308,43 +348,20 @@ def start_hash(cluster_id: bytes, state_format: int = STATE_FORMAT) -> bytes:
 
 
 class OlderFormatError(msgspec.DecodeError):
-    """The bytes are the genesis of an older state format, whose fields differ."""
+    """The bytes are the genesis of an older state format."""
 
 
 _decode_genesis: Callable[[bytes], SignedGenesis] = canonical_decoder_of(SignedGenesis)
-_decode_fields: Callable[[bytes], list[msgspec.Raw]] = decoder_of(list[msgspec.Raw])
 
 
 def decode_genesis(data: bytes) -> SignedGenesis:
     """Decode a stored genesis, unverified. Raises OlderFormatError, msgspec.DecodeError."""
-    try:
-        return _decode_genesis(data)
-    except msgspec.DecodeError:
-        if _has_older_format(data):
-            raise OlderFormatError(OLDER_FORMAT) from None
-        raise
-
-
-def _has_older_format(data: bytes) -> bool:
-    """In every format, the record comes first, and begins with the cluster id."""
-    with suppress(msgspec.DecodeError, IndexError):
-        record = bytes(_decode_fields(data)[0])
-        cluster_id = bytes(_decode_fields(record)[0])[-CLUSTER_ID_BYTES:]
-        return any(start_hash(cluster_id, number) in record for number in range(STATE_FORMAT))
-    return False
-
-
-def format_problem(genesis: EpochRecord) -> str | None:
-    """Why this code cannot read the cluster's data or compute its hashes, or None if it can."""
-    if genesis.start_hash == start_hash(genesis.cluster_id):
-        return None
-    newer = (start_hash(genesis.cluster_id, number) for number in range(STATE_FORMAT + 1, 256))
-    if genesis.start_hash in newer:
-        return "the cluster's state format is too new for this version of DWCP: upgrade it"
-    return (
-        f"{OLDER_FORMAT}. Otherwise the genesis is damaged, because its start hash does not match "
-        "its cluster id"
-    )
+    # In every format, the cluster id is the first binary value of 16 bytes.
+    cluster_id = data.partition(b"\xc4\x10")[2][:CLUSTER_ID_BYTES]
+    known = [number for number in range(STATE_FORMAT + 1) if start_hash(cluster_id, number) in data]
+    if known and STATE_FORMAT not in known:
+        raise OlderFormatError(OLDER_FORMAT)
+    return _decode_genesis(data)
 
 
 def version_problem(version: int, supported: int = CLUSTER_VERSION) -> str | None:
@@ -383,8 +400,8 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
     # The origin is not signed by itself. Only this hash keeps it from being replaced.
     if record.previous != (ZERO_HASH if signed.origin is None else signed.origin.hash()):
         return "a genesis record must not follow another record, except its own origin"
-    if problem := format_problem(record):
-        return problem
+    if record.start_hash != start_hash(record.cluster_id):
+        return "the genesis record's start hash does not match its cluster id"
     # With one key for two members, its holder would have two votes in every quorum.
     if len({m.name for m in record.members}) != n or len({m.identity for m in record.members}) != n:
         return "two members of the genesis record share a name or a key"
@@ -400,7 +417,7 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
     for member, sig in zip(record.members, signed.member_sigs, strict=True):
         if sig and not verifier.verify(member.identity, message, sig):
             return f"the signature of member {member.name} on the genesis does not verify"
-    return None
+    return settings_problem(record.encoded_settings, record.version)
 
 
 def is_complete(signed: SignedGenesis) -> bool:

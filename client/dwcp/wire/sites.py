@@ -1,7 +1,7 @@
 """A cluster of several sites: its policy, and what each site signs (docs/design/sites.md).
 
 The policy replaces the admin key. Sites with a quorum of the members change it together, and each
-site lists its own members and clients. Epoch records keep all this in their extension.
+site lists its own members and clients. Epoch records keep all this.
 """
 
 from __future__ import annotations
@@ -17,16 +17,18 @@ from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.records import (
     CLUSTER_ID_BYTES,
     CLUSTER_VERSION,
+    DEFAULTS,
     NO_ADMIN,
     AdminChange,
     ClientIdentity,
+    EncodedSettings,
     EpochRecord,
     Identity,
     Member,
-    Mode,
-    ModePolicy,
     Name,
     Settings,
+    decode_settings,
+    settings_problem,
     start_hash,
     vacancy,
 )
@@ -43,8 +45,6 @@ from dwcp.wire.signing import (
     unscoped,
 )
 
-SITES_VERSION: Final = 2
-"""The first cluster version with policies."""
 SITES_MAX: Final = 13
 """Also the limit for the members of all sites together."""
 SITE_CLIENTS_MAX: Final = 16
@@ -78,7 +78,7 @@ class Policy(Struct, frozen=True, omit_defaults=True):
     """What the sites agree on. Defaults are not encoded, so they must never change.
 
     - `vacant`: the places without a member. Each counts as a member that is down.
-    - `mode`: None lets the members choose.
+    - `encoded_settings`: the cluster's settings, except for the quota.
     - `founder`: the site that has the cluster already, if it grows out of a single operator's.
     - `origin`: the hash of the Origin, if the sites found the cluster from a backup.
     """
@@ -88,13 +88,9 @@ class Policy(Struct, frozen=True, omit_defaults=True):
     prefixes: Annotated[tuple[Prefix, ...], Meta(max_length=PREFIXES_MAX)]
     vacant: Annotated[int, Meta(ge=0, le=SITES_MAX)] = 0
     allow_dominant_site: bool = False
-    mode: Mode | None = None
-    # These two are always encoded. msgspec omits only the default's own object, and not an equal
-    # number, so one policy would have several encodings and hashes.
-    request_timeout_ms: Annotated[int, Meta(ge=100, le=60_000)] = field(
-        default_factory=lambda: 2000
-    )
-    keep_ms: Count = field(default_factory=lambda: 3_600_000)
+    # With a factory, it is always encoded. msgspec omits only the default's own object, and not
+    # equal bytes, so one policy would have several encodings and hashes.
+    encoded_settings: EncodedSettings = field(default_factory=DEFAULTS.encoded)
     founder: Name | None = None
     origin: Hash | None = None
 
@@ -116,16 +112,11 @@ class Policy(Struct, frozen=True, omit_defaults=True):
         """The site with this name, or None."""
         return next((site for site in self.sites if site.name == name), None)
 
-    def settings(self, present: Settings) -> Settings:
-        """The settings under this policy. Those that it cannot set stay as they are."""
-        return msgspec.structs.replace(
-            present,
-            request_timeout_ms=self.request_timeout_ms,
-            modes=ModePolicy(detect=self.mode is None, first=self.mode or "Internet"),
-            quota_bytes=self.quota_bytes,
-            keep_ms=self.keep_ms,
-            keep_revisions=0,
-        )
+    @property
+    def settings(self) -> Settings:
+        """The settings under a checked policy. The quota follows from the prefixes."""
+        settings = decode_settings(self.encoded_settings)
+        return msgspec.structs.replace(settings, quota_bytes=self.quota_bytes)
 
 
 class SiteStatement(Struct, frozen=True, kw_only=True):
@@ -217,7 +208,7 @@ class SitesOrder(Struct, frozen=True, array_like=True, tag="sites-order"):
 
 
 class Sites(Struct, frozen=True, omit_defaults=True):
-    """The extension of an epoch record: the policy, who approved it, and each site's list.
+    """The sites in an epoch record: the policy, who approved it, and each site's list.
 
     `rested_ms` is the agreed time at which a site may make its full number of changes again.
     `changes` counts those that it has made under this policy. Both have one entry for its members,
@@ -245,14 +236,14 @@ class Sites(Struct, frozen=True, omit_defaults=True):
         listed = (listed.member for one in self.lists for listed in one.members)
         return (*listed, *map(vacancy, range(self.policy.vacant)))
 
-    def record_fields(self, settings: Settings) -> dict[str, Any]:
+    def record_fields(self) -> dict[str, Any]:
         """The fields of an epoch record that follow from the sites."""
         clients = ((client, one.site) for one in self.lists for client in one.clients)
         return {
             "members": self.members(),
             "clients": tuple(ClientIdentity(f"{c.name}.{site}", c.key) for c, site in clients),
             "admin": NO_ADMIN,
-            "settings": self.policy.settings(settings),
+            "encoded_settings": self.policy.settings.encoded(),
             "forced": None,
             "encoded_sites": msgspec.msgpack.encode(self),
         }
@@ -286,20 +277,21 @@ def founding_record(cluster: str, policy: Policy, lists: Sequence[SiteList]) -> 
 
     It has the oldest possible cluster version, so that sites with different code agree on it.
     """
-    fields = Sites(policy, tuple(lists)).record_fields(Settings())
+    fields = Sites(policy, tuple(lists)).record_fields()
     cluster_id = digest("sites", fields["encoded_sites"])[:CLUSTER_ID_BYTES]
+    versions = range(1, CLUSTER_VERSION + 1)
     return EpochRecord(
         cluster_id=cluster_id,
         cluster=cluster,
         namespace=NAMESPACE,
         epoch=0,
-        protocol="pbft" if policy.mode in (None, "Internet") else "raft",
+        protocol="pbft" if policy.settings.modes.first == "Internet" else "raft",
         trust="Byzantine",
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,
         barred=tuple(range(policy.places - policy.vacant, policy.places)),
         previous=policy.origin or ZERO_HASH,
-        version=SITES_VERSION,
+        version=min(v for v in versions if not settings_problem(policy.encoded_settings, v)),
         **fields,
     )

@@ -38,7 +38,7 @@ from dwcp.wire.backup import (
 )
 from dwcp.wire.chain import Entry
 from dwcp.wire.envelope import Batch
-from dwcp.wire.records import EpochRecord, Origin, format_problem
+from dwcp.wire.records import EpochRecord, Origin
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_operator.backups.catalog import Catalog, Chain, time_text
 from dwcp_operator.backups.errors import BackupError
@@ -195,8 +195,7 @@ class Replay:
                 # Anybody can create a cluster, and sign a backup that is valid for its genesis.
                 if (genesis := part.genesis.record.hash()) != self._genesis:
                     raise BackupError(
-                        format_problem(part.genesis.record)
-                        or f"it belongs to the cluster with genesis {genesis.hex()}, "
+                        f"it belongs to the cluster with genesis {genesis.hex()}, "
                         f"not to {self._genesis.hex()}"
                     )
                 if part.checkpoint is not None:  # fail before the state is read

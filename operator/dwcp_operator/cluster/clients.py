@@ -160,7 +160,7 @@ class Clients:
         """
         chain, spec = self._chain, self._platform.state.cluster.spec
         held, present = clients_of(chain.current), chain.current.settings
-        settings, wanted = settings_of(spec, present, self._observer.replicas()), self._keys()
+        settings, wanted = settings_of(spec, chain.current, self._observer.replicas()), self._keys()
         others = list(setting_changes(present, settings))
         if wanted == held and not others:
             await self._remove_former()

@@ -18,7 +18,6 @@ from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain, read_records, records_file
 from dwcp.wire.records import (
     CLUSTER_VERSION,
-    OLDER_FORMAT,
     ClientIdentity,
     EpochRecord,
     Identity,
@@ -35,7 +34,6 @@ from dwcp.wire.records import (
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.plan.observation import GenesisHeld, Membership
-from dwcp_operator.plan.settings import settings_of
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource import rules
@@ -204,6 +202,7 @@ class Genesis:
         cluster, keys = self._platform.state.cluster, self._platform.client_keys()
         spec, cluster_id = cluster.spec, bytes.fromhex(self._platform.state.cluster_id)
         members = (member_of(identities[name], self._platform) for name in cluster.member_names)
+        version = min(CLUSTER_VERSION, *(one.cluster_version for one in identities.values()))
         return EpochRecord(
             cluster_id=cluster_id,
             cluster=cluster.metadata.name,
@@ -214,12 +213,12 @@ class Genesis:
             members=tuple(members),
             clients=tuple(ClientIdentity(c, keys[c].signer.public_key) for c in spec.clients),
             admin=admin,
-            settings=settings_of(spec),
+            encoded_settings=spec.settings.encoded(version),
             start_index=0,
             start_hash=start_hash(cluster_id),
             leader=0,
             previous=ZERO_HASH if self.origin is None else self.origin.hash(),
-            version=min(CLUSTER_VERSION, *(one.cluster_version for one in identities.values())),
+            version=version,
         )
 
     async def adopt(self, signed: SignedGenesis, chain: RecordChain) -> None:
@@ -278,10 +277,7 @@ class Genesis:
             raise StoreError(f"{place}: {error}") from None
         except msgspec.DecodeError as error:
             raise StoreError(f"{place} is damaged ({error}): restore it") from None
-        problem = check_genesis(signed, Ed25519Verifier())
-        if problem is not None and OLDER_FORMAT in problem:
-            raise StoreError(f"{place}: {problem}")
-        problem = problem or self._foreign(signed.record)
+        problem = check_genesis(signed, Ed25519Verifier()) or self._foreign(signed.record)
         if problem is not None:
             raise StoreError(f"{place} does not belong to this cluster: {problem}: restore it")
         return signed

@@ -16,7 +16,7 @@ import msgspec
 
 from dwcp.wire.epoch_chain import read_records
 from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord, OlderFormatError, decode_genesis
+from dwcp.wire.records import EpochRecord, decode_genesis
 from dwcp_operator.errors import UndecidedError
 from dwcp_operator.kube.api import CLAIM, CONFIG_MAP, POD, SECRET, KubeApi
 from dwcp_operator.kube.objects import genesis, secrets
@@ -180,7 +180,7 @@ def records_in(kept: Object | None) -> list[EpochRecord] | None:
     try:
         later = read_records(data[genesis.RECORDS]) if genesis.RECORDS in data else ()
         return [decode_genesis(data[genesis.RECORD]).record, *(one.record for one in later)]
-    except (KeyError, OlderFormatError, msgspec.DecodeError):
+    except (KeyError, msgspec.DecodeError):
         return None
 
 

@@ -8,41 +8,35 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
+from typing import Any
 
 import msgspec
 
 from dwcp.wire.members.volume import MIB, documents_file_bytes
-from dwcp.wire.records import EpochRecord, Origin, Protocol, Settings
+from dwcp.wire.records import EpochRecord, Origin, Protocol, Settings, decode_settings
 from dwcp_operator.plan.growth import has_grown
 from dwcp_operator.plan.observation import Desired, MemberObserved, ModeRule
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import ClusterSpec
-from dwcp_operator.resource.store import Compaction
 from dwcp_operator.resource.store import quota_bytes as largest_quota
 
 
 def settings_of(
-    spec: ClusterSpec, present: Settings | None = None, members: Iterable[MemberObserved] = ()
+    spec: ClusterSpec, record: EpochRecord, members: Iterable[MemberObserved]
 ) -> Settings:
-    """The next epoch's settings; those that can never change are taken from `present`.
+    """The settings for the epoch after `record`.
 
-    The quota does not rise while one of `members` has a smaller volume than the spec asks for.
+    A setting waits for its cluster version. The quota does not rise while one of `members` has a
+    smaller volume than the spec asks for.
     """
-    if present is not None and spec.policy is not None:
-        return present  # only the policy changes them
-    quota_bytes, compaction = spec.quota_bytes, spec.compaction or Compaction()
+    if spec.policy is not None:
+        return record.settings  # only the policy changes them
+    wanted = decode_settings(spec.settings.encoded(record.version))
     volume_bytes = rules.size_bytes(spec.storage.size) or 0
-    if present is not None and not all(has_grown(member, volume_bytes) for member in members):
-        quota_bytes = min(quota_bytes, present.quota_bytes)
-    return msgspec.structs.replace(
-        present or Settings(fast_reads=spec.fast_reads),
-        checkpoint_interval=spec.checkpoint_interval,
-        request_timeout_ms=spec.request_timeout_ms,
-        modes=spec.modes.policy(rules.first_mode(spec.mode, spec.trust)),
-        quota_bytes=quota_bytes,
-        keep_ms=compaction.keep_ms,
-        keep_revisions=compaction.revisions or 0,
-    )
+    if all(has_grown(member, volume_bytes) for member in members):
+        return wanted
+    quota_bytes = min(wanted.quota_bytes, record.settings.quota_bytes)
+    return msgspec.structs.replace(wanted, quota_bytes=quota_bytes)
 
 
 def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
@@ -78,7 +72,7 @@ def protocol_for(record: EpochRecord, wanted: Settings) -> Protocol:
 
 def mode_rule(record: EpochRecord, spec: ClusterSpec) -> ModeRule:
     """What decides the mode of a cluster with this record and this resource."""
-    policy = (record.settings if record.has_sites or spec.policy else settings_of(spec)).modes
+    policy = (record.settings if record.has_sites or spec.policy else spec.settings).modes
     held = {None: None, "pbft": "Internet", "raft": "Datacenter"}
     return ModeRule(
         fixed=None if policy.detect else policy.first,
@@ -90,23 +84,23 @@ def mode_rule(record: EpochRecord, spec: ClusterSpec) -> ModeRule:
 
 def setting_changes(before: Settings, after: Settings) -> Iterator[str]:
     """What differs between the settings of two epochs, one phrase each."""
-    if before.request_timeout_ms != after.request_timeout_ms:
-        yield f"request timeout {after.request_timeout_ms} ms"
-    if before.checkpoint_interval != after.checkpoint_interval:
-        yield f"a checkpoint every {after.checkpoint_interval} entries"
-    if before.quota_bytes != after.quota_bytes:
-        yield f"a quota of {after.quota_bytes / 1024**2:.0f} MiB"
-    if (before.keep_ms, before.keep_revisions) != (after.keep_ms, after.keep_revisions):
-        if after.keep_revisions:
-            yield f"a history of {after.keep_revisions} revisions"
-        else:
-            seconds = after.keep_ms // 1000
-            yield f"a history of {seconds} s" if seconds else "no scheduled compaction"
+    for name, value in msgspec.structs.asdict(after).items():
+        if name != "modes" and value != getattr(before, name):
+            yield _phrase(name, value)
     old, new = before.modes, after.modes
     if (old.detect, old.first) != (new.detect, new.first):
         yield f"mode {'Auto' if new.detect else new.first}"
     elif old != new:
         yield "other thresholds for mode Auto"
+
+
+def _phrase(name: str, value: Any) -> str:
+    """Such as "request timeout 700 ms". The name of a setting ends with its unit."""
+    words = name.replace("keep_", "history_").replace("_", " ")
+    what, _, unit = words.rpartition(" ")
+    if unit == "bytes":
+        return f"{what} {value / MIB:g} MiB"
+    return f"{what} {value} {unit}" if unit in ("ms", "revisions") else f"{words} {value}"
 
 
 def with_settings(
@@ -118,6 +112,6 @@ def with_settings(
     """`desired` plus the settings that the record lacks. Unchanged before the genesis."""
     if record is None:
         return desired
-    wanted = settings_of(spec, record.settings, members)
+    wanted = settings_of(spec, record, members)
     due = () if desired.has_policy else tuple(setting_changes(record.settings, wanted))
     return replace(desired, settings=due, mode=mode_rule(record, spec))

@@ -7,9 +7,10 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from dwcp.wire.members.site_rules import lists_needed
-from dwcp.wire.records import EpochRecord
+from dwcp.wire.records import EpochRecord, decode_settings, settings_problem
 from dwcp.wire.sites import Policy, Site, SiteClient, SiteList, SiteMember, Sites, sites_of
 from dwcp_operator.plan.observation import Desired, SiteRule
+from dwcp_operator.plan.settings import setting_changes
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.sites import is_founding, policy_line, slot_urls
 
@@ -174,15 +175,18 @@ def differences(old: Policy, new: Policy) -> Iterator[str]:
     kept = {one.prefix for one in new.prefixes}
     yield from (f"without prefix {one.prefix!r}" for one in old.prefixes if one.prefix not in kept)
     yield from (phrase for phrase in _settings(new) if phrase not in _settings(old))
+    # Another site can send any bytes, or have newer code.
+    both = old.encoded_settings, new.encoded_settings
+    if any(map(settings_problem, both)):
+        yield "settings that this version of DWCP does not know"
+    else:
+        yield from setting_changes(*map(decode_settings, both))
 
 
 def _settings(policy: Policy) -> tuple[str, ...]:
     return (
         f"vacant {policy.vacant}",
         f"allowDominantSite {str(policy.allow_dominant_site).lower()}",
-        f"mode {policy.mode or 'Auto'}",
-        f"requestTimeout {policy.request_timeout_ms}ms",
-        f"keepHistory {policy.keep_ms // 1000}s",
         f"founder {policy.founder or 'absent'}",
         f"origin {policy.origin.hex() if policy.origin else 'absent'}",
     )

@@ -21,6 +21,7 @@ from pydantic import (
 
 from dwcp.wire.members.volume import MIB, VOLUME_PER_QUOTA
 from dwcp.wire.quorum import size_problem
+from dwcp.wire.records import DEFAULTS, Settings
 from dwcp.wire.sites import PREFIXES_MAX
 from dwcp_operator.resource import rules, sites
 from dwcp_operator.resource.access import (
@@ -251,9 +252,11 @@ class ClusterSpec(Model):
     clusters, use `dwcp down`."""
     checkpoint_interval: Annotated[
         int, Field(ge=rules.CHECKPOINT_INTERVAL_MIN, le=rules.CHECKPOINT_INTERVAL_MAX)
-    ] = 100
+    ] = DEFAULTS.checkpoint_interval
     """Number of log entries between two checkpoints."""
-    request_timeout: Annotated[str, DURATION, checked(rules.request_timeout_problem)] = "2s"
+    request_timeout: Annotated[str, DURATION, checked(rules.request_timeout_problem)] = (
+        f"{DEFAULTS.request_timeout_ms // 1000}s"
+    )
     """How long a request may take before members replace the leader: 100ms to 60s. It must be
     longer than a request takes on your network. Overloaded members wait up to four times as
     long."""
@@ -304,6 +307,20 @@ class ClusterSpec(Model):
     def quota_bytes(self) -> int:
         """The quota in bytes, once the volumes have their size."""
         return quota_bytes(self.quota, self.storage.size, self.log_retention)
+
+    @property
+    def settings(self) -> Settings:
+        """The settings for the epoch record, unless the cluster has a policy."""
+        compaction = self.compaction or Compaction()
+        return Settings(
+            checkpoint_interval=self.checkpoint_interval,
+            request_timeout_ms=self.request_timeout_ms,
+            fast_reads=self.fast_reads,
+            modes=self.modes.policy(rules.first_mode(self.mode, self.trust)),
+            quota_bytes=self.quota_bytes,
+            keep_ms=compaction.keep_ms,
+            keep_revisions=compaction.revisions or 0,
+        )
 
     @model_validator(mode="after")
     def _quota_fits_the_volume(self) -> Self:

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 from pydantic import Field
 
 from dwcp.wire.members.modes import describe_network
-from dwcp.wire.records import Mode, ModePolicy
+from dwcp.wire.records import DEFAULTS, Mode, ModePolicy
 from dwcp_operator.resource.fields import Model, Time
 
 _FIRST: Final[dict[str, Mode]] = {
@@ -27,12 +27,14 @@ class Modes(Model):
     as Internet."""
     pinned: bool = False
     """Keep the current mode, regardless of network conditions."""
-    round_trip_low_ms: Annotated[int, Field(ge=1, le=3_600_000)] = 4
+    round_trip_low_ms: Annotated[int, Field(ge=1, le=3_600_000)] = DEFAULTS.modes.rtt_low_us // 1000
     """Use Datacenter if the round trip to a quorum is shorter than this, in milliseconds."""
-    round_trip_high_ms: Annotated[int, Field(ge=1, le=3_600_000)] = 4
+    round_trip_high_ms: Annotated[int, Field(ge=1, le=3_600_000)] = (
+        DEFAULTS.modes.rtt_high_us // 1000
+    )
     """Use Internet if the round trip to a quorum is longer than this, in milliseconds. Between the
     two limits, use Hybrid. By default they are equal, and Auto never chooses Hybrid."""
-    bandwidth_mbps: Annotated[int, Field(ge=0, le=10_000_000)] = 0
+    bandwidth_mbps: Annotated[int, Field(ge=0, le=10_000_000)] = DEFAULTS.modes.rate_bps // 10**6
     """Use Internet if the bandwidth is lower than this, in megabits per second. 0 ignores the
     bandwidth."""
     hysteresis_percent: Annotated[int, Field(ge=0, le=99)] = 10

@@ -13,9 +13,10 @@ from pydantic import Field, model_validator
 from dwcp.wire import sites as wire
 from dwcp.wire.members.site_rules import is_address, policy_problem
 from dwcp.wire.members.volume import QUOTA_BYTES_MAX
-from dwcp.wire.records import Origin
+from dwcp.wire.records import DEFAULTS, Origin, Settings
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.fields import DURATION, EMPTY, Label, Model, Size, cel, checked, refuse
+from dwcp_operator.resource.modes import Modes
 from dwcp_operator.resource.services import ADDRESS_PATTERN, SiteService
 from dwcp_runtime.addresses import join_address, split_address
 
@@ -155,11 +156,13 @@ class SharedPolicy(Model):
     """Allow a site to have more than f members. It can then stop the cluster and forge answers."""
     mode: Literal["Auto", "Datacenter", "Hybrid", "Internet"] = "Auto"
     """Like spec.mode. Absent: Auto."""
-    request_timeout: Annotated[str, DURATION, checked(rules.request_timeout_problem)] = "2s"
+    request_timeout: Annotated[str, DURATION, checked(rules.request_timeout_problem)] = (
+        f"{DEFAULTS.request_timeout_ms // 1000}s"
+    )
     """Like spec.requestTimeout. Absent: 2s."""
     keep_history: Annotated[
         str, Field(json_schema_extra={"pattern": rules.AGE_PATTERN}), checked(rules.age_problem)
-    ] = "1h"
+    ] = f"{DEFAULTS.keep_ms // 3_600_000}h"
     """How long old revisions are kept. Absent: 1h."""
     founder: Label | None = None
     """The site that has the cluster, if an existing cluster grows to several sites."""
@@ -183,9 +186,11 @@ class SharedPolicy(Model):
             prefixes=tuple(sorted(prefixes, key=lambda one: one.prefix)),
             vacant=self.vacant,
             allow_dominant_site=self.allow_dominant_site,
-            mode=None if self.mode == "Auto" else self.mode,
-            request_timeout_ms=rules.duration_ms(self.request_timeout),
-            keep_ms=rules.age_ms(self.keep_history),
+            encoded_settings=Settings(
+                request_timeout_ms=rules.duration_ms(self.request_timeout),
+                modes=Modes().policy(self.mode),
+                keep_ms=rules.age_ms(self.keep_history),
+            ).encoded(),
             founder=self.founder,
             origin=None if self.origin is None else bytes.fromhex(self.origin.hash),
         )

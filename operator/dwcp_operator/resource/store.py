@@ -13,7 +13,7 @@ from dwcp.wire.members.volume import (
     VOLUME_PER_QUOTA,
     largest_quota_bytes,
 )
-from dwcp.wire.records import Settings
+from dwcp.wire.records import DEFAULTS
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.fields import Model, checked, refuse
 
@@ -56,7 +56,7 @@ class Compaction(Model):
         """The age in milliseconds; 0 if the store does not compact by age."""
         if self.age is not None:
             return rules.age_ms(self.age)
-        return Settings().keep_ms if self.revisions is None else 0
+        return DEFAULTS.keep_ms if self.revisions is None else 0
 
 
 class StoreStatus(Model):

@@ -21,7 +21,7 @@ from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.epoch_chain import first_page
 from dwcp.wire.epochs import Records
 from dwcp.wire.members.rekey import KeyRequest, NextKey
-from dwcp.wire.members.switch import AdminSwitch, ClientsOrder, SettingsOrder
+from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import Host
@@ -36,7 +36,7 @@ REFUSAL_FACTOR: Final = 10
 
 _decode_request: Callable[[bytes], KeyRequest] = canonical_decoder_of(KeyRequest)
 _decode_order: Callable[[bytes], AdminSwitch | SitesOrder] = canonical_decoder_of(
-    AdminSwitch | ClientsOrder | SettingsOrder | SitesOrder
+    AdminSwitch | SitesOrder
 )
 
 

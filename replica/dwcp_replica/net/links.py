@@ -30,7 +30,7 @@ from dwcp.wire.members.links import (
     encode_link_message,
     pong_signing_bytes,
 )
-from dwcp.wire.records import Member
+from dwcp.wire.records import Member, ModePolicy
 from dwcp.wire.signing import Signer, Verifier
 from dwcp_replica.consensus.modes.meter import Meter, TcpSample
 from dwcp_replica.consensus.modes.reach import Link
@@ -64,20 +64,6 @@ class PeerConnections(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class MeasureSettings:
-    """How often to measure, in milliseconds, and what one probe may cost.
-
-    probe_below_us: links with longer round trips are not probed. rate_bps: a link that carries this
-    much is fast enough; 0 if the rate does not matter, and then nothing is probed.
-    """
-
-    every_ms: int = 10_000
-    probe_bytes: int = 1024 * 1024
-    probe_below_us: int = 10_000
-    rate_bps: int = 1_000_000
-
-
 @dataclass(slots=True)
 class _PendingPing:
     """An unanswered ping: when it was sent (performance counter, ns), and its padding."""
@@ -109,7 +95,7 @@ class LinkMonitor:
         verifier: Verifier,
         connections: PeerConnections,
         counters: PeerCounters,
-        settings: Callable[[], MeasureSettings],
+        settings: Callable[[], ModePolicy],
     ) -> None:
         self._genesis = genesis
         self._members = members
@@ -162,7 +148,7 @@ class LinkMonitor:
         """
         while True:
             every_s = min(
-                self._settings().every_ms / 1000, FIRST_ROUND_S * 2 ** min(self._round, 10)
+                self._settings().measure_ms / 1000, FIRST_ROUND_S * 2 ** min(self._round, 10)
             )
             for _ in range(PINGS_PER_ROUND):
                 self._ping_all()
@@ -229,7 +215,7 @@ class LinkMonitor:
 
     def _probe(self, member: int, neighbour: _Neighbour) -> None:
         link = neighbour.meter.link()
-        near = link.rtt_us is not None and link.rtt_us < self._settings().probe_below_us
+        near = link.rtt_us is not None and link.rtt_us < self._settings().rtt_low_us
         due = neighbour.probed_round is None or self._round - neighbour.probed_round >= PROBE_ROUNDS
         settings = self._settings()
         if near and due and settings.probe_bytes and settings.rate_bps:

@@ -28,7 +28,7 @@ from dwcp_replica.consensus.epochs.protocol_choice import Preference, first_prot
 from dwcp_replica.consensus.modes.decide import Mode, fell_back, mode_in_force
 from dwcp_replica.consensus.modes.placement import HandOverTimer, RequestedHandOver, better_leader
 from dwcp_replica.consensus.modes.reach import Reach, reach
-from dwcp_replica.net.links import LinkMonitor, MeasureSettings
+from dwcp_replica.net.links import LinkMonitor
 from dwcp_replica.node.config import DEFAULT_FEATURES, Feature
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.mesh import Mesh
@@ -73,7 +73,7 @@ class ModeAgent:
             verifier,
             mesh.dialer,
             metrics,
-            self._measure_settings,
+            lambda: self._policy,
         )
         mesh.on_link_message = self.links.take
         self._mode = self.mode
@@ -86,12 +86,6 @@ class ModeAgent:
     @property
     def _policy(self) -> ModePolicy:
         return self._engine.record.settings.modes
-
-    def _measure_settings(self) -> MeasureSettings:
-        policy = self._policy
-        return MeasureSettings(
-            policy.measure_ms, policy.probe_bytes, policy.rtt_low_us, policy.rate_bps
-        )
 
     def parts(self) -> list[tuple[str, Work]]:
         """The background tasks, by name (consensus/background.py)."""

@@ -27,6 +27,7 @@ _MESSAGES: Final = {
     "Each needs a unique name and key, and must not use a member's key",
     "switch-admin": "a new admin key must be unused, and both the current key and the new one "
     "must sign the change for the epoch after {epoch}",
+    "switch-settings": "the settings are not valid in this cluster version: update all members",
     "switch-protocol": "no replica can run {protocol} in the next epoch yet",
 }
 

@@ -39,7 +39,6 @@ from dwcp_replica.consensus.modes.decide import (
     PROTOCOL_OF,
     Decision,
     Mode,
-    Rules,
     Switch,
     consider,
     force,
@@ -106,18 +105,6 @@ class ModeState(Struct, frozen=True, array_like=True):
 
 
 _decode: Callable[[bytes], ModeState] = decoder(ModeState)
-
-
-def rules_of(policy: ModePolicy) -> Rules:
-    """Return the thresholds of a cluster's policy."""
-    return Rules(
-        rtt_low_us=policy.rtt_low_us,
-        rtt_high_us=max(policy.rtt_high_us, policy.rtt_low_us),
-        rate_bps=policy.rate_bps,
-        hysteresis=policy.hysteresis_permille / 1000,
-        dwell_ms=policy.dwell_ms,
-        cooldown_ms=policy.cooldown_ms,
-    )
 
 
 def report_of(network: Reach, stamp_ms: int) -> NetworkReport:
@@ -361,7 +348,7 @@ class ModeTable:
         decision = self._decision()
         if not self._policy.detect and decision.forced is None:
             return
-        decision, due = consider(decision, self.network(now_ms), now_ms, rules_of(self._policy))
+        decision, due = consider(decision, self.network(now_ms), now_ms, self._policy)
         if due is not None:
             self._note(due, index, now_ms)
             decision = switched(decision, due.to, now_ms)

@@ -371,11 +371,6 @@ def old_code_continues(patches: Patches) -> None:
     patches.set(replica, "version_problem", lambda _version, _supported: None)
 
 
-def policy_before_its_version(patches: Patches) -> None:
-    """The first policy does not wait for the cluster version."""
-    patches.set(site_rules, "SITES_VERSION", 1)
-
-
 def leader_favors_its_site(patches: Patches) -> None:
     """A leader stays although it orders the requests of other sites one at a time."""
     patches.set(Judge, "start", lambda *_: False)
@@ -489,7 +484,6 @@ _SETTINGS: Final[dict[Callable[[Patches], None], Setting]] = {
     highest_offer_wins: _calm("raise-version", *_UPDATES[:3]),
     offers_at_once: _calm("", *_UPDATES),
     old_code_continues: _calm("", *_UPDATES, SiteChange("replace-member", 1000, 2)),
-    policy_before_its_version: _calm(is_grown=True, is_old=True),
 }
 
 BUGS: Final = tuple(

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from dwcp.wire.members.admin_orders import admin_change
-from dwcp.wire.members.switch import AdminSwitch, ClientsOrder
+from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Protocol, scope_of
 from dwcp.wire.signing import Signer
 from dwcp_sim.world.host import Host
@@ -139,7 +139,7 @@ class Admin:
         if self._keys.get(record.admin, self._signer) is not self._signer:
             stolen, self._signer = self._signer, self._keys[record.admin]
             clients = (*record.clients, ClientIdentity("thief", STRANGER))
-            theft = ClientsOrder(
+            theft = AdminSwitch(
                 record.epoch, record.protocol, record.members, bytes(64), clients=clients
             )
             self._send(record, theft, stolen)

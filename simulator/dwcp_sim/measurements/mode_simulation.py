@@ -25,7 +25,15 @@ from dwcp_sim.world.host import Host
 from dwcp_sim.world.network import Link
 
 RATE_BPS: Final = 10_000_000_000
-POLICY: Final = ModePolicy(detect=True, measure_ms=2000, dwell_ms=4000, cooldown_ms=6000)
+POLICY: Final = ModePolicy(
+    detect=True,
+    rtt_low_us=10_000,
+    rtt_high_us=50_000,
+    rate_bps=10**9,
+    measure_ms=2000,
+    dwell_ms=4000,
+    cooldown_ms=6000,
+)
 """The usual thresholds, with times that are five times shorter."""
 SETTLES_MS: Final = 60_000
 STEPS_MAX: Final = 5_000_000

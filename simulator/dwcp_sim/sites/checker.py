@@ -110,8 +110,6 @@ class SitesChecker(Checker):
     ) -> Iterator[str]:
         if after.version < before.version:
             yield "it went down"
-        if after.has_sites and after.version < 2:
-            yield "a policy came before version 2"
         for member in before.members if after.version > before.version else ():
             offers = self._offers[before.epoch, member.identity]
             agrees = any(o.version >= after.version and o.expires_ms >= stamp_ms for o in offers)

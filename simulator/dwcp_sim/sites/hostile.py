@@ -107,7 +107,8 @@ class HostileSite:
 
     def _takeover(self) -> Policy:
         """A policy that no honest site wants."""
-        return replace(self._policy, version=self._policy.version + 1, keep_ms=FAR_MS)
+        settings = replace(self._policy.settings, keep_ms=FAR_MS).encoded()
+        return replace(self._policy, version=self._policy.version + 1, encoded_settings=settings)
 
     def _seen(self, fits: Callable[[SitesOrder], object] = bool) -> list[SitesOrder]:
         """At most one of the orders of honest sites."""
@@ -315,7 +316,7 @@ ATTACKS: Final[dict[str, Callable[[HostileSite], None]]] = {
     ),
     "odd-address": lambda site: site._swap(site._member(peer="user@host/path:1")),
     "raise-version": HostileSite._raise_version,
-    "lower-version": lambda site: site._raise_version(1),
+    "lower-version": lambda site: site._raise_version(CLUSTER_VERSION - 1),
     "forge-offers": lambda site: site._raise_version(forges=True),
 }
 """All attacks by name."""

@@ -10,7 +10,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from dwcp.wire.quorum import quorum
-from dwcp.wire.records import NO_ADMIN, AdminChange, EpochRecord, Member
+from dwcp.wire.records import NO_ADMIN, AdminChange, EpochRecord, Member, ModePolicy, Settings
 from dwcp.wire.signing import ZERO_HASH, Signer
 from dwcp.wire.sites import (
     VALID_MS,
@@ -94,8 +94,11 @@ class Operators:
             VERSION_STEP,
             sites,
             (Prefix("k", 2**30, writers),),
-            mode="Internet" if scenario.protocol == "pbft" else "Datacenter",
-            request_timeout_ms=scenario.timeout_ms,
+            encoded_settings=Settings(
+                checkpoint_interval=scenario.interval,
+                request_timeout_ms=scenario.timeout_ms,
+                modes=ModePolicy(first="Internet" if scenario.protocol == "pbft" else "Datacenter"),
+            ).encoded(),
         )
 
     def found(self) -> EpochRecord:
@@ -120,7 +123,9 @@ class Operators:
                 line = self._line(name)
                 self._want(sites=tuple(line if one == site else one for one in policy.sites))
             case "change-mode":
-                self._want(mode="Internet" if policy.mode == "Datacenter" else "Datacenter")
+                is_near = policy.settings.modes.first == "Datacenter"
+                modes = ModePolicy(first="Internet" if is_near else "Datacenter")
+                self._want(encoded_settings=replace(policy.settings, modes=modes).encoded())
             case "evict" if self.suspect in policy.sites:
                 others = tuple(one for one in policy.sites if one != self.suspect)
                 self._want(sites=others, vacant=policy.vacant + self.suspect.members)
@@ -135,7 +140,8 @@ class Operators:
         """Approve a policy that is withdrawn at once, that too few sites want, or that is wrong."""
         approving, genesis = self._honest(current), self.genesis
         version, expires_ms = current.version + VERSION_STEP + 1, clock_ms + VALID_MS
-        policy = replace(current, version=version, keep_ms=current.keep_ms + 1 + clock_ms)
+        settings = replace(current.settings, keep_ms=current.settings.keep_ms + 1 + clock_ms)
+        policy = replace(current, version=version, encoded_settings=settings.encoded())
         match action:
             case "withdraw" | "approve-by-some":
                 while sum(site.members for site in approving) >= quorum(current.places):

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from msgspec.structs import replace
-
 from dwcp.wire.records import CLUSTER_VERSION, EpochRecord
 from dwcp.wire.signing import Signer
 from dwcp.wire.sites import SiteMember, SitesOrder, sites_of
@@ -47,11 +45,9 @@ class SitesSimulation(Simulation):
         self.operators = Operators(
             self.scenario, self._wishes, self._new_key, self._new_member, signers, clients
         )
-        single = super()._genesis(cluster_id, signers, clients)
         if self._plan.is_grown:
-            return replace(single, version=1) if self._plan.is_old else single
-        settings = self.operators.wanted.settings(single.settings)
-        return replace(self.operators.found(), settings=settings)
+            return super()._genesis(cluster_id, signers, clients)
+        return self.operators.found()
 
     def _new_key(self) -> Signer:
         return self._keys.signer(self._site_rng.randbytes(32))

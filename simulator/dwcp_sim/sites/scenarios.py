@@ -41,8 +41,6 @@ def derive_sites(
     if rng.random() < 0.6:
         faults.append(SiteChange("evict", rng.randint(300, 2200)))
     is_grown = rng.random() < 0.3
-    # A faulty member can prevent the raise to the first version with sites.
-    is_old = is_grown and not liars and not base.faulty
     attacks = tuple(rng.sample(sorted(ATTACKS), rng.choice((2, 5, len(ATTACKS)))))
     return replace(
         base,
@@ -50,7 +48,7 @@ def derive_sites(
         faults=(*faults, *_updates(rng, base.n)),
         store=None,
         evicting=False,
-        sites=SitePlan(owners, suspect, attacks, is_grown, is_old),
+        sites=SitePlan(owners, suspect, attacks, is_grown),
     )
 
 

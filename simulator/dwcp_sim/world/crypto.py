@@ -92,7 +92,7 @@ def genesis_of(
         members=tuple(member_of(me, one.public_key, cluster) for me, one in enumerate(signers)),
         clients=(ClientIdentity("client", client),),
         admin=client,
-        settings=settings,
+        encoded_settings=settings.encoded(),
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,

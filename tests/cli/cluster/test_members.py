@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from dwcp import Client
-from dwcp.wire.members.switch import AdminSwitch, ClientsOrder
+from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.records import ClientIdentity
 from dwcp_operator.admin.directory import load_admin_key, load_genesis
 from dwcp_operator.admin.epochs import order_epoch
@@ -132,7 +132,7 @@ def test_a_leaked_admin_key_is_noticed_and_rotated(cluster: Local, tmp_path: Pat
 
     def add_client(order: AdminSwitch) -> AdminSwitch:
         clients = (*genesis.clients, ClientIdentity("spy", key.public_key))
-        return ClientsOrder(order.epoch, order.protocol, order.members, order.sig, clients=clients)
+        return AdminSwitch(order.epoch, order.protocol, order.members, order.sig, clients=clients)
 
     asyncio.run(order_epoch(genesis, key, 30, add_client, lambda _record: True))
     cluster.wait("a warning", lambda: "client spy" in cluster.condition("Degraded")["message"])

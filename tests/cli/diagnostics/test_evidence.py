@@ -42,7 +42,7 @@ GENESIS = EpochRecord(
     ),
     clients=(),
     admin=ADMIN.public_key,
-    settings=Settings(),
+    encoded_settings=Settings().encoded(),
     start_index=0,
     start_hash=start_hash(bytes(16)),
     leader=0,

@@ -22,7 +22,9 @@ from support.store.driver import GENESIS
 def test_the_spec_follows_the_record(trust: str, count: int, quota_mib: int) -> None:
     modes = ModePolicy(first="Internet" if trust == "Byzantine" else "Datacenter")
     settings = replace(GENESIS.settings, quota_bytes=quota_mib << 20, modes=modes)
-    record = replace(GENESIS, trust=trust, members=GENESIS.members[:count], settings=settings)
+    record = replace(
+        GENESIS, trust=trust, members=GENESIS.members[:count], encoded_settings=settings.encoded()
+    )
     spec = spec_of(record)
     assert (spec.trust, spec.replicas, spec.quota_bytes) == (trust, count, quota_mib << 20)
     assert set(spec.clients) == {client.name for client in record.clients}

@@ -46,7 +46,7 @@ GENESIS = EpochRecord(
     ),
     clients=(),
     admin=ADMIN.public_key,
-    settings=Settings(),
+    encoded_settings=Settings().encoded(),
     start_index=0,
     start_hash=start_hash(CLUSTER_ID),
     leader=0,

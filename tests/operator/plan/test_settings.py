@@ -5,11 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from dwcp.wire.records import Settings
 from dwcp_operator.plan.observation import MemberObserved
 from dwcp_operator.plan.settings import setting_changes, settings_of
 from dwcp_operator.resource.cluster import ClusterSpec
+from support.store.driver import GENESIS
 
 MIB, GIB = 2**20, 2**30
 
@@ -32,16 +34,17 @@ def spec(**fields: Any) -> ClusterSpec:
 def test_the_spec_decides_quota_and_schedule(
     fields: dict[str, Any], expected: tuple[int, int, int]
 ) -> None:
-    wanted = settings_of(spec(**fields))
+    wanted = spec(**fields).settings
     assert (wanted.quota_bytes, wanted.keep_ms, wanted.keep_revisions) == expected
-    assert bool(list(setting_changes(settings_of(spec()), wanted))) == bool(fields)
+    assert bool(list(setting_changes(spec().settings, wanted))) == bool(fields)
 
 
 def test_the_quota_rises_only_when_all_volumes_have_grown() -> None:
     def quota_bytes(wanted: ClusterSpec, **last: Any) -> int:
         grown = MemberObserved(name="demo-0", volume_bytes=2 * GIB)
         members = (grown, MemberObserved(name="demo-1", **last))
-        return settings_of(wanted, Settings(quota_bytes=256 * MIB), members).quota_bytes
+        record = replace(GENESIS, encoded_settings=Settings(quota_bytes=256 * MIB).encoded())
+        return settings_of(wanted, record, members).quota_bytes
 
     larger = spec(storage={"size": "2Gi"})
     assert quota_bytes(larger, volume_bytes=GIB) == 256 * MIB

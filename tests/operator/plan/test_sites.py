@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.wire.members.notices import Notice
+from dwcp.wire.records import Settings
 from dwcp.wire.sites import Policy, SiteList, SitesOrder, sites_of
 from dwcp_operator.plan.agreement import has_settled
 from dwcp_operator.plan.notices import Heard, Notices
@@ -29,6 +30,8 @@ from dwcp_operator.plan.steps import RollMember
 from dwcp_operator.status.sites import pending_text
 from support.consensus.sites import HONEST, SITES, SitesConversation
 from support.kube.reports import healthy_report
+
+BRIEF = Settings(request_timeout_ms=400, keep_ms=1000).encoded()
 
 
 @pytest.fixture(scope="module")
@@ -88,7 +91,8 @@ def test_a_new_site_with_a_mistake_is_not_approved(talk: SitesConversation) -> N
     assert seen_by(talk, "paris", policy, {"lima": good}).lists()
     for fields, words in (
         ({"wall_ms": 300_000}, "lima has a clock that is 5 min ahead"),
-        ({"policy": replace(policy, keep_ms=1000)}, "another policy (keepHistory 1s)"),
+        ({"policy": replace(policy, encoded_settings=BRIEF)}, "another policy (history 1000 ms)"),
+        ({"policy": replace(policy, encoded_settings=b"?")}, "another policy (settings that"),
         ({"cluster": "other"}, "metadata.name"),
         ({"listed": talk.listed(policy, "lima", 3, by="perth")}, "not signed with its key"),
     ):
@@ -99,7 +103,7 @@ def test_a_new_site_with_a_mistake_is_not_approved(talk: SitesConversation) -> N
 
 def test_the_status_says_who_has_applied_a_policy(talk: SitesConversation) -> None:
     policy = talk.policy(2, (*HONEST, "lima"))
-    rival = {"policy": replace(policy, keep_ms=1000)}
+    rival = {"policy": replace(policy, encoded_settings=BRIEF)}
     text = pending_text(seen_by(talk, "paris", policy, {"paris": {}, "ohio": rival})) or ""
     assert "applied by paris, 2 more needed" in text
     assert "ohio has another policy with this version" in text

@@ -12,14 +12,12 @@ import pytest
 from dwcp import system
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.records import (
-    STATE_FORMAT,
+    NO_ADMIN,
     Identity,
     SignedGenesis,
     check_genesis,
     is_complete,
-    start_hash,
 )
-from dwcp.wire.signing import digest
 from dwcp_replica.durable import DiskFailure
 from support.replica.harness import Operator, Tasks
 from support.replica.stalled import GENESIS
@@ -214,16 +212,11 @@ async def test_a_disk_error_while_storing_the_genesis_ends_the_process(
 
 
 @pytest.mark.parametrize(
-    ("start", "advice"),
-    [
-        (digest("start", GENESIS.cluster_id), "`dwcp migrate`"),  # how format 1 began
-        (start_hash(GENESIS.cluster_id, STATE_FORMAT - 1), "`dwcp migrate`"),
-        (start_hash(GENESIS.cluster_id, STATE_FORMAT + 1), "upgrade it"),
-    ],
-    ids=["first", "older", "newer"],
+    ("field", "words"), [("start_hash", "start hash"), ("encoded_settings", "settings are not")]
 )
-def test_a_genesis_with_another_state_format_is_refused_with_advice(
-    start: bytes, advice: str
+def test_a_genesis_with_another_start_or_invalid_settings_is_refused(
+    field: str, words: str
 ) -> None:
-    signed = SignedGenesis(msgspec.structs.replace(GENESIS, start_hash=start), bytes(64), ())
-    assert advice in str(check_genesis(signed, Ed25519Verifier()))
+    record = msgspec.structs.replace(GENESIS, admin=NO_ADMIN, **{field: bytes(32)})
+    signed = SignedGenesis(record, bytes(64), (b"",) * len(record.members))
+    assert words in str(check_genesis(signed, Ed25519Verifier()))

@@ -27,7 +27,7 @@ from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.records import NO_ADMIN, AdminChange
 from dwcp.wire.signing import ZERO_HASH, Signer
-from dwcp.wire.sites import SITES_VERSION, VALID_MS, Approval, Prefix, SiteMember, SitesOrder
+from dwcp.wire.sites import VALID_MS, Approval, Prefix, SiteMember, SitesOrder
 from dwcp_operator.backups.attempt import Attempt, Policy
 from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.download import NotTakenError, download, download_witnesses, make_permit
@@ -48,7 +48,7 @@ def named(cluster: Tasks) -> Tasks:
 async def grow(cluster: Tasks, *prefixes: Prefix) -> RawClient:
     operator, places, http = cluster.operator, cluster.places, cluster.http
     await http.all_up(places)
-    record = replace((await operator.make_genesis(places)).record, version=SITES_VERSION)
+    record = (await operator.make_genesis(places)).record
     signed = await operator.collect(places, operator.sign(record))
     for place in places:
         await operator.offer(place, signed)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.documents.gossip import decode_frame
@@ -24,11 +25,13 @@ from dwcp.wire.records import Member, ModePolicy, Settings
 from dwcp_replica.consensus.modes.meter import TcpSample
 from dwcp_replica.consensus.modes.reach import Link
 from dwcp_replica.net import links
-from dwcp_replica.net.links import LinkMonitor, MeasureSettings
+from dwcp_replica.net.links import LinkMonitor
 from support.net.cluster import TransportCounts
 from support.replica.harness import QUICK, Tasks
 
 GENESIS = bytes(32)
+
+PROBING = ModePolicy(rtt_low_us=10_000, rate_bps=1_000_000)
 
 
 @dataclass
@@ -56,7 +59,7 @@ class Wire:
 class Two:
     """Members 0 and 1, connected manually."""
 
-    def __init__(self, settings: MeasureSettings | None = None) -> None:
+    def __init__(self, settings: ModePolicy | None = None) -> None:
         self.keys = [Ed25519Signer.generate() for _ in range(2)]
         self.wires = [Wire(), Wire()]
         self.seen = [TransportCounts(), TransportCounts()]
@@ -68,7 +71,7 @@ class Two:
                 Ed25519Verifier(),
                 wire,
                 seen,
-                lambda: settings or MeasureSettings(),
+                lambda: settings or PROBING,
             )
             for number, (wire, seen) in enumerate(zip(self.wires, self.seen, strict=True))
         ]
@@ -121,9 +124,9 @@ def test_members_report_their_round_trips_to_each_other() -> None:
 
 
 @pytest.mark.parametrize(
-    "settings", [MeasureSettings(probe_bytes=0), MeasureSettings(probe_below_us=0)]
+    "settings", [replace(PROBING, probe_bytes=0), replace(PROBING, rtt_low_us=0)]
 )
-def test_no_probe_is_sent_on_a_long_link_or_without_a_budget(settings: MeasureSettings) -> None:
+def test_no_probe_is_sent_on_a_long_link_or_without_a_budget(settings: ModePolicy) -> None:
     assert Two(settings).measure().rate_bps is None
 
 
@@ -132,14 +135,14 @@ def test_only_a_quick_link_gets_the_whole_probe(
     is_quick: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(links, "TRIAL_US_MAX", 10**9 if is_quick else -(10**9))
-    two = Two(MeasureSettings(probe_bytes=1_000_000, probe_below_us=10**9))
+    two = Two(replace(PROBING, probe_bytes=1_000_000, rtt_low_us=10**9))
     two.measure()
     rest = [len(ping.probe) for ping in two.wires[0].taken() if isinstance(ping, Ping)]
     assert rest == [1_000_000 - links.TRIAL_BYTES] * is_quick
 
 
 def test_probes_stay_within_their_budget() -> None:
-    two = Two(MeasureSettings(probe_bytes=1000))
+    two = Two(replace(PROBING, probe_bytes=1000))
     sizes = []
     for _ in range(2 * links.PROBE_ROUNDS):
         two.watches[0]._ping_all()
@@ -169,7 +172,7 @@ def test_an_unrequested_or_forged_pong_is_refused() -> None:
 
 
 def test_measurements_of_a_silent_or_disconnected_member_expire() -> None:
-    two = Two(MeasureSettings(probe_bytes=0))
+    two = Two(replace(PROBING, probe_bytes=0))
     assert two.measure().rtt_us is not None
     for _ in range(links.SILENT_ROUNDS_MAX):
         assert two.watches[0].link(1).rtt_us is not None
@@ -188,7 +191,7 @@ def test_a_probe_larger_than_the_bound_is_malformed() -> None:
 
 
 async def test_status_and_metrics_report_the_measured_links(tmp_path: Path) -> None:
-    modes = ModePolicy(measure_ms=100, probe_bytes=65_536, rate_bps=1)
+    modes = ModePolicy(measure_ms=100, probe_bytes=65_536, rtt_low_us=10_000, rate_bps=1)
     settings = Settings(QUICK.checkpoint_interval, QUICK.request_timeout_ms, modes=modes)
     async with Tasks(tmp_path) as cluster:
         await cluster.operator.bootstrap(cluster.places, settings)

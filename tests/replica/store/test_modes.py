@@ -258,7 +258,7 @@ def test_the_digest_does_not_depend_on_the_epoch_that_is_known_between_entries()
     assert log.mode == "Datacenter"
     digest = log.store.digest()
     fixed = msgspec.structs.replace(log.genesis.settings, modes=ModePolicy())
-    log.store.enter(msgspec.structs.replace(log.genesis, epoch=1, settings=fixed))
+    log.store.enter(msgspec.structs.replace(log.genesis, epoch=1, encoded_settings=fixed.encoded()))
     assert log.store.digest() == digest
     log.round([1, 1, 1, 1])
     log.store.enter(msgspec.structs.replace(log.genesis, epoch=2))

@@ -59,7 +59,7 @@ def test_modes_settle_under_load_despite_f_false_reports(n: int, seed: int) -> N
 )
 def test_noise_at_a_threshold_makes_no_mode_flap(n: int, threshold_ms: int, rounds: int) -> None:
     """+-20 % in every measurement and f liars."""
-    policy = ModePolicy(detect=True)
+    policy = ModePolicy(detect=True, rtt_low_us=10_000, rtt_high_us=50_000, rate_bps=10**9)
     simulation = ModeSimulation(
         scenario(threshold_ms, n, operations=30, think_ms=10_000, policy=policy),
         threshold_ms,

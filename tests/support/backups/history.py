@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import BackupEntries, parts_of
 from dwcp.wire.envelope import decode_batch, decode_body
-from dwcp.wire.members.switch import ClientsOrder
+from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import ClientIdentity, scope_of
 from dwcp_cli.cluster.backup import backup
@@ -91,7 +91,7 @@ class History(Tasks):
         """Start an epoch with a new client, which writes from now on."""
         genesis, signer = self.genesis.record, Ed25519Signer.generate()
         clients = (*genesis.clients, ClientIdentity("later", signer.public_key))
-        order = ClientsOrder(0, genesis.protocol, genesis.members, bytes(64), clients=clients)
+        order = AdminSwitch(0, genesis.protocol, genesis.members, bytes(64), clients=clients)
         sig = self.operator.admin.sign(order.signing_bytes(scope_of(genesis, genesis)))
         signed = msgspec.msgpack.encode(msgspec.structs.replace(order, sig=sig))
         await self.operator.post(self.places, "orders", signed)

@@ -147,7 +147,7 @@ class Members:
                 *(ClientIdentity(name, signer(name).public_key) for name in self.others),
             ),
             admin=self.admin.public_key,
-            settings=Settings(fast_reads=self.fast_reads),
+            encoded_settings=Settings(fast_reads=self.fast_reads).encoded(),
             start_index=0,
             start_hash=start_hash(cluster_id),
             leader=0,

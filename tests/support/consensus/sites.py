@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dwcp.wire.members.site_rules import order_problem
-from dwcp.wire.records import NO_ADMIN, AdminChange, EpochRecord, Member
+from dwcp.wire.records import NO_ADMIN, AdminChange, EpochRecord, Member, ModePolicy
 from dwcp.wire.signing import ZERO_HASH, digest
 from dwcp.wire.sites import (
     VALID_MS,
@@ -56,8 +56,11 @@ class SitesConversation(Conversation):
         sites = tuple(Site(name, self.key(name).public_key, f"{name}:7000") for name in names)
         prefixes = (Prefix("k", 2**20, ("paris",)),)
         mode = "Internet" if self.genesis.protocol == "pbft" else "Datacenter"
+        settings = replace(
+            self.genesis.settings, request_timeout_ms=400, modes=ModePolicy(first=mode)
+        )
         return replace(
-            Policy(version, sites, prefixes, mode=mode, request_timeout_ms=400), **fields
+            Policy(version, sites, prefixes, encoded_settings=settings.encoded()), **fields
         )
 
     def site_member(self, site: str, replica: int, **fields: Any) -> SiteMember:

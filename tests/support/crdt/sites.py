@@ -9,10 +9,9 @@ from msgspec.structs import replace
 
 from dwcp.crdt import Document, Operation, Rules
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.records import EpochRecord
+from dwcp.wire.records import EpochRecord, Settings
 from dwcp.wire.signing import ZERO_HASH
 from dwcp.wire.sites import (
-    SITES_VERSION,
     Approval,
     Policy,
     Prefix,
@@ -45,7 +44,7 @@ def with_sites(
         Prefix("documents/paris/", 1024, ("paris",)),
     )
     sites = tuple(Site(name, signer(name).public_key, f"{name}:1") for name in names)
-    policy = Policy(epoch + 1, sites, prefixes, 4 - len(names), mode="Internet", founder="perth")
+    policy = Policy(epoch + 1, sites, prefixes, 4 - len(names), founder="perth")
     lists = tuple(
         SiteList(
             site=name,
@@ -60,9 +59,9 @@ def with_sites(
         for name, member in zip(names, record.members, strict=False)
     )
     approval = Approval(site="perth", policy=policy.hash(), expires_ms=0, current=ZERO_HASH)
-    fields = Sites(policy, lists, (approval,) if epoch else ()).record_fields(record.settings)
-    fields["settings"] = replace(fields["settings"], quota_bytes=16 * 1024**2)  # quick to fill
-    return replace(record, epoch=epoch, version=SITES_VERSION, **fields)
+    fields = Sites(policy, lists, (approval,) if epoch else ()).record_fields()
+    fields["encoded_settings"] = Settings(quota_bytes=16 * 1024**2).encoded()  # quick to fill
+    return replace(record, epoch=epoch, **fields)
 
 
 class _Anybody:

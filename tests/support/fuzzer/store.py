@@ -97,7 +97,9 @@ class _Round:
         self.members = Members(others=("limited", "other"))
         genesis = self.members.genesis
         modes = replace(genesis.settings.modes, detect=True, dwell_ms=0, cooldown_ms=0)
-        self.genesis = replace(genesis, settings=replace(genesis.settings, modes=modes))
+        self.genesis = replace(
+            genesis, encoded_settings=replace(genesis.settings, modes=modes).encoded()
+        )
         self.store = Store(self.genesis, records=records)
         self.store.on_error(lambda error: report.raised(error, "caught by the store"))
         self.clients = [client.key for client in genesis.clients]

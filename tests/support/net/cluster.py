@@ -82,7 +82,7 @@ def make_record(keys: list[Keys], ports: list[int]) -> EpochRecord:
         ),
         clients=(),
         admin=Ed25519Signer.generate().public_key,
-        settings=Settings(),
+        encoded_settings=Settings().encoded(),
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,

@@ -332,7 +332,9 @@ class Operator:
                 ClientIdentity(f"client-{n}", key.public_key) for n, key in enumerate(self.clients)
             ),
             admin=self.admin.public_key,
-            settings=msgspec.structs.replace(settings, modes=self.modes or settings.modes),
+            encoded_settings=msgspec.structs.replace(
+                settings, modes=self.modes or settings.modes
+            ).encoded(),
             start_index=0,
             start_hash=start_hash(cluster_id),
             leader=0,

@@ -37,7 +37,7 @@ def _genesis() -> EpochRecord:
         ),
         clients=(ClientIdentity("c", CLIENT.public_key),),
         admin=bytes(32),
-        settings=Settings(),
+        encoded_settings=Settings().encoded(),
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,

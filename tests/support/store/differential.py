@@ -205,7 +205,7 @@ class _Comparison:
     def __init__(self, dice: _Dice, path: Path) -> None:
         self.counts: Counter[str] = Counter()
         self._dice, self._path = dice, path
-        self._genesis = self._record = replace(GENESIS, settings=dice.settings())
+        self._genesis = self._record = replace(GENESIS, encoded_settings=dice.settings().encoded())
         self._limits = StoreLimits(
             envelope_budget=dice.pick(400, 70_000), entry_budget=dice.pick(900, 200_000)
         )
@@ -239,7 +239,9 @@ class _Comparison:
     def _append(self) -> None:
         if self._dice.chance(0.04):
             epoch = self._record.epoch + 1
-            self._record = replace(self._record, epoch=epoch, settings=self._dice.settings())
+            self._record = replace(
+                self._record, epoch=epoch, encoded_settings=self._dice.settings().encoded()
+            )
         batch = self._workload.batch()
         result = self._calm.execute(self._record, batch, lambda: None)
         self._calm.checkpoints.stable(self._calm.store.applied_index)

@@ -36,7 +36,7 @@ def make_genesis() -> EpochRecord:
             ClientIdentity("bob", BOB.public_key),
         ),
         admin=bytes(32),
-        settings=Settings(),
+        encoded_settings=Settings().encoded(),
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,

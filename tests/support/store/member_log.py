@@ -17,13 +17,15 @@ from dwcp.wire.records import EpochRecord, Member, ModePolicy, Settings
 from dwcp_replica.store import Store
 from support.store.driver import ALICE, BOB, GENESIS, NOW_MS
 
-AUTO = ModePolicy(detect=True)
+AUTO = ModePolicy(detect=True, rtt_low_us=10_000, rtt_high_us=50_000, rate_bps=10**9)
 GBPS = 1_000_000_000
 
 
 def genesis_of(n: int, policy: ModePolicy) -> EpochRecord:
     members = tuple(Member(f"m-{i}", bytes([i + 1]) * 32, bytes(32), "", "") for i in range(n))
-    return msgspec.structs.replace(GENESIS, members=members, settings=Settings(modes=policy))
+    return msgspec.structs.replace(
+        GENESIS, members=members, encoded_settings=Settings(modes=policy).encoded()
+    )
 
 
 class MemberLog:

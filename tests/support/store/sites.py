@@ -51,7 +51,7 @@ def with_sites(
         for name in names
     )
     policy = Policy(1, sites, prefixes, founder="paris")
-    fields = Sites(policy, lists).record_fields(record.settings) | {"members": record.members}
+    fields = Sites(policy, lists).record_fields() | {"members": record.members}
     return replace(record, epoch=record.epoch + 1, **fields)
 
 

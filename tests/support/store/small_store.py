@@ -19,7 +19,7 @@ MIB = 1024**2
 class SmallStore(Driver):
     def __init__(self, machine: StateMachine | None = None, **settings: Any) -> None:
         super().__init__()
-        self.genesis = replace(GENESIS, settings=Settings(**settings))
+        self.genesis = replace(GENESIS, encoded_settings=Settings(**settings).encoded())
         self.store = Store(self.genesis, machine=machine)
         self.store.on_error(reraise)
         self._session, self._sequence = self.open(), 0
@@ -42,7 +42,9 @@ class SmallStore(Driver):
         """Begin an epoch with other settings."""
         record = self.store.record
         changed = replace(record.settings, **settings)
-        self.store.enter(replace(record, epoch=record.epoch + 1, settings=changed))
+        self.store.enter(
+            replace(record, epoch=record.epoch + 1, encoded_settings=changed.encoded())
+        )
 
     def settle(self) -> int:
         """Add the empty entries that the store asks for, as a leader does. Returns their number."""

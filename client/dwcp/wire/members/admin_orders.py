@@ -6,12 +6,11 @@ Pure: no clock, no randomness, no I/O. docs/how-to/members.md describes the chan
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
 
 import msgspec
 
 from dwcp.wire.epoch_chain import Invitation, RecordChain, sign_anchor
-from dwcp.wire.members.switch import AdminSwitch, ClientsOrder, SettingsOrder
+from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.records import (
     AdminChange,
     ClientIdentity,
@@ -23,8 +22,6 @@ from dwcp.wire.records import (
     scope_of,
 )
 from dwcp.wire.signing import Signer
-
-Order = TypeVar("Order", bound=AdminSwitch)
 
 
 def order(chain: RecordChain, members: Sequence[Member], admin: Signer) -> AdminSwitch:
@@ -40,16 +37,16 @@ def settings_order(
     admin: Signer,
     settings: Settings,
     protocol: Protocol,
-) -> ClientsOrder:
+) -> AdminSwitch:
     """Sign an order that sets the clients, the settings and the protocol of the next epoch."""
     record = chain.current
-    unsigned = SettingsOrder(
+    unsigned = AdminSwitch(
         record.epoch,
         protocol,
         record.members,
         bytes(64),
         clients=tuple(ClientIdentity(name, key) for name, key in clients.items()),
-        settings=settings,
+        encoded_settings=settings.encoded(record.version),
     )
     return _signed(chain, unsigned, admin)
 
@@ -73,7 +70,7 @@ def admin_key_order(chain: RecordChain, admin: Signer, successor: Signer) -> Adm
     return _signed(chain, unsigned, admin)
 
 
-def _signed(chain: RecordChain, unsigned: Order, admin: Signer) -> Order:
+def _signed(chain: RecordChain, unsigned: AdminSwitch, admin: Signer) -> AdminSwitch:
     record = chain.current
     sig = admin.sign(unsigned.signing_bytes(scope_of(chain.genesis, record)))
     return msgspec.structs.replace(unsigned, sig=sig)

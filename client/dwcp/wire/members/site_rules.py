@@ -16,11 +16,10 @@ import msgspec
 
 from dwcp.wire.members.volume import QUOTA_BYTES_MAX
 from dwcp.wire.quorum import faults, quorum, size_problem
-from dwcp.wire.records import NO_ADMIN, EpochRecord
+from dwcp.wire.records import NO_ADMIN, EpochRecord, settings_problem
 from dwcp.wire.signing import ZERO_HASH, Verifier
 from dwcp.wire.sites import (
     SITES_MAX,
-    SITES_VERSION,
     Policy,
     Site,
     SiteList,
@@ -186,8 +185,8 @@ def order_problem(
     genesis: bytes, record: EpochRecord, order: SitesOrder, stamp_ms: int, verifier: Verifier
 ) -> str | None:
     """Check an order under the current record, at an agreed time. `genesis` is its hash."""
-    if record.version < SITES_VERSION or record.trust != "Byzantine":
-        return f"sites need Byzantine trust and cluster version {SITES_VERSION}: update all members"
+    if record.trust != "Byzantine":
+        return "sites need Byzantine trust"
     sites = sites_of(record)
     if sites is None:
         problem = handover_problem(genesis, record, order, verifier)
@@ -199,6 +198,7 @@ def order_problem(
         problem = own_change_problem(sites, order)
     problem = problem or time_problem(sites, order, stamp_ms)
     if order.approvals:
+        problem = problem or settings_problem(order.policy.encoded_settings, record.version)
         problem = problem or policy_problem(order.policy) or lists_problem(sites, order)
     for listed in order.lists:
         problem = problem or list_problem(genesis, record.cluster, order.policy, listed, verifier)

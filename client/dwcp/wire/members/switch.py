@@ -11,7 +11,13 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.records import AdminChange, ClientIdentity, Member, Protocol, Settings
+from dwcp.wire.records import (
+    AdminChange,
+    ClientIdentity,
+    EncodedSettings,
+    Member,
+    Protocol,
+)
 from dwcp.wire.signing import Count, Scope, Signature
 from dwcp.wire.sites import SitesOrder
 
@@ -64,31 +70,15 @@ class AdminSwitch(Struct, frozen=True, array_like=True, tag="admin-switch"):
     sig: Signature
     hold: Hold = "as-is"
     admin_change: AdminChange | None = None
+    clients: Annotated[tuple[ClientIdentity, ...], Meta(max_length=CLIENTS_MAX)] | None = None
+    """All future clients, or None to keep them. Those not listed lose all access."""
+    encoded_settings: EncodedSettings | None = None
+    """All future settings, or None to keep them."""
 
     def signing_bytes(self, scope: Scope) -> bytes:
         """The bytes that the admin signs: every field except the signature."""
         unsigned = msgspec.structs.replace(self, sig=bytes(64))
         return scope.signing_bytes("admin-switch", msgspec.msgpack.encode(unsigned))
-
-
-class ClientsOrder(AdminSwitch, frozen=True, array_like=True, tag="clients-order"):
-    """An order that also replaces the list of clients.
-
-    Clients that are not listed lose all access in the next epoch. Names and keys must be unique.
-    `request_timeout_ms` sets a new request timeout, and 0 keeps the old one.
-    """
-
-    clients: Annotated[tuple[ClientIdentity, ...], Meta(max_length=CLIENTS_MAX)] = ()
-    request_timeout_ms: Count = 0
-
-
-class SettingsOrder(ClientsOrder, frozen=True, array_like=True, tag="settings-order"):
-    """An order that also replaces all settings.
-
-    The order's own `request_timeout_ms` must be 0, because `settings` contains this setting.
-    """
-
-    settings: Settings = Settings()
 
 
 class VersionOffer(Struct, frozen=True, array_like=True, tag="version-offer"):
@@ -129,4 +119,4 @@ class SitesSwitch(TimedSwitch, frozen=True, array_like=True, tag="sites-switch")
     order: SitesOrder
 
 
-Switch = RequestedSwitch | AdminSwitch | ClientsOrder | SettingsOrder | VersionSwitch | SitesSwitch
+Switch = RequestedSwitch | AdminSwitch | VersionSwitch | SitesSwitch

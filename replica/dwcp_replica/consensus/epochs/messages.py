@@ -46,8 +46,6 @@ from dwcp.wire.members.peer import (
 from dwcp.wire.members.state import FetchCheckpoint, StableCheckpoint
 from dwcp.wire.members.switch import (
     AdminSwitch,
-    ClientsOrder,
-    SettingsOrder,
     SwitchRequest,
     VersionOffer,
 )
@@ -68,8 +66,6 @@ _EPOCHS: Final[dict[type[Any], Callable[[Any], int]]] = {
             SwitchRequest,
             VersionOffer,
             AdminSwitch,
-            ClientsOrder,
-            SettingsOrder,
             FetchCheckpoint,
             Append,
             Appended,

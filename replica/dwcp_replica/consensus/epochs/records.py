@@ -17,13 +17,11 @@ from dwcp.wire.members import site_rules
 from dwcp.wire.members.peer import Equivocation, Fork, Header
 from dwcp.wire.members.switch import (
     AdminSwitch,
-    ClientsOrder,
-    SettingsOrder,
     SitesSwitch,
     Switch,
     VersionSwitch,
 )
-from dwcp.wire.records import AdminChange, EpochRecord, Member, Protocol
+from dwcp.wire.records import EpochRecord, Member, Protocol
 from dwcp.wire.sites import sites_of
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.log.chain import Branch
@@ -78,33 +76,20 @@ def changed_by(record: EpochRecord, switch: Switch | None) -> EpochRecord:
     if isinstance(switch, SitesSwitch):
         sites = site_rules.after(sites_of(record), switch.order, switch.stamp_ms)
         change = switch.order.admin_change or record.admin_change
-        return successor(record, admin_change=change, **sites.record_fields(record.settings))
+        return successor(record, admin_change=change, **sites.record_fields())
     # Requests of members can choose nothing but the protocol.
-    members = switch.members if isinstance(switch, AdminSwitch) else record.members
-    clients, settings = record.clients, record.settings
-    if isinstance(switch, SettingsOrder):
-        clients, settings = switch.clients, switch.settings
-    elif isinstance(switch, ClientsOrder):
-        clients, timeout_ms = switch.clients, switch.request_timeout_ms
-        settings = msgspec.structs.replace(
-            settings, request_timeout_ms=timeout_ms or settings.request_timeout_ms
-        )
-    change = admin_change_by(record, switch)
+    if not isinstance(switch, AdminSwitch):
+        return successor(record)
+    change = switch.admin_change or record.admin_change
     return successor(
         record,
-        members=members,
-        clients=clients,
-        settings=settings,
+        members=switch.members,
+        clients=switch.clients or record.clients,
+        encoded_settings=switch.encoded_settings or record.encoded_settings,
         forced=forced_by(record, switch),
         admin=record.admin if change is None else change.key,
         admin_change=change,
     )
-
-
-def admin_change_by(record: EpochRecord, switch: Switch | None) -> AdminChange | None:
-    """The latest change of the admin key, as of the next record."""
-    ordered = switch.admin_change if isinstance(switch, AdminSwitch) else None
-    return ordered or record.admin_change
 
 
 def forced_by(record: EpochRecord, switch: Switch | None) -> Protocol | None:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final, Literal
 
-from dwcp.wire.records import Protocol
+from dwcp.wire.records import ModePolicy, Protocol
 from dwcp_replica.consensus.modes.reach import Reach
 
 
@@ -53,38 +53,7 @@ A new cluster has no clients yet that a switch could disturb, and should soon ru
 """
 
 
-@dataclass(frozen=True, slots=True)
-class Rules:
-    """The thresholds between the modes.
-
-    - Datacenter: a round trip below `rtt_low_us`, and at least `rate_bps`.
-    - Internet: a round trip above `rtt_high_us`, or less than `rate_bps`.
-    - Hybrid: everything else.
-    - `hysteresis`: a value must pass its threshold by this share before the mode changes.
-    - `dwell_ms`: how long another mode must be better before a switch.
-    - `cooldown_ms`: the minimum time since the last automatic switch.
-    """
-
-    rtt_low_us: int = 10_000
-    rtt_high_us: int = 50_000
-    rate_bps: int = 1_000_000_000
-    hysteresis: float = 0.1
-    dwell_ms: int = 20_000
-    cooldown_ms: int = 30_000
-
-    def __post_init__(self) -> None:
-        if not 0 < self.rtt_low_us <= self.rtt_high_us:
-            raise ValueError(
-                f"the thresholds {self.rtt_low_us} us and {self.rtt_high_us} us are not in "
-                "order: make the lower one positive and at most the upper one"
-            )
-        if not 0 <= self.hysteresis < 1:
-            raise ValueError(f"hysteresis is {self.hysteresis}: use a share from 0 to below 1")
-        if self.rate_bps < 0 or self.dwell_ms < 0 or self.cooldown_ms < 0:
-            raise ValueError("a rate or a time is negative: use 0 or more")
-
-
-def classify(network: Reach, rules: Rules) -> Mode | None:
+def classify(network: Reach, rules: ModePolicy) -> Mode | None:
     """The mode for this network, or None if too little is known."""
     rtt, rate = network.rtt_us, network.rate_bps
     if (rate is not None and rate < rules.rate_bps) or (
@@ -98,7 +67,7 @@ def classify(network: Reach, rules: Rules) -> Mode | None:
     return None if rate is None and rules.rate_bps else Mode.DATACENTER
 
 
-def settle(present: Mode, network: Reach, rules: Rules) -> Mode:
+def settle(present: Mode, network: Reach, rules: ModePolicy) -> Mode:
     """The mode for this network if `present` is the current one.
 
     The present mode stays if a network within the hysteresis of the measured one would still need
@@ -106,7 +75,7 @@ def settle(present: Mode, network: Reach, rules: Rules) -> Mode:
     """
     # Each switch interrupts the service. Without the margin, a network right at a threshold would
     # change the mode with every small variation.
-    share = rules.hysteresis
+    share = rules.hysteresis_permille / 1000
     for rtt_factor in (1.0, 1 - share, 1 + share):
         for rate_factor in (1.0, 1 - share, 1 + share):
             if classify(_scaled(network, rtt_factor, rate_factor), rules) is present:
@@ -155,7 +124,7 @@ def force(decision: Decision, mode: Mode | None) -> Decision:
 
 
 def consider(
-    decision: Decision, network: Reach, now_ms: int, rules: Rules
+    decision: Decision, network: Reach, now_ms: int, rules: ModePolicy
 ) -> tuple[Decision, Switch | None]:
     """Process the current reports. Returns the new decision, and the switch that is due, if any.
 

@@ -16,16 +16,14 @@ from dwcp.wire.epochs import Panics, SwitchProof, Trigger
 from dwcp.wire.members import site_rules
 from dwcp.wire.members.switch import (
     AdminSwitch,
-    ClientsOrder,
     RequestedSwitch,
-    SettingsOrder,
     SitesSwitch,
     Switch,
     VersionOffer,
     VersionSwitch,
 )
 from dwcp.wire.quorum import faulty_max, size_problem
-from dwcp.wire.records import NO_ADMIN, EpochRecord, Member, Trust
+from dwcp.wire.records import NO_ADMIN, EpochRecord, Member, Trust, settings_problem
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules import evidence
 
@@ -93,11 +91,9 @@ def _order_fault(membership: Membership, order: AdminSwitch) -> str | None:
         return "switch-signature"
     # The admin can make mistakes too. A decided record cannot be taken back, so one that no cluster
     # can run with must be refused before the vote.
-    fault = members_fault(order.members, record.trust)
-    if fault is None and isinstance(order, ClientsOrder):
-        fault = clients_fault(order)
-    if fault is None and isinstance(order, SettingsOrder):
-        fault = settings_fault(record, order)
+    if settings_problem(order.encoded_settings or record.encoded_settings, record.version):
+        return "switch-settings"
+    fault = members_fault(order.members, record.trust) or clients_fault(order)
     return fault or admin_change_fault(membership, order)
 
 
@@ -106,7 +102,7 @@ def admin_change_fault(membership: Membership, order: AdminSwitch) -> str | None
     record, change = membership.record, order.admin_change
     if change is None:
         return None
-    clients = order.clients if isinstance(order, ClientsOrder) else record.clients
+    clients = order.clients or record.clients
     # A member or a client with the admin key could replace all the others.
     used = {record.admin, *(m.identity for m in order.members), *(c.key for c in clients)}
     is_valid_change = (
@@ -117,21 +113,14 @@ def admin_change_fault(membership: Membership, order: AdminSwitch) -> str | None
     return None if is_valid_change else "switch-admin"
 
 
-def settings_fault(record: EpochRecord, order: SettingsOrder) -> str | None:
-    """Check whether these settings may follow those of `record`. Returns None if they may.
-
-    `fast_reads` never changes, because clients rely on it.
-    """
-    is_unchanged = record.settings.fast_reads == order.settings.fast_reads
-    return None if is_unchanged else "switch-settings"
-
-
-def clients_fault(order: ClientsOrder) -> str | None:
+def clients_fault(order: AdminSwitch) -> str | None:
     """Check the clients of a new record. Returns None if they are valid.
 
     A client must not have the key of a member, because the member's signatures have another
     meaning.
     """
+    if order.clients is None:
+        return None
     keys = {client.key for client in order.clients}
     names = {client.name for client in order.clients}
     distinct = len(keys) == len(names) == len(order.clients)

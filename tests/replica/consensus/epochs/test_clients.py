@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.members.admin_orders import settings_order
+from dwcp.wire.members.admin_orders import _signed, settings_order
 from dwcp.wire.members.peer import Forward
 from dwcp.wire.records import ModePolicy, Protocol
 from dwcp.wire.signing import digest
@@ -57,7 +57,8 @@ def test_an_order_changes_the_request_timeout_from_the_next_epoch_on() -> None:
     """A silent primary is then replaced later. The next client order keeps the timeout."""
     talk = Conversation(timeout_ms=400)
     chain, web = RecordChain(talk.genesis, talk.verifier), {"web": key("web").public_key}
-    talk._act(0, Order(clients_order(chain, web, talk.admin, request_timeout_ms=5000)))
+    slower = msgspec.structs.replace(talk.genesis.settings, request_timeout_ms=5000)
+    talk._act(0, Order(settings_order(chain, web, talk.admin, slower, "pbft")))
     talk.wait(1500)
     ordered(talk, {**web, "app": talk.client.public_key})
     records = {replica.status().record for replica in talk.replicas}
@@ -125,9 +126,11 @@ def test_settings_and_protocol_change_for_all_members_at_once() -> None:
     assert talk.replicas[0].status().record.settings == wanted
 
 
-def test_an_order_cannot_change_fast_reads() -> None:
+def test_an_order_with_an_unknown_setting_is_refused() -> None:
     talk = Conversation()
-    chain, web = RecordChain(talk.genesis, talk.verifier), {"web": key("web").public_key}
-    wanted = msgspec.structs.replace(talk.genesis.settings, fast_reads=True)
-    order = settings_order(chain, web, talk.admin, wanted, "pbft")
-    assert switch_fault(talk.replicas[0]._core.membership, order) == "switch-settings"
+    chain = RecordChain(talk.genesis, talk.verifier)
+    later = msgspec.msgpack.decode(talk.genesis.encoded_settings) | {"unknown": 1}
+    order = clients_order(chain, {"web": key("web").public_key}, talk.admin)
+    order = msgspec.structs.replace(order, encoded_settings=msgspec.msgpack.encode(later))
+    membership = talk.replicas[0]._core.membership
+    assert switch_fault(membership, _signed(chain, order, talk.admin)) == "switch-settings"

@@ -106,7 +106,10 @@ def test_with_mode_detection_only_a_forced_protocol_is_fixed() -> None:
     talk = Conversation(protocol="raft")
     record = talk.genesis
     measured = msgspec.structs.replace(
-        record, settings=msgspec.structs.replace(record.settings, modes=ModePolicy(detect=True))
+        record,
+        encoded_settings=msgspec.structs.replace(
+            record.settings, modes=ModePolicy(detect=True)
+        ).encoded(),
     )
     assert fixed_protocol(record, record) == "raft"
     assert fixed_protocol(measured, measured) is None

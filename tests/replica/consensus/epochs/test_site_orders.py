@@ -40,14 +40,12 @@ def test_after_the_first_policy_the_admin_key_can_do_nothing(talk: SitesConversa
     assert RecordChain(talk.genesis, talk.verifier).extend(talk.replicas[0].certified) is None
 
 
-def test_the_first_policy_needs_the_admin_key_and_the_cluster_version() -> None:
+def test_the_first_policy_needs_the_admin_key() -> None:
     talk = SitesConversation()
     order, forged = talk.handover(talk.admin), talk.handover(talk.key("perth"))
     assert "admin key" in talk.problem(replace(order, approvals=forged.approvals))
     assert "admin key" in talk.problem(replace(order, admin_change=forged.admin_change))
     assert "admin key" in talk.problem(replace(order, policy=talk.policy(2)))
-    old = replace(talk.record, version=1)
-    assert "version 2" in str(order_problem(talk.genesis.hash(), old, order, 0, talk.verifier))
 
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
@@ -198,7 +196,8 @@ def with_member(talk: SitesConversation, site: str = "perth", **fields: object) 
 ATTACKS: list[tuple[str, Callable[[SitesConversation], SitesOrder]]] = [
     ("1 more members", lambda t: t.approved(t.policy(2), sites=["perth", "ohio", "perth"])),
     ("not signed", lambda t: t.approved(t.policy(2), by="perth")),
-    ("version above 1", lambda t: t.approved(t.policy(1, keep_ms=5))),
+    ("version above 1", lambda t: t.approved(t.policy(1, founder="ohio"))),
+    ("settings are not valid", lambda t: t.approved(t.policy(2, encoded_settings=b"\x80"))),
     ("another change", lambda t: t.approved(t.policy(2), current=bytes(32))),
     ("another change", lambda t: replace(t.approved(t.policy(2)), policy=t.policy(3))),
     ("expired", lambda t: t.approved(t.policy(2), expires_ms=1)),

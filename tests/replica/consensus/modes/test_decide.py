@@ -6,10 +6,10 @@ from random import Random
 
 import pytest
 
+from dwcp.wire.records import ModePolicy
 from dwcp_replica.consensus.modes.decide import (
     Decision,
     Mode,
-    Rules,
     Switch,
     classify,
     consider,
@@ -20,7 +20,7 @@ from dwcp_replica.consensus.modes.decide import (
 from dwcp_replica.consensus.modes.reach import Reach, median
 
 GBPS = 1_000_000_000
-RULES = Rules()
+RULES = ModePolicy(rtt_low_us=10_000, rtt_high_us=50_000, rate_bps=GBPS)
 
 
 @pytest.mark.parametrize(
@@ -143,11 +143,3 @@ def test_noise_at_a_threshold_does_not_make_the_mode_flap(threshold_ms: int, see
             switches += 1
             decision = switched(decision, switch.to, now_ms)
     assert switches <= 1, f"seed {seed}: {switches} switches in an hour at {threshold_ms} ms"
-
-
-@pytest.mark.parametrize(
-    "wrong", [{"rtt_low_us": 60_000}, {"hysteresis": 1.0}, {"dwell_ms": -1}, {"rtt_low_us": 0}]
-)
-def test_invalid_rules_are_refused_with_advice(wrong: dict[str, int]) -> None:
-    with pytest.raises(ValueError, match=r"make|use"):
-        Rules(**wrong)  # type: ignore[arg-type]

@@ -65,7 +65,9 @@ async def test_an_entry_runs_to_its_end_under_the_settings_of_its_own_epoch(
     monkeypatch.setattr(runner, "EXECUTE_S_MAX", 0.0)
     replica = stalled_replica(tmp_path / "m-0")
     engine, store = replica.engine, replica.store
-    following = replace(store.record, epoch=1, start_index=1, settings=Settings(quota_bytes=64))
+    following = replace(
+        store.record, epoch=1, start_index=1, encoded_settings=Settings(quota_bytes=64).encoded()
+    )
     openings = [_envelope(replica, 0, 0, OpenSession(bytes([n]) * 16, STAMP_MS)) for n in range(3)]
     try:
         execution = asyncio.create_task(engine._execute([_entry(1, *openings)]))

@@ -64,7 +64,7 @@ def test_writes_are_refused_only_while_f_plus_one_members_are_low(n: int, needed
 def test_low_disks_compact_the_history_but_a_liar_cannot() -> None:
     log = MemberLog()
     settings = Settings(quota_bytes=8 * MIB)
-    log.store.enter(msgspec.structs.replace(log.genesis, settings=settings))
+    log.store.enter(msgspec.structs.replace(log.genesis, encoded_settings=settings.encoded()))
     quota = log.store.key_store.quota
     for _ in range(20):
         assert log.client(wire.PutRequest(b"k", bytes(50_000))) == wire.PutResponse()
