@@ -135,9 +135,9 @@ def _advance(
         if not _has_caught_up(member, agreed):
             waits.append(member.name)
     learners = tuple(m.name for m in joining if m.report is not None)
-    # Members forget a site's learners with each epoch, and its list is their only announcement.
+    # Members forget their learners with each epoch, and after ten minutes.
     behind = waits or _without_documents(desired, wanted, observed)
-    if (behind if desired.has_policy else waits) and len(learners) == len(joining):
+    if behind and len(learners) == len(joining):
         yield steps.AnnounceMembers(wanted.members)
     if behind:
         yield WaitFor(WaitReason.LEARNERS, tuple(behind))
