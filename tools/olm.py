@@ -99,7 +99,10 @@ def _installation(repository: str) -> dict[str, Any]:
     targets = {"fieldPath": "metadata.annotations['olm.targetNamespaces']"}
     del variables["DWCP_NAMESPACES"]["value"]
     variables["DWCP_NAMESPACES"]["valueFrom"] = {"fieldRef": targets}
+    account = {"serviceAccountName": pod["spec"]["serviceAccountName"]}
+    for_nodes = [rule for rule in rules if rule["resources"] == ["nodes"]]
     return {
-        "permissions": [{"serviceAccountName": pod["spec"]["serviceAccountName"], "rules": rules}],
+        "permissions": [{**account, "rules": [rule for rule in rules if rule not in for_nodes]}],
+        "clusterPermissions": [{**account, "rules": for_nodes}],
         "deployments": [{"name": NAME, "spec": deployment}],
     }

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.records import Origin
-from dwcp_operator.plan.observation import Source
+from dwcp_operator.plan.observation import Node, Source
 from dwcp_operator.resource.access import GatewayStatus
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.status.concerns import Concern
@@ -53,6 +53,8 @@ class ClusterState:
     """The certificates in use, by the name of their Secret and file."""
     refusals: tuple[str, ...] = ()
     """Why the platform refuses the resource's image or templates."""
+    nodes: tuple[Node, ...] = ()
+    """The nodes that may have room for a new member."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from dwcp_operator.cluster_state import (
     ServedBackup,
 )
 from dwcp_operator.plan.observation import MemberObserved
+from dwcp_operator.plan.placement import Place
 from dwcp_operator.plan.steps import WaitFor
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.pods import PodTemplate
@@ -92,10 +93,12 @@ class Platform(Protocol):
         *,
         published: bool,
         next_members: tuple[str, ...] = (),
+        place: Place | None = None,
     ) -> None:
         """Start the member; it needs its one-time token unless it knows the published genesis.
 
         `next_members` are all members after a change that adds some, if one is under way.
+        `place` is where a new member must run.
         """
 
     async def restart_member(self, name: str, template: PodTemplate) -> bool:

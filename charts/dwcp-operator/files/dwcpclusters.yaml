@@ -286,9 +286,8 @@ spec:
                 default: {}
                 properties:
                   zones:
-                    description: Zones to which members are assigned round-robin. A cluster of four on
-                      four zones survives the loss of any zone. If absent, members are spread by the nodes'
-                      zone label.
+                    description: The zones in which members may run, and over which they are spread. If
+                      absent, members are spread by the nodes' label topology.kubernetes.io/zone.
                     type: array
                     default: []
                     maxItems: 31
@@ -315,15 +314,6 @@ spec:
                     x-kubernetes-list-type: map
                     x-kubernetes-list-map-keys:
                     - name
-                  nodeSpread:
-                    description: 'Required: a member''s Pod stays Pending rather than run on a node that
-                      already has as many members as the cluster may lose. Four members then need four
-                      nodes.'
-                    type: string
-                    default: Preferred
-                    enum:
-                    - Preferred
-                    - Required
               podTemplate:
                 description: A partial Pod that is merged over the members' Pods. Their container is named
                   replica. A change restarts members one at a time. Kubernetes only.
@@ -6998,50 +6988,6 @@ spec:
                               - type: string
                               minimum: 0
                               x-kubernetes-int-or-string: true
-                      placement:
-                        description: Where members run. Kubernetes only.
-                        type: object
-                        default: {}
-                        properties:
-                          zones:
-                            description: Zones to which members are assigned round-robin. A cluster of
-                              four on four zones survives the loss of any zone. If absent, members are
-                              spread by the nodes' zone label.
-                            type: array
-                            default: []
-                            maxItems: 31
-                            items:
-                              description: A group of nodes that can fail together, such as a rack or
-                                an availability zone.
-                              type: object
-                              required:
-                              - name
-                              - nodeSelector
-                              properties:
-                                name:
-                                  description: The zone's name, as shown in the status.
-                                  type: string
-                                  pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
-                                  maxLength: 63
-                                  minLength: 1
-                                nodeSelector:
-                                  description: Labels of the zone's nodes.
-                                  type: object
-                                  additionalProperties:
-                                    type: string
-                                    maxLength: 63
-                            x-kubernetes-list-type: map
-                            x-kubernetes-list-map-keys:
-                            - name
-                          nodeSpread:
-                            description: 'Required: a member''s Pod stays Pending rather than run on a
-                              node that already has as many members as the cluster may lose. Four members
-                              then need four nodes.'
-                            type: string
-                            default: Preferred
-                            enum:
-                            - Preferred
-                            - Required
                       podTemplate:
                         description: The members' template.
                         type: object
@@ -7387,11 +7333,10 @@ spec:
                       type: string
                       format: date-time
                     node:
-                      description: The node on which the member runs.
+                      description: The node on which the member runs, or last ran.
                       type: string
                     zone:
-                      description: The member's assigned zone, or the zone of its node if the Pod has
-                        that label.
+                      description: The zone of that node.
                       type: string
                     revision:
                       description: The revision of the member's Pod.

@@ -76,6 +76,10 @@ metadata:
   name: {{ include "dwcp.name" . }}
   labels: {{- include "dwcp.labels" . | nindent 4 }}
 rules: {{- include "dwcp.rules" . | nindent 2 }}
+  # To spread members, and to notice that a member's node is cordoned or gone.
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [list]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

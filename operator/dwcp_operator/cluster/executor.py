@@ -19,6 +19,7 @@ from dwcp_operator.errors import ActionError, RefusedError
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, roll_reason
+from dwcp_operator.plan.placement import place
 from dwcp_operator.plan.steps import Step
 from dwcp_operator.platform import Platform
 from dwcp_operator.status.conditions import Situation
@@ -125,6 +126,7 @@ class Executor:
             member,
             published=self._knows(member),
             next_members=change.members if change is not None and change.joining else (),
+            place=place(seen.desired, seen.observed, (change or seen.desired).members, member),
         )
         try:
             await start(target.template)

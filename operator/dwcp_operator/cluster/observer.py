@@ -125,6 +125,7 @@ class Observer:
             joining=tuple(joining),
             former=self._platform.state.orphans,
             retained=tuple(self._platform.state.retained),
+            nodes=self._platform.state.nodes,
         )
 
     async def _observe_members(self) -> list[MemberObserved]:

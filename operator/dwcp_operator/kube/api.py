@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
 from copy import copy
 from dataclasses import dataclass
 from types import TracebackType
@@ -202,6 +202,15 @@ class KubeApi:
         named = {"apiVersion": kind.api_version, "kind": kind.kind}
         return [{**named, **item} for item in listing["items"]]
 
+    async def each(self, kind: Kind) -> AsyncIterator[Object]:
+        """All objects of a kind, read in pages so that they need little memory."""
+        after = None
+        while after != "":
+            page = await self._request("get", kind.path(None), limit="100", after=after)
+            after = page.get("metadata", {}).get("continue", "")
+            for item in page["items"]:
+                yield item
+
     async def serves(self, kind: Kind) -> bool:
         """Whether the API server knows the kind, that is, whether its CRD is installed."""
         try:
@@ -351,7 +360,7 @@ class KubeApi:
         """Send one request. We avoid DynamicClient, which formats a stack trace for each missing
         object. That took a seventh of the operator's time with many new clusters."""
         headers = {**self._headers, "Content-Type": content_type}
-        asked = [(_QUERY[name], value) for name, value in query.items() if value is not None]
+        asked = [(_QUERY.get(name, name), one) for name, one in query.items() if one is not None]
         request = await self._client.param_serialize(
             method.upper(),
             path,
@@ -376,6 +385,7 @@ def proxy_for(url: str) -> str | None:
 
 
 _QUERY: Final = {
+    "after": "continue",
     "dry_run": "dryRun",
     "field_manager": "fieldManager",
     "field_selector": "fieldSelector",

@@ -22,7 +22,6 @@ from dwcp_runtime.addresses import join_address
 GROWS_ONLINE_MS: Final = 180_000
 """A kubelet checks volumes about once a minute, and most drivers expand them while in use. A
 volume that has not grown after this long needs a restart."""
-ZONE_LABEL: Final = "topology.kubernetes.io/zone"
 ENDED_PHASES: Final = frozenset({"Failed", "Succeeded"})
 FORGET_S: Final = 3600.0
 _ABOUT_THE_CLAIM: Final = (CauseReason.UNBOUND, CauseReason.UNSCHEDULABLE, CauseReason.MOUNT)
@@ -144,8 +143,6 @@ def member_state(snapshot: Snapshot, name: str, ages: Ages, *, begun: bool) -> M
         # Without a genesis, no record says yet what is right.
         wrong_scheme=begun and pod is not None and scheme_of(pod) != scheme,
         attempts=1 if must_wait else 0,
-        zone=_zone(snapshot, name, pod),
-        node=(pod or {}).get("spec", {}).get("nodeName"),
         cause=snapshot.causes.get(name),
         evicted=is_terminating(pod) and _is_evicted(pod or {}),
         **_of_pod(pod, age_ms, running=running),
@@ -226,12 +223,3 @@ def _storage(amounts: Mapping[str, Any] | None) -> int:
 def _condition(resource: Mapping[str, Any], kind: str) -> Mapping[str, Any] | None:
     conditions: list[Mapping[str, Any]] = resource.get("status", {}).get("conditions") or []
     return next((c for c in conditions if c["type"] == kind), None)
-
-
-def _zone(snapshot: Snapshot, name: str, pod: Mapping[str, Any] | None) -> str | None:
-    """The member's assigned zone, or its node's zone if the Pod has that label."""
-    zone = snapshot.subject.cluster.spec.placement.zone(name)
-    if zone is not None:
-        return zone.name
-    labels: Mapping[str, str] = (pod or {}).get("metadata", {}).get("labels", {})
-    return labels.get(ZONE_LABEL)

@@ -44,7 +44,6 @@ from dwcp_operator.kube.gateways import Gateways, gateway_status
 from dwcp_operator.kube.member_state import (
     Ages,
     container_status,
-    has_ended,
     is_discarded,
     is_terminating,
     member_state,
@@ -63,10 +62,13 @@ from dwcp_operator.kube.objects.pod import CONTAINER, PodSettings, mounts_token,
 from dwcp_operator.kube.objects.resources import fits_without, with_advice
 from dwcp_operator.kube.objects.site import peer_address
 from dwcp_operator.kube.optional_objects import OptionalObjects, has_optional_objects
+from dwcp_operator.kube.placement.nodes import Nodes
+from dwcp_operator.kube.placement.places import Places
 from dwcp_operator.kube.pull_secret import PullSecret
 from dwcp_operator.kube.snapshot import Snapshot, is_ours, read
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.observation import MemberObserved, Volume
+from dwcp_operator.plan.placement import Place
 from dwcp_operator.plan.steps import WaitFor, WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus, Condition
 from dwcp_operator.resource.pods import PodTemplate
@@ -109,6 +111,7 @@ class KubePlatform:
         settings: Settings,
         namespace: str,
         name: str,
+        nodes: Nodes | None = None,
     ) -> None:
         self._writer = writer
         self._events = events
@@ -124,6 +127,7 @@ class KubePlatform:
         self.state: ClusterState
         self._restarts: dict[str, int] = {}
         self._ages = Ages()
+        self._nodes, self._places = nodes or Nodes(), Places()
         self._new_claims: set[str] = set()
         self._records: tuple[bytes, bytes | None] | None = None
         """The verified genesis and epochs that we last published. They repair the ConfigMap."""
@@ -161,6 +165,7 @@ class KubePlatform:
             gateway=gateway_status(snapshot),
             certificates=credentials.certificates(snapshot, time.time()),
             refusals=self._refusals,
+            nodes=self._places.usable,
         )
 
     async def read(self) -> bool:
@@ -187,7 +192,9 @@ class KubePlatform:
             self._is_drainable = sites.is_budget_open(snapshot)
         gateways = self._gateways.is_waiting(snapshot)
         causes = await read_causes(self._writer.api, snapshot, gateways=gateways)
-        self._remember(replace(snapshot, causes=causes))
+        snapshot = replace(snapshot, causes=causes)
+        self._places.update(snapshot, await self._nodes.read(api))
+        self._remember(snapshot)
         self._new_claims.clear()
         return True
 
@@ -341,7 +348,8 @@ class KubePlatform:
 
     def member(self, name: str) -> MemberObserved:
         """The state of the member's Pod and volume."""
-        return member_state(self._current, name, self._ages, begun=self.state.genesis is not None)
+        member = member_state(self._current, name, self._ages, begun=self.state.genesis is not None)
+        return self._places.located(self._current, member)
 
     def contact(self, name: str) -> MemberContact:
         """The member's addresses. Records use DNS names, and the operator uses the Pod's IP."""
@@ -392,11 +400,12 @@ class KubePlatform:
         *,
         published: bool,
         next_members: tuple[str, ...] = (),
+        place: Place | None = None,
     ) -> None:
         """Create the member's Pod. A Pod that has ended is deleted, and replaced next round."""
         subject, existing = self._subject, self._current.find(POD, name)
         if existing is not None:
-            if has_ended(existing) and not is_terminating(existing):
+            if not self.member(name).running and not is_terminating(existing):
                 await self._writer.delete(existing)
             return
         if (CLAIM.kind, subject.claim(name)) in self._current.taken:
@@ -408,6 +417,7 @@ class KubePlatform:
             await self._create_token(name)
         subject = replace(subject, next_members=next_members)
         body = self._pod(subject, name, template, with_token=not published)
+        body = self._places.pinned(body, self.member(name), place)
         try:
             self._remember(self._current.with_object(await self._writer.create_pod(body)))
         except ApiError as error:

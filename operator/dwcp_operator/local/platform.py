@@ -307,10 +307,9 @@ class LocalPlatform:
         template: PodTemplate,
         *,
         published: bool,
-        next_members: tuple[str, ...] = (),
+        **_placement: object,
     ) -> None:
-        """Start the member's process."""
-        del next_members  # there is only one machine
+        """Start the member's process. There is only one machine to place it on."""
         if (site := self._cluster.spec.site) and self._must_move(name):
             self._take_slot(name, site.address)
         place, everyone = self._ports(name), self._everyone()

@@ -29,7 +29,7 @@ from dwcp_operator.plan.agreement import (
     has_settled,
     verified_reports,
 )
-from dwcp_operator.plan.departures import LAG_MAX, DepartureReason, leaving
+from dwcp_operator.plan.departures import LAG_MAX, DepartureReason, is_stranded, leaving
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
 from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
 
@@ -84,7 +84,8 @@ def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]
 
 def _is_given_up(desired: Desired, member: MemberObserved) -> bool:
     """Whether a learner has not answered for too long. Its node may be gone too."""
-    return member.report is None and 0 < desired.replace_after_ms <= member.failing_for_ms
+    is_late = 0 < desired.replace_after_ms <= member.failing_for_ms
+    return member.report is None and (is_late or is_stranded(desired, member))
 
 
 def change(desired: Desired, observed: Observed) -> Iterator[Step]:

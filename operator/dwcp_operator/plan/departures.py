@@ -4,24 +4,36 @@ A member leaves at once if its volume or log is lost, if it is proven to lie, or
 It leaves after `replace_after_ms` without a vote, or far behind, whatever the cause. This needs a
 quorum of the others: without one, a failed member cannot be distinguished from one that is only
 unreachable. If all are healthy, members that have the wrong StorageClass or lack TLS are replaced
-one by one. If there are to be fewer members, those that do not vote leave first, then the newest.
+one by one. If there are to be fewer members, those that do not vote leave first, then crowded ones.
+
+A member also leaves if its volume ties it to a drained node, or for a better spread (placement.py).
 
 A member that fails while a new revision is rolled out stays: its successor would fail too.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final
 
 from dwcp.wire.quorum import quorum
 from dwcp_operator.plan.agreement import Agreement, agreement, good_members, verified_reports
-from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
+from dwcp_operator.plan.observation import (
+    CauseReason,
+    Desired,
+    MemberObserved,
+    Node,
+    NodeState,
+    Observed,
+    Volume,
+)
+from dwcp_operator.plan.placement import crowded, crowding
 
 LAG_MAX: Final = 100
 """A member has caught up if it is at most this many entries behind the agreed final index."""
+STRANDED_MS: Final = 90_000
+"""How long a member waits for its cordoned node, which may only be rebooting."""
 
 
 class DepartureReason(StrEnum):
@@ -36,6 +48,8 @@ class DepartureReason(StrEnum):
     NO_TLS = "it serves clients without TLS"
     MISPLACED = "it is not at the address in spec.site"
     OLD_KEY = "a new key was requested"
+    STRANDED = "its node is cordoned or gone, and it cannot run on another"
+    CROWDED = "the members can be spread better"
     FEWER = "the cluster is scaling down"
 
 
@@ -75,6 +89,8 @@ def leaving(
             reasons[member.name] = DepartureReason.FAILING
         elif may_time_out and desired.is_misplaced(member) and member.name not in good:
             reasons[member.name] = DepartureReason.MISPLACED  # its old address may be gone
+        elif may_time_out and is_stranded(desired, member):
+            reasons[member.name] = DepartureReason.STRANDED
     staying = [member for member in members if member.name not in reasons]
     reasons |= dict.fromkeys(_surplus(desired, staying, good), DepartureReason.FEWER)
     if not reasons and len(members) == desired.count:
@@ -89,17 +105,26 @@ def leaving(
 
 
 def _surplus(desired: Desired, members: list[MemberObserved], good: set[str]) -> list[str]:
-    """The members that leave when the cluster scales down: first non-voters, then the newest.
-
-    With a limit for each node, the fullest nodes lose members first. The limit shrinks with the
-    cluster, and a member above it could not restart on the node that has its volume.
-    """
+    """The members that leave when scaling down: non-voters, the most crowded, the newest."""
     staying = list(members)
     while len(staying) > desired.count:
-        sharing = Counter(m.node for m in staying if desired.limits_nodes and m.node)
-        ranks = [(m.name not in good, sharing[m.node or ""], i) for i, m in enumerate(staying)]
+        nodes = [Node(m.node, m.zone) for m in staying]
+        ranks = [
+            (m.name not in good, crowding(desired, nodes[i], nodes[:i] + nodes[i + 1 :]), i)
+            for i, m in enumerate(staying)
+        ]
         del staying[max(ranks)[-1]]
     return [member.name for member in members if member not in staying]
+
+
+def is_stranded(desired: Desired, member: MemberObserved) -> bool:
+    """True if the member's node was taken away on purpose, and the scheduler finds no other.
+
+    This needs no knowledge of the volume, which may be tied to the node or to its zone.
+    """
+    is_pending = member.cause is not None and member.cause.reason is CauseReason.UNSCHEDULABLE
+    is_late = desired.replace_after_ms > 0 and member.failing_for_ms >= STRANDED_MS
+    return is_pending and is_late and member.node_state in (NodeState.CORDONED, NodeState.GONE)
 
 
 def _has_failed(desired: Desired, member: MemberObserved) -> bool:
@@ -121,4 +146,8 @@ def _outdated(
     reasons |= {m.name: DepartureReason.MISPLACED for m in members if desired.is_misplaced(m)}
     if desired.has_policy and known is not None:
         reasons |= {m.name: DepartureReason.OLD_KEY for m in members if m.name in known.old_keys}
+    is_time = not desired.rolling.opens_in_ms or bool(observed.joining)
+    # A site may change its members only so often, and needs that for repairs.
+    if not reasons and is_time and not desired.has_policy:
+        reasons = dict.fromkeys(crowded(desired, observed, members), DepartureReason.CROWDED)
     return dict(sorted(reasons.items(), key=lambda one: one[0] == agreed.primary)[:1])

@@ -72,7 +72,7 @@ def desired(
         replace_after_ms=cluster.spec.replace_after_ms,
         storage_class=cluster.spec.storage.storage_class_name,
         require_tls=cluster.spec.tls is not None,
-        limits_nodes=cluster.spec.placement.node_spread == "Required",
+        has_zones=bool(cluster.spec.placement.zones),
         removals=cluster.removals,
         hand_over=cluster.metadata.annotations.get(HAND_OVER_ANNOTATION),
     )
@@ -92,7 +92,6 @@ class RollReason(StrEnum):
 
     IMAGE = "ImageChanged"
     RESOURCES = "ResourcesChanged"
-    PLACEMENT = "PlacementChanged"
     TEMPLATE = "PodTemplateChanged"
     REQUESTED = "RestartRequested"
     ROLLED_BACK = "RolledBack"
@@ -116,7 +115,6 @@ def roll_reason(target: Rollout, member: MemberObserved) -> RollReason:
     for before, after, reason in (
         (old.image, new.image, RollReason.IMAGE),
         (old.resources, new.resources, RollReason.RESOURCES),
-        (old.placement, new.placement, RollReason.PLACEMENT),
         (old.pod_template, new.pod_template, RollReason.TEMPLATE),
         (old.restart, new.restart, RollReason.REQUESTED),
     ):

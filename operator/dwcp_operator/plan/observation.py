@@ -24,6 +24,23 @@ class Source(StrEnum):
     SERVING = "serving"
 
 
+class NodeState(StrEnum):
+    """The state of a member's node. A cordoned one may also be down."""
+
+    READY = "ready"
+    NOT_READY = "not ready"
+    CORDONED = "cordoned"
+    GONE = "gone"
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """A node and its zone. Without a name, it stands for the zone's unknown nodes."""
+
+    name: str | None
+    zone: str | None
+
+
 class CauseReason(StrEnum):
     """Why the platform cannot run a process. These are reasons of conditions."""
 
@@ -106,7 +123,7 @@ class Desired:
     - `storage_class`: a member whose volume has a different class is replaced.
     - `require_tls`: a member that serves clients without TLS is replaced.
     - `removals`: members that the user removes. They are replaced unless the cluster scales down.
-    - `limits_nodes`: no node may have more than f members, also after scaling down.
+    - `has_zones`: spec.placement names the zones, and members must run in them.
     - `hand_over`: "EPOCH/VIEW". The leader of that view is to hand over.
     - `settings`: changes that the members have yet to agree on, such as "mode Datacenter".
     - `mode`: the inputs that decide which mode runs.
@@ -130,7 +147,7 @@ class Desired:
     settings: tuple[str, ...] = ()
     mode: ModeRule = ModeRule()
     hand_over: str | None = None
-    limits_nodes: bool = False
+    has_zones: bool = False
     site: SiteRule | None = None
     trust: str = "Byzantine"
 
@@ -279,7 +296,9 @@ class MemberObserved:
     - `needs_restart`: its volume has grown, but the new size needs a restart.
     - `wrong_scheme`: it serves http and its record says https, or the reverse.
     - `volume_bytes`: the requested size, 0 if unknown. `growing`: not reached yet.
-    - `storage_class`, `zone`, `node`: None if unknown.
+    - `storage_class`, `zone`, `node`, `node_state`: None if unknown. A member that does not run
+      keeps its last node.
+    - `was_refused`: it is new, and found no room in the place that the planner chose.
     - `failing_for_ms`: how long it has not voted, or has lagged, while the others had a quorum.
     - `cause`: why it does not run, if the platform knows.
     - `evicted`: it is being stopped on purpose, as by a drain.
@@ -308,6 +327,8 @@ class MemberObserved:
     storage_class: str | None = None
     zone: str | None = None
     node: str | None = None
+    node_state: NodeState | None = None
+    was_refused: bool = False
     failing_for_ms: int = 0
     cause: Cause | None = None
     evicted: bool = False
@@ -344,6 +365,7 @@ class Observed:
     reports count only for themselves. `former` are removed members that still have a process.
     `retained` are replicas that are no longer wanted, and still have a volume.
     `request` is None until the operator's first request since the quorum formed has a result.
+    `nodes` are those that may have room for a new member.
     """
 
     keys: bool = False
@@ -355,6 +377,7 @@ class Observed:
     former: tuple[str, ...] = ()
     retained: tuple[str, ...] = ()
     request: RequestResult | None = None
+    nodes: tuple[Node, ...] = ()
 
     def own(self, names: tuple[str, ...]) -> tuple[MemberObserved, ...]:
         """The members with these names, except for those of other sites."""

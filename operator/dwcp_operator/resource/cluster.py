@@ -431,9 +431,9 @@ class MemberStatus(Model):
     failing_since: Time | None = None
     """When the member stopped voting or began to lag while the others had a quorum."""
     node: str | None = None
-    """The node on which the member runs."""
+    """The node on which the member runs, or last ran."""
     zone: str | None = None
-    """The member's assigned zone, or the zone of its node if the Pod has that label."""
+    """The zone of that node."""
     revision: str | None = None
     """The revision of the member's Pod."""
 
@@ -649,7 +649,6 @@ class DWCPCluster(Model):
         return PodTemplate(
             image=self.spec.image,
             resources=self.spec.resources,
-            placement=self.spec.placement,
             pod_template=self.spec.pod_template,
             features=self.spec.features,
             log_retention=self.spec.log_retention,

@@ -59,21 +59,14 @@ class Placement(Model):
     """Where members run."""
 
     zones: Annotated[tuple[Zone, ...], Field(strict=False, max_length=ZONES_MAX)] = ()
-    """Zones to which members are assigned round-robin. A cluster of four on four zones survives
-    the loss of any zone. If absent, members are spread by the nodes' zone label."""
-    node_spread: Literal["Preferred", "Required"] = "Preferred"
-    """Required: a member's Pod stays Pending rather than run on a node that already has as many
-    members as the cluster may lose. Four members then need four nodes."""
+    """The zones in which members may run, and over which they are spread. If absent, members are
+    spread by the nodes' label topology.kubernetes.io/zone."""
 
     @model_validator(mode="after")
     def _zones_differ(self) -> Self:
         names = [zone.name for zone in self.zones]
         refuse("names a zone twice: name each once" if len(set(names)) < len(names) else None)
         return self
-
-    def zone(self, member: str) -> Zone | None:
-        """The zone of a member, by the number that its name ends with; None without zones."""
-        return self.zones[int(member.rsplit("-", 1)[1]) % len(self.zones)] if self.zones else None
 
 
 class Window(Model):
@@ -96,7 +89,7 @@ class Window(Model):
 
 
 class Upgrade(Model):
-    """How a change of image, resources, placement or template is rolled out."""
+    """How a change of image, resources or template is rolled out."""
 
     rollback: bool = False
     """If a member does not come back after an update, return all members to the last revision that
@@ -165,8 +158,6 @@ class PodTemplate(Model):
     """Container image of the members. Absent: the operator's own image."""
     resources: Resources = Field(default_factory=Resources, json_schema_extra=EMPTY)
     """Compute resources of each member. Kubernetes only."""
-    placement: Placement = Field(default_factory=Placement, json_schema_extra=EMPTY)
-    """Where members run. Kubernetes only."""
     pod_template: Annotated[PodOverrides, WithJsonSchema(_COPY)] | None = None
     """The members' template."""
     features: Features = Field(default_factory=Features, json_schema_extra=EMPTY)

@@ -38,8 +38,6 @@ def with_overrides(pod: Mapping[str, Any], overrides: PodOverrides | None) -> di
 
 
 def _merged(ours: Any, theirs: Any, field: str = "") -> Any:
-    if field == "nodeSelector" and isinstance(theirs, dict):
-        return {**theirs, **(ours or {})}  # a member stays in the zone that the status names
     if isinstance(ours, dict):
         return {**ours, **{name: _merged(ours.get(name), v, name) for name, v in theirs.items()}}
     if not isinstance(ours, list):
@@ -47,17 +45,6 @@ def _merged(ours: Any, theirs: Any, field: str = "") -> Any:
     if field == "env":
         return list({variable["name"]: variable for variable in (*ours, *theirs)}.values())
     if key := _MERGE_KEYS.get(field):
-        # A constraint that the resource makes mandatory must not be weakened, and Kubernetes
-        # refuses a second one for the same key.
-        fixed = {item[key] for item in ours if _is_mandatory(item)}
-        theirs = [t for t in theirs if not (t[key] in fixed and _is_mandatory(t))]
-        patches: list[Any] = [
-            {} if _is_mandatory(item) else next((t for t in theirs if t[key] == item[key]), {})
-            for item in ours
-        ]
+        patches: list[Any] = [next((t for t in theirs if t[key] == o[key]), {}) for o in ours]
         return [*map(_merged, ours, patches), *(t for t in theirs if t not in patches)]
     return [*ours, *(item for item in theirs if item not in ours)]
-
-
-def _is_mandatory(item: Mapping[str, Any]) -> bool:
-    return item.get("whenUnsatisfiable") == "DoNotSchedule"

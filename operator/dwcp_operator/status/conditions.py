@@ -20,7 +20,7 @@ from dwcp_operator.plan.agreement import (
     good_members,
     verified_reports,
 )
-from dwcp_operator.plan.observation import Desired, MemberObserved, Observed
+from dwcp_operator.plan.observation import Desired, MemberObserved, NodeState, Observed
 from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
 from dwcp_operator.resource.cluster import Condition, ConditionType
 from dwcp_operator.resource.sites import HOW_TO
@@ -286,6 +286,9 @@ def _summary_while_available(seen: Situation, down: int) -> str:
 
 
 def _votes(seen: Situation) -> str:
+    # Without a quorum, the members that are left stop voting too.
+    if (reachable := len(verified_reports(seen.observed))) < seen.quorum:
+        return f"{reachable} of {seen.n} members are reachable"
     return f"{len(seen.good)} of {len(seen.filled)} members vote"
 
 
@@ -407,10 +410,10 @@ def _causes(seen: Situation) -> tuple[StrEnum, str] | None:
 
 def _degraded(seen: Situation) -> Verdict:
     fault, cause = _fault(seen), _causes(seen)
-    if fault is not None and cause is not None:
-        return "True", fault[0], f"{cause[1]}; {fault[1]}"
     if (problem := fault or cause) is not None:
-        return "True", *problem
+        lost = [m for m in seen.observed.members if m.node_state not in (None, NodeState.READY)]
+        parts = (_unreachable(lost), cause and cause[1], fault and fault[1])
+        return "True", problem[0], "; ".join(filter(None, parts))
     if not seen.begun:
         return _degraded_during_bootstrap(seen)
     if seen.hibernates:
@@ -421,15 +424,28 @@ def _degraded(seen: Situation) -> Verdict:
     if seen.planned is not None:
         who = missing[0] if missing else "a member"
         return "False", seen.planned, f"{who} is being restarted for a change"
-    missing += [m.name for m in seen.observed.joining if _is_silent(seen, m)]
-    if missing:
-        return "True", Reason.MEMBERS_NOT_READY, f"not ready: {', '.join(missing)}"
+    silent = [m for m in seen.observed.joining if _is_silent(seen, m)]
+    if unready := [*map(seen.observed.member, missing), *silent]:
+        idle = ", ".join(m.name for m in unready if m.report)
+        both = (_unreachable(unready), idle and f"running, but not voting now: {idle}")
+        return "True", Reason.MEMBERS_NOT_READY, "; ".join(filter(None, both))
     if absent := [name for name in seen.filled if name not in seen.good]:
         message = f"running, but not voting now: {', '.join(absent)}"
         if any(seen.observed.member(name).failing_for_ms >= REJOIN_MS_MAX for name in absent):
             return "True", Reason.MEMBERS_NOT_READY, message
         return "False", Reason.MEMBERS_REJOINING, message
     return "False", Reason.ALL_READY, f"all {len(seen.filled)} members are ready{_vacancies(seen)}"
+
+
+def _unreachable(members: list[MemberObserved]) -> str:
+    """Name the members that do not answer, with their nodes. Empty if all answer."""
+    names = ", ".join(_with_node(member) for member in members if member.report is None)
+    return names and f"unreachable: {names}"
+
+
+def _with_node(member: MemberObserved) -> str:
+    state = "" if member.node_state in (None, NodeState.READY) else f" is {member.node_state}"
+    return f"{member.name} (node {member.node}{state})" if member.node else member.name
 
 
 def _is_silent(seen: Situation, joining: MemberObserved) -> bool:
@@ -608,14 +624,9 @@ def _spread(seen: Situation, what: Literal["zone", "node"]) -> Verdict:
     bound = seen.down_max
     full = [f"{place} holds {n}" for place, n in sorted(counts.items()) if n > bound]
     if full:
-        return (
-            "False",
-            too_full,
-            (
-                f"{', '.join(full)} of {seen.n} members, and {bound} may be lost at once: "
-                "its loss stops writes until it is back"
-            ),
-        )
+        message = f"{', '.join(full)} of {seen.n} members, but only {bound} may be down"
+        advice = f"make room in more {what}s (docs/how-to/kubernetes.md#placement)"
+        return "False", too_full, f"{message}. Losing that {what} stops writes: {advice}"
     unknown = [name for name, place in places.items() if place is None]
     if unknown:
         return "Unknown", not_known, f"the {what}s of {', '.join(unknown)} are not known"

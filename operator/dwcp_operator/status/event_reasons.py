@@ -63,6 +63,7 @@ class EventReason(StrEnum):
     RECOVERED = "Recovered"
     QUORUM_AT_RISK = "QuorumAtRisk"
     QUORUM_SAFE = "QuorumSafe"
+    SPREAD_LOST = "SpreadLost"
     BYZANTINE_FAULT = "ByzantineFault"
     STORE_FULL = "StoreFull"
     STORE_HAS_SPACE = "StoreHasSpace"

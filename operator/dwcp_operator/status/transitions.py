@@ -46,6 +46,7 @@ def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[
     yield from _modes(before, after)
     yield from _policy(before, after)
     yield from _upgrade(before, after)
+    yield from _spread(before, after)
     old = {c.type: c for c in before.conditions} if before is not None else {}
     for condition in after.conditions:
         transition = _condition(old.get(condition.type), condition)
@@ -77,6 +78,15 @@ def _upgrade(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Tra
     if failed is not None and (known is None or known.failed != failed):
         note = f"revision {failed} is given up: the members go back to what they last ran together"
         yield Transition(EventReason.ROLLED_BACK, note, "Warning")
+
+
+def _spread(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
+    """A cluster that starts without enough nodes or zones has lost nothing."""
+    if before is not None and before.genesis_hash is not None:
+        held = {"ZonesSpread", "NodesSpread"}
+        held -= {c.type for c in before.conditions if c.status == "False"}
+        lost = (c for c in after.conditions if c.type in held and c.status == "False")
+        yield from (Transition(EventReason.SPREAD_LOST, c.message, "Warning") for c in lost)
 
 
 def _members(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:

@@ -214,5 +214,5 @@ def test_a_change_of_members_is_refused_without_a_quorum(cluster: Local) -> None
     assert done.returncode == 1
     # two members are running; once they notice the others are gone, they report that they cannot
     # vote
-    assert re.search("[012] of 4 members vote, 3 are needed", done.stderr)
+    assert re.search("[012] of 4 members are reachable, 3 are needed", done.stderr)
     assert cluster.status()["learners"] == []

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
 
 import pytest
 
@@ -51,7 +50,9 @@ def test_a_member_whose_node_is_gone_is_replaced(wide: Sandbox, make: Make, imag
 
 def test_members_can_be_forbidden_to_share_a_node(sandbox: Sandbox, make: Make) -> None:
     first = {"name": "first", "nodeSelector": {"kubernetes.io/hostname": sandbox.nodes[0].name}}
-    apart = make("apart", placement={"zones": [first], "nodeSpread": "Required"})
+    rule = {"topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule"}
+    template = {"spec": {"topologySpreadConstraints": [{**rule, "minDomains": 4}]}}
+    apart = make("apart", placement={"zones": [first]}, podTemplate=template)
 
     def undecided() -> str:
         conditions = (
@@ -62,34 +63,6 @@ def test_members_can_be_forbidden_to_share_a_node(sandbox: Sandbox, make: Make) 
 
     sandbox.wait_until(undecided, 60)
     sandbox.kubectl("delete", "dwcpcluster", "apart", apart.where)
-
-
-def test_the_limit_for_each_node_holds_while_members_change(wide: Sandbox, make: Make) -> None:
-    """There is no spare node, so a new member must start beside the one that it replaces."""
-    wide.kubectl("label", "nodes", *(node.name for node in wide.nodes[:NODES]), "few=yes")
-    few = {"name": "few", "nodeSelector": {"few": "yes"}}
-    cluster = make("limited", placement={"zones": [few], "nodeSpread": "Required"})
-
-    def settled(count: int, without: str = "") -> list[int]:
-        """The number of members on each node, once there are this many."""
-
-        def missing() -> str:
-            status, pods = cluster.status(), cluster.pods()
-            done = status.get("ready") == f"{count}/{count}" and len(pods) == count
-            return "" if done and without not in pods else f"{count} members: {list(pods)}"
-
-        wide.wait_until(missing, 120)
-        cluster.wait_condition("NodesSpread", "NoNodeHoldsTooMany", 10)
-        return sorted(Counter(pod["spec"]["nodeName"] for pod in cluster.pods().values()).values())
-
-    assert settled(4) == [1, 1, 1, 1]
-    cluster.annotate("dwcp.dev/remove-members=limited-1")
-    assert settled(4, without="limited-1") == [1, 1, 1, 1]
-    cluster.scale(7)
-    assert settled(7) == [1, 2, 2, 2]
-    cluster.scale(4)
-    assert settled(4) == [1, 1, 1, 1]
-    wide.kubectl("delete", "dwcpcluster", "limited", cluster.where)
 
 
 def busy(sandbox: Sandbox, cluster: Cluster) -> set[str]:

@@ -98,7 +98,7 @@ def test_all_conditions_are_of_this_generation(cluster: Cluster) -> None:
     assert {c["observedGeneration"] for c in conditions.values()} == {generation}
     nodes = {pod["spec"]["nodeName"] for pod in cluster.pods().values()}
     spread = str(len(nodes) == len(raw["status"]["members"]))
-    wanted = HEALTHY | {"ZonesSpread": "Unknown", "NodesSpread": spread}
+    wanted = HEALTHY | {"ZonesSpread": spread, "NodesSpread": spread}
     assert {kind: c["status"] for kind, c in conditions.items()} == wanted
     assert "finalizers" not in raw["metadata"]
     assert not [a for a in raw["metadata"].get("annotations", {}) if "kopf" in a]

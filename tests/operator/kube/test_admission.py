@@ -20,7 +20,6 @@ from dwcp_operator.kube.process.options import from_environment
 from dwcp_operator.kube.snapshot import subject_of
 from dwcp_operator.resource import crds, rules, template_schema
 from dwcp_operator.resource.backups import DWCPBackup
-from dwcp_operator.resource.template import PodOverrides, with_overrides
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import reconciler
 from support.kube.rounds import condition, rounds, status_of
@@ -110,30 +109,6 @@ def test_every_kind_of_pod_gets_its_template_and_keeps_our_container_first() -> 
         assert body["spec"]["serviceAccountName"] == "demo-member"
     reader = backup.reader_pod(owner, "demo-0-ffffffff", SETTINGS)["spec"]
     assert (len(reader["containers"]), reader["securityContext"]["runAsUser"]) == (1, 1234)
-
-
-def test_a_template_cannot_weaken_a_mandatory_spread() -> None:
-    ours = [{"topologyKey": "node", "whenUnsatisfiable": "DoNotSchedule", "maxSkew": 1}]
-    theirs = [{"topologyKey": "node", "whenUnsatisfiable": "ScheduleAnyway", "maxSkew": 9}]
-    body = {
-        "metadata": {},
-        "spec": {"containers": [{"name": "x"}], "topologySpreadConstraints": ours},
-    }
-    merged = with_overrides(body, PodOverrides(spec={"topologySpreadConstraints": theirs}))
-    assert merged["spec"]["topologySpreadConstraints"] == ours + theirs
-
-
-def test_a_template_does_not_repeat_the_limit_for_nodes() -> None:
-    """Kubernetes refuses a Pod with two mandatory constraints for one key."""
-    theirs = [{"topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule"}]
-    owners = (
-        subject(placement={"nodeSpread": "Required"}, podTemplate={"spec": spec})
-        for spec in ({}, {"topologySpreadConstraints": theirs})
-    )
-    plain, merged = (
-        pod(o, "demo-0", SETTINGS, o.cluster.template, with_token=True) for o in owners
-    )
-    assert merged["spec"] == plain["spec"]
 
 
 def test_odd_values_that_the_api_server_accepts_are_merged() -> None:

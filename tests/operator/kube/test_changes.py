@@ -357,7 +357,7 @@ async def test_a_new_member_may_take_the_node_of_the_one_that_it_replaces() -> N
         for name in platform.state.cluster.member_names:
             await platform.ensure_volume(name)
         asked = {"dwcp.dev/remove-members": "demo-1"}
-        change(server, asked, clients=["app", "batch"], placement={"nodeSpread": "Required"})
+        change(server, asked, clients=["app", "batch"])
         await rounds(reconciler(api, http), 6)
         *_, rule = server.objects["pods", "shop", "demo-4"]["spec"]["topologySpreadConstraints"]
         (ignored,) = rule["labelSelector"]["matchExpressions"]

@@ -441,14 +441,13 @@ def test_members_leave_only_when_enough_others_have_the_documents(
         assert any(isinstance(step, OrderMembers) for step in steps) == is_ordered
 
 
-@pytest.mark.parametrize(("limits_nodes", "staying"), [(False, "0123"), (True, "0246")])
-def test_scaling_down_keeps_the_limit_for_each_node(limits_nodes: bool, staying: str) -> None:
+def test_scaling_down_thins_out_shared_nodes_without_a_list_of_nodes() -> None:
     names = tuple(f"demo-{i}" for i in range(7))
     everyone = frozenset(names)
     world = World(4, names, used=everyone, volumes=everyone, running=everyone)
     seen = world.observed()
     members = tuple(replace(m, node=node) for m, node in zip(seen.members, "aabbccd", strict=True))
-    desired = replace(world.desired(), limits_nodes=limits_nodes)
+    desired = world.desired()
     change = wanted_change(desired, replace(seen, members=members))
     assert change is not None
-    assert change.members == tuple(f"demo-{number}" for number in staying)
+    assert change.members == tuple(f"demo-{number}" for number in "0246")

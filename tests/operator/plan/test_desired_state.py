@@ -162,11 +162,6 @@ def test_a_crash_after_a_finished_update_causes_no_rollback() -> None:
     [
         (BAD, {}, RollReason.IMAGE),
         ({**GOOD, "resources": {"limits": {"cpu": "1"}}}, {}, RollReason.RESOURCES),
-        (
-            {**GOOD, "placement": {"zones": [{"name": "a", "nodeSelector": {}}]}},
-            {},
-            RollReason.PLACEMENT,
-        ),
         ({**GOOD, "podTemplate": {"spec": {"priorityClassName": "x"}}}, {}, RollReason.TEMPLATE),
         (GOOD, {"dwcp.dev/restart": "now"}, RollReason.REQUESTED),
     ],

@@ -207,7 +207,7 @@ def test_an_empty_spec_gets_defaults_and_member_names(tmp_path: Path) -> None:
         "trust": "Byzantine",
         "storage": {"size": "1Gi", "reclaim": "Retain"},
         "resources": {},
-        "placement": {"zones": [], "nodeSpread": "Preferred"},
+        "placement": {"zones": []},
         "upgrade": {"rollback": False, "stepDeadline": "300s", "settleTime": "10s"},
         "monitoring": {"podMonitor": False, "rules": False, "dashboard": False},
         "replaceAfter": "1800s",

@@ -15,6 +15,7 @@ from dwcp_operator.plan.observation import (
     GenesisHeld,
     MemberObserved,
     ModeRule,
+    NodeState,
     Observed,
     Report,
     RequestResult,
@@ -101,6 +102,17 @@ def test_a_healthy_cluster_has_healthy_conditions() -> None:
         "LimitReached": ("False", "WithinLimits"),
         "Encrypted": ("Unknown", "Bootstrapping"),
     }
+
+
+def test_a_lost_node_is_named_and_the_survivors_are_not_blamed() -> None:
+    before = observed(None, None, *[report(ready=False, active=False)] * 2)
+    lost = (replace(m, node="a", node_state=NodeState.NOT_READY) for m in before.members[:2])
+    seen = situation(DESIRED, replace(before, members=(*lost, *before.members[2:])), ())
+    assert summary(seen) == "No quorum: 2 of 4 members are reachable"
+    assert {c.type: c.message for c in conditions(seen, 3, (), NOW)}["Degraded"] == (
+        "unreachable: demo-0 (node a is not ready), demo-1 (node a is not ready); "
+        "running, but not voting now: demo-2, demo-3"
+    )
 
 
 def test_a_member_in_another_view_is_not_called_ready_or_healthy() -> None:
@@ -503,7 +515,7 @@ def test_the_last_changes_of_the_mode_are_remembered() -> None:
     [
         ([report()] * 4, {}, "Healthy"),
         ([report()] * 3 + [None], {}, "1 member down"),
-        ([report()] * 2 + [None] * 2, {}, "No quorum: 2 of 4 members vote"),
+        ([report()] * 2 + [None] * 2, {}, "No quorum: 2 of 4 members are reachable"),
         ([report()] * 4, {"paused": True}, "Paused"),
         (
             [report()] * 4,

@@ -35,6 +35,13 @@ def reasons(before: ClusterStatus | None, after: ClusterStatus) -> list[str]:
     return [str(t.reason) for t in transitions(before, after)]
 
 
+def test_only_a_spread_that_is_lost_causes_a_warning() -> None:
+    spread = ClusterStatus(genesis_hash="a" * 64)
+    crowded = spread.model_copy(update={"conditions": (condition("ZonesSpread", "False"),)})
+    assert [(t.reason, t.kind) for t in transitions(spread, crowded)] == [("SpreadLost", "Warning")]
+    assert reasons(crowded, crowded) == reasons(ClusterStatus(), crowded) == []
+
+
 def test_a_new_cluster_causes_no_warning() -> None:
     assert reasons(None, ClusterStatus(conditions=(condition("Available", "False"),))) == []
 

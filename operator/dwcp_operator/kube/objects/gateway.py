@@ -136,7 +136,7 @@ def _pod(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
         "automountServiceAccountToken": False,
         "enableServiceLinks": False,
         **settings.pod_fields(subject),
-        "affinity": anti_affinity(selector(subject)),
+        "affinity": anti_affinity({"matchLabels": selector(subject)}),
         "containers": [_container(subject, wanted, settings)],
         "volumes": [
             _data(subject, wanted),

@@ -7,18 +7,25 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from dwcp_operator.kube.objects import restore_keys
-from dwcp_operator.kube.objects.names import CLIENT_PORT, PEER_PORT, RESTORED_LABEL, Object, Subject
-from dwcp_operator.kube.objects.node_limit import node_limit
+from dwcp_operator.kube.objects.names import (
+    CLIENT_PORT,
+    MEMBER_LABEL,
+    PEER_PORT,
+    RESTORED_LABEL,
+    Object,
+    Subject,
+)
 from dwcp_operator.kube.objects.probes import probes
 from dwcp_operator.kube.objects.resources import MEMBER_REQUESTS, with_defaults
 from dwcp_operator.kube.objects.secrets import CERTIFICATE, PRIVATE_KEY
 from dwcp_operator.kube.objects.site import Exposure, is_local
-from dwcp_operator.resource.pods import Placement, PodTemplate, tracing_variables
+from dwcp_operator.resource.pods import PodTemplate, tracing_variables
 from dwcp_operator.resource.template import with_overrides
 
 USER: Final = 65532
 GRACE_PERIOD_S: Final = 15
 CONTAINER: Final = "replica"
+ZONE_LABEL: Final = "topology.kubernetes.io/zone"
 SPEC_HASH: Final = "dwcp.dev/spec-hash"
 """Annotation: names the template that this Pod was made from."""
 
@@ -82,7 +89,8 @@ def pod(
     metadata["annotations"] = {SPEC_HASH: template.revision}
     metadata["annotations"] |= exposure.annotations() if exposure else {}
     container = _container(subject, member, settings, template, exposure, with_token=with_token)
-    affinity, spread = anti_affinity(subject.selector), _spread(subject)
+    voters = _voters(subject, member)
+    affinity, spread = anti_affinity(voters), _spread(voters)
     if is_local(subject):  # load balancers choose nodes for a whole Service, not for each port
         affinity, spread = {"podAffinity": affinity["podAntiAffinity"]}, []
     body = {
@@ -98,11 +106,8 @@ def pod(
             "automountServiceAccountToken": False,
             "enableServiceLinks": False,
             **settings.pod_fields(subject),
-            **_placed(template.placement, member),
-            "topologySpreadConstraints": [
-                *spread,
-                *node_limit(subject, member, template.placement),
-            ],
+            "tolerations": _tolerations(),
+            "topologySpreadConstraints": spread,
             "affinity": affinity,
             "containers": [container],
             "volumes": _volumes(subject, member, with_token=with_token),
@@ -243,11 +248,12 @@ def _volumes(subject: Subject, member: str, *, with_token: bool) -> list[Object]
     return volumes
 
 
-def _placed(placement: Placement, member: str) -> Object:
-    """The nodes of the member's zone, if it has one."""
-    zone = placement.zone(member)
-    selector = {"nodeSelector": zone.node_selector} if zone and zone.node_selector else {}
-    return {"tolerations": _tolerations(), **selector}
+def _voters(subject: Subject, member: str) -> Object:
+    """Select the members of this one's epoch, so that it may start beside the one it replaces."""
+    voters = subject.next_members if member in subject.next_members else subject.members
+    others = [name for name in subject.everyone if name not in (*voters, member)]
+    rules = [{"key": MEMBER_LABEL, "operator": "NotIn", "values": others}] if others else []
+    return {"matchLabels": subject.selector, "matchExpressions": rules}
 
 
 def _tolerations() -> list[Object]:
@@ -260,21 +266,21 @@ def _tolerations() -> list[Object]:
     return [{"key": key, "operator": "Exists", "effect": "NoExecute"} for key in keys]
 
 
-def _spread(subject: Subject) -> list[Object]:
-    """Spread over nodes and zones, so that losing one takes down at most f members."""
+def _spread(selector: Object) -> list[Object]:
+    """Prefer an even spread, wherever the planner leaves the scheduler a choice."""
     return [
         {
             "maxSkew": 1,
             "topologyKey": key,
             "whenUnsatisfiable": "ScheduleAnyway",
-            "labelSelector": {"matchLabels": subject.selector},
+            "labelSelector": selector,
         }
-        for key in ("kubernetes.io/hostname", "topology.kubernetes.io/zone")
+        for key in ("kubernetes.io/hostname", ZONE_LABEL)
     ]
 
 
-def anti_affinity(selector: Mapping[str, str]) -> Object:
+def anti_affinity(selector: Object) -> Object:
     """Prefer a node without another such Pod, more strongly than the scheduler's own balance."""
-    term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": selector}}
+    term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": selector}
     preferred = [{"weight": 100, "podAffinityTerm": term}]
     return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}

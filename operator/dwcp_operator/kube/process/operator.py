@@ -20,6 +20,7 @@ from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.kube.api import BACKUP, ApiError, KubeApi
 from dwcp_operator.kube.backup_reconciler import BackupReconciler
 from dwcp_operator.kube.events import Events
+from dwcp_operator.kube.placement.nodes import Nodes
 from dwcp_operator.kube.platform import KubePlatform, detected
 from dwcp_operator.kube.process.crd_check import warn_if_old
 from dwcp_operator.kube.process.elector import Elector, LeaseLostError
@@ -75,6 +76,7 @@ class Operator:
         self._settings = options.settings
         self._api = api
         self._scope = scope
+        self._nodes = Nodes()
         self._http = open_session()
         self._elector = Elector(api, options.lease_namespace, LEASE_NAME, options.identity)
         self._leads = asyncio.Event()
@@ -127,7 +129,9 @@ class Operator:
         if name.kind == BACKUP.kind:
             return BackupReconciler(writer, self._settings, self.metrics, *where)
         events = Events(self._api, self._options.identity)
-        platform = KubePlatform(writer, events, self._http, self.metrics, self._settings, *where)
+        platform = KubePlatform(
+            writer, events, self._http, self.metrics, self._settings, *where, self._nodes
+        )
         return Reconciler(platform, self._http, self.metrics)
 
     async def _lead(self) -> None:

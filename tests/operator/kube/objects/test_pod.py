@@ -137,20 +137,14 @@ def test_fields_that_do_not_affect_pods_do_not_change_the_revision() -> None:
     assert subject(**others).cluster.template.revision == subject().cluster.template.revision
 
 
-def test_a_pod_has_the_placement_of_the_spec() -> None:
+def test_a_pod_has_the_placement_of_the_template() -> None:
     template = {
-        "nodeSelector": {"disk": "ssd", "zone": "elsewhere"},
+        "nodeSelector": {"disk": "ssd"},
         "priorityClassName": "high",
         "tolerations": [{"key": "dedicated", "operator": "Exists", "effect": "NoSchedule"}],
     }
-    placement = {
-        "zones": [
-            {"name": "north", "nodeSelector": {"zone": "n"}},
-            {"name": "south", "nodeSelector": {"zone": "s"}},
-        ],
-    }
-    spec = pod_of(placement=placement, podTemplate={"spec": template})["spec"]
-    assert spec["nodeSelector"] == {"disk": "ssd", "zone": "s"}
+    spec = pod_of(podTemplate={"spec": template})["spec"]
+    assert spec["nodeSelector"] == {"disk": "ssd"}
     assert spec["priorityClassName"] == "high"
     assert spec["tolerations"][-1] == {
         "key": "dedicated",
@@ -160,14 +154,6 @@ def test_a_pod_has_the_placement_of_the_spec() -> None:
     assert len(spec["tolerations"]) == len(pod_of()["spec"]["tolerations"]) + 1
     assert "nodeSelector" not in pod_of()["spec"]
     assert "priorityClassName" not in pod_of()["spec"]
-
-
-def test_members_are_assigned_to_zones_round_robin() -> None:
-    zones = [{"name": name, "nodeSelector": {"zone": name}} for name in ("a", "b", "c", "d")]
-    placement = subject(replicas=7, placement={"zones": zones}).cluster.template.placement
-    dealt = [placement.zone(f"demo-{i}") for i in range(7)]
-    assert [s.name for s in dealt if s] == ["a", "b", "c", "d", "a", "b", "c"]
-    assert subject().cluster.template.placement.zone("demo-0") is None
 
 
 def test_resources_and_image_of_the_spec_override_the_defaults() -> None:
@@ -211,31 +197,10 @@ def test_a_pod_names_the_copied_pull_secret_only_if_there_is_one() -> None:
     assert "imagePullSecrets" not in pod_of()["spec"]
 
 
-def node_limit_of(cluster: Subject, member: str) -> tuple[int, list[str]]:
-    """How many members a node may have, and which ones do not count."""
-    spec = pod(cluster, member, SETTINGS, cluster.cluster.template, with_token=False)["spec"]
-    (rule,) = (one for one in spec["topologySpreadConstraints"] if "minDomains" in one)
-    assert rule["whenUnsatisfiable"] == "DoNotSchedule"
-    others = rule["labelSelector"].get("matchExpressions", ())
-    return rule["maxSkew"], [name for one in others for name in one["values"]]
-
-
-@pytest.mark.parametrize(
-    ("trust", "replicas", "limit"),
-    [("Byzantine", 4, 1), ("Byzantine", 7, 2), ("Crash", 1, 1), ("Crash", 5, 2)],
-)
-def test_a_node_may_have_as_many_members_as_may_fail(trust: str, replicas: int, limit: int) -> None:
-    cluster = subject(trust=trust, replicas=replicas, placement={"nodeSpread": "Required"})
-    assert node_limit_of(cluster, "demo-0") == (limit, [])
-    assert "DoNotSchedule" not in str(pod_of(trust=trust, replicas=replicas))
-
-
-def test_only_members_of_one_epoch_count_against_a_node() -> None:
-    four = subject(placement={"nodeSpread": "Required"})
-    names = tuple(f"demo-{i}" for i in range(7))
-    replacing = replace(four, joining=("demo-4",), next_members=names[1:5])
-    assert node_limit_of(replacing, "demo-4") == (1, ["demo-0"])
-    assert node_limit_of(replacing, "demo-1") == (1, ["demo-0"])
-    assert node_limit_of(replacing, "demo-0") == (1, ["demo-4"])
-    growing = replace(four, joining=names[4:], next_members=names)
-    assert node_limit_of(growing, "demo-6") == (2, [])
+@pytest.mark.parametrize(("member", "ignored"), [(4, 0), (1, 0), (0, 4)])
+def test_only_members_of_one_epoch_count_against_a_node(member: int, ignored: int) -> None:
+    names = tuple(f"demo-{i}" for i in range(5))
+    cluster = replace(subject(), joining=names[4:], next_members=names[1:])
+    spec = pod(cluster, names[member], SETTINGS, cluster.cluster.template, with_token=False)["spec"]
+    (rule,) = spec["topologySpreadConstraints"][0]["labelSelector"]["matchExpressions"]
+    assert (rule["operator"], rule["values"]) == ("NotIn", [names[ignored]])
