@@ -64,7 +64,8 @@ def crowded(desired: Desired, observed: Observed, members: Sequence[MemberObserv
     if learner and (learner.was_refused or (learner.cause and not learner.node)):
         return []
     if learner and learner.node:
-        nodes = (_node_of(learner),)
+        is_usable = learner.node_state not in (NodeState.NOT_READY, NodeState.CORDONED)
+        nodes = (_node_of(learner),) if is_usable else ()
     # This runs in every round, and in a large pool most nodes differ only in their name.
     used = {m.node for m in members}
     distinct = {(n.zone, n.name in used and n.name): n for n in nodes}.values()

@@ -128,6 +128,7 @@ def test_a_repair_goes_anywhere_once_its_place_is_refused() -> None:
         MemberObserved(name="demo-4", was_refused=True),
         MemberObserved(name="demo-4", cause=PENDING),
         member("demo-4", "b1"),
+        replace(member("demo-4", "d1"), node_state=NodeState.NOT_READY),
     ],
 )
 def test_a_move_that_does_not_help_is_given_up(learner: MemberObserved) -> None:

@@ -45,6 +45,8 @@ class Places:
         self._last: dict[str, Node] = {}
         """Where each member last ran. Its volume may tie it to that node."""
         self._refused: set[str] = set()
+        self._asked: dict[str, tuple[Place, float]] = {}
+        """Pinned Pods that do not exist yet, and when we first tried to create them."""
         self._retries: dict[Node, tuple[int, float]] = {}
         """For each suitable node: how often it had no room, and when to try it again."""
 
@@ -61,17 +63,18 @@ class Places:
         self._retries = {n: self._retries.get(n, (0, now_s)) for n in self._suitable(snapshot)}
         new = set(subject.joining if subject.present else subject.everyone)
         self._refused &= new
+        absent = {name for name in new - self._refused if not snapshot.find(POD, name)}
+        self._asked = {name: one for name, one in self._asked.items() if name in absent}
         for name in new - self._refused:
             if place := self._refused_place(snapshot, name):
                 self._refused.add(name)
-                for node, (count, due_s) in self._retries.items():
-                    if (
-                        node.zone == place.zone
-                        and node.name not in place.avoided
-                        and due_s <= now_s
-                    ):
-                        self._retries[node] = (count + 1, now_s + RETRY.wait_s(count))
+                self._back_off(place, now_s)
         self.usable = tuple(node for node, (_, due_s) in self._retries.items() if due_s <= now_s)
+
+    def _back_off(self, place: Place, now_s: float) -> None:
+        for node, (count, due_s) in self._retries.items():
+            if node.zone == place.zone and node.name not in place.avoided and due_s <= now_s:
+                self._retries[node] = (count + 1, now_s + RETRY.wait_s(count))
 
     def _suitable(self, snapshot: Snapshot) -> list[Node]:
         if is_local(snapshot.subject):
@@ -90,6 +93,8 @@ class Places:
         return next(names, None) if self._zones else labels.get(ZONE_LABEL)
 
     def _refused_place(self, snapshot: Snapshot, name: str) -> Place | None:
+        if asked := self._asked.get(name):  # a quota or an admission policy may refuse the Pod
+            return asked[0] if time.monotonic() - asked[1] >= ROOM_WAIT_S else None
         pod = snapshot.find(POD, name)
         if pod is None or (place := _place_of(pod)) is None:
             return None
@@ -132,6 +137,7 @@ class Places:
             zones = [[_is(*label) for label in labels.items()] for labels in self._zones.values()]
             _require(spec, "matchExpressions", zones)
         if place:
+            self._asked.setdefault(member.name, (place, time.monotonic()))
             pod["metadata"]["annotations"][PLACE] = msgspec.json.encode(place).decode()
             others = [_is("metadata.name", name) | {"operator": "NotIn"} for name in place.avoided]
             _require(spec, "matchFields", [others])

@@ -87,6 +87,16 @@ async def test_founders_are_spread_and_a_new_operator_knows_where_they_were() ->
         assert [node.name for node in platform.state.nodes] == ["a1", "d1"]
 
 
+async def test_a_place_counts_as_refused_if_its_pod_is(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dwcp_operator.kube.placement.places.ROOM_WAIT_S", 0)
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        add_nodes(server)
+        server.invalid = lambda body: "forbidden" if "nodeAffinity" in str(body) else ""
+        server.put("dwcpclusters", resource())
+        await rounds(reconciler(api, http), 5)
+        assert len(server.names("pods")) == 4
+
+
 @pytest.mark.parametrize(
     ("spec", "suits"),
     [
