@@ -222,6 +222,14 @@ class Core:
             self.peers.note_leader_connected()
         self.peers.hear(member, self.now_ms)
 
+    def is_silent(self, member: int) -> bool:
+        """True if this member has missed three heartbeats here, so it is probably down.
+
+        Only its own connection counts. No liar can make another member look silent.
+        """
+        patience_ms = 3 * self.timers.heartbeat_every_ms + self.timers.extra_ms
+        return member != self.me and self.now_ms - self.peers.heard_ms.get(member, 0) > patience_ms
+
     def afford(self, peer: int, size_bytes: int) -> bool:
         """True if this peer may get a large answer now. The answer counts towards its allowance."""
         if is_granted := self.peers.afford(peer, size_bytes, self.now_ms):

@@ -59,13 +59,16 @@ def timeout_ms(core: Core) -> int:
     """The timeout of the current view. It doubles with each view.
 
     It is much shorter if the primary's SEAL is missing although a quorum has sealed, because the
-    primary is probably down.
+    primary is probably down. In its first turn, a silent primary is skipped as in pbft/timers.py.
     """
+    view = core.ending.slot.view
+    if view < core.n and core.is_silent(primary(core, view)):
+        return core.timers.silent_wait_ms
     base = core.record.settings.request_timeout_ms
     # With a fixed timeout, a network that is slower than it would end every view before it decides
     # (Castro and Liskov 1999, section 4.5.2).
-    whole = Backoff(base, TIMEOUT_MS_MAX).wait_ms(core.ending.slot.view) + core.timers.transfer_ms
-    return whole if primary(core, core.ending.slot.view) in core.ending.seals else whole // 8
+    whole = Backoff(base, TIMEOUT_MS_MAX).wait_ms(view) + core.timers.transfer_ms
+    return whole if primary(core, view) in core.ending.seals else whole // 8
 
 
 def may_sign(core: Core) -> bool:

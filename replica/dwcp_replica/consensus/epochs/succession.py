@@ -162,6 +162,10 @@ def _carry_over(old: Core, new: Core) -> None:
         new.pool.dropped(logged.requests)
     new.timers.start(old.now_ms)
     new.peers.expect_all(old.now_ms + new.record.settings.request_timeout_ms)
+    # A member that was down still is, and its views are skipped.
+    for member in range(new.n):
+        if member != new.view.primary and (before := _number_in(old, new, member)) is not None:
+            new.peers.hear(member, old.peers.heard_ms.get(before, 0))
     _expect_leader(old, new)
 
 
@@ -179,7 +183,7 @@ def _expect_leader(old: Core, new: Core) -> None:
     last_ms = 0
     if leader in old.peers.statuses:
         last_ms = min(old.peers.heard_ms.get(leader, 0), old.now_ms)
-    until_ms = max(old.now_ms + heartbeat_ms // 2, last_ms + 3 * heartbeat_ms // 2)
+    until_ms = max(old.now_ms + old.timers.silent_wait_ms, last_ms + 3 * heartbeat_ms // 2)
     new.peers.miss_leader(new.view.primary, until_ms + old.timers.delay_ms)
 
 

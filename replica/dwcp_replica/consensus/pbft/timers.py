@@ -38,10 +38,24 @@ def on_tick(core: PbftCore) -> None:
         reason = overdue(core)
         if reason is not None:
             view_change.start(core, view_change.next_view(core), reason)
-    elif timer_ms is not None and core.now_ms - timer_ms > core.timers.timeout_ms():
+    elif timer_ms is not None and core.now_ms - timer_ms > patience_ms(core):
         # A quorum has asked, and no valid NEW-VIEW has come. The next primary may be faulty too
         # (Castro and Liskov 1999, §4.5.2).
-        view_change.start(core, view_change.next_view(core), ViewChangeReason.TIMEOUT)
+        reason = ViewChangeReason.SILENT if skips_primary(core) else ViewChangeReason.TIMEOUT
+        view_change.start(core, view_change.next_view(core), reason)
+
+
+def skips_primary(core: PbftCore) -> bool:
+    """True if the view has not begun, and its primary is probably down too, as in a lost zone."""
+    # Once all members have had their turn in vain, the network may only be slow. Then each view
+    # gets its whole timeout, which doubles.
+    is_first_turn = core.view.number - core.log.tip.term <= core.n
+    return not core.phase.active and is_first_turn and core.is_silent(core.view.primary)
+
+
+def patience_ms(core: PbftCore) -> int:
+    """How long this replica waits for the primary."""
+    return core.timers.silent_wait_ms if skips_primary(core) else core.timers.timeout_ms()
 
 
 def overdue(core: PbftCore) -> ViewChangeReason | None:
@@ -101,7 +115,7 @@ def deadline_ms(core: PbftCore) -> int:
         if waits_since is not None:
             waits_since = max(waits_since, core.timers.view_since_ms)
     if waits_since is not None:
-        times.append(waits_since + core.timers.timeout_ms() + 1)
+        times.append(waits_since + patience_ms(core) + 1)
     return max(core.now_ms, min(times))
 
 

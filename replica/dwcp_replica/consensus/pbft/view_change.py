@@ -65,14 +65,15 @@ def start(core: PbftCore, view: int, reason: ViewChangeReason) -> None:
         return
     if not core.phase.active:
         sometimes("a view was given up before it had begun")
+    # Only a timeout suggests that the network may be slower than expected (Castro and Liskov 1999,
+    # §4.5.2). A hand-over, a proven lie or a skipped view gives the next primary no more time.
+    has_fallen_silent = reason is ViewChangeReason.SILENT and core.phase.active
+    if reason is ViewChangeReason.TIMEOUT or has_fallen_silent:
+        core.timers.count_attempt()
     # Stop voting first. The VIEW-CHANGE must show everything that this replica ever votes for in
     # lower views, or an entry could become final there that the new view lacks (Castro and Liskov
     # 1999, §4.4).
     core.move_to_view(view)
-    # Only a timeout suggests that the network may be slower than expected (Castro and Liskov 1999,
-    # §4.5.2). A hand-over or a proven lie is no reason to give the next primary more time.
-    if reason in (ViewChangeReason.TIMEOUT, ViewChangeReason.SILENT):
-        core.timers.count_attempt()
     change = my_change(core)
     core.pbft.changes.ask_for_view(change)
     # Otherwise this replica could vote in the old view again after a restart, while others count

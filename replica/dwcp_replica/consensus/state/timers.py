@@ -38,6 +38,8 @@ class Timers:
         self._request_timeout_ms = request_timeout_ms
         self.heartbeat_every_ms = max(20, request_timeout_ms // HEARTBEATS_PER_TIMEOUT)
         """The time between two status messages."""
+        self.silent_wait_ms = self.heartbeat_every_ms // 2
+        """How long a member that is probably down gets to start its view."""
         self.heartbeat_ms = 0
         """When the next status is due."""
         self.view_since_ms = 0
