@@ -1,6 +1,6 @@
 """Checks replies, and accepts an answer once f+1 replicas have signed the same one.
 
-At most f of the n = 3f+1 replicas lie, so among f+1 that agree at least one is honest, and an
+At most f of the replicas lie, so among f+1 that agree at least one is honest, and an
 honest replica answers only what was executed at `final`. A reply from the primary alone is not
 enough, and neither is a majority of the replies so far. Replies with invalid signatures are
 ignored. In a cluster with fast reads (reads.py) quorum(n) replies are needed.
@@ -154,6 +154,8 @@ class ReplyChecker:
         members = len(record.members)
         self.f = liars(members, record.trust)
         self.faulty_max = faulty_max(members, record.trust)
+        self.refusals_max = self.faulty_max if self.f else 0
+        """So many may refuse what the others execute: liars, or a zone that is cut off."""
         self.quorum = quorum(members, record.trust)
         self.wants_proof = record.trust == "Crash"
         self.needed = self.quorum if record.settings.fast_reads else self.f + 1
@@ -374,25 +376,25 @@ class Collector:
 
     @property
     def rejection(self) -> Rejection | None:
-        """Why the request is given up: f+1 members with one reason, or n-f with any."""
+        """Why the request is given up: d+1 members with one reason, or a quorum with any."""
         if self.answer is not None or not self._rejected:
             return None
         self._rejected = self._checker.counted(self._rejected)
         for reason, count in Counter(r.reason for r in self._rejected.values()).items():
-            # f liars alone must not be able to end a request.
-            if count > self._checker.f:
+            # Faulty members alone must not be able to end a request.
+            if count > self._checker.refusals_max:
                 return Rejection(reason, self._message(reason))
-        members = len(self._checker.current)
-        if len(self._rejected) >= members - self._checker.f:
+        if len(self._rejected) >= self._checker.quorum:
             reasons = sorted({r.reason for r in self._rejected.values()})
             return Rejection(MIXED, f"the members rejected it for different reasons: {reasons}")
         return None
 
     @property
     def busy_ms(self) -> int | None:
-        """How long to back off when f+1 members are busy: the (f+1)-th longest time they ask."""
+        """How long to back off when d+1 members are busy: the (d+1)-th longest time they ask."""
         # At least one honest member asked for this long, so liars cannot stretch the pause.
-        return agreed_highest(self._checker.counted(self._busy).values(), self._checker.f, None)
+        asked_ms = self._checker.counted(self._busy).values()
+        return agreed_highest(asked_ms, self._checker.refusals_max, None)
 
     @property
     def busy(self) -> frozenset[int]:

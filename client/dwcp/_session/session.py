@@ -507,7 +507,7 @@ class SessionCore:
             is_small = item.size_bytes <= SAMPLE_BYTES_MAX
             is_comparable = not item.is_behind_bulk if is_small else item.retries == 1
             # Real overload is no reason to distrust the leader, and to send everything to all.
-            is_comparable &= len(item.was_busy) <= self.checker.f
+            is_comparable &= len(item.was_busy) <= self.checker.refusals_max
             if item.sent_first_to is None:
                 self._sampler.broadcast_answered(took_ms)
             elif item.sent_first_to == self.primary and is_comparable:

@@ -12,7 +12,7 @@ member that reconnects is pulled from the watch's current position.
 
 Honest members may differ in `prev_kv`, which is left out once it is compacted: one member renders
 an event before it executes the compaction, another one after it. A revision that lacks any is
-therefore delivered without any. So there are two honest versions of a revision; of the 2f+1 honest
+therefore delivered without any. So there are two honest versions of a revision; of any 2f+1 honest
 members f+1 report the same one, and the other version is not a lie.
 
 The members and f come from the newest verified epoch record. When that changes, reports of the
@@ -352,7 +352,7 @@ class WatchCore:
             for member, claims in watch.claims.items()
             if claims.has_stopped or claims.last_complete > watch.delivered
         ]
-        if len(answered) >= len(watch.claims) - self._checker.f:
+        if len(answered) >= self._checker.quorum:
             for member in answered:
                 self._forget(member, watch.claims[member])
                 watch.claims[member] = _Claims((watch.delivered, LAST))

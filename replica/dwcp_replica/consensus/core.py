@@ -23,7 +23,7 @@ from dwcp.wire.members.peer import (
     Prepare,
     vote_signing_bytes,
 )
-from dwcp.wire.quorum import liars
+from dwcp.wire.quorum import faulty_max, liars
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer, Verifier
 from dwcp_replica.consensus.budget import SMALL_BYTES, Budget
@@ -96,7 +96,9 @@ class Core:
         self.f = liars(self.n, record.trust)
         self.q = self.membership.quorum
         self.now_ms = 0
-        self.clock = ClusterClock(self.f, max(1000, record.settings.request_timeout_ms))
+        self.clock = ClusterClock(
+            self.f, faulty_max(self.n, record.trust), max(1000, record.settings.request_timeout_ms)
+        )
 
         is_first = record.epoch == setup.genesis.epoch
         self.phase = Phase(EpochPhase.ACTIVE if is_first else EpochPhase.FETCHING)

@@ -35,7 +35,7 @@ def one_member_sets_the_clock(patches: Patches) -> None:
     """Members follow the highest reading, although it may be a lie."""
     original = ClusterClock.__init__
     patches.set(
-        ClusterClock, "__init__", lambda self, _f, timeout_ms: original(self, 0, timeout_ms)
+        ClusterClock, "__init__", lambda self, _f, _d, timeout_ms: original(self, 0, 0, timeout_ms)
     )
 
 

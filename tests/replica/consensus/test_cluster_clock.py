@@ -36,7 +36,7 @@ class Clocks:
     """The clocks of three honest members. Entries become final with the middle reading."""
 
     def __init__(self, lie: Lie, rates: tuple[float, ...] = (1, 1, 1)) -> None:
-        self.all = [ClusterClock(1, TIMEOUT_MS) for _ in rates]
+        self.all = [ClusterClock(1, 1, TIMEOUT_MS) for _ in rates]
         self.now_ms = self.final_ms = 0
         self._lie, self._rates = lie, rates
 
@@ -76,7 +76,7 @@ def test_a_disagreement_heals_by_itself(lie: str, start_ms: tuple[int, ...]) -> 
 
 def test_members_do_not_push_each_other_forward() -> None:
     """A member reads its own clock a little before it hears a reading, so it counts that twice."""
-    one, two = ClusterClock(0, TIMEOUT_MS), ClusterClock(0, TIMEOUT_MS)
+    one, two = ClusterClock(0, 0, TIMEOUT_MS), ClusterClock(0, 0, TIMEOUT_MS)
     for now_ms in range(20, 20_001, 20):
         one.run(40 if now_ms > 20 else 20, 0, WALL_MS)
         two.hear(0, one.ms, WALL_MS, now_ms - 20)
@@ -181,3 +181,13 @@ def test_a_lying_leader_cannot_add_up_the_tolerance_over_restarts_of_a_member() 
     stage.lost = lambda _source, _target, _message: False
     assert stage.makes_progress()
     assert stage.replicas[1]._core.log.stamp_ms <= INHERITED_MS
+
+
+@pytest.mark.parametrize(("behind", "reading_ms"), [(2, 60_000), (3, 0)])
+def test_one_zone_of_three_cannot_move_the_clock_back(behind: int, reading_ms: int) -> None:
+    clock = ClusterClock(1, 2, TIMEOUT_MS)
+    clock.start(60_000)
+    for now_ms in range(0, 2 * TIMEOUT_MS, BEAT_MS):
+        for member in range(3):
+            clock.hear(member, 0 if member < behind else 60_000, WALL_MS, now_ms)
+    assert abs(clock.ms - reading_ms) <= BEAT_MS

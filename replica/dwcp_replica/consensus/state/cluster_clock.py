@@ -39,8 +39,8 @@ class ClusterClock:
     A reading counts for `timeout_ms`, which spans several heartbeats.
     """
 
-    def __init__(self, f: int, timeout_ms: int) -> None:
-        self._f = f
+    def __init__(self, f: int, faulty_max: int, timeout_ms: int) -> None:
+        self._f, self._faulty_max = f, faulty_max
         self._timeout_ms = timeout_ms
         self.ms = 0
         """The reading. It can go back, unlike the agreed time in the log."""
@@ -72,7 +72,9 @@ class ClusterClock:
             self._ahead_since_ms = None
             return
         self.ms = max(self.ms, sorted(ms for ms, _ in recent)[-1 - self._f] - TICK_MS)
-        lowest_ms = sorted(ms + now_ms - at_ms for ms, at_ms in recent)[self._f]
+        # The clocks of a zone that hears nothing stop. They must not hold the others back.
+        readings = sorted(ms + now_ms - at_ms for ms, at_ms in recent)
+        lowest_ms = min(readings[self._faulty_max :], default=self.ms)
         # Without liars, all members follow the highest reading, so none stays ahead.
         if not self._f or self.ms - lowest_ms <= CLOSE_MS:
             self._ahead_since_ms = None
