@@ -7,7 +7,7 @@ import sys
 import time
 from typing import Any
 
-from dwcp_model.bounds import Bounds
+from dwcp_model.bounds import Bounds, faulty
 from dwcp_model.epoch import Epoch
 from dwcp_model.handover import HandOver
 from dwcp_model.record import Record
@@ -58,7 +58,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument(
         "--entries", type=int, default=2, help="... and logs of this many entries (2)"
     )
-    parser.add_argument("--f", type=int, default=1, help="... and 3f+1 members (1)")
+    parser.add_argument("--members", type=int, default=4, help="... and this many members (4)")
     parser.add_argument("--crash", action="store_true", help="... of which none lies")
     parser.add_argument("--pbft", action="store_true", help="... that run PBFT instead of Raft")
     parser.add_argument(
@@ -82,10 +82,12 @@ def main() -> int:
         return int(check(without(options.without), options.states))
     checks = CHECKS
     if options.terms:
-        liars = 0 if options.crash else options.f
+        liars = 0 if options.crash else faulty(options.members)
         off = frozenset({options.without} if options.without else ())
         checks = (
-            Epoch(Bounds(options.f, liars, options.terms, options.entries, options.pbft, off)),
+            Epoch(
+                Bounds(options.members, liars, options.terms, options.entries, options.pbft, off)
+            ),
         )
     results = [check(model, options.states) for model in checks]
     return int(not all(results))

@@ -8,11 +8,23 @@ from functools import cached_property
 from dwcp_model.rules import Off
 
 
+def faulty(members: int) -> int:
+    """The number of liars that a cluster of this size tolerates."""
+    return (members - 1) // 3
+
+
+def quorum(members: int, off: Off = frozenset()) -> int:
+    """How many members are a quorum."""
+    if "quorum-grows-with-members" in off:
+        return 2 * faulty(members) + 1
+    return (members + faulty(members)) // 2 + 1
+
+
 @dataclass(frozen=True)
 class Bounds:
     """The size of the cluster and of its history, and the rules that are switched off."""
 
-    f: int = 1  # 3f+1 members, of which f may lie
+    members: int = 4
     liars: int = 1  # actual liars: 0 or f
     terms: int = 2
     entries: int = 2  # the longest log
@@ -22,12 +34,12 @@ class Bounds:
     @cached_property
     def honest(self) -> int:
         """How many members follow the rules."""
-        return 3 * self.f + 1 - self.liars
+        return self.members - self.liars
 
     @cached_property
     def quorum(self) -> int:
         """How many honest members complete a quorum. The liars always vote."""
-        return 2 * self.f + 1 - self.liars
+        return quorum(self.members, self.off) - self.liars
 
     def smaller_if(self, rule: str) -> int:
         """The quorum, or one member less if `rule` is switched off."""
@@ -36,5 +48,5 @@ class Bounds:
     def __str__(self) -> str:
         """Describe what is searched, in one line."""
         protocol = "PBFT" if self.pbft else "Raft"
-        members = f"{3 * self.f + 1} members, {self.liars} lying"
+        members = f"{self.members} members, {self.liars} lying"
         return f"{protocol}, {members}, terms: {self.terms}, entries: {self.entries}"

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator
 from itertools import combinations
 from typing import NamedTuple
 
+from dwcp_model.bounds import faulty, quorum
 from dwcp_model.rules import Off
 
 Step = tuple[str, "State"]
@@ -40,16 +41,6 @@ class State(NamedTuple):
 def is_old(state: State, node: Node) -> bool:
     """Whether a replica is a former member."""
     return state.epoch not in node.epochs and min(node.epochs) < state.epoch
-
-
-def faulty(members: int) -> int:
-    """The number of liars that a cluster of this size tolerates."""
-    return (members - 1) // 3
-
-
-def quorum(members: int) -> int:
-    """How many members are a quorum."""
-    return (members + faulty(members)) // 2 + 1
 
 
 class HandOver:

@@ -57,6 +57,9 @@ REMOVED = {
     "final-needs-two-rounds": Removed(
         "a lying leader shows A to two members, and the SEALs of the others show B", epoch(1, 1)
     ),
+    "quorum-grows-with-members": Removed(
+        "2f+1 of six members decide: a committed entry is lost", epoch(1, 1, members=6)
+    ),
     "quorum-of-cert-acks": Removed("one cert-ack too few: a final entry is lost", epoch(1, 1)),
     "cert-acks-of-one-term": Removed(
         "cert-acks of different views are added up: a final entry is lost", epoch(2, 2, pbft=True)

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from itertools import chain, combinations, combinations_with_replacement
 from typing import NamedTuple
 
+from dwcp_model.bounds import faulty, quorum
 from dwcp_model.rules import Off
 
 Vote = str
@@ -61,19 +62,21 @@ Step = tuple[str, State]
 class Slot:
     """The model of the slot, for `search`."""
 
-    def __init__(self, f: int = 1, views: int = 3, values: int = 2, off: Off = frozenset()) -> None:
-        self.f, self.views, self.off = f, views, off
+    def __init__(
+        self, members: int = 4, views: int = 3, values: int = 2, off: Off = frozenset()
+    ) -> None:
+        self.members, self.f, self.views, self.off = members, faulty(members), views, off
         self.values = "ABCD"[:values]
-        self.quorum = f + 1  # honest members: the f liars complete it
+        self.quorum = quorum(members, off) - self.f  # honest members: the f liars complete it
 
     def __str__(self) -> str:
         """Describe what is searched, in one line."""
-        size = f"{3 * self.f + 1} members, {self.f} lying"
+        size = f"{self.members} members, {self.f} lying"
         return f"The slot, {size}, views: {self.views}, values: {len(self.values)}"
 
     def starts(self) -> Iterator[Step]:
         """All members have sealed the epoch, and nobody has voted."""
-        yield "The slot opens.", (Voter(),) * (2 * self.f + 1)
+        yield "The slot opens.", (Voter(),) * (self.members - self.f)
 
     def canonical(self, state: State) -> State:
         """Sort the members, because they are interchangeable."""

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from dwcp_sim.run import Report
     from dwcp_sim.scenario import Scenario
 
-REPLICAS = click.Choice(["1", "3", "4", "5", "7", "10", "13"])
+REPLICAS = click.Choice([str(n) for n in (1, *range(3, 14))])
 PROTOCOL = click.Choice(["pbft", "raft"])
 SITES = click.option("--sites", is_flag=True, help="Simulate sites, of which one may be hostile.")
 EXAMPLES = {

@@ -356,8 +356,8 @@ class Simulation:
                 self.admin.switch(protocol)
             case plan.Replace(member):
                 self._replace(self.hosts[member])
-            case plan.Resize():
-                self._resize()
+            case plan.Resize(_, to):
+                self._resize(to)
             case plan.SendPanics(members):
                 for member in members:
                     self.hosts[member].feed(Alarm())
@@ -401,10 +401,13 @@ class Simulation:
         else:
             self._resize()  # otherwise, an idle client would no longer know any member
 
-    def _resize(self) -> None:
+    def _resize(self, to: int | None = None) -> None:
         """Grow a small cluster, or shrink a large one. Members that have never been faulty stay."""
         few, more, most = (4, 3, 13) if self.scenario.trust == "Byzantine" else (3, 2, 5)
         is_small = len(self.admin.newest().members) <= few
+        if to is not None:
+            few, more = to, to - len(self.admin.planned())
+            is_small = more > 0
         if is_small and len(self.admin.planned()) + more <= most:
             self.admin.grow([self._newcomer().member for _ in range(more)])
             return

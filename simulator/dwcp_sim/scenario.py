@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final, Literal
 
+from dwcp.wire.quorum import down_max
 from dwcp.wire.quorum import liars as liars_of
 from dwcp.wire.records import ModePolicy, Protocol, Trust
 from dwcp_sim.liars.clock_lies import FAST_CLOCK
@@ -31,13 +32,14 @@ CRASH_SHARE: Final = 0.25
 """The share of Raft runs with Crash trust."""
 GOALS_SHARE: Final = 0.15
 """The share of liars that pursue a goal with valid messages."""
-CRASH_SIZES: Final = (1, 3, 5)
 REAL_EVERY: Final = 20
 """One seed in 20 uses real Ed25519 signatures and encoded messages."""
 
 NO_DETECTION: Final = ModePolicy()
 CLIENTS: Final = 3
-SIZES: Final = ((4, 0.94), (7, 0.98), (10, 0.99), (13, 1.0))
+SIZES: Final = (
+    *zip(range(4, 14), (0.5, 0.58, 0.8, 0.86, 0.9, 0.98, 0.985, 0.99, 0.995, 1), strict=True),
+)
 """The sizes of clusters, with cumulative probabilities. Large ones are slow and rarely needed."""
 
 
@@ -156,7 +158,7 @@ class DamageLog(_Timed):
 
 @dataclass(frozen=True, slots=True)
 class LoseVolume(_Timed):
-    """A member loses its volume. It must not return with the same key, and counts towards f."""
+    """A member loses its volume. It must not return with the same key, and counts as down."""
 
     member: int
     at_ms: int
@@ -186,9 +188,10 @@ class Replace(_Timed):
 
 @dataclass(frozen=True, slots=True)
 class Resize(_Timed):
-    """The admin changes the size from 4 to 7 members or back (Crash trust: from 3 to 5)."""
+    """The admin changes the size. Without `to`: from 4 to 7 or back (Crash trust: 3 to 5)."""
 
     at_ms: int
+    to: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -370,20 +373,26 @@ class Scenario:
 
     @property
     def faulty(self) -> frozenset[int]:
-        """The members that count towards f: liars, and those that lost data."""
+        """The members that cannot be relied on: liars, and those that lost data."""
         broken = {f.member for f in self.faults if isinstance(f, DamageLog | LoseVolume)}
         return frozenset(broken | set(self.liars))
 
     @property
+    def untrusted(self) -> frozenset[int]:
+        """The members that count towards f: liars, and those that run with a damaged log."""
+        return frozenset({*self.liars, *(f.member for f in self.faults if type(f) is DamageLog)})
+
+    @property
     def tolerated(self) -> int:
-        """The maximum number of faulty members. Under Crash trust, none of them may lie."""
-        return tolerated(self.n, self.trust)
+        """The maximum number of faulty members. Not all of them may lie."""
+        return down_max(self.n, self.trust)
 
     @property
     def is_tolerated(self) -> bool:
         """True if all guarantees must hold in this run."""
         lying = len(self.liars) <= liars_of(self.n, self.trust)
-        return lying and len(self.faulty) <= self.tolerated
+        damaged = len(self.untrusted) <= tolerated(self.n, self.trust)
+        return lying and damaged and len(self.faulty) <= self.tolerated
 
 
 def derive(
@@ -391,7 +400,7 @@ def derive(
 ) -> Scenario:
     """The scenario of a seed, except for the given arguments.
 
-    Clusters with 1, 3 or 5 members use Crash trust.
+    Clusters with 1 or 3 members use Crash trust, and so do some with 5 if the seed chose the size.
     """
     rng = Random(f"{seed}/cluster")
     drawn = rng.random()
@@ -400,9 +409,10 @@ def derive(
     honest = kind.random() < CRASH_SHARE and protocol == "raft" and n is None
     n = n or next(size for size, upto in SIZES if drawn < upto)
     n = kind.choice((1, 3, 3, 5)) if honest else n
-    trust: Trust = "Crash" if n in CRASH_SIZES else "Byzantine"
+    trust: Trust = "Crash" if honest or n < 4 else "Byzantine"
     budget = list(range(n))
     Random(f"{seed}/faulty").shuffle(budget)
+    only_down = budget[tolerated(n, trust) : down_max(n, trust)]
     budget = budget[: tolerated(n, trust)]
     switches = _switches(Random(f"{seed}/switches"), protocol)
     liars = _liars(
@@ -436,6 +446,7 @@ def derive(
             *_stops(Random(f"{seed}/stops"), n),
             *series,
             *_jumps(Random(f"{seed}/jumps"), n),
+            *_zone(Random(f"{seed}/zone"), n, only_down),
         ),
         real=seed % REAL_EVERY == 0,
         fast_reads=reads < 0.3 and trust == "Byzantine",
@@ -543,6 +554,22 @@ def _stops(rng: Random, n: int) -> tuple[Fault, ...]:
     return tuple(faults)
 
 
+def _zone(rng: Random, n: int, only_down: list[int]) -> tuple[Fault, ...]:
+    """If more members may be down than lie: lose those for good, or a zone for a while, or both."""
+    if not only_down:
+        return ()
+    lost = [LoseVolume(m, rng.randint(10, 1500)) for m in only_down if rng.random() < 0.6]
+    first, at_ms, for_ms = rng.randrange(2), rng.randint(10, 900), rng.randint(300, 1500)
+    zone = tuple(range(first, first + down_max(n)))  # leaders in a row
+    outages: tuple[list[Fault], ...] = (
+        [],
+        [Cut(zone, at_ms, for_ms, outbound=rng.random() < 0.7)],
+        [Hang(member, at_ms, for_ms) for member in zone],
+        [Crash(member, at_ms, for_ms) for member in zone],
+    )
+    return (*lost, *rng.choice(outages))
+
+
 def _jumps(rng: Random, n: int) -> tuple[Fault, ...]:
     """Possibly a jump of one, some or all wall clocks, in either direction."""
     if rng.random() >= JUMPS_SHARE:
@@ -610,9 +637,10 @@ def _epochs(rng: Random, n: int, trust: Trust) -> tuple[Fault, ...]:
             case 2 | 3:
                 faults.append(Replace(rng.randrange(n), at_ms))
             case 4:
-                faults.append(Resize(at_ms))
+                to = Random(at_ms).choice([size for size in range(4, 10) if size != n])
+                faults.append(Resize(at_ms, to if trust == "Byzantine" else None))
             case _:
-                few = tolerated(n, trust)
+                few = down_max(n, trust)
                 count = rng.choice((few, few + 1, n))
                 faults.append(SendPanics(tuple(sorted(rng.sample(range(n), count))), at_ms))
     return tuple(faults)

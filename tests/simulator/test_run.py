@@ -147,10 +147,12 @@ def test_every_seed_has_a_crash_or_a_silent_primary() -> None:
         assert isinstance(derive(seed).faults[0], Crash | Cut)
 
 
-def test_every_lie_and_fault_is_drawn_and_never_more_than_f_are_faulty() -> None:
+def test_every_lie_and_fault_is_drawn_and_never_too_many_are_faulty() -> None:
     scenarios = [derive(seed) for seed in range(800)]
     assert {lie for scenario in scenarios for lie in scenario.liars.values()} == set(LIARS)
-    assert {scenario.n for scenario in scenarios} == {1, 3, 4, 5, 7, 10, 13}
+    assert {scenario.n for scenario in scenarios} == {1, *range(3, 14)}
+    assert all(scenario.is_tolerated for scenario in scenarios)
+    assert {(6, 1, 2), (9, 2, 3)} <= {(s.n, len(s.liars), len(s.faulty)) for s in scenarios}
     kinds = {type(fault) for scenario in scenarios for fault in scenario.faults}
     assert kinds == {
         *(Crash, Stop, Cut, Interrupt, Slow, Hang, FillDisk, Lose, DamageLog, LoseVolume),
@@ -158,7 +160,7 @@ def test_every_lie_and_fault_is_drawn_and_never_more_than_f_are_faulty() -> None
         *(Refresh, Replace, Resize, RotateAdminKey, Switch, SendPanics),
     }
     assert all(
-        len(scenario.faulty) <= (scenario.n - 1) // 3
+        len(scenario.untrusted) <= (scenario.n - 1) // 3
         for scenario in scenarios
         if scenario.trust != "Crash"
     )
@@ -220,8 +222,11 @@ def test_the_cluster_survives_every_lie(protocol: Protocol, strategy: str, n: in
 @pytest.mark.slow
 @pytest.mark.parametrize("n", [1, 3, 5])
 def test_clusters_with_crash_trust_answer_every_operation(n: int) -> None:
-    for seed in range(5):
-        report = Simulation(Setting(n=n, protocol="raft").scenario(seed)).run()
+    drawn = map(Setting(protocol="raft").scenario, range(200))
+    scenarios = [scenario for scenario in drawn if scenario.n == n][:5]
+    assert len(scenarios) == 5
+    for scenario in scenarios:
+        report = Simulation(scenario).run()
         assert (report.trust, report.operations) == ("Crash", 20)
 
 

@@ -81,6 +81,8 @@ class Setting:
     def scenario(self, seed: int) -> Scenario:
         """Return the scenario of a seed with this setting."""
         scenario = derive(seed, self.n, self.operations, self.protocol)
+        if self.n is None and scenario.trust == "Byzantine":  # the quickest size is enough
+            scenario = derive(seed, 4, self.operations, self.protocol)
         if self.interval is not None:
             scenario = replace(scenario, interval=self.interval)
         if self.liars is not None:

@@ -182,6 +182,7 @@ REPLACED_AND_CUT: Final = replace(
 
 _BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = (
     ("quorum-2f", quorum_bugs.quorum_2f, ANY, 20),
+    ("quorum-3-at-6", quorum_bugs.quorum_2f_plus_1_at_6, Setting(n=6), 20),
     ("quorum-4-at-7", quorum_bugs.quorum_4_at_7, Setting(n=7), 20),
     ("votes-without-digest", quorum_bugs.votes_without_digest, lying("lie"), 60),
     (

@@ -49,6 +49,11 @@ def quorum_2f(patches: Patches) -> None:
     patches.set(Membership, "quorum", property(lambda self: 2 * ((self.n - 1) // 3)))
 
 
+def quorum_2f_plus_1_at_6(patches: Patches) -> None:
+    """Of six members, 2f+1 decide, so two quorums may share no member."""
+    patches.set(Membership, "quorum", property(lambda self: 2 * ((self.n - 1) // 3) + 1))
+
+
 def quorum_4_at_7(patches: Patches) -> None:
     """Of seven members, a simple majority decides."""
     patches.set(Membership, "quorum", property(lambda self: 4 if self.n == 7 else 3))

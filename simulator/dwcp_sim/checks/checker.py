@@ -94,7 +94,7 @@ class Checker:
         self._scenario = scenario
         self._restarts = 0
         self._liars = frozenset(scenario.liars)
-        self._faulty = scenario.faulty if scenario.trust == "Byzantine" else frozenset[int]()
+        self._faulty = scenario.untrusted if scenario.trust == "Byzantine" else frozenset[int]()
         self._crash = scenario.trust == "Crash"
         self.epochs = 1
         self._window = WINDOW_INTERVALS * max(scenario.interval, IN_FLIGHT_MAX)
@@ -556,7 +556,7 @@ class Checker:
         behind = (members | self._faulty) & voters
         # computed here again, so that the checker doesn't depend on the tested code
         n = len(record.members)
-        enough = n // 2 + 1 if record.trust == "Crash" else 2 * ((n - 1) // 3) + 1
+        enough = n // 2 + 1 if record.trust == "Crash" else (n + max(1, (n - 1) // 3)) // 2 + 1
         if len(behind) < enough:
             self._fail(host, f"quorum: {what} has only {sorted(behind)} behind it")
 
