@@ -1,9 +1,9 @@
-"""Measures the pauses of a cluster under load, after forced switches and killed leaders.
+"""Measures the pauses of a cluster under load, after changes of spec.mode and killed leaders.
 
 python benchmarks/protocol_switches.py --seconds 60 --kills 20 --write docs/reference/switching.md
 
 `dwcp up` starts four members; 64 clients that share one verifying client write without a break. In
-the first part Datacenter and Internet are forced in turn; in the second, under Raft, the leader's
+the first part Datacenter and Internet are set in turn; in the second, under Raft, the leader's
 process is killed again and again, and the supervisor restarts it. A pause is the longest time
 without any answer from the order (or the kill) on, until a second after the next epoch has begun
 (or half a second after answers have come again).
@@ -24,16 +24,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
+from dwcp_operator.cluster.changes import SetMode
+from dwcp_operator.local.changes import make
+from dwcp_operator.local.layout import Layout
 from dwcp_runtime.event_loop import EventLoop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from dwcp.client import Client
-from dwcp.identity import Ed25519Signer
-from dwcp.wire.members.switch import AdminSwitch
-from dwcp_operator.admin.epochs import MODES, order_epoch
 from dwcp_sim.page import rewritten
 from support.cli.steady import Steady
 
@@ -74,17 +72,10 @@ def dwcp(data: Path, command: str, *arguments: str) -> str:
     return subprocess.run(whole, capture_output=True, text=True, timeout=120, check=True).stdout
 
 
-async def force(data: Path, client: Client, mode: str) -> int:
-    """Force a mode, and return the new epoch."""
-    signer = Ed25519Signer.load(data / "admin.key")
-
-    def change(order: AdminSwitch) -> AdminSwitch:
-        return msgspec.structs.replace(order, protocol=MODES[mode], hold="force")
-
-    record = await order_epoch(
-        client.genesis, signer, SERVICE_S_MAX, change, lambda r: r.forced == MODES[mode]
-    )
-    return record.epoch
+async def set_mode(data: Path, mode: str) -> int:
+    """Set spec.mode, and return the epoch in which that mode runs."""
+    change = (Layout(data), SetMode(mode), SERVICE_S_MAX, lambda _line: None)
+    return int((await asyncio.to_thread(make, *change)).status["epoch"])
 
 
 async def switches(data: Path, seconds: float) -> Part:
@@ -97,7 +88,7 @@ async def switches(data: Path, seconds: float) -> Part:
         while time.monotonic() - since_s < seconds:
             mode = ("Datacenter", "Internet")[len(pauses) % 2]
             began_s = time.monotonic()
-            epoch = await force(data, client, mode)
+            epoch = await set_mode(data, mode)
             await asyncio.sleep(SETTLE_S)
             pauses.append(load.pause_s(began_s, time.monotonic()) * 1000)
             print(f"epoch {epoch}, {mode}: {pauses[-1]:.0f} ms", flush=True)
@@ -114,7 +105,7 @@ async def finished(what: str, load: Steady, pauses: list[float], taken_s: float)
 async def kills(data: Path, count: int) -> Part:
     pauses: list[float] = []
     async with Client.from_directory(data) as client:
-        await force(data, client, "Datacenter")
+        await set_mode(data, "Datacenter")
         load = Steady(client, CLIENTS, "kill")
         load.begin()
         since_s = time.monotonic()

@@ -2,7 +2,7 @@
 
     PYTHONPATH=tests python benchmarks/protocols.py --members 4 7 --rounds 3 --write
 
-For each size `dwcp up` starts a cluster on this machine. Both protocols are forced in turn in the
+For each size `dwcp up` starts a cluster on this machine. Both protocols run in turn in the
 same cluster, round after round, under the same loads: one client that waits for each answer, then
 many that share one verifying client. Processor time is that of all replicas together, without the
 client's. `dwcp links` is asked after each load: it must predict from one protocol how long commits
@@ -27,9 +27,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 from compare.loads import Figure, dwcp, measured
 from compare.systems import System
 from protocol_switches import dwcp as command
-from protocol_switches import force
+from protocol_switches import set_mode
 
-from dwcp.client import Client
 from dwcp_sim.command import commit
 from dwcp_sim.page import rewritten
 
@@ -64,8 +63,7 @@ async def rounds(data: Path, members: int, options: argparse.Namespace) -> list[
     all_rounds: list[Round] = []
     for _ in range(options.rounds):
         for protocol, mode in PROTOCOLS.items():
-            async with Client.from_directory(data) as client:
-                await force(data, client, mode)
+            await set_mode(data, mode)
             await asyncio.sleep(SETTLE_S)
             for clients in options.clients:
                 work = dwcp(data, clients, options.seconds)

@@ -37,8 +37,9 @@ SECTIONS: Final[Sections] = {
         "up": Lazy("cluster.lifecycle:up", "Start a cluster, or apply a changed manifest to it."),
         "down": Lazy("cluster.lifecycle:down", "Stop the cluster, and keep its data."),
         "scale": Lazy("cluster.members:scale", "Change the number of members."),
+        "mode": Lazy("cluster.members:mode", "Choose Raft or PBFT, or let the network decide."),
         "restart": Lazy("cluster.members:restart", "Restart all members, one at a time."),
-        "admin": Lazy("cluster.admin:admin", "Manage members, clients, keys and the mode."),
+        "admin": Lazy("cluster.admin:admin", "Manage members, clients and keys."),
     },
     "Read and write data": {
         "put": Lazy("data.keys:put", "Write a key."),

@@ -9,7 +9,7 @@ const TEXTS: Record<Offer["kind"], { title: string; label: string; hint: string 
   scale: { title: "Scale", label: "Number of members", hint: "More members tolerate more faults, but write more slowly." },
   replace: { title: "Replace a member", label: "Member", hint: "A new member copies the data and takes its place." },
   "hand-over": { title: "Hand over leadership", label: "", hint: "The leader hands over to another member, and restarts." },
-  mode: { title: "Force a mode", label: "Mode", hint: "Datacenter and Hybrid run Raft, Internet runs PBFT. Auto follows the network." },
+  mode: { title: "Set the mode", label: "Mode", hint: "Datacenter and Hybrid run Raft, Internet runs PBFT. Auto follows the network." },
   backup: { title: "Back up", label: "Volume claim", hint: "Takes one backup now. Reads and writes continue." },
 };
 

@@ -25,11 +25,9 @@ if __name__ == "__main__":
 
 from dwcp_replica.lies import STRATEGIES
 from dwcp_replica.node.config import (
-    DEFAULT_FEATURES,
     EXIT_FAULT,
     EXIT_REFUSED,
     Address,
-    Feature,
     NodeConfig,
 )
 from dwcp_replica.node.hooks import HookMaker
@@ -80,14 +78,6 @@ def _check_machine(name: str | None) -> None:
         load_machine(name)
     except MachineNameError as error:
         raise click.UsageError(f"--machine: {error}") from error
-
-
-def _features(text: str) -> frozenset[Feature]:
-    """Parse --features: the enabled parts of mode detection."""
-    try:
-        return Feature.parse(text)
-    except ValueError as error:
-        raise click.UsageError(f"--features: {error}") from error
 
 
 def _hook_maker(strategy: str | None, strategies: Mapping[str, HookMaker]) -> HookMaker | None:
@@ -156,9 +146,6 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
     type=click.Path(file_okay=False, path_type=Path),
     help="For a URL: this member's tls.crt and tls.key, and the server's certificate as ca.crt.",
 )
-@click.option(
-    "--features", default=",".join(sorted(DEFAULT_FEATURES)), help="Parts of mode detection."
-)
 @click.option("--site-key", type=bytes.fromhex, metavar="HEX", help="Public key of its site.")
 @click.option("--metrics-listen", type=_AddressType(), help="HOST:PORT that serves only /metrics.")
 @click.option("--test-strategy", hidden=True)
@@ -179,7 +166,6 @@ def _command(
     site_key: bytes | None,
     metrics_listen: Address | None,
     test_strategy: str | None,
-    features: str,
     client_tls_certificate: Path | None,
     client_tls_key: Path | None,
     *,
@@ -205,7 +191,6 @@ def _command(
         restore_tls=restore_tls,
         site_key=site_key,
         metrics_listen=metrics_listen,
-        features=_features(features),
     )
     _check_machine(config.machine)
     make_hooks = _hook_maker(test_strategy, click.get_current_context().obj)

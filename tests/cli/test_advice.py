@@ -33,7 +33,7 @@ FOLLOWED = {
         "cli/data/doc.py: doc edit",
         "operator/backups/recovery.py: backup create",
         "operator/local/layout.py: status",
-        "operator/local/manifest_edits.py: admin client list",
+        "operator/local/changes.py: admin client list",
     },
     "first": {
         "cli/cluster/lifecycle.py: get",
@@ -46,7 +46,7 @@ FOLLOWED = {
         "operator/local/control.py: up",
         "operator/local/gateway.py: up",
         "operator/local/layout.py: down",
-        "operator/local/manifest_edits.py: up",
+        "operator/local/changes.py: up",
     },
 }
 """The suggestions that each test follows, as "FILE: COMMAND"."""
@@ -78,7 +78,6 @@ NOT_FOLLOWED = {
         "replica/api/problems.py: put",
         "replica/diagnostics/evidence.py: evidence",
         "replica/store/backup/state.py: backup export",
-        "replica/store/modes.py: admin force-mode",
     },
     SAME: {
         "cli/cluster/lifecycle.py: status",
@@ -110,7 +109,6 @@ NOT_FOLLOWED = {
         "gateway/migrate/proxy.py: migrate cut-over",
     },
     "tests/cli/cluster/test_lifecycle.py": {"cli/diagnostics/top.py: status"},
-    "tests/cli/cluster/test_switching.py": {"operator/cluster/actions.py: admin force-mode"},
     "tests/cli/data/test_doc.py": {
         "cli/data/doc.py: doc list",
         "replica/api/documents.py: doc token",
@@ -121,7 +119,7 @@ NOT_FOLLOWED = {
     "tests/gateway/auth/test_accounts.py": {"gateway/auth/account_store.py: gateway disable-auth"},
     "tests/operator/backups/test_local_restore.py": {"operator/backups/local_restore.py: up"},
     "tests/simulator/test_command.py": {"cli/group.py: sim"},
-    "tests/test_upgrade.py": {"operator/local/control.py: restart"},
+    "tests/test_upgrade.py": {"operator/local/changes.py: restart"},
 }
 """The other suggestions, by the reason or by the test that runs the command."""
 
@@ -273,7 +271,7 @@ def test_advice_leads_from_no_cluster_to_a_first_key(tmp_path: Path) -> None:
         assert "is in use" in user.types(f"up --gateway {port}", 1)
         assert "is off" in user.types("up --gateway off", 0)
 
-        user.types("admin force-mode datacenter", 0)
+        user.types("mode datacenter", 0)
         measured = run(
             "bench", "write", "--seconds=0.2", "--warmup=0", "-ojson", "--data=my cluster"
         )

@@ -383,7 +383,7 @@ def test_actions_are_previewed_and_change_the_manifest(
 
     stale = preview(page, "Scale", "7")
     overview.get_by_role("link", name="Actions").click()
-    dialog = preview(overview, "Force a mode", "Internet")
+    dialog = preview(overview, "Set the mode", "Internet")
     expect(dialog).to_contain_text("agree on: mode Internet")
     apply(dialog)
     apply(stale, "The cluster has changed since the preview")

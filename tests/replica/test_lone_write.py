@@ -69,8 +69,9 @@ async def _usual_counts(
     patches.setattr(pace, "REMEMBERED", 1)
     patches.setattr(pace, "STALL_S_MAX", 60.0)
     patches.setattr(pace, "QUICK_S_MAX", 60.0 if quick_disk else 0.0)
+    patches.setattr("dwcp_replica.net.links.FIRST_ROUND_S", 60.0)  # few pings
     per_write: list[Counter[str]] = []
-    cluster = Tasks(directory, features=dict.fromkeys(range(4), frozenset()))  # no pings
+    cluster = Tasks(directory)
     cluster.operator.protocol = protocol
     async with cluster, AsyncExitStack() as stack:
         genesis = cluster.genesis = await cluster.operator.bootstrap(cluster.places, CALM)

@@ -104,7 +104,6 @@ async def test_the_mode_follows_the_network_and_loses_nothing(tmp_path: Path) ->
                 await load.check()
         assert [s["after"] for s in seen] == ["Datacenter", "Hybrid", "Internet", "Datacenter"]
         assert all(s["before"] != s["after"] for s in seen)
-        assert {s["reason"] for s in seen} == {"network"}
         rtts_ms = [s["network"]["rttUs"] / 1000 for s in seen]
         assert rtts_ms[0] < 18 < rtts_ms[1] < 50 < rtts_ms[2], "the numbers that led to it"
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -22,7 +22,6 @@ from dwcp_torture.schedule import Fault, Scope, TortureError
 START_S_MAX: Final = 300.0
 CHANGE_S_MAX: Final = 600.0
 """How long restarting or moving all members may take."""
-MODES: Final = ("Datacenter", "Internet")
 DIRECTORY: Final = "/etc/dwcp"
 KILLED: Final = 137
 """The exit code of a container whose process got SIGKILL."""
@@ -66,7 +65,6 @@ class KubeCluster:
         self._wanted = wanted
         self._name = wanted.metadata.name
         self._namespace = wanted.metadata.namespace
-        self._mode = 0
         self._ended: set[str] = set()
 
     def faults(self) -> Sequence[Fault]:
@@ -93,10 +91,8 @@ class KubeCluster:
         await self._kubectl("create", "-f", "-", stdin=wanted)
         available = f"--timeout={START_S_MAX:.0f}s"
         await self._kubectl("wait", self._resource, "--for=condition=Available", available)
-        secrets = await self._kubectl("get", "secrets", "-o", "name")
-        admin = next(name for name in secrets.split() if name.endswith("-admin"))
         member = (await self._pods())[0]["spec"]
-        pod = _client_pod(self._client, member, [f"{self._name}-client", admin.split("/")[1]])
+        pod = _client_pod(self._client, member, f"{self._name}-client")
         await self._kubectl("create", "-f", "-", stdin=pod)
         await self._kubectl("wait", f"pod/{self._client}", "--for=condition=Ready", available)
 
@@ -184,16 +180,21 @@ class KubeCluster:
             await self._until_settled(count)
 
     async def _switch(self, _name: str, _dice: Random) -> None:
-        switch = ("dwcp", "admin", "force-mode", MODES[self._mode], "--data", DIRECTORY)
-        await self._kubectl("exec", self._client, "--", *switch, "--timeout", "90")
-        self._mode = 1 - self._mode
+        before = await self._get_resource()
+        mode = "Internet" if before["spec"].get("mode") == "Datacenter" else "Datacenter"
+        await self._patch({"mode": mode})
+        # Not the mode: another fault can make Raft fail over at once.
+        epoch = before["status"]["membership"]["epoch"]
+        await self._until(lambda now: now["status"]["membership"]["epoch"] > epoch)
 
     async def _until_settled(self, members: int | None = None) -> None:
         """Wait until the operator has done all that the resource asks for. Raises TortureError."""
-        members = members or self._wanted.spec.replicas
+        await self._until(lambda now: _is_settled(now, members or self._wanted.spec.replicas))
+
+    async def _until(self, holds: Callable[[dict[str, Any]], bool]) -> None:
         try:
             async with asyncio.timeout(CHANGE_S_MAX):
-                while not _is_settled(await self._get_resource(), members):  # noqa: ASYNC110
+                while not holds(await self._get_resource()):  # noqa: ASYNC110
                     await asyncio.sleep(1.0)
         except TimeoutError:
             what = f"a change of the resource was not carried out within {CHANGE_S_MAX:.0f} s"
@@ -270,11 +271,10 @@ def _is_settled(resource: dict[str, Any], members: int) -> bool:
     return settled and status.get("ready") == f"{members}/{members}"
 
 
-def _client_pod(name: str, member: dict[str, Any], secrets: Sequence[str]) -> dict[str, Any]:
+def _client_pod(name: str, member: dict[str, Any], secret: str) -> dict[str, Any]:
     """The pod of the clients, with the image and the pull secrets of a member's pod."""
     container = member["containers"][0]
     image = {key: container[key] for key in ("image", "imagePullPolicy", "securityContext")}
-    sources = [{"secret": {"name": secret}} for secret in secrets]
     return {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -295,6 +295,6 @@ def _client_pod(name: str, member: dict[str, Any], secrets: Sequence[str]) -> di
                     "volumeMounts": [{"name": "dwcp", "mountPath": DIRECTORY, "readOnly": True}],
                 }
             ],
-            "volumes": [{"name": "dwcp", "projected": {"sources": sources}}],
+            "volumes": [{"name": "dwcp", "secret": {"secretName": secret}}],
         },
     }

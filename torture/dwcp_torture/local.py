@@ -23,11 +23,8 @@ import psutil
 from dwcp._net.http import open_session
 from dwcp._net.member_client import MemberClient, ask_all
 from dwcp.wire.quorum import liars, quorum
-from dwcp.wire.records import Protocol
-from dwcp_operator.admin.epochs import force_protocol
-from dwcp_operator.admin.errors import AdminError
-from dwcp_operator.local import control
-from dwcp_operator.local.changes import NoQuorumError, NotAMemberError, request_member_change
+from dwcp_operator.cluster.changes import Replace, SetMode
+from dwcp_operator.local import changes, control
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.layout import ClusterFile, Layout, open_layout, prepare
 from dwcp_operator.local.processes import find_members
@@ -48,7 +45,6 @@ CHANGE_S_MAX: Final = 90
 LIES: Final = ("lie", "equivocate", "wrong-replies", "silent", "lying-state")
 DATA_FILES: Final = ("state/live/data.mdb", "documents.db")
 YEAR_S: Final = 365 * 86_400
-PROTOCOLS: Final[tuple[Protocol, ...]] = ("raft", "pbft")
 
 
 class LocalCluster:
@@ -64,7 +60,7 @@ class LocalCluster:
         self._processes = Processes(self._layout)
         self._links = Links(self._processes.owner_of)
         self._logs = Logs(self._layout)
-        self._protocols = cycle(PROTOCOLS)
+        self._modes = cycle(("Datacenter", "Internet"))
         self._running: asyncio.Task[None] | None = None
 
     def faults(self) -> Sequence[Fault]:
@@ -289,41 +285,33 @@ class LocalCluster:
         await self._replace(name, dice)
 
     async def _replace(self, name: str, _dice: Random) -> None:
-        try:
-            async with asyncio.timeout(CHANGE_S_MAX):
-                generation = await self._request_replacement(name)
-                while not self._has_left(name, generation):  # noqa: ASYNC110 - another process works
-                    await asyncio.sleep(0.1)
-        except TimeoutError:
-            raise TortureError(f"{name} was not replaced within {CHANGE_S_MAX} s") from None
-        except LocalError as error:
-            raise TortureError(f"{name} cannot be replaced: {error}") from None
-        shutil.rmtree(self._layout.volume(name), ignore_errors=True)
-
-    async def _request_replacement(self, name: str) -> int:
-        """Ask the supervisor to replace a member. Returns the generation to wait for."""
-        while True:
-            try:
-                return await request_member_change(self._layout, [name], 0)
-            except NoQuorumError:  # the members are electing a leader
+        layout, replacement = self._layout, Replace((name,))
+        async with _in_time(f"{name} was not replaced"):
+            while name in changes.read(layout).members or find_members(layout, [name]):
+                # It is refused while the members elect a leader, and once the member has left.
+                with suppress(LocalError):
+                    changes.save(layout, replacement)
                 await asyncio.sleep(0.5)
-            except NotAMemberError:  # the supervisor has already replaced the liar
-                return 0
-
-    def _has_left(self, name: str, generation: int) -> bool:
-        status = read_status(self._layout)
-        if status is None or status.observed_generation < generation:
-            return False
-        conditions = {(condition.type, condition.status) for condition in status.conditions}
-        is_settled = {("Progressing", "False"), ("ModeSettled", "True")} <= conditions
-        return (is_settled or not generation) and not find_members(self._layout, [name])
+        shutil.rmtree(layout.volume(name), ignore_errors=True)
 
     async def _switch(self, _name: str, _dice: Random) -> None:
-        protocol = next(self._protocols)
-        try:
-            await force_protocol(self._layout.root, protocol, CHANGE_S_MAX, lambda _warning: None)
-        except AdminError as error:
-            raise TortureError(f"the switch to {protocol} failed: {error}") from None
+        mode = next(self._modes)
+        async with _in_time(f"the switch to {mode} did not happen"):
+            changes.save(self._layout, SetMode(mode))
+            # Not the mode that runs: another fault can make Raft fail over at once.
+            while control.newest_record(self._layout).settings.modes.first != mode:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+
+
+@asynccontextmanager
+async def _in_time(failure: str) -> AsyncIterator[None]:
+    try:
+        async with asyncio.timeout(CHANGE_S_MAX):
+            yield
+    except TimeoutError:
+        raise TortureError(f"{failure} within {CHANGE_S_MAX} s") from None
+    except LocalError as error:
+        raise TortureError(f"{failure}: {error}") from None
 
 
 def _seconds(dice: Random, min_s: float, max_s: float) -> float:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
 from pathlib import Path
-from typing import Any, Final
 
 import click
 import msgspec
@@ -20,21 +18,18 @@ from dwcp_cli.common.output import JSON_RESULT, RESULT, row_text, show, warn
 from dwcp_cli.common.progress import progress
 from dwcp_operator.admin.anchor import check_anchor
 from dwcp_operator.admin.directory import admin_key_of, load_genesis
-from dwcp_operator.admin.epochs import MODES, force_protocol, newest_chain, refresh_epoch
-
-RELEASE: Final = "release"
+from dwcp_operator.admin.epochs import newest_chain, refresh_epoch
 
 _SITES_ADVICE = (
     "Get the current records from your own site with `dwcp admin client export`: clients and "
     "`dwcp admin verify-chain` accept only a history that continues them"
 )
 _data = data_option()
-_timeout = timeout_option(30.0, "How long to wait for the next epoch.")
 
 
 @click.group()
 def admin() -> None:
-    """Manage members, clients, keys and the mode. Changes need the cluster's admin key."""
+    """Manage members, clients and keys. Changes need the cluster's admin key."""
 
 
 for _command in (
@@ -49,29 +44,17 @@ for _command in (
 
 @admin.command()
 @_data
-@_timeout
+@timeout_option(30.0, "How long to wait for the next epoch.")
 @RESULT
 def refresh(data_dir: Path, timeout_s: float) -> None:
     """Start a new epoch with the same members and protocol."""
-    record = _wait_for_epoch(refresh_epoch(data_dir, timeout_s, warn), timeout_s)
+    with (
+        exit_on_admin_errors(),
+        if_interrupted(CHANGE_CONTINUES),
+        progress("waiting for the next epoch", timeout_s, at_most=True),
+    ):
+        record = asyncio.run(refresh_epoch(data_dir, timeout_s, warn))
     show(_row(record), f"epoch {record.epoch} has begun")
-
-
-@admin.command("force-mode")
-@click.argument("mode", type=click.Choice([*MODES, RELEASE], case_sensitive=False))
-@_data
-@_timeout
-@RESULT
-def force_mode(mode: str, data_dir: Path, timeout_s: float) -> None:
-    """Run Internet (PBFT) or Datacenter (Raft), and keep that mode until you release it."""
-    protocol = MODES.get(mode)
-    record = _wait_for_epoch(force_protocol(data_dir, protocol, timeout_s, warn), timeout_s)
-    held = "nothing is held" if protocol is None else f"{mode} is held until it is released"
-    show(_row(record), f"epoch {record.epoch} has begun with {record.protocol}; {held}")
-    if protocol is not None and record.protocol != protocol:
-        click.echo(
-            "The members have just fallen back to PBFT. Raft returns after a cool-down.", err=True
-        )
 
 
 @admin.command()
@@ -116,7 +99,6 @@ def _row(record: EpochRecord) -> dict[str, object]:
     return {
         "epoch": record.epoch,
         "protocol": record.protocol,
-        "held": record.forced or "-",
         "start": record.start_index,
         "leader": record.members[record.leader].name,
         "members": ",".join(member.name for member in record.members),
@@ -125,12 +107,3 @@ def _row(record: EpochRecord) -> dict[str, object]:
         "admin": "-" if record.admin == NO_ADMIN else record.admin.hex()[:16],
         "record": record.hash().hex(),
     }
-
-
-def _wait_for_epoch(order: Coroutine[Any, Any, EpochRecord], timeout_s: float) -> EpochRecord:
-    with (
-        exit_on_admin_errors(),
-        if_interrupted(CHANGE_CONTINUES),
-        progress("waiting for the next epoch", timeout_s, at_most=True),
-    ):
-        return asyncio.run(order)

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dwcp_cli.cluster.members import DATA, TIMEOUT, local_cluster
+from dwcp_cli.cluster.members import DATA, TIMEOUT, local_cluster, make_record
 from dwcp_cli.common.advice import completed
 from dwcp_cli.common.interrupt import uninterrupted
 from dwcp_cli.common.options import timeout_option
 from dwcp_cli.common.output import RESULT, say, show, table
-from dwcp_cli.common.progress import progress
 
 if TYPE_CHECKING:
     from dwcp.wire.operations import Access, Grant
-    from dwcp.wire.records import ClientIdentity, EpochRecord
+    from dwcp.wire.records import ClientIdentity
+    from dwcp_operator.cluster.changes import Change
     from dwcp_operator.local.layout import Layout
 
 
@@ -75,11 +75,11 @@ def add(
     Repeat --read and --write for more prefixes. --write does not include reading. Locks, elections
     and conditional updates need both.
     """
-    from dwcp_operator.local.changes import add_client
+    from dwcp_operator.local.changes import AddClient
 
     rights = {"read": list(read), "write": list(write), "admin": admin}
     wanted = rights if read or write or admin else None
-    _change(data_dir, lambda layout: add_client(layout, name, wanted, timeout_s), timeout_s)
+    _change(data_dir, lambda layout: AddClient(layout, name, wanted), timeout_s)
     say(completed(f"To get its files, run `dwcp admin client export {name} {name}-client`"))
 
 
@@ -90,9 +90,9 @@ def add(
 @RESULT
 def revoke(name: str, data_dir: Path, timeout_s: float) -> None:
     """Revoke a client. From the next epoch on, no member accepts its key."""
-    from dwcp_operator.local.changes import revoke_client
+    from dwcp_operator.local.changes import RevokeClient
 
-    _change(data_dir, lambda layout: revoke_client(layout, name, timeout_s), timeout_s)
+    _change(data_dir, lambda layout: RevokeClient(layout, name), timeout_s)
 
 
 @client.command("rotate-key")
@@ -102,9 +102,9 @@ def revoke(name: str, data_dir: Path, timeout_s: float) -> None:
 @RESULT
 def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
     """Give a client a new key with the same rights, and revoke the old one."""
-    from dwcp_operator.local.changes import rotate_client_key
+    from dwcp_operator.local.changes import RotateClientKey
 
-    _change(data_dir, lambda layout: rotate_client_key(layout, name, timeout_s), timeout_s)
+    _change(data_dir, lambda layout: RotateClientKey(layout, name), timeout_s)
 
 
 @client.command()
@@ -167,12 +167,8 @@ def _rights_json(access: Access) -> dict[str, object]:
     return {"admin": access.admin, "read": read, "write": write}
 
 
-def _change(data_dir: Path, change: Callable[[Layout], EpochRecord], timeout_s: float) -> None:
+def _change(data_dir: Path, change: Callable[[Layout], Change], timeout_s: float) -> None:
     """Make a change, and print the clients of the new epoch."""
-    with (
-        local_cluster(data_dir) as layout,
-        progress("waiting for the next epoch", timeout_s, at_most=True),
-    ):
-        record = change(layout)
+    record = make_record(data_dir, change, timeout_s)
     names = [one.name for one in record.clients]
     show({"epoch": record.epoch, "clients": names}, f"epoch {record.epoch}: {', '.join(names)}")

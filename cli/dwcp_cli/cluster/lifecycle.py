@@ -214,16 +214,19 @@ def _prepare(file: Path | None, data_dir: Path) -> tuple[Layout, Lock]:
 
 def _apply(file: Path, data_dir: Path, timeout_s: float) -> None:
     """Apply the manifest to the cluster that runs in this directory."""
-    from dwcp_operator.local.control import follow, waits_for_sites
+    from dwcp_operator.local.changes import follow
+    from dwcp_operator.local.control import waits_for_sites
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.layout import Layout, apply
+    from dwcp_operator.resource.cluster import ClusterStatus
     from dwcp_operator.status.sites import FOLLOWS_AGREED
 
     layout = Layout(data_dir.absolute())
     with exit_on(EXIT_REFUSED, LocalError):
-        generation = apply(layout, _load_manifest(file, data_dir), partial(_announce, data_dir))
+        apply(layout, _load_manifest(file, data_dir), partial(_announce, data_dir))
         with if_interrupted(CHANGE_CONTINUES):
-            status = follow(layout, generation, timeout_s, _print_event)
+            applied = follow(layout, lambda now: now.is_applied, timeout_s, _print_event)
+    status = ClusterStatus.model_validate(applied.status)
     if status.policy is not None:
         _print_warnings(status)
     if waiting := waits_for_sites(status):
@@ -598,8 +601,8 @@ def _describe_switch(last: Mapping[str, Any]) -> str:
     numbers = ("roundTripUs", "jitterUs", "lossPpm", "bandwidthKbps")
     network = describe_network(*(last.get(number) for number in numbers))
     return (
-        f"mode decided last: {last['before']} to {last['after']} at index {last['index']} "
-        f"({last['reason']}): {network}"
+        f"mode decided last: {last['before']} to {last['after']} "
+        f"at index {last['index']}: {network}"
     )
 
 

@@ -1,27 +1,31 @@
-"""`dwcp scale`, `dwcp restart` and `dwcp admin remove|replace|rotate-key|rotate-admin-key`.
+"""`dwcp scale|mode|restart` and `dwcp admin remove|replace|rotate-key|rotate-admin-key`.
 
 Each is a short form of a change to the cluster's manifest, as `dwcp up -f` applies it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, get_args
 
 import click
 
+from dwcp.wire.records import EpochRecord, Mode
 from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted
 from dwcp_cli.common.options import EXISTING_FILE, data_option, timeout_option
 from dwcp_cli.common.output import RESULT, say, show
-from dwcp_cli.common.progress import progress
 
 if TYPE_CHECKING:
+    from dwcp_operator.cluster.changes import Change
     from dwcp_operator.local.layout import Layout
-    from dwcp_operator.resource.cluster import ClusterStatus
 
+MODE: Final = click.argument(
+    "mode", type=click.Choice(["Auto", *get_args(Mode)], case_sensitive=False)
+)
 DATA: Final = data_option()
 TIMEOUT: Final = timeout_option(120.0, "How long to wait. The change continues after a timeout.")
 
@@ -33,7 +37,9 @@ TIMEOUT: Final = timeout_option(120.0, "How long to wait. The change continues a
 @RESULT
 def remove(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
     """Remove members permanently. Their keys are erased, and their names are never reused."""
-    _change_members(data_dir, names, -len(names), timeout_s)
+    from dwcp_operator.cluster.changes import Remove
+
+    _make(data_dir, Remove(names), timeout_s)
 
 
 @click.command()
@@ -43,7 +49,9 @@ def remove(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
 @RESULT
 def replace(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
     """Replace members with new ones, for example after a disk failure."""
-    _change_members(data_dir, names, 0, timeout_s)
+    from dwcp_operator.cluster.changes import Replace
+
+    _make(data_dir, Replace(names), timeout_s)
 
 
 @click.command("rotate-key")
@@ -53,12 +61,9 @@ def replace(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
 @RESULT
 def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
     """Give a member a new identity key. The old one is erased once the next epoch is settled."""
-    from dwcp_operator.local import changes, control
+    from dwcp_operator.cluster.changes import RotateKey
 
-    with local_cluster(data_dir) as layout:
-        with progress("waiting for the next epoch", timeout_s, at_most=True):
-            changes.rotate_member_key(layout, name, timeout_s)
-        _print_epoch(control.follow(layout, 0, timeout_s, say))
+    _make(data_dir, RotateKey(name), timeout_s)
 
 
 @click.command("rotate-admin-key")
@@ -67,17 +72,13 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
 @RESULT
 def rotate_admin_key(data_dir: Path, timeout_s: float) -> None:
     """Replace the admin key. From the next epoch on, the old one has no effect."""
-    from dwcp_operator.local import changes
+    from dwcp_operator.local.changes import RotateAdminKey
 
-    with (
-        local_cluster(data_dir) as layout,
-        progress("waiting for the next epoch", timeout_s, at_most=True),
-    ):
-        record = changes.rotate_admin_key(layout, timeout_s)
+    record = make_record(data_dir, RotateAdminKey, timeout_s)
     show(
         {"epoch": record.admin_epoch, "publicKey": record.admin.hex()},
         f"epoch {record.admin_epoch}: the admin key is {record.admin.hex()}. "
-        f"Replace your copies of {layout.admin_key}.",
+        f"Replace your copies of {data_dir / 'admin.key'}.",
     )
 
 
@@ -95,7 +96,7 @@ def rotate_admin_key(data_dir: Path, timeout_s: float) -> None:
 @RESULT
 def scale(replicas: int | None, file: Path | None, data_dir: Path, timeout_s: float) -> None:
     """Change the number of members: 4 to 13 (with spec.trust Crash: 1, 3 or 5)."""
-    from dwcp_operator.local import changes
+    from dwcp_operator.cluster.changes import Scale
     from dwcp_operator.resource.manifest import ManifestError, load_manifest
 
     if file is not None:
@@ -108,8 +109,19 @@ def scale(replicas: int | None, file: Path | None, data_dir: Path, timeout_s: fl
         replicas = wanted
     if replicas is None:
         raise click.UsageError("give --replicas N, or -f FILE with spec.replicas")
-    with local_cluster(data_dir) as layout:
-        _print_epoch(changes.scale(layout, replicas, timeout_s, say))
+    _make(data_dir, Scale(replicas), timeout_s)
+
+
+@click.command()
+@MODE
+@DATA
+@TIMEOUT
+@RESULT
+def mode(mode: str, data_dir: Path, timeout_s: float) -> None:
+    """Set spec.mode: Datacenter or Hybrid (Raft), Internet (PBFT), or Auto."""
+    from dwcp_operator.cluster.changes import SetMode
+
+    _make(data_dir, SetMode(mode), timeout_s)
 
 
 @click.command()
@@ -123,27 +135,31 @@ def restart(data_dir: Path, timeout_s: float) -> None:
     hands over before it stops. The supervisor and the gateway restart too, if they run another
     version.
     """
+    from dwcp_operator.cluster.changes import Restart
     from dwcp_operator.local import upgrade
 
     with local_cluster(data_dir) as layout:
-        status = upgrade.restart(layout, timeout_s, say)
-    show(status.manifest(), f"All {status.replicas} members were restarted; term {status.term}.")
+        now = upgrade.restart(layout, timeout_s, say)
+    show(now.status, Restart().result(now))
 
 
-def _change_members(
-    data_dir: Path, remove: tuple[str, ...], difference: int, timeout_s: float
-) -> None:
-    from dwcp_operator.local.changes import change_members
+def _make(data_dir: Path, change: Change, timeout_s: float) -> None:
+    from dwcp_operator.local.changes import make
 
     with local_cluster(data_dir) as layout:
-        _print_epoch(change_members(layout, remove, difference, timeout_s, say))
+        now = make(layout, change, timeout_s, say)
+    show(now.status, change.result(now))
 
 
-def _print_epoch(status: ClusterStatus) -> None:
-    show(
-        status.manifest(),
-        f"epoch {status.epoch}: {', '.join(member.name for member in status.members)}",
-    )
+def make_record(
+    data_dir: Path, change: Callable[[Layout], Change], timeout_s: float
+) -> EpochRecord:
+    """Make a change of keys or clients, and return the epoch record that has it."""
+    from dwcp_operator.local import changes, control
+
+    with local_cluster(data_dir) as layout:
+        changes.make(layout, change(layout), timeout_s, partial(click.echo, err=True))
+        return control.newest_record(layout)
 
 
 @contextmanager

@@ -81,8 +81,8 @@ def _describe_mode(status: StatusView) -> str:
         return text
     if (rtt_us := modes.network.rtt_us) is not None:
         text += f" The median round trip to a quorum is {rtt_us / 1000:.2f} ms."
-    if modes.forced is not None:
-        return f"{text} The manifest or an administrator has chosen {modes.forced:.20} mode."
+    if modes.fixed:
+        return f"{text} The manifest has chosen {modes.decided:.20} mode."
     if modes.decided != status.mode:
         return f"{text} The members have decided to switch to {modes.decided} mode."
     if modes.asked is not None:

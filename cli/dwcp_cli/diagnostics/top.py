@@ -98,9 +98,9 @@ class LocalSource:
     program = "dwcp"
     actions: Sequence[tuple[str, str, str]] = (
         ("r", "restart", "Restart members"),
-        ("a", "admin force-mode release", "Mode: automatic"),
-        ("d", "admin force-mode Datacenter", "Mode: Datacenter"),
-        ("i", "admin force-mode Internet", "Mode: Internet"),
+        ("a", "mode Auto", "Mode: automatic"),
+        ("d", "mode Datacenter", "Mode: Datacenter"),
+        ("i", "mode Internet", "Mode: Internet"),
     )
 
     def __init__(self, data: Path) -> None:

@@ -1,4 +1,4 @@
-"""`kubectl dwcp restart`, `replace`, `hand-over`, `hibernate` and `backup`.
+"""`kubectl dwcp restart`, `replace`, `hand-over`, `mode`, `hibernate` and `backup`.
 
 Each writes a resource, as a user could with kubectl, and then follows its status. The operator does
 the work, so the commands need no right to Pods or Secrets.
@@ -6,33 +6,39 @@ the work, so the commands need no right to Pods or Secrets.
 
 from __future__ import annotations
 
-import secrets
-import time
-from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 import click
 
+from dwcp_cli.cluster.members import MODE
 from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, EXIT_REFUSED
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import stacked, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, say, show
-from dwcp_cli.plugin.cluster import KubeCluster, condition, on_cluster
+from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
 from dwcp_cli.plugin.kubectl import KubeError, Object
+from dwcp_operator.cluster.changes import (
+    Change,
+    ChangeError,
+    HandOver,
+    Hibernate,
+    IsDone,
+    Replace,
+    Resource,
+    Restart,
+    SetMode,
+    new_backup,
+    patched,
+    wait_until,
+)
 
-POLL_S: Final = 0.5
 CONFLICTS_MAX: Final = 10
-PAUSED: Final = "dwcp.dev/paused"
-RESTART: Final = "dwcp.dev/restart"
-REMOVE_MEMBERS: Final = "dwcp.dev/remove-members"
-HAND_OVER: Final = "dwcp.dev/hand-over"
 _WAITING: Final = stacked(
     click.option("--no-wait", is_flag=True, help="Return as soon as the request is saved."),
     timeout_option(600.0, "How long to wait. The operator continues after a timeout."),
     RESULT,
 )
-Outcome = Callable[[Object], str | None]
-"""Gets the resource. Returns the last line to print if the change is complete, or else None."""
 
 
 @click.command()
@@ -43,27 +49,7 @@ def restart(cluster: KubeCluster, *, no_wait: bool, timeout_s: float) -> None:
 
     The leader is last, and hands over before it stops.
     """
-    _follow_cluster(cluster, request_restart(cluster), None if no_wait else timeout_s)
-
-
-def request_restart(cluster: KubeCluster) -> Outcome:
-    """Ask the operator to restart all members. Raises KubeError."""
-    _require_running(cluster)
-    value, before = secrets.token_hex(8), cluster.raw.get("status", {}).get("upgrade", {})
-    cluster.patch({"metadata": {"annotations": {RESTART: value}}})
-
-    def outcome(raw: Object) -> str | None:
-        upgrade, degraded = raw["status"].get("upgrade", {}), condition(raw, "Degraded")
-        is_ours = upgrade.get("revision") != before.get("revision")
-        if is_ours and degraded["reason"] in ("RollFailed", "RolledBack"):
-            raise KubeError(EXIT_REFUSED, cell_text(degraded["message"]))
-        if upgrade.get("stable", {}).get("restart") != value or not _is_settled(raw):
-            return None
-        if "policy" in raw["spec"]:
-            return "The members of this site were restarted."
-        return f"All {raw['status']['replicas']} members were restarted."
-
-    return outcome
+    _make(cluster, Restart(), None if no_wait else timeout_s)
 
 
 @click.command()
@@ -74,38 +60,7 @@ def replace(
     cluster: KubeCluster, members: tuple[str, ...], *, no_wait: bool, timeout_s: float
 ) -> None:
     """Replace members with new ones, for example after a disk failure."""
-    for conflicts in range(CONFLICTS_MAX + 1):
-        try:
-            _add_removals(cluster, set(members))
-            break
-        except KubeError as error:
-            if error.status != 409 or conflicts == CONFLICTS_MAX:
-                raise
-            cluster.read()
-
-    def outcome(raw: Object) -> str | None:
-        names = _members(raw)
-        if not (_is_settled(raw) and names) or set(names) & set(members):
-            return None
-        return f"epoch {raw['status']['membership']['epoch']}: {', '.join(names)}"
-
-    _follow_cluster(cluster, outcome, None if no_wait else timeout_s)
-
-
-def _add_removals(cluster: KubeCluster, members: set[str]) -> None:
-    """Add to the annotation. Replacing it would cancel an earlier request that is not done yet."""
-    _require_running(cluster)
-    metadata, present = cluster.raw["metadata"], _own_members(cluster.raw)
-    if unknown := sorted(members.difference(present)):
-        known = ", ".join(present) or "none yet"
-        what = "a member of this site. Its" if "policy" in cluster.raw["spec"] else "a member. The"
-        raise KubeError(EXIT_BAD_INPUT, f"{unknown[0]} is not {what} members are: {known}")
-    earlier = metadata.get("annotations", {}).get(REMOVE_MEMBERS, "").split(",")
-    value = ",".join(sorted(members | {name.strip() for name in earlier}.intersection(present)))
-    version = metadata["resourceVersion"]
-    cluster.patch(
-        {"metadata": {"resourceVersion": version, "annotations": {REMOVE_MEMBERS: value}}}
-    )
+    _make(cluster, Replace(members), None if no_wait else timeout_s)
 
 
 @click.command("hand-over")
@@ -113,30 +68,16 @@ def _add_removals(cluster: KubeCluster, members: set[str]) -> None:
 @_WAITING
 def hand_over(cluster: KubeCluster, *, no_wait: bool, timeout_s: float) -> None:
     """Make the leader hand over to another member, and restart it."""
-    _follow_cluster(cluster, request_hand_over(cluster), None if no_wait else timeout_s)
+    _make(cluster, HandOver(), None if no_wait else timeout_s)
 
 
-def request_hand_over(cluster: KubeCluster) -> Outcome:
-    """Ask the operator to end the current term. Raises KubeError."""
-    _require_running(cluster)
-    before = cluster.raw.get("status", {})
-    if len(_members(cluster.raw)) == 1:
-        raise KubeError(EXIT_REFUSED, "no other member can take over")
-    if "leader" not in before:
-        raise KubeError(EXIT_REFUSED, "the members have no leader now: try again in a moment")
-    if before["leader"] not in _own_members(cluster.raw):
-        raise KubeError(EXIT_REFUSED, f"{before['leader']} leads: ask its site to hand over")
-    cluster.patch({"metadata": {"annotations": {HAND_OVER: _term(before)}}})
-
-    def outcome(raw: Object) -> str | None:
-        status = raw["status"]
-        if "leader" not in status or _term(status) == _term(before) or not _is_settled(raw):
-            return None
-        if status["leader"] == before["leader"]:
-            raise KubeError(EXIT_REFUSED, f"{before['leader']} leads the new term, too: try again")
-        return f"{status['leader']} leads now, instead of {before['leader']}."
-
-    return outcome
+@click.command()
+@on_cluster
+@MODE
+@_WAITING
+def mode(cluster: KubeCluster, mode: str, *, no_wait: bool, timeout_s: float) -> None:
+    """Set spec.mode: Datacenter or Hybrid (Raft), Internet (PBFT), or Auto."""
+    _make(cluster, SetMode(mode), None if no_wait else timeout_s)
 
 
 @click.command()
@@ -145,17 +86,7 @@ def request_hand_over(cluster: KubeCluster) -> Outcome:
 @_WAITING
 def hibernate(cluster: KubeCluster, state: str, *, no_wait: bool, timeout_s: float) -> None:
     """Stop all members and keep their volumes (on), or start them again (off)."""
-    _require_unpaused(cluster)
-    cluster.patch({"spec": {"hibernate": state == "on"}})
-
-    def outcome(raw: Object) -> str | None:
-        if state == "on":
-            is_done = condition(raw, "Progressing")["reason"] == "Hibernated"
-            return f"{cluster.name} is hibernated. Its volumes are kept." if is_done else None
-        is_done = condition(raw, "Available")["status"] == "True"
-        return f"{cluster.name} is available." if is_done else None
-
-    _follow_cluster(cluster, outcome, None if no_wait else timeout_s)
+    _make(cluster, Hibernate(state == "on"), None if no_wait else timeout_s)
 
 
 @click.command()
@@ -173,12 +104,7 @@ def backup(
     """
     if claim and like:
         raise click.UsageError("give either --claim or --like")
-    body = {
-        "apiVersion": cluster.raw["apiVersion"],
-        "kind": "DWCPBackup",
-        "metadata": {"generateName": f"{cluster.name[:24]}-"},
-        "spec": {"cluster": cluster.name} | ({"claim": claim} if claim else _store(cluster, like)),
-    }
+    body = new_backup(cluster.raw, {"claim": claim} if claim else _store(cluster, like))
     created = cluster.kubectl.request("POST", cluster.path("dwcpbackups"), body)
     name = created["metadata"]["name"]
     see = "see " + cluster.command_line(f"get dwcpbackup {name}")
@@ -186,14 +112,13 @@ def backup(
         show({"name": name}, f"The backup is requested: {see}.")
         return
 
-    def outcome(raw: Object) -> str | None:
-        complete = condition(raw, "Complete")
-        if complete["reason"] == "Failed":
-            problem = cell_text(complete["message"])
-            raise KubeError(EXIT_REFUSED, f"{problem}. The operator tries again: {see}")
-        return f"{name}: {cell_text(complete['message'])}" if complete["status"] == "True" else None
+    def is_done(now: Resource) -> bool:
+        if (complete := now.condition("Complete"))["reason"] == "Failed":
+            raise ChangeError(f"{complete['message']}. The operator tries again: {see}")
+        return complete["status"] == "True"
 
-    _follow(cluster, f"dwcpbackups/{name}", "Complete", outcome, timeout_s, see)
+    now = _follow(cluster, f"dwcpbackups/{name}", is_done, timeout_s, see, "Complete")
+    show(now.status, f"{name}: {cell_text(now.condition('Complete')['message'])}")
 
 
 def _store(cluster: KubeCluster, like: str | None) -> Object:
@@ -215,59 +140,44 @@ def _store(cluster: KubeCluster, like: str | None) -> Object:
     return first
 
 
-def _own_members(raw: Object) -> list[str]:
-    from dwcp_operator.cluster.offers import own_members
-
-    return own_members(raw.get("status", {}))
-
-
-def _members(raw: Object) -> list[str]:
-    return list(raw.get("status", {}).get("membership", {}).get("names", []))
-
-
-def _term(status: Object) -> str:
-    return f"{status.get('epoch')}/{status.get('term')}"
-
-
-def _is_settled(raw: Object) -> bool:
-    """A policy can wait for other sites for days. That reason is shown only if no other is left."""
-    progressing = condition(raw, "Progressing")
-    return bool(progressing["status"] == "False" or progressing["reason"] == "WaitingForSites")
-
-
-def _require_unpaused(cluster: KubeCluster) -> None:
-    if cluster.raw["metadata"].get("annotations", {}).get(PAUSED, "") not in ("", "false"):
-        raise KubeError(EXIT_REFUSED, f"{cluster.name} is paused: remove the annotation {PAUSED}")
+def save(cluster: KubeCluster, change: Change, retries: int = CONFLICTS_MAX) -> Resource:
+    """Check and store a change. Returns the resource that it patched. Raises KubeError."""
+    now = Resource(cluster.raw)
+    if not isinstance(change, Hibernate):
+        cluster.require_awake()  # its advice has the user's flags
+    version = {"metadata": {"resourceVersion": now.raw["metadata"]["resourceVersion"]}}
+    try:
+        change.check(now)
+        cluster.patch(patched(change.patch(now), version))
+    except ChangeError as error:
+        raise KubeError(EXIT_REFUSED, cell_text(str(error))) from None
+    except KubeError as error:
+        if error.status != 409 or not retries:
+            raise
+        cluster.read()
+        return save(cluster, change, retries - 1)
+    return now
 
 
-def _require_running(cluster: KubeCluster) -> None:
-    _require_unpaused(cluster)
-    cluster.require_awake()
-
-
-def _follow_cluster(cluster: KubeCluster, outcome: Outcome, timeout_s: float | None) -> None:
-    """Wait for a change of the cluster. Without a timeout, only say that it is requested."""
+def _make(cluster: KubeCluster, change: Change, timeout_s: float | None) -> None:
+    """Save a change, and wait for it. Without a timeout, only say that it is requested."""
+    is_done = partial(change.is_done, save(cluster, change))
     see = "see " + cluster.command_line(f"dwcp status {cluster.name}")
     if timeout_s is None:
         show(cluster.raw.get("status", {}), f"The change is requested: {see}.")
-    else:
-        _follow(cluster, f"dwcpclusters/{cluster.name}", "Progressing", outcome, timeout_s, see)
+        return
+    now = _follow(cluster, f"dwcpclusters/{cluster.name}", is_done, timeout_s, see, "Progressing")
+    show(now.status, cell_text(change.result(now)))
 
 
 def _follow(
-    cluster: KubeCluster, resource: str, kind: str, outcome: Outcome, timeout_s: float, see: str
-) -> None:
-    """Print each new message of the condition `kind`, and at the end the outcome."""
-    deadline_s, last = time.monotonic() + timeout_s, ""
-    with if_interrupted(f"The operator continues: {see}."):
-        while time.monotonic() < deadline_s:
-            raw = cluster.get(resource)
-            if raw.get("status", {}).get("observedGeneration", 0) >= raw["metadata"]["generation"]:
-                if (ending := outcome(raw)) is not None:
-                    show(raw["status"], ending)
-                    return
-                step = condition(raw, kind)
-                if step["message"] != last and step["reason"] != "Settled":
-                    say(cell_text(last := step["message"]))
-            time.sleep(POLL_S)
-    raise KubeError(EXIT_REFUSED, f"not complete within {timeout_s:g} s. It continues: {see}")
+    cluster: KubeCluster, path: str, is_done: IsDone, timeout_s: float, see: str, condition: str
+) -> Resource:
+    def read() -> Resource:
+        return Resource(cluster.get(path))
+
+    try:
+        with if_interrupted(f"The operator continues: {see}."):
+            return wait_until(is_done, read, timeout_s, lambda t: say(cell_text(t)), see, condition)
+    except ChangeError as error:
+        raise KubeError(EXIT_REFUSED, cell_text(str(error))) from None

@@ -75,12 +75,6 @@ def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
     return KUBECTL_OPTIONS(run)
 
 
-def condition(raw: Object, kind: str) -> Object:
-    """A condition of a resource. Its fields are empty until the operator has written it."""
-    written = (one for one in raw.get("status", {}).get("conditions", []) if one["type"] == kind)
-    return next(written, {"status": "", "reason": "", "message": ""})
-
-
 class KubeCluster:
     """A cluster, and the ways to its members. `raw` is the resource as it was read last.
 

@@ -13,9 +13,10 @@ import msgspec
 
 from dwcp.wire.records import EpochRecord, decode_genesis
 from dwcp_cli.diagnostics.top import Top, require_terminal
-from dwcp_cli.plugin.changes import request_hand_over, request_restart
+from dwcp_cli.plugin.changes import save
 from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
 from dwcp_cli.plugin.kubectl import KubeError
+from dwcp_operator.cluster.changes import HandOver, Restart
 from dwcp_operator.diagnostics.status import resource_status
 
 
@@ -78,9 +79,9 @@ class _Source:
         return [f"{time} {text}".strip() for time, text in sorted(new)]
 
     async def act(self, words: str) -> tuple[bool, str]:
-        request = {"restart": request_restart, "hand-over": request_hand_over}[words]
+        change = Restart() if words == "restart" else HandOver()
         try:
-            await asyncio.to_thread(request, self._cluster)
+            await asyncio.to_thread(save, self._cluster, change)
         except KubeError as error:
             return False, str(error)
         return True, "The operator carries it out now."

@@ -24,8 +24,6 @@ from dwcp.wire.members.leases import LeaseVote, LeaseVoted
 from dwcp.wire.members.modes import (
     HandOverRequest,
     HandOverResponse,
-    ModeSetRequest,
-    ModeSetResponse,
     NetworkReport,
     NetworkReported,
 )
@@ -348,15 +346,7 @@ KeyOperation = (
 MemberOperation = NetworkReport | FrontierVote | LeaseVote | FailureReport | DiskReport
 MEMBER_KINDS: Final = frozenset({NetworkReport, FrontierVote, LeaseVote, FailureReport, DiskReport})
 """Operations that only members send, each alone in its envelope and without a session."""
-Operation = (
-    KeyOperation
-    | OpenSession
-    | CloseSession
-    | Command
-    | ModeSetRequest
-    | HandOverRequest
-    | MemberOperation
-)
+Operation = KeyOperation | OpenSession | CloseSession | Command | HandOverRequest | MemberOperation
 
 
 class KeyValue(Struct, frozen=True, array_like=True):
@@ -631,7 +621,6 @@ Result = (
     | SessionOpened
     | SessionClosed
     | CommandResult
-    | ModeSetResponse
     | HandOverResponse
     | NetworkReported
     | FrontierVoted

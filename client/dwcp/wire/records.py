@@ -90,7 +90,6 @@ class ModePolicy(Struct, frozen=True, array_like=True):
     """How the members choose the cluster's mode. Every member must use the same values.
 
     - `first` is the initial mode. With `detect` off, it stays until the admin orders another.
-    - `forced` keeps the mode until the admin releases it, and `pinned` keeps it forever.
     - Datacenter needs a round trip below `rtt_low_us` and at least `rate_bps`. Internet follows
       from a round trip above `rtt_high_us` or a rate below `rate_bps`. Everything else is Hybrid.
     - A value must pass its threshold by `hysteresis_permille` thousandths, for `dwell_ms`. The last
@@ -100,8 +99,6 @@ class ModePolicy(Struct, frozen=True, array_like=True):
 
     detect: bool = False
     first: Mode = "Internet"
-    forced: bool = False
-    pinned: bool = False
     rtt_low_us: Annotated[int, Meta(ge=1, le=3_600_000_000)] = 4000
     rtt_high_us: Annotated[int, Meta(ge=1, le=3_600_000_000)] = 4000
     rate_bps: Count = 0
@@ -194,8 +191,6 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     - `seals` is the digest of the SEALs from which this record was computed, or zero in genesis.
     - `barred` are members that were proven to have lied as leaders, the other members of their
       sites, and vacant places. They never lead in this epoch.
-    - `forced` is the protocol that the admin fixed until further notice. After a failure, an epoch
-      may still run the other protocol.
     - `configuration` is a digest of all changes of members, clients and the admin key since
       genesis, where it is zero. It shows that a chain with gaps lacks none of them.
     - `admin_change` is the change that made `admin` the admin key, or None for the first key.
@@ -221,7 +216,6 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     previous: Hash = ZERO_HASH
     seals: Hash = ZERO_HASH
     barred: tuple[Count, ...] = ()
-    forced: Protocol | None = None
     configuration: Hash = ZERO_HASH
     admin_change: AdminChange | None = None
     version: Count = CLUSTER_VERSION

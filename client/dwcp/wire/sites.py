@@ -244,7 +244,6 @@ class Sites(Struct, frozen=True, omit_defaults=True):
             "clients": tuple(ClientIdentity(f"{c.name}.{site}", c.key) for c, site in clients),
             "admin": NO_ADMIN,
             "encoded_settings": self.policy.settings.encoded(),
-            "forced": None,
             "encoded_sites": msgspec.msgpack.encode(self),
         }
 

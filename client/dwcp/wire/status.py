@@ -105,7 +105,6 @@ class SwitchView(Struct, frozen=True, rename="camel"):
 
     before: Mode
     after: Mode
-    reason: Literal["network", "forced"]
     index: int
     at_ms: WallTime
     network: NetworkView
@@ -125,6 +124,7 @@ class LeaderChange(Struct, frozen=True, rename="camel"):
 class ModesView(Struct, frozen=True, rename="camel"):
     """The mode that the members decided on, and the measurements behind the decision.
 
+    - `fixed`: the settings name the mode, so the measurements don't change it
     - `network`: the median of the members' reports
     - `reach`: this member's own links to a quorum
     - `asked`: the mode that fits the network since `asked_since_ms`, while the dwell time or the
@@ -134,7 +134,7 @@ class ModesView(Struct, frozen=True, rename="camel"):
     """
 
     decided: str = "Internet"
-    forced: str | None = None
+    fixed: bool = False
     asked: str | None = None
     asked_since_ms: int = 0
     switches: int = 0
@@ -217,7 +217,6 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     mode: Mode = "Internet"
     modes: ModesView | None = None
     protocol: Protocol = "pbft"
-    forced: Protocol | None = None
     epoch: Count | None = None
     view: Count | None = None
     active: bool = False

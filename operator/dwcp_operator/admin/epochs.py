@@ -32,7 +32,7 @@ from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.members.switch import AdminSwitch
-from dwcp.wire.records import EpochRecord, Protocol, scope_of
+from dwcp.wire.records import EpochRecord, scope_of
 from dwcp_operator.admin.directory import (
     Warn,
     admin_key_of,
@@ -43,41 +43,19 @@ from dwcp_operator.admin.directory import (
 from dwcp_operator.admin.errors import NoAnswerError
 
 RETRY_S: Final = 0.3
-MODES: Final[dict[str, Protocol]] = {"Internet": "pbft", "Datacenter": "raft"}
 
 Change = Callable[[AdminSwitch], AdminSwitch]
 """The changes that an order makes to the current members and protocol."""
-Matches = Callable[[EpochRecord], bool]
-"""True for a later record that shows the order's effect."""
 
 _log: Final = logging.getLogger(__name__)
 
 
 async def refresh_epoch(data_dir: Path, timeout_s: float, warn: Warn) -> EpochRecord:
     """Start an epoch with the same members and protocol. Raises AdminError."""
-    return await _order(data_dir, timeout_s, lambda order: order, lambda _: True, warn)
-
-
-async def force_protocol(
-    data_dir: Path, protocol: Protocol | None, timeout_s: float, warn: Warn
-) -> EpochRecord:
-    """Start an epoch that forces a protocol, or with None, that forces none. Raises AdminError."""
-
-    def change(order: AdminSwitch) -> AdminSwitch:
-        if protocol is None:
-            return msgspec.structs.replace(order, hold="release")
-        return msgspec.structs.replace(order, protocol=protocol, hold="force")
-
-    return await _order(data_dir, timeout_s, change, lambda record: record.forced == protocol, warn)
-
-
-async def _order(
-    data_dir: Path, timeout_s: float, change: Change, matches: Matches, warn: Warn
-) -> EpochRecord:
     genesis = load_genesis(data_dir).record
     signer = admin_key_of(data_dir, (await newest_chain(genesis, data_dir, warn)).current)
     known, trust = load_records(data_dir, warn), load_trust(data_dir)
-    return await order_epoch(genesis, signer, timeout_s, change, matches, known, trust, warn)
+    return await order_epoch(genesis, signer, timeout_s, lambda order: order, known, trust, warn)
 
 
 async def order_epoch(
@@ -85,12 +63,11 @@ async def order_epoch(
     signer: Ed25519Signer,
     timeout_s: float,
     change: Change,
-    matches: Matches,
     known: Sequence[CertifiedRecord] = (),
     trust: Trust = pinned,
     warn: Warn = _log.warning,
 ) -> EpochRecord:
-    """Repeat the order for the current epoch until a later epoch matches. Raises NoAnswerError."""
+    """Repeat the order for the current epoch until a later one begins. Raises NoAnswerError."""
     ends_s = time.monotonic() + timeout_s
     async with http_session() as http:
         chain = await fetch_chain(http, genesis, known, trust, warn)
@@ -106,7 +83,7 @@ async def order_epoch(
             await asyncio.sleep(RETRY_S)
             # A liar can accept the order and drop it. Only a certified record shows its effect.
             chain = await fetch_chain(http, genesis, chain.shortest(), trust, warn)
-            if chain.current.epoch > before and matches(chain.current):
+            if chain.current.epoch > before:
                 return chain.current
     raise NoAnswerError(f"no epoch began within {timeout_s:g} s: check `dwcp status`")
 

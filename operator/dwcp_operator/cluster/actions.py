@@ -7,7 +7,7 @@ import json
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn, get_args
 
 import aiohttp
 import yaml
@@ -15,12 +15,23 @@ import yaml
 from dwcp import errors
 from dwcp.wire.codes import Code
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp_console.actions import Action, Preview
+from dwcp.wire.quorum import SIZES
+from dwcp.wire.records import Mode
+from dwcp_console.actions import Action, Offer, Preview
+from dwcp_operator.cluster.changes import (
+    Change,
+    ChangeError,
+    HandOver,
+    Replace,
+    Resource,
+    Scale,
+    SetMode,
+    Tree,
+    patched,
+)
 from dwcp_operator.cluster.metrics import OperatorMetrics
-from dwcp_operator.cluster.offers import offers_of
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.errors import StoreError, UnreadableError
-from dwcp_operator.plan.agreement import Agreement, agreement, verified_reports
 from dwcp_operator.plan.desired_state import desired, rollout
 from dwcp_operator.plan.forecast import forecast
 from dwcp_operator.plan.observation import Observed, SiteRule
@@ -28,15 +39,12 @@ from dwcp_operator.plan.settings import with_settings
 from dwcp_operator.plan.steps import ReportFault, Step, WaitFor, WaitReason
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import (
-    HAND_OVER_ANNOTATION,
-    REMOVE_MEMBERS_ANNOTATION,
     ClusterStatus,
     DWCPCluster,
 )
 from dwcp_operator.resource.sites import slot_urls
 from dwcp_operator.status.progress import activities, waiting
 
-Tree = dict[str, Any]
 APPLIED: Final = "The change is saved. The cluster carries it out now."
 BACKUP_STEPS: Final = (
     "downloading the data from a member",
@@ -47,6 +55,35 @@ BACKUP_STEPS: Final = (
 def refuse(message: str) -> NoReturn:
     """Refuse an action that does not fit the cluster's state."""
     raise errors.Refused(Code.FAILED_PRECONDITION, message) from None
+
+
+def change_of(action: Action) -> Change:
+    """The change for an action that was offered."""
+    if action.kind == "scale":
+        return Scale(int(action.value))
+    if action.kind == "mode":
+        return SetMode(action.value)
+    return Replace((action.value,)) if action.kind == "replace" else HandOver()
+
+
+def offers_of(now: Resource) -> list[Offer]:
+    """The actions that change the resource, each with the reason if its check fails."""
+    sizes, replicas = tuple(map(str, SIZES[now.spec["trust"]])), now.spec["replicas"]
+    mode = now.spec.get("policy", now.spec).get("mode", "Auto")
+    return [
+        Offer("scale", sizes, str(replicas), _refusal(Scale(replicas), now)),
+        Offer("replace", tuple(now.own_members), "", _refusal(Replace(()), now)),
+        Offer("hand-over", (), now.leader, _refusal(HandOver(), now)),
+        Offer("mode", ("Auto", *get_args(Mode)), mode, _refusal(SetMode(mode), now)),
+    ]
+
+
+def _refusal(change: Change, now: Resource) -> str:
+    try:
+        change.check(now)
+    except ChangeError as error:
+        return f"Not possible, because {error}."
+    return ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,31 +100,16 @@ class ClusterView:
         return tuple(member.name for member in self.observed.members)
 
     @property
-    def _agreed(self) -> Agreement:
-        return agreement(
-            verified_reports(self.observed), len(self._members), self.chain.current.trust
-        )
+    def _resource(self) -> Resource:
+        cluster = self.cluster.model_copy(update={"status": self.status})
+        return Resource(cluster.model_dump(mode="json", by_alias=True, exclude_none=True))
 
     def patch(self, action: Action) -> Tree:
         """The action as a merge patch. Raises errors.Refused."""
-        own = [member.name for member in self.observed.own(self._members)]
-        offers = offers_of(self.cluster.spec.manifest(), own, self._agreed.primary)
-        offer = next(one for one in offers if one.kind == action.kind)
-        if offer.refusal:
-            refuse(offer.refusal)
-        if offer.choices and action.value not in offer.choices:
-            refuse(f"choose one of {', '.join(offer.choices)}")
-        if action.kind == "scale":
-            return {"spec": {"replicas": int(action.value)}}
-        if action.kind == "mode":
-            return {"spec": {"mode": action.value}}
-        if action.kind == "replace":
-            names = self.cluster.removals.intersection(self._members) | {action.value}
-            return _annotation(REMOVE_MEMBERS_ANNOTATION, ",".join(sorted(names)))
-        agreed = self._agreed
-        if agreed.primary is None:
-            refuse("the members are choosing a leader: try again in a moment")
-        return _annotation(HAND_OVER_ANNOTATION, f"{agreed.epoch}/{agreed.view}")
+        offer = next(one for one in offers_of(self._resource) if one.kind == action.kind)
+        if offer.refusal or (offer.kind != "hand-over" and action.value not in offer.choices):
+            refuse(offer.refusal or f"choose one of {', '.join(offer.choices)}")
+        return change_of(action).patch(self._resource)
 
     def confirmed_patch(self, action: Action) -> Tree:
         """The patch, if it and the resource are still as in the preview. Raises errors.Refused."""
@@ -101,9 +123,7 @@ class ClusterView:
     def preview(self, action: Action) -> Preview:
         """What the operator would do with the patched resource. Raises errors.Refused."""
         patch = self.patch(action)
-        tree = self.cluster.model_dump(mode="json", by_alias=True, exclude_none=True)
-        merge(tree, patch)
-        after = DWCPCluster.model_validate(tree)
+        after = DWCPCluster.model_validate(patched(self._resource.raw, patch))
         now_ms = time.time_ns() // 1_000_000
         asked = desired(after, rollout(after, self.status), now_ms, self._members)
         if (site := after.spec.site) is not None:  # its lists take the same steps as orders
@@ -112,14 +132,9 @@ class ClusterView:
             asked = replace(asked, site=rule, count=count)
         wanted = with_settings(asked, self.chain.current, after.spec)
         expected = forecast(wanted, self.observed)
-        warnings = list(_warnings(expected.remaining))
-        if action.kind == "mode" and wanted.mode.forced:
-            warnings.append(
-                f"An administrator has forced the mode {wanted.mode.forced}. It stays until "
-                "`dwcp admin force-mode release`."
-            )
+        warnings = tuple(_warnings(expected.remaining))
         words = tuple(map(_words, expected.steps))
-        return Preview(yaml.safe_dump(patch), words, tuple(warnings), self._basis(patch))
+        return Preview(yaml.safe_dump(patch), words, warnings, self._basis(patch))
 
     def _basis(self, patch: Tree) -> str:
         known = [self.cluster.spec.manifest(), self.cluster.metadata.annotations, patch]
@@ -138,19 +153,6 @@ async def view_of(platform: Platform, http: aiohttp.ClientSession) -> ClusterVie
     return ClusterView(platform.state.cluster, platform.state.status, *observation)
 
 
-def merge(tree: Tree, patch: Tree) -> None:
-    """Apply a merge patch that removes nothing."""
-    for key, value in patch.items():
-        if isinstance(value, dict):
-            merge(tree.setdefault(key, {}), value)
-        else:
-            tree[key] = value
-
-
-def _annotation(name: str, value: str) -> Tree:
-    return {"metadata": {"annotations": {name: value}}}
-
-
 def _words(step: Step) -> str:
     return waiting([step]) if isinstance(step, WaitFor) else activities([step])
 
@@ -158,8 +160,6 @@ def _words(step: Step) -> str:
 def _warnings(remaining: tuple[Step, ...]) -> Iterator[str]:
     for step in remaining:
         match step:
-            case WaitFor(WaitReason.PAUSED):
-                yield "The cluster is paused. Nothing happens until you remove `dwcp.dev/paused`."
             case WaitFor(WaitReason.QUORUM):
                 yield "Too few members vote. The change waits until enough of them are back."
             case ReportFault():

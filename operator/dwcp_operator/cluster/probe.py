@@ -221,4 +221,4 @@ def _switch(status: StatusView) -> SwitchSeen | None:
         return None
     numbers = msgspec.structs.asdict(last.network)
     at = datetime.fromtimestamp(last.at_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    return SwitchSeen(last.before, last.after, last.reason, last.index, at, **numbers)
+    return SwitchSeen(last.before, last.after, last.index, at, **numbers)

@@ -25,7 +25,7 @@ from dwcp.wire.sites import Policy
 from dwcp_operator.cluster.certificates import certificate_concerns, certificate_status
 from dwcp_operator.cluster.document_settings import AgreedSettings
 from dwcp_operator.cluster.executor import Executor
-from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.genesis import Genesis, old_keys
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer, utc_now
 from dwcp_operator.cluster.polls import Polls
@@ -466,7 +466,7 @@ class Reconciler:
         if known is None or chain is None or not known.is_current:
             return remembered
         change = wanted_change(seen.desired, seen.observed)
-        return MembershipStatus(
+        status = MembershipStatus(
             epoch=known.epoch,
             record=chain.current.hash().hex(),
             names=known.members,
@@ -474,6 +474,9 @@ class Reconciler:
             joining=change.joining if change is not None else (),
             keys=rotation(self._platform.state.cluster.rotation, remembered, known.epoch),
         )
+        pending = tuple(filter(self._genesis.owns, old_keys(chain, status, chain.current)))
+        keys = status.keys and status.keys.model_copy(update={"pending": pending})
+        return status.model_copy(update={"keys": keys})
 
     def _lasting_trouble(self, seen: Situation) -> str:
         """Problems that have lasted several rounds: failed steps, and unverifiable members."""

@@ -26,7 +26,6 @@ from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
 from dwcp_operator.admin.directory import load_trust
-from dwcp_operator.admin.epochs import MODES
 from dwcp_operator.admin.errors import NoClusterError
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.probe import NEARBY_S_MAX, Probe, remote_probe
@@ -139,7 +138,6 @@ def situation_of(
     policy = record.settings.modes
     rule = ModeRule(
         fixed=None if policy.detect else policy.first,
-        forced=next((mode for mode, protocol in MODES.items() if protocol == record.forced), None),
         near_ms=policy.rtt_low_us // 1000,
         far_ms=policy.rtt_high_us // 1000,
     )

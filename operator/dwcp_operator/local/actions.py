@@ -8,20 +8,20 @@ import sys
 from pathlib import Path
 
 from dwcp._net.http import http_session
-from dwcp_console.actions import Action, Preview
+from dwcp_console.actions import Action, Offer, Preview
 from dwcp_operator.cluster.actions import (
     APPLIED,
     BACKUP_STEPS,
     ClusterView,
-    Tree,
-    merge,
+    change_of,
+    offers_of,
     refuse,
     view_of,
 )
+from dwcp_operator.local.changes import read, save
 from dwcp_operator.local.control import read_only_platform
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.layout import open_layout
-from dwcp_operator.local.manifest_edits import edit
 from dwcp_operator.resource.manifest import ManifestError
 
 
@@ -36,6 +36,10 @@ class LocalActions:
             refuse(str(error))
         self._backups = self._layout.root / "backups"
 
+    async def offers(self) -> list[Offer]:
+        """All actions."""
+        return [*offers_of(read(self._layout)), Offer("backup")]
+
     async def preview(self, action: Action) -> Preview:
         """Local backups have no resource."""
         if action.kind == "backup":
@@ -47,15 +51,10 @@ class LocalActions:
         if action.kind == "backup":
             return await asyncio.to_thread(self._back_up)
         view = await self._view()
-        patch = view.confirmed_patch(action)
-
-        def change(tree: Tree) -> None:
-            if tree["metadata"]["generation"] != view.cluster.metadata.generation:
-                refuse("somebody has just changed the manifest: preview again")
-            merge(tree, patch)
-
+        view.confirmed_patch(action)
+        generation = view.cluster.metadata.generation
         try:
-            await asyncio.to_thread(edit, self._layout, change)
+            await asyncio.to_thread(save, self._layout, change_of(action), generation)
         except LocalError as error:
             refuse(str(error))
         return APPLIED

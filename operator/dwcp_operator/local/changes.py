@@ -1,148 +1,233 @@
-"""Changes the members and clients of a running local cluster, and waits for the result.
+"""Saves a change in the manifest of a running local cluster, and waits for the supervisor.
 
-Each function checks the request, and edits the manifest. The supervisor does the rest. All raise
-LocalError.
+cluster/changes.py has the changes that both platforms share. Those of clients and of the admin key
+are here, because they are done when the directory's files work. Functions raise LocalError.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from pydantic import ValidationError
 
 from dwcp.client import Client
 from dwcp.errors import DWCPError
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.records import EpochRecord
-from dwcp_operator.local import control, manifest_edits
-from dwcp_operator.local.errors import RefusedChangeError
-from dwcp_operator.local.layout import Layout, open_layout
-from dwcp_operator.resource.cluster import ClusterStatus
-from dwcp_operator.status.cluster_status import has_quorum
-
-_BY_POLICY = "the sites set the number of members together: change spec.policy"
-
-
-class NotAMemberError(RefusedChangeError):
-    """The cluster has no member with that name."""
-
-
-class NoQuorumError(RefusedChangeError):
-    """Too few members vote to agree on a change."""
-
-
-def scale(layout: Layout, replicas: int, timeout_s: float, emit: control.Emit) -> ClusterStatus:
-    """Change the number of members."""
-    if open_layout(layout.root)[2].spec.policy is not None:
-        raise RefusedChangeError(_BY_POLICY)
-    generation = manifest_edits.edit(layout, manifest_edits.scale(replicas))
-    return control.follow(layout, generation, timeout_s, emit)
-
-
-def change_members(
-    layout: Layout, remove: Sequence[str], difference: int, timeout_s: float, emit: control.Emit
-) -> ClusterStatus:
-    """Remove the named members, and change the number of members by `difference`."""
-    generation = asyncio.run(request_member_change(layout, remove, difference))
-    return control.follow(layout, generation, timeout_s, emit)
+from dwcp_operator.cluster.changes import (
+    Change,
+    ChangeError,
+    Emit,
+    IsDone,
+    Resource,
+    Tree,
+    annotation,
+    patched,
+    wait_until,
+)
+from dwcp_operator.local import control
+from dwcp_operator.local.errors import RefusedChangeError, StartFailedError
+from dwcp_operator.local.layout import (
+    Layout,
+    changing,
+    open_layout,
+    read_supervisor,
+    replace_manifest,
+)
+from dwcp_operator.local.processes import find_outdated, find_supervisor
+from dwcp_operator.local.status_file import read_status
+from dwcp_operator.resource.access import rotation_annotation
+from dwcp_operator.resource.cluster import ROTATE_ADMIN_KEY_ANNOTATION, DWCPCluster
 
 
-async def request_member_change(layout: Layout, remove: Sequence[str], difference: int) -> int:
-    """Like `change_members`, but return the manifest's new generation without waiting."""
-    status = await control.observe(layout)
-    _check_members(status, remove)
-    available = next(c for c in status.conditions if c.type == "Available")
-    # A saved change would be carried out whenever the quorum returns, long after the timeout.
-    if not has_quorum(status):
-        raise NoQuorumError(f"the members cannot agree on a change: {available.message}")
-    replicas = len(status.members) + difference
-    if (spec := open_layout(layout.root)[2].spec).policy is not None:
-        if difference:
-            raise RefusedChangeError(_BY_POLICY)
-        replicas = spec.replicas
-    return manifest_edits.edit(layout, manifest_edits.remove_members(remove, replicas))
+def read(layout: Layout) -> Resource:
+    """The stored manifest, with the supervisor's last status."""
+    # The manifest comes first: a name that it no longer lists as leaving is not in a later status.
+    cluster = open_layout(layout.root)[2].model_copy(update={"status": read_status(layout)})
+    return Resource(cluster.model_dump(mode="json", by_alias=True, exclude_none=True))
 
 
-def rotate_member_key(layout: Layout, name: str, timeout_s: float) -> None:
-    """Give a member a new identity key, and wait for the epoch that names it."""
-    _check_members(asyncio.run(control.observe(layout)), (name,))
-    before = control.newest_record(layout).members
-    manifest_edits.edit(layout, manifest_edits.rotate_member_key(name))
-    control.wait_for_record(layout, lambda record: record.members != before, timeout_s)
+def save(layout: Layout, change: Change, generation: int | None = None) -> Resource:
+    """Check and store a change, only on top of `generation` if given. Returns what it patched."""
+    if find_supervisor(read_supervisor(layout)) is None:
+        raise RefusedChangeError(f"no supervisor runs: run `dwcp up {layout.flag}` first")
+    with changing(layout):
+        now = read(layout)
+        if generation not in (None, now.raw["metadata"]["generation"]):
+            raise RefusedChangeError("somebody has just changed the manifest: preview again")
+        try:
+            change.check(now)
+            tree = patched(now.raw, change.patch(now)) | {"status": None}
+            replace_manifest(layout, DWCPCluster.model_validate(tree))
+        except ChangeError as error:
+            raise RefusedChangeError(str(error)) from None
+        except ValidationError as error:
+            raise RefusedChangeError("; ".join(map(_sentence, error.errors()))) from None
+    return now
 
 
-def rotate_admin_key(layout: Layout, timeout_s: float) -> EpochRecord:
-    """Replace the admin key, and wait until the old one is erased. Raises KeyFileError too."""
-    if control.newest_record(layout).has_sites:
-        raise RefusedChangeError("this cluster has sites and no admin key: change spec.policy")
-    status = asyncio.run(control.observe(layout)).admin_key
-    old = Ed25519Signer.load(layout.admin_key).public_key
-    if status is not None and not status.held:
-        raise RefusedChangeError(f"{layout.admin_key} is not the key in force: see `dwcp status`")
-    manifest_edits.edit(layout, manifest_edits.rotate_admin_key)
-
-    def is_done(record: EpochRecord) -> bool:
-        return old != record.admin == Ed25519Signer.load(layout.admin_key).public_key
-
-    return control.wait_for_record(layout, is_done, timeout_s)
+def _sentence(error: Mapping[str, Any]) -> str:
+    where = ".".join(str(part) for part in error["loc"])
+    value = f"={error['input']}" if isinstance(error["input"], str | int) else ""
+    message = str(error["msg"]).removeprefix("Value error, ")
+    return f"{where}{message}" if message.startswith(".") else f"{where}{value} {message}"
 
 
-def _check_members(status: ClusterStatus, names: Sequence[str]) -> None:
-    members = [member.name for member in status.members]
-    if unknown := [name for name in names if name not in members]:
-        raise NotAMemberError(
-            f"{unknown[0]} is not a member of epoch {status.epoch}: its members are "
-            f"{', '.join(members)}"
+def make(layout: Layout, change: Change, timeout_s: float, emit: Emit) -> Resource:
+    """Save a change, and wait until it is done."""
+    return follow(layout, partial(change.is_done, save(layout, change)), timeout_s, emit)
+
+
+def follow(layout: Layout, is_done: IsDone, timeout_s: float, emit: Emit) -> Resource:
+    """Wait until the supervisor has seen the manifest, and `is_done`. `emit` gets the progress."""
+    if find_outdated(read_supervisor(layout)) is not None:
+        raise StartFailedError(
+            "the change is saved, but the cluster runs another version of dwcp: upgrade it with "
+            f"`dwcp restart {layout.flag}`"
         )
-    if status.policy is not None and status.policy.version is not None:
-        own = [
-            n for one in status.sites or () if one.name == status.policy.site for n in one.members
-        ]
-        if others := [name for name in names if name not in own]:
-            raise NotAMemberError(f"{others[0]} is not this site's member: ask its own site")
+
+    def supervised() -> Resource:
+        if find_supervisor(read_supervisor(layout)) is None:
+            raise ChangeError(f"the change is saved, but the supervisor ended: {see}")
+        return read(layout)
+
+    see = f"see `dwcp status {layout.flag}` and {layout.supervisor_log}"
+    try:
+        return wait_until(is_done, supervised, timeout_s, emit, see)
+    except ChangeError as error:
+        raise StartFailedError(str(error)) from None
 
 
-def add_client(
-    layout: Layout, name: str, rights: Mapping[str, object] | None, timeout_s: float
-) -> EpochRecord:
-    """Add a client with these rights, as in spec.access, or with all rights if None."""
-    # Once spec.access exists, every client that it does not name gets all rights. That would
-    # silently lift the limits that were set through the API.
-    needs_check = rights is not None and open_layout(layout.root)[2].spec.access is None
-    needs_check = needs_check and not control.newest_record(layout).has_sites
-    if needs_check and (limited := asyncio.run(_limited_clients(layout))):
-        raise RefusedChangeError(
-            f"the rights of {', '.join(limited)} were not set in the manifest, and would be lost: "
-            "write them into spec.access first"
+# --- keys and clients ----------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class RotateAdminKey(Change):
+    """Replace the admin key."""
+
+    layout: Layout
+
+    def check(self, now: Resource) -> None:
+        """Only the key in force can name the next one."""
+        super().check(now)
+        if control.newest_record(self.layout).has_sites:
+            raise ChangeError("this cluster has sites and no admin key: change spec.policy")
+        if not now.status.get("adminKey", {}).get("held", True):
+            raise ChangeError(f"{self.layout.admin_key} is not the key in force: see `dwcp status`")
+
+    def patch(self, _now: Resource) -> Tree:
+        """Ask for a new key."""
+        return annotation(ROTATE_ADMIN_KEY_ANNOTATION)
+
+    def is_done(self, _before: Resource, now: Resource) -> bool:
+        """True when the new key is in force, and the old one is erased. Raises KeyFileError."""
+        layout = self.layout
+        if _lacks_key(layout, now, ROTATE_ADMIN_KEY_ANNOTATION) or layout.next_admin_key.exists():
+            return False
+        return (
+            Ed25519Signer.load(layout.admin_key).public_key == control.newest_record(layout).admin
         )
-    manifest_edits.edit(layout, manifest_edits.add_client(name, rights))
-    return _wait_for_clients(layout, lambda keys: name in keys, timeout_s)
 
 
-def revoke_client(layout: Layout, name: str, timeout_s: float) -> EpochRecord:
-    """Remove a client."""
-    manifest_edits.edit(layout, manifest_edits.revoke_client(name))
-    return _wait_for_clients(layout, lambda keys: name not in keys, timeout_s)
-
-
-def rotate_client_key(layout: Layout, name: str, timeout_s: float) -> EpochRecord:
+@dataclass(frozen=True)
+class RotateClientKey(Change):
     """Give a client a new key."""
-    before = control.own_clients(layout, control.newest_record(layout)).get(name)
-    manifest_edits.edit(layout, manifest_edits.rotate_client_key(name))
-    return _wait_for_clients(layout, lambda keys: keys.get(name) not in (None, before), timeout_s)
+
+    layout: Layout
+    name: str
+
+    def check(self, now: Resource) -> None:
+        """The client must exist."""
+        super().check(now)
+        control.check_client(self.name, now.spec["clients"])
+
+    def patch(self, _now: Resource) -> Tree:
+        """Ask for a new key."""
+        return annotation(rotation_annotation(self.name))
+
+    def is_done(self, _before: Resource, now: Resource) -> bool:
+        """True when the members accept the new key. Raises KeyFileError."""
+        control.check_client(self.name, now.spec["clients"])
+        if _lacks_key(self.layout, now, rotation_annotation(self.name)):
+            return False
+        file = self.layout.client_key(now.spec["clients"].index(self.name), self.name)
+        return control.newest_record(self.layout).has_client(Ed25519Signer.load(file).public_key)
+
+
+@dataclass(frozen=True)
+class AddClient(Change):
+    """Add a client with these rights, as in spec.access, or with all rights if None."""
+
+    layout: Layout
+    name: str
+    rights: Mapping[str, object] | None
+
+    def check(self, now: Resource) -> None:
+        """The name must be free, and other clients must keep their limits."""
+        super().check(now)
+        if self.name in now.spec["clients"]:
+            raise ChangeError(f"{self.name} is a client already: see `dwcp admin client list`")
+        if self.name in control.own_clients(self.layout):  # its old key would stay valid
+            raise ChangeError(f"{self.name} is still being revoked: try again in a moment")
+        # Once spec.access exists, every client that it does not name gets all rights. That would
+        # silently lift the limits that were set through the API.
+        needs_check = self.rights is not None and "access" not in now.spec
+        needs_check = needs_check and not control.newest_record(self.layout).has_sites
+        if needs_check and (limited := asyncio.run(_limited_clients(self.layout))):
+            raise ChangeError(
+                f"the rights of {', '.join(limited)} were not set in the manifest, and would be "
+                "lost: write them into spec.access first"
+            )
+
+    def patch(self, now: Resource) -> Tree:
+        """Add it to spec.clients and spec.access."""
+        spec = {"clients": [*now.spec["clients"], self.name]}
+        if self.rights is not None:
+            spec["access"] = [*now.spec.get("access", ()), {"client": self.name, **self.rights}]
+        return {"spec": spec}
+
+    def is_done(self, _before: Resource, now: Resource) -> bool:
+        """True when an epoch names it."""
+        control.check_client(self.name, now.spec["clients"])
+        return self.name in control.own_clients(self.layout)
+
+
+@dataclass(frozen=True)
+class RevokeClient(Change):
+    """Remove a client and its rights."""
+
+    layout: Layout
+    name: str
+
+    def check(self, now: Resource) -> None:
+        """The client must exist."""
+        super().check(now)
+        control.check_client(self.name, now.spec["clients"])
+
+    def patch(self, now: Resource) -> Tree:
+        """Remove it from spec.clients and spec.access."""
+        spec = {"clients": [name for name in now.spec["clients"] if name != self.name]}
+        if "access" in now.spec:
+            spec["access"] = [one for one in now.spec["access"] if one["client"] != self.name]
+        return {"spec": spec}
+
+    def is_done(self, _before: Resource, _now: Resource) -> bool:
+        """True as soon as the current epoch lacks it, whatever else is pending."""
+        return self.name not in control.own_clients(self.layout)
+
+
+def _lacks_key(layout: Layout, now: Resource, request: str) -> bool:
+    """True until the supervisor has written a key for the newest value of this annotation."""
+    return open_layout(layout.root)[1].key_requests.get(request) != now.annotations[request]
 
 
 async def _limited_clients(layout: Layout) -> list[str]:
-    keys = control.own_clients(layout, control.newest_record(layout))
+    keys = control.own_clients(layout)
     try:
         async with Client.from_directory(layout.root, documents=False) as client:
             return [name for name, key in keys.items() if await client.access(key) is not None]
     except DWCPError as error:
-        raise RefusedChangeError(f"the current rights of clients cannot be read: {error}") from None
-
-
-def _wait_for_clients(
-    layout: Layout, matches: Callable[[dict[str, bytes]], bool], timeout_s: float
-) -> EpochRecord:
-    return control.wait_for_record(
-        layout, lambda record: matches(control.own_clients(layout, record)), timeout_s
-    )
+        raise ChangeError(f"the current rights of clients cannot be read: {error}") from None

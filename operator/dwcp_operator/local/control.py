@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -18,6 +18,7 @@ from dwcp._client.directory import CLIENT_KEY_FILE, GENESIS_FILE, no_cluster, re
 from dwcp._net.http import open_session
 from dwcp.errors import BadCluster
 from dwcp.wire.records import EpochRecord
+from dwcp_operator.cluster.changes import PROGRESS_S, Emit
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.reconciler import Reconciler
@@ -25,13 +26,11 @@ from dwcp_operator.local.errors import NotADataDirectoryError, RefusedChangeErro
 from dwcp_operator.local.files import last_lines
 from dwcp_operator.local.gateway import answers, find_gateway, running_port
 from dwcp_operator.local.layout import Layout, Lock, open_layout, read_supervisor
-from dwcp_operator.local.manifest_edits import unknown_client
 from dwcp_operator.local.member_processes import STOP_S_MAX, MemberProcesses
 from dwcp_operator.local.platform import LocalPlatform
 from dwcp_operator.local.processes import (
     SUPERVISOR_MODULE,
     find_members,
-    find_outdated,
     find_supervisor,
     is_alive,
     kill,
@@ -40,7 +39,7 @@ from dwcp_operator.local.processes import (
 from dwcp_operator.local.status_file import forget_health, read_status, status_tree
 from dwcp_operator.local.supervisor import Supervisor
 from dwcp_operator.plan.steps import WaitReason
-from dwcp_operator.resource.cluster import PAUSED_ANNOTATION, ClusterStatus
+from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.status.cluster_status import available_reason, has_quorum
 from dwcp_operator.status.conditions import Reason
 from dwcp_operator.status.readiness import unusable
@@ -49,11 +48,8 @@ from dwcp_runtime.files import PUBLIC, replace_file
 DOWN_S_MAX: Final = 10.0
 GATEWAY_S_MAX: Final = 20.0
 POLL_S: Final = 0.05
-PROGRESS_S: Final = 3.0
 STRAGGLERS_S: Final = 10.0
 """How long a start waits for the last members, once the others serve."""
-
-Emit = Callable[[str], None]
 
 
 # --- status ----------------------------------------------------------------------------------
@@ -125,8 +121,9 @@ def newest_record(layout: Layout) -> EpochRecord:
     return directory.records[-1].record if directory.records else directory.genesis.record
 
 
-def own_clients(layout: Layout, record: EpochRecord) -> dict[str, bytes]:
-    """The public keys of this directory's clients in a record, by their names in the manifest."""
+def own_clients(layout: Layout) -> dict[str, bytes]:
+    """The public keys of this directory's current clients, by their names in the manifest."""
+    record = newest_record(layout)
     site = open_layout(layout.root)[2].spec.site if record.has_sites else None
     end = f".{site.name}" if site else ""
     return {c.name.removesuffix(end): c.key for c in record.clients if c.name.endswith(end)}
@@ -138,16 +135,13 @@ def waits_for_sites(status: ClusterStatus) -> str | None:
     return next((c.message for c in doing if c.reason == WaitReason.SITES), None)
 
 
-def wait_for_record(
-    layout: Layout, fits: Callable[[EpochRecord], bool], timeout_s: float
-) -> EpochRecord:
-    """Wait for an epoch record for which `fits` is true. Raises StartFailedError on timeout."""
-    deadline = time.monotonic() + timeout_s
-    while not fits(record := newest_record(layout)):
-        if time.monotonic() > deadline:
-            raise StartFailedError(_still_running_message(layout, timeout_s))
-        time.sleep(POLL_S)
-    return record
+def check_client(name: str, names: Collection[str]) -> None:
+    """Raise RefusedChangeError if `name` is not one of these clients."""
+    known = ", ".join(names)
+    if "." in name:  # with sites, `dwcp admin client list` shows NAME.SITE
+        raise RefusedChangeError(f"name one of your own clients, without a site: {known}")
+    if name not in names:
+        raise RefusedChangeError(f"{name} is not a client: the clients are {known}")
 
 
 def export_client(layout: Layout, name: str, directory: Path) -> None:
@@ -156,8 +150,7 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
     Raises RefusedChangeError, OSError.
     """
     names = open_layout(layout.root)[2].spec.clients
-    if name not in own_clients(layout, newest_record(layout)).keys() & {*names}:
-        raise unknown_client(name, names)
+    check_client(name, [one for one in own_clients(layout) if one in names])
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     if any((directory / file).exists() for file in (CLIENT_KEY_FILE, GENESIS_FILE)):
         raise RefusedChangeError(f"{directory} holds a client's files already: name another one")
@@ -365,57 +358,6 @@ def _with_logs(layout: Layout, what: str, *, supervisor: bool) -> str:
         lines += [f"  {path.stem}: {line[:300]}" for line in last_lines(path, 2)]
     lines.append(f"All of them are in {layout.root}.")
     return "\n".join(lines)
-
-
-def follow(layout: Layout, generation: int, timeout_s: float, emit: Emit) -> ClusterStatus:
-    """Wait until a running cluster matches this generation of its manifest.
-
-    `emit` gets a line with the time left for each new step, and every few seconds. Raises
-    StartFailedError after `timeout_s`, or when the supervisor ends.
-    """
-    if find_outdated(read_supervisor(layout)) is not None:
-        raise StartFailedError(
-            "the change is saved, but the cluster runs another version of dwcp: upgrade it with "
-            f"`dwcp restart {layout.flag}`"
-        )
-    if open_layout(layout.root)[2].paused:
-        raise StartFailedError(
-            "the change is saved, but the cluster is paused: remove the annotation "
-            f"{PAUSED_ANNOTATION} from the manifest, and apply it"
-        )
-    began = report_at = time.monotonic()
-    deadline, last_step = began + timeout_s, ""
-    while time.monotonic() < deadline:
-        status = read_status(layout)
-        if status and status.conditions and status.observed_generation >= generation:
-            conditions = {condition.type: condition for condition in status.conditions}
-            doing, settled = conditions["Progressing"], conditions["ModeSettled"]
-            if (doing.status == "False" and settled.status == "True") or waits_for_sites(status):
-                return status
-            step, now = (settled if doing.status == "False" else doing).message, time.monotonic()
-            if step != last_step or now >= report_at:
-                last_step, report_at = step, now + PROGRESS_S
-                emit(f"{step} ({_time_left(status, now - began, deadline - now)})")
-        elif find_supervisor(read_supervisor(layout)) is None:
-            raise StartFailedError(_with_logs(layout, "the supervisor ended", supervisor=True))
-        time.sleep(POLL_S)
-    raise StartFailedError(_still_running_message(layout, timeout_s))
-
-
-def _time_left(status: ClusterStatus, spent_s: float, limit_s: float) -> str:
-    """Estimate a rolling restart from the members that are done. Otherwise name the timeout."""
-    revision, count = status.upgrade and status.upgrade.revision, len(status.members)
-    done = sum(m.ready and m.revision == revision for m in status.members)
-    if done and any(m.revision not in (None, revision) for m in status.members):
-        return f"{done} of {count} members done, about {spent_s * (count / done - 1):.0f} s left"
-    return f"timeout in {limit_s:.0f} s"
-
-
-def _still_running_message(layout: Layout, timeout_s: float) -> str:
-    return (
-        f"the change was not complete within {timeout_s:g} s, and goes on: see "
-        f"`dwcp status {layout.flag}` and {layout.supervisor_log}"
-    )
 
 
 # --- down ------------------------------------------------------------------------------------

@@ -20,8 +20,6 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from aiohttp import web
 
-from dwcp import errors
-from dwcp.wire.codes import Code
 from dwcp_console.actions import Action, Offer, Preview
 from dwcp_console.maintenance import LAST_BACKUP_FILE, Backup, Certificate, Maintenance
 from dwcp_console.server import PREFIX, Console
@@ -29,7 +27,6 @@ from dwcp_console.site import GatewaySite
 from dwcp_gateway import process
 from dwcp_gateway.backend import PROGRESS_NOTIFY_MS
 from dwcp_gateway.backends import Backends
-from dwcp_operator.cluster.offers import offers_by_status
 from dwcp_runtime.addresses import split_address
 from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.expiry import time_text, validity_of
@@ -69,22 +66,13 @@ def _print_addresses(url: str) -> None:
 
 
 class _Actions:
-    """Loads the planner while a user chooses an action: that takes a second, and few need it."""
+    """Loads the planner when a user opens the actions: that takes a second, and few need it."""
 
     def __init__(self, data_dir: Path) -> None:
         self._data_dir = data_dir
 
     async def offers(self) -> list[Offer]:
-        import yaml
-
-        try:
-            spec = yaml.safe_load((self._data_dir / "manifest.yaml").read_bytes())["spec"]
-            offers = offers_by_status(spec, await _read_status(self._data_dir))
-        except (OSError, yaml.YAMLError, LookupError, TypeError):
-            message = f"{self._data_dir} has no readable manifest of a local cluster"
-            raise errors.Refused(Code.FAILED_PRECONDITION, message) from None
-        asyncio.get_running_loop().run_in_executor(None, self._load)
-        return [*offers, Offer("backup")]
+        return await (await asyncio.to_thread(self._open)).offers()
 
     async def preview(self, action: Action) -> Preview:
         return await (await asyncio.to_thread(self._open)).preview(action)
@@ -93,13 +81,9 @@ class _Actions:
         return await (await asyncio.to_thread(self._open)).apply(action)
 
     def _open(self) -> LocalActions:
-        return self._load()(self._data_dir)
-
-    @staticmethod
-    def _load() -> type[LocalActions]:
         from dwcp_operator.local.actions import LocalActions
 
-        return LocalActions
+        return LocalActions(self._data_dir)
 
 
 async def _read_status(data_dir: Path) -> Mapping[str, Any]:

@@ -312,13 +312,13 @@ class LocalPlatform:
         """Start the member's process. There is only one machine to place it on."""
         if (site := self._cluster.spec.site) and self._must_move(name):
             self._take_slot(name, site.address)
-        place, everyone = self._ports(name), self._everyone()
+        place = self._ports(name)
         if place is None:
             raise ActionError(f"{name} has no ports: its volume comes first")
         if not published:
             self._create_token(name)
         command = member_command(self._layout, self._file, place)
-        command += template.arguments(everyone.index(name), len(everyone))
+        command += template.arguments()
         if site is not None:
             command += ["--site-key", self.site_key().public_key.hex()]
         if self._layout.token(name).exists():

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
+from functools import partial
 from itertools import pairwise
 from typing import Final
 
 import psutil
 
-from dwcp_operator.local import control, manifest_edits
+from dwcp_operator.cluster.changes import Emit, Resource, Restart
+from dwcp_operator.local import changes, control
 from dwcp_operator.local.errors import AlreadyRunningError, RefusedChangeError, StartFailedError
 from dwcp_operator.local.gateway import port_of
 from dwcp_operator.local.layout import Layout, Lock, open_layout, read_process, read_supervisor
@@ -20,7 +22,6 @@ from dwcp_operator.local.processes import (
     kill,
     terminate,
 )
-from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_replica.durable.datadir import check_version
 from dwcp_replica.durable.faults import ForeignDirectory
 
@@ -28,7 +29,7 @@ SERVICE: Final = "DWCP_SERVICE"
 """Set to 1 by a service manager that restarts a killed supervisor, and keeps its members."""
 
 
-def restart(layout: Layout, timeout_s: float, emit: control.Emit) -> ClusterStatus:
+def restart(layout: Layout, timeout_s: float, emit: Emit) -> Resource:
     """Move all processes of a running cluster to this version. Raises LocalError."""
     try:
         for member in open_layout(layout.root)[1].members:
@@ -42,12 +43,12 @@ def restart(layout: Layout, timeout_s: float, emit: control.Emit) -> ClusterStat
             "another version of `dwcp up` runs in the foreground: stop it, and start it again"
         )
     # The request comes first, so that a new supervisor restarts each member only once.
-    generation = manifest_edits.edit(layout, manifest_edits.restart)
+    is_done = partial(Restart().is_done, changes.save(layout, Restart()))
     if supervisor is not None:
         emit("upgrading the supervisor")
         replace = _replace_service if is_foreground else _replace_supervisor
         replace(layout, supervisor, time.monotonic() + timeout_s)
-    status = control.follow(layout, generation, timeout_s, emit)
+    now = changes.follow(layout, is_done, timeout_s, emit)
     # The gateway comes last: a new one may send requests that old members don't know.
     if (gateway := find_outdated(read_process(layout.gateway_file))) is not None:
         emit("upgrading the gateway")
@@ -56,7 +57,7 @@ def restart(layout: Layout, timeout_s: float, emit: control.Emit) -> ClusterStat
         stopped = control.wait_gone([gateway], time.monotonic() + timeout_s)
         if not (stopped and control.wait_gateway(layout, port)):
             raise StartFailedError(f"the gateway did not restart: see {layout.supervisor_log}")
-    return status
+    return now
 
 
 def _is_service(supervisor: psutil.Process) -> bool:

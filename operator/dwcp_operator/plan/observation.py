@@ -83,13 +83,11 @@ class Rolling:
 class ModeRule:
     """What decides the mode.
 
-    `forced`: the mode that an administrator's order holds. `fixed`: the one that spec.mode names;
-    None for Auto, which chooses by the round trip to a quorum: Datacenter below `near_ms`, Internet
-    above `far_ms`, Hybrid between them.
+    `fixed` is the mode that spec.mode names. It is None for Auto, which chooses by the round trip
+    to a quorum: Datacenter below `near_ms`, Internet above `far_ms`, Hybrid between them.
     """
 
     fixed: str | None = None
-    forced: str | None = None
     near_ms: int = 0
     far_ms: int = 0
 
@@ -205,7 +203,6 @@ class SwitchSeen:
 
     before: str
     after: str
-    reason: str
     index: int
     time: str
     rtt_us: int | None = None

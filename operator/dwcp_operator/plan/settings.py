@@ -61,11 +61,11 @@ def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
 def protocol_for(record: EpochRecord, wanted: Settings) -> Protocol:
     """The protocol of the next epoch, once `wanted` are its settings.
 
-    The present one stays if an administrator forces it, if the members choose by measuring, and if
-    the mode was not changed: Raft may just have given way to PBFT after a failure.
+    The present one stays if the members choose by measuring, and if the mode was not changed:
+    Raft may just have given way to PBFT after a failure.
     """
     policy = wanted.modes
-    if record.forced is not None or policy.detect or policy == record.settings.modes:
+    if policy.detect or policy == record.settings.modes:
         return record.protocol
     return rules.PROTOCOL_OF[policy.first]
 
@@ -73,10 +73,8 @@ def protocol_for(record: EpochRecord, wanted: Settings) -> Protocol:
 def mode_rule(record: EpochRecord, spec: ClusterSpec) -> ModeRule:
     """What decides the mode of a cluster with this record and this resource."""
     policy = (record.settings if record.has_sites or spec.policy else spec.settings).modes
-    held = {None: None, "pbft": "Internet", "raft": "Datacenter"}
     return ModeRule(
         fixed=None if policy.detect else policy.first,
-        forced=held[record.forced],
         near_ms=policy.rtt_low_us // 1000,
         far_ms=policy.rtt_high_us // 1000,
     )

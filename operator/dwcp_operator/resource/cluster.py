@@ -37,7 +37,6 @@ from dwcp_operator.resource.access import (
 )
 from dwcp_operator.resource.backup_store import FILE_OR_TIME, INSTANT_PATTERN, BackupStore
 from dwcp_operator.resource.documents import Documents
-from dwcp_operator.resource.features import Features
 from dwcp_operator.resource.fields import (
     DURATION,
     EMPTY,
@@ -209,10 +208,7 @@ class ClusterSpec(Model):
     """The mode: Datacenter and Hybrid run Raft, and PBFT after failures; Internet runs PBFT. Auto
     starts with Internet and follows the measured network. With trust Crash, Auto is Datacenter."""
     modes: Modes = Field(default_factory=Modes, json_schema_extra=EMPTY)
-    """How the members measure their network and choose the mode."""
-    features: Features = Field(default_factory=Features, json_schema_extra=EMPTY)
-    """Turns parts of mode detection on or off, each for a percentage of the members. A change
-    restarts members one at a time."""
+    """The thresholds by which mode Auto chooses."""
     storage: Storage = Field(default_factory=Storage, json_schema_extra=EMPTY)
     """The volume of each member."""
     quota: Size | None = None
@@ -459,6 +455,8 @@ class KeyRotationStatus(Model):
     """The first 64 characters of the annotation dwcp.dev/rotate-keys."""
     epoch: int
     """Keys from before this epoch are replaced, one member at a time."""
+    pending: Annotated[tuple[str, ...], Field(strict=False)] = ()
+    """The members that still have such a key."""
 
     @property
     def member(self) -> str | None:
@@ -650,7 +648,6 @@ class DWCPCluster(Model):
             image=self.spec.image,
             resources=self.spec.resources,
             pod_template=self.spec.pod_template,
-            features=self.spec.features,
             log_retention=self.spec.log_retention,
             tracing=self.spec.tracing,
             restart=restart and restart[:253],

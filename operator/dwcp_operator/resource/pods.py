@@ -10,7 +10,6 @@ from typing import Annotated, Final, Literal, Self
 from pydantic import Field, WithJsonSchema, model_validator
 
 from dwcp_operator.resource import rules
-from dwcp_operator.resource.features import Features, Percent
 from dwcp_operator.resource.fields import (
     DURATION,
     EMPTY,
@@ -133,7 +132,7 @@ class Tracing(Model):
         checked(rules.url_problem),
     ]
     """Base URL of a collector that accepts OTLP over HTTP, such as http://collector:4318."""
-    sample_percent: Percent = 1
+    sample_percent: Annotated[int, Field(ge=0, le=100)] = 1
     """Percentage of calls for which a gateway starts a trace. If a call is already part of a trace,
     the caller decides."""
 
@@ -160,8 +159,6 @@ class PodTemplate(Model):
     """Compute resources of each member. Kubernetes only."""
     pod_template: Annotated[PodOverrides, WithJsonSchema(_COPY)] | None = None
     """The members' template."""
-    features: Features = Field(default_factory=Features, json_schema_extra=EMPTY)
-    """Parts of mode detection, each for a percentage of the members."""
     log_retention: Size | None = None
     """How much old log each member keeps for incremental backups."""
     tracing: Tracing | None = None
@@ -169,12 +166,10 @@ class PodTemplate(Model):
     restart: Annotated[str, Field(max_length=253)] | None = None
     """The value of the annotation dwcp.dev/restart."""
 
-    def arguments(self, place: int, n: int) -> list[str]:
-        """The command-line options for the member at this position (from 0) of n."""
-        words = self.features.arguments(place, n)
-        if self.log_retention is not None:
-            words += ["--log-retention-bytes", str(rules.size_bytes(self.log_retention))]
-        return words
+    def arguments(self) -> list[str]:
+        """The command-line options of a member."""
+        size = self.log_retention
+        return [] if size is None else ["--log-retention-bytes", str(rules.size_bytes(size))]
 
     @cached_property
     def revision(self) -> str:

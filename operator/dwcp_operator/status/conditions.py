@@ -268,7 +268,7 @@ def summary(seen: Situation) -> str:
 
 def _summary_while_available(seen: Situation, down: int) -> str:
     runs, rule = seen.agreed.mode, seen.desired.mode
-    wanted = rule.forced or rule.fixed
+    wanted = rule.fixed
     if seen.agreed.faulty:
         return f"{_members(len(seen.agreed.faulty))} convicted"
     if cause := _causes(seen):
@@ -562,7 +562,7 @@ def _mode_settled(seen: Situation) -> Verdict:
     why = mode_reason(rule, runs, seen.agreed.round_trip_us, exact=False)  # few status updates
     if runs is None:
         return "Unknown", Reason.NO_AGREEMENT, why
-    if seen.desired.settings or (rule.forced or rule.fixed or runs) != runs:
+    if seen.desired.settings or (rule.fixed or runs) != runs:
         return "False", Reason.SWITCHING_MODE, why
     return "True", Reason.MODE_AGREED, why
 

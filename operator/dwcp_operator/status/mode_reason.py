@@ -12,12 +12,11 @@ def mode_reason(
     """Why this mode runs, in one sentence; with the measured figure if `exact`."""
     if runs is None:
         return "Unknown: too few members report the same mode"
-    wanted = rule.forced or rule.fixed
-    if wanted is not None:
-        why = "forced by an administrator's order" if rule.forced else "set by spec.mode"
-        if wanted == runs:
-            return f"{runs}: {why}"
-        return f"{runs}: {wanted} is {why} and takes over as soon as the members agree"
+    if rule.fixed == runs:
+        return f"{runs}: set by spec.mode"
+    if rule.fixed is not None:
+        then = "takes over as soon as the members agree"
+        return f"{runs}: {rule.fixed} is set by spec.mode and {then}"
     if round_trip_us is None:
         return f"{runs}: the round trip to a quorum is unknown"
     mode, where = _range(rule, round_trip_us)
@@ -41,7 +40,6 @@ def switch_status(seen: SwitchSeen) -> ModeSwitchStatus:
         {
             "before": seen.before,
             "after": seen.after,
-            "reason": seen.reason,
             "index": seen.index,
             "time": seen.time,
             "round_trip_us": seen.rtt_us,

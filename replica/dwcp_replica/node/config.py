@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
@@ -30,31 +29,6 @@ class Address:
     def parse(cls, text: str) -> Address:
         """See `split_address`. Raises ValueError with a message."""
         return cls(*split_address(text))
-
-
-class Feature(StrEnum):
-    """A part of mode detection that can be enabled for each member (docs/concepts/modes.md).
-
-    FIRST_PROTOCOL: always ask for the protocol of the genesis, whatever mode was decided.
-    """
-
-    MEASURE = "measure"
-    REPORT = "report"
-    SWITCH = "switch"
-    PLACE = "place"
-    FIRST_PROTOCOL = "first-protocol"
-
-    @classmethod
-    def parse(cls, text: str) -> frozenset[Feature]:
-        """Read "measure,report", or "none". Raises ValueError with a message."""
-        known = ", ".join(cls)
-        words = [] if text == "none" else text.split(",")
-        if wrong := [word for word in words if word not in set(cls)]:
-            raise ValueError(f"{wrong[0]!r} is not a feature: use some of {known}, or none")
-        return frozenset(map(cls, words))
-
-
-DEFAULT_FEATURES: Final = frozenset(Feature) - {Feature.FIRST_PROTOCOL}
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,4 +66,3 @@ class NodeConfig:
     restore_tls: Path | None = None
     site_key: bytes | None = None
     metrics_listen: Address | None = None
-    features: frozenset[Feature] = DEFAULT_FEATURES

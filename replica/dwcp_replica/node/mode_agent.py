@@ -1,10 +1,8 @@
 """A member's part in choosing the mode: it reports its network, and asks for what was decided.
 
-    links measured ──> reach ──> signed report ──log──> ModeTable: median, decision (store/modes.py)
-                                                             │
-    SwitchRequest <── protocol_choice <── Preference <───────┘   while another protocol runs
-
-A member's features switch each of these steps on or off (node/config.py).
+links measured ──> reach ──> signed report ──log──> ModeTable: median, decision (store/modes.py)
+                                                         │
+SwitchRequest <── protocol_choice <── Preference <───────┘   while another protocol runs
 """
 
 from __future__ import annotations
@@ -12,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import operator
-import random
 import time
 from collections.abc import Callable
 from functools import partial
@@ -24,12 +21,10 @@ from dwcp.wire.records import EpochRecord, ModePolicy
 from dwcp.wire.signing import Signer, Verifier
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import HandOver, Submit
-from dwcp_replica.consensus.epochs.protocol_choice import Preference, first_protocol
 from dwcp_replica.consensus.modes.decide import Mode, fell_back, mode_in_force
 from dwcp_replica.consensus.modes.placement import HandOverTimer, RequestedHandOver, better_leader
 from dwcp_replica.consensus.modes.reach import Reach, reach
 from dwcp_replica.net.links import LinkMonitor
-from dwcp_replica.node.config import DEFAULT_FEATURES, Feature
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.mesh import Mesh
 from dwcp_replica.node.supervisor import Work
@@ -58,10 +53,7 @@ class ModeAgent:
         store: Store,
         mesh: Mesh,
         metrics: ReplicaMetrics,
-        features: frozenset[Feature] = DEFAULT_FEATURES,
     ) -> None:
-        self._genesis = genesis
-        self._features = features
         self._signer = signer
         self._engine = engine
         self._store = store
@@ -89,17 +81,8 @@ class ModeAgent:
 
     def parts(self) -> list[tuple[str, Work]]:
         """The background tasks, by name (consensus/background.py)."""
-        always: list[tuple[str, Work]] = [("modes", self.watch_mode), ("modes", self.move_leader)]
-        if Feature.MEASURE in self._features:
-            return [("links", partial(self.links.run, self.after_round)), *always]
-        return [("modes", self.ask_repeatedly), *always]
-
-    async def ask_repeatedly(self) -> None:
-        """Repeat the request for another protocol, even if links are not measured."""
-        while True:
-            every_s = self._policy.measure_ms / 1000
-            await asyncio.sleep(every_s * random.uniform(0.5, 1.5))  # noqa: S311 not all at once
-            self._ask()
+        measure = partial(self.links.run, self.after_round)
+        return [("links", measure), ("modes", self.watch_mode), ("modes", self.move_leader)]
 
     @property
     def mode(self) -> Mode:
@@ -140,7 +123,7 @@ class ModeAgent:
     # --- reporting ------------------------------------------------------------------------------
 
     def _report(self) -> None:
-        if not self._policy.detect or Feature.REPORT not in self._features:
+        if not self._policy.detect:
             return
         now_ms = self._store.start_ms + self._engine.clock_ms
         envelope = self._reporter.envelope(self._store.modes, self.reach, now_ms)
@@ -156,7 +139,7 @@ class ModeAgent:
         record, me = status.record, status.me
         leads = me is not None and self._engine.takes_part and status.primary == me
         may = self._turns.note_role(_now_ms(), leads=leads, rotates=record.protocol == "pbft")
-        if me is None or not may or Feature.PLACE not in self._features:
+        if me is None or not may:
             return
         rows_us = self.links.rows_us([member.identity for member in record.members])
         better = better_leader(record.protocol, rows_us, me, record.trust, record.barred)
@@ -205,16 +188,9 @@ class ModeAgent:
         status = self._engine.status
         if status.me is None:
             return
-        preference = self._wanted(status.record)
+        preference = self._store.modes.preference(status.record, self._store.applied_index)
         if preference is not None:
             self._engine.inbox.put(preference)
-
-    def _wanted(self, record: EpochRecord) -> Preference | None:
-        if Feature.FIRST_PROTOCOL in self._features:
-            return first_protocol(self._genesis, record)
-        if Feature.SWITCH not in self._features:
-            return None
-        return self._store.modes.preference(record, self._store.applied_index)
 
     # --- logging --------------------------------------------------------------------------------
 
@@ -237,7 +213,7 @@ class ModeAgent:
             last = state.last
             numbers = msgspec.structs.asdict(last.network)
             del numbers["stamp_ms"]
-            extra = {"from": last.before, "to": last.after, "reason": last.reason, **numbers}
+            extra = {"from": last.before, "to": last.after, **numbers}
             _log.info("mode-decided", extra={"index": last.index, **extra})
         before, self._mode = self._mode, self.mode
         if before is not self._mode:
@@ -245,7 +221,7 @@ class ModeAgent:
             node = "" if status.me is None else status.record.members[status.me].name
             self._metrics.mode = self._mode.value
             self._metrics.mode_switches.labels(node, before, self._mode).inc()
-            if fell_back(decided, self._mode, forced=status.record.forced is not None):
+            if fell_back(decided, self._mode):
                 self._metrics.failovers.inc()
             extra = {"from": before, "to": self._mode, "decided": decided}
             _log.info("mode-switched", extra={"epoch": status.epoch, **extra})

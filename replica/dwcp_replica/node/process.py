@@ -266,7 +266,6 @@ class ReplicaProcess:
             self.metrics,
             self._make_hooks,
             self.config.log_bytes,
-            self.config.features,
             self.config.log_retention_bytes,
         )
         if self._spans is not None:

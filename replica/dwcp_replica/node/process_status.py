@@ -165,7 +165,6 @@ def _of_record(record: EpochRecord, name: str) -> dict[str, Any]:
         "epoch": record.epoch,
         "protocol": record.protocol,
         "mode": MODE_OF[record.protocol],
-        "forced": record.forced,
         "record": record.hash().hex(),
         "members": tuple(member.name for member in record.members),
     }
@@ -180,7 +179,6 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "epoch": status.epoch,
         "protocol": status.record.protocol,
         "mode": running.modes.mode.value,
-        "forced": status.record.forced,
         "modes": _modes(running),
         "view": status.view,
         "active": status.active,
@@ -225,7 +223,7 @@ def _modes(running: RunningReplica) -> ModesView:
     last = state.last
     return ModesView(
         decided=running.store.modes.mode.value,
-        forced=_forced_mode(running.engine.status.record, state.forced),
+        fixed=not running.engine.record.settings.modes.detect,
         asked=None if state.asked is None else state.asked.value,
         asked_since_ms=state.asked_since_ms,
         switches=state.switches,
@@ -237,20 +235,12 @@ def _modes(running: RunningReplica) -> ModesView:
         else SwitchView(
             last.before.value,
             last.after.value,
-            last.reason,
             last.index,
             last.at_ms,
             _network(network_of(last.network)),
         ),
         commit_ms=running.engine.commit_ms if _leads(running) else None,
     )
-
-
-def _forced_mode(record: EpochRecord, by_genesis: Mode | None) -> str | None:
-    """The mode that the admin has forced, or that the genesis has fixed."""
-    if record.forced is not None:
-        return MODE_OF[record.forced]
-    return None if by_genesis is None else by_genesis.value
 
 
 def _leads(running: RunningReplica) -> bool:

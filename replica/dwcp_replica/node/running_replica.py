@@ -59,7 +59,7 @@ from dwcp_replica.durable.archive import Archive
 from dwcp_replica.durable.proofs import ProofArchive
 from dwcp_replica.net.tls import server_context
 from dwcp_replica.node.clients.admission import Admission
-from dwcp_replica.node.config import DEFAULT_FEATURES, Address, Feature
+from dwcp_replica.node.config import Address
 from dwcp_replica.node.documents.document_thread import DocumentThread
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_replica.node.engine.intake import Intake
@@ -109,7 +109,6 @@ class RunningReplica:
         metrics: ReplicaMetrics,
         make_hooks: HookMaker | None,
         log_bytes: int | None = None,
-        features: frozenset[Feature] = DEFAULT_FEATURES,
         log_retention_bytes: int = 0,
     ) -> None:
         self._outbound_hook: OutboundHook | None = None
@@ -163,7 +162,7 @@ class RunningReplica:
         )
         self._set_up_answers()
         self._set_up_documents(recovered, signer)
-        self._set_up_network(recovered, signer, features)
+        self._set_up_network(recovered, signer)
         self._set_up_files(recovered)
         self.leader_changes = LeaderChanges(self.record, status.view, self._is_present, metrics)
         self._lease_voter = LeaseVoter(genesis.hash(), recovered.core, store)
@@ -210,9 +209,7 @@ class RunningReplica:
             member, self._key_store, self._submit, self.supervisor, self._metrics
         )
 
-    def _set_up_network(
-        self, recovered: Recovered, signer: Signer, features: frozenset[Feature]
-    ) -> None:
+    def _set_up_network(self, recovered: Recovered, signer: Signer) -> None:
         """Create the connections to the peers, and the agent that measures them."""
         genesis, metrics = self.genesis, self._metrics
         keys = (signer, self._directory.certificate_fingerprint)
@@ -238,7 +235,6 @@ class RunningReplica:
             self.store,
             self.mesh,
             metrics,
-            features,
         )
 
     def trace(self, spans: MemberSpans) -> None:

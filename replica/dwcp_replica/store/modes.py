@@ -6,9 +6,8 @@ next one, or until REPORTS_LIVE measuring intervals of agreed time have passed. 
 current epoch's members count.
 
 A decision does not switch the protocol by itself. Each member compares it with the current epoch
-and asks for a switch if they differ (consensus/epochs). Two things do not change the decision:
-a fail-over to PBFT, and a mode that the admin forces. The latter is part of the epoch record, and
-members ask for no switch while it applies.
+and asks for a switch if they differ (consensus/epochs). A fail-over to PBFT does not change the
+decision.
 
 An administrator's request for another leader is stored here too. The members act on it
 (node/mode_agent.py).
@@ -17,7 +16,8 @@ An administrator's request for another leader is stored here too. The members ac
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, Literal
+from dataclasses import asdict
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -27,8 +27,6 @@ from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.members.modes import (
     HandOverRequest,
     HandOverResponse,
-    ModeSetRequest,
-    ModeSetResponse,
     NetworkReport,
     NetworkReported,
 )
@@ -39,9 +37,7 @@ from dwcp_replica.consensus.modes.decide import (
     PROTOCOL_OF,
     Decision,
     Mode,
-    Switch,
     consider,
-    force,
     switched,
 )
 from dwcp_replica.consensus.modes.reach import Reach, median
@@ -72,12 +68,11 @@ class TimedReport(Struct, frozen=True, array_like=True):
 class Switched(Struct, frozen=True, array_like=True):
     """The latest decision for another mode, with its log index and the leader's wall clock.
 
-    `reason` is "network" or "forced". `network` is the median that led to the decision.
+    `network` is the median that led to the decision.
     """
 
     before: Mode
     after: Mode
-    reason: Literal["network", "forced"]
     index: int
     at_ms: int
     network: NetworkReport
@@ -94,7 +89,6 @@ class ModeState(Struct, frozen=True, array_like=True):
     """Everything that is stored. decide.Decision explains the first fields."""
 
     mode: Mode
-    forced: Mode | None
     asked: Mode | None = None
     asked_since_ms: int = 0
     switched_ms: int | None = None
@@ -130,9 +124,8 @@ class ModeTable:
         """The wall clock in the current entry, to tell people when the mode changed."""
         self._records = records
         self._record = genesis
-        first = Mode(self._policy.first)
         data = records.get(MODES)
-        self._first = ModeState(first, first if self._policy.forced else None)
+        self._first = ModeState(Mode(self._policy.first))
         self.state = self._first if data is None else _decode(data)
         self._saved = data
         self._at_start = self.mode
@@ -149,8 +142,7 @@ class ModeTable:
     @property
     def mode(self) -> Mode:
         """The mode that should run: the policy's fixed mode, or the members' decision."""
-        fixed = not self._policy.detect and self.state.forced is None
-        return Mode(self._policy.first) if fixed else self.state.mode
+        return self.state.mode if self._policy.detect else Mode(self._policy.first)
 
     @property
     def fresh_ms(self) -> int:
@@ -162,8 +154,7 @@ class ModeTable:
 
         Also returns None until the member has executed everything from before the epoch.
         """
-        decided = record.settings.modes.detect or self.state.forced is not None
-        if not decided or record.forced is not None or applied_index < record.start_index:
+        if not record.settings.modes.detect or applied_index < record.start_index:
             return None
         # Until an entry of the epoch is executed, use the decision at its start.
         at_start = self._at_start if self._record.epoch == record.epoch else self.mode
@@ -273,34 +264,6 @@ class ModeTable:
 
     # --- deciding -------------------------------------------------------------------------------
 
-    def set(
-        self, request: ModeSetRequest, index: int, now_ms: int, *, may: bool
-    ) -> ModeSetResponse | Failure:
-        """Release a mode that the genesis forced.
-
-        To force a mode, use the admin's order instead.
-        """
-        if not may:
-            return failures.PERMISSION_DENIED
-        if self._policy.pinned:
-            return Failure(
-                Code.FAILED_PRECONDITION,
-                "the cluster is pinned to its first mode: it never switches",
-            )
-        if request.mode is not None:
-            return Failure(
-                Code.FAILED_PRECONDITION,
-                "a mode is held by the admin's order: use `dwcp admin force-mode`",
-            )
-        before = self.state
-        try:
-            self._remember(force(self._decision(), None))
-            self._decide(index, now_ms)
-        except Exception:
-            self.state = before  # the envelope's other operations stay
-            raise
-        return ModeSetResponse(self.mode.value, request.mode)
-
     def hand_over(
         self, request: HandOverRequest, now_ms: int, *, may: bool
     ) -> HandOverResponse | Failure:
@@ -323,40 +286,14 @@ class ModeTable:
         self.state = msgspec.structs.replace(self.state, wanted_leader=wanted)
         return HandOverResponse()
 
-    def _decision(self) -> Decision:
-        state = self.state
-        return Decision(
-            state.mode,
-            state.forced,
-            self._policy.pinned,
-            state.asked,
-            state.asked_since_ms,
-            state.switched_ms,
-        )
-
-    def _remember(self, decision: Decision) -> None:
-        self.state = msgspec.structs.replace(
-            self.state,
-            mode=decision.mode,
-            forced=decision.forced,
-            asked=decision.asked,
-            asked_since_ms=decision.asked_since_ms,
-            switched_ms=decision.switched_ms,
-        )
-
     def _decide(self, index: int, now_ms: int) -> None:
-        decision = self._decision()
-        if not self._policy.detect and decision.forced is None:
+        if not self._policy.detect:
             return
-        decision, due = consider(decision, self.network(now_ms), now_ms, self._policy)
+        state, network = self.state, self.network(now_ms)
+        decision = Decision(state.mode, state.asked, state.asked_since_ms, state.switched_ms)
+        decision, due = consider(decision, network, now_ms, self._policy)
         if due is not None:
-            self._note(due, index, now_ms)
-            decision = switched(decision, due.to, now_ms)
-        self._remember(decision)
-
-    def _note(self, due: Switch, index: int, now_ms: int) -> None:
-        numbers = report_of(due.network, now_ms)
-        last = Switched(self.state.mode, due.to, due.reason, index, self.wall_ms, numbers)
-        self.state = msgspec.structs.replace(
-            self.state, switches=self.state.switches + 1, last=last
-        )
+            decision = switched(decision, due, now_ms)
+            last = Switched(state.mode, due, index, self.wall_ms, report_of(network, now_ms))
+            state = msgspec.structs.replace(state, switches=state.switches + 1, last=last)
+        self.state = msgspec.structs.replace(state, **asdict(decision))

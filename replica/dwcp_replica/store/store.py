@@ -40,7 +40,7 @@ from dwcp.wire.envelope import (
     decode_batch,
     decode_body,
 )
-from dwcp.wire.members.modes import HandOverRequest, ModeSetRequest
+from dwcp.wire.members.modes import HandOverRequest
 from dwcp.wire.operations import (
     CloseSession,
     Command,
@@ -608,9 +608,6 @@ class Store:
                 return self._command(payload, client)
             case CloseSession():
                 return SessionClosed(), 0
-            case ModeSetRequest():
-                may = self._keys.access.may_administer(client)
-                return self.modes.set(operation, self.applied_index, self.stamp_ms, may=may), 0
             case HandOverRequest():
                 may = self._keys.access.may_administer(client)
                 return self.modes.hand_over(operation, self.stamp_ms, may=may), 0

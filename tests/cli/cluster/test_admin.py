@@ -15,16 +15,15 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 def test_orders_start_epochs_that_verify_chain_shows(shared: Local, tmp_path: Path) -> None:
     epoch = shared.status()["epoch"]
     assert shared.here("admin refresh") == f"epoch {epoch + 1} has begun\n"
-    assert "with raft; Datacenter is held" in shared.here("admin force-mode", "Datacenter")
-    assert "with pbft; Internet is held" in shared.here("admin force-mode", "Internet")
-    assert "nothing is held" in shared.here("admin force-mode", "release")
+    assert "Mode Datacenter: set by spec.mode" in shared.here("mode", "datacenter")
+    assert "Mode Internet: set by spec.mode" in shared.here("mode", "Internet")
     anchor = tmp_path / "anchor.json"
     anchor.write_text(shared.here("admin anchor"))
     rows = json.loads(shared.here("admin verify-chain", "--anchor", str(anchor), "-o", "json"))
-    assert [row["held"] for row in rows[epoch + 1 : epoch + 5]] == ["-", "raft", "pbft", "-"]
+    assert [row["protocol"] for row in rows[epoch + 1 :]] == ["pbft", "raft", "pbft"]
     anchor.write_text(json.dumps({**json.loads(anchor.read_text()), "epoch": epoch}))
     assert "not the admin's" in shared.refused("admin verify-chain", "--anchor", str(anchor))
-    shared.wait("the supervisor sees it", lambda: shared.status()["epoch"] == epoch + 4)
+    shared.wait("the supervisor sees it", lambda: shared.status()["epoch"] == epoch + 3)
 
 
 @pytest.mark.parametrize(

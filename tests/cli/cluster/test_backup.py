@@ -25,7 +25,6 @@ from dwcp.wire.operations import MAX_KEY_BYTES, Access, Grant
 from dwcp_cli import group
 from dwcp_console.actions import Action
 from dwcp_operator.backups.encryption import write_key
-from dwcp_operator.local import manifest_edits
 from dwcp_operator.local.actions import LocalActions
 from support.cli.local import Local, local_cluster
 from support.replica.ports import free_port
@@ -191,8 +190,8 @@ def test_the_data_survives_an_entry_that_never_ends(
         recover = ("recover", "--data", old, "--to", new)
         assert f"--lose-above {stuck - 1}" in dwcp(*recover, "--timeout", 1, code=1)
         tree = yaml.safe_load((old / "manifest.yaml").read_text())
-        manifest_edits.remove_members(["small-0"], 1)(tree)
-        manifest_edits.rotate_client_key("default")(tree)
+        orders = {"dwcp.dev/remove-members": "small-0", "rotate-client.dwcp.dev/default": "1"}
+        tree["metadata"]["annotations"] |= orders
         tree["metadata"]["annotations"]["example.com/owner"] = "ann"
         (old / "manifest.yaml").write_text(yaml.safe_dump(tree))
         output = dwcp(*recover, "--lose-above", stuck - 1, "-o", "json")

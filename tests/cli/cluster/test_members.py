@@ -116,7 +116,7 @@ def test_a_member_is_replaced_and_another_changes_its_key_under_load(shared: Loc
         lambda: key.read_bytes() != before and [*key.parent.glob("identity.*")] == [key],
     )
     assert shared.status()["adminKey"]["foreignChanges"] == []
-    assert f"is not a member of epoch {epoch + 2}" in shared.refused("admin rotate-key", "nobody")
+    assert "nobody is not a member" in shared.refused("admin rotate-key", "nobody")
 
 
 @pytest.mark.slow
@@ -134,7 +134,7 @@ def test_a_leaked_admin_key_is_noticed_and_rotated(cluster: Local, tmp_path: Pat
         clients = (*genesis.clients, ClientIdentity("spy", key.public_key))
         return AdminSwitch(order.epoch, order.protocol, order.members, order.sig, clients=clients)
 
-    asyncio.run(order_epoch(genesis, key, 30, add_client, lambda _record: True))
+    asyncio.run(order_epoch(genesis, key, 30, add_client))
     cluster.wait("a warning", lambda: "client spy" in cluster.condition("Degraded")["message"])
     with loaded(cluster):
         rotated = json.loads(cluster.here("admin rotate-admin-key", "-o", "json"))
@@ -185,7 +185,7 @@ def test_scaling_to_seven_members_and_back_loses_no_write(cluster: Local, tmp_pa
         assert cluster.names() == [*first, "quickstart-4", "quickstart-5", "quickstart-6"]
         cluster.here("up", "-f", str(MANIFEST))
         assert cluster.names() == first
-    assert "is not a member of epoch 2" in cluster.refused("admin replace", "quickstart-6")
+    assert "is not a member" in cluster.refused("admin replace", "quickstart-6")
 
 
 def test_a_number_of_members_that_is_not_3f_plus_1_is_refused(shared: Local) -> None:
@@ -205,6 +205,9 @@ def test_a_change_of_members_is_refused_without_a_quorum(cluster: Local) -> None
             assert pid is not None
             psutil.Process(pid).suspend()
     try:
+        cluster.wait(
+            "no quorum", lambda: "QuorumLost" in (cluster.root / "status.json").read_text()
+        )
         done = cluster.dwcp("admin replace", last[0])
     finally:
         for name, pid in cluster.pids().items():
@@ -216,3 +219,12 @@ def test_a_change_of_members_is_refused_without_a_quorum(cluster: Local) -> None
     # vote
     assert re.search("[012] of 4 members are reachable, 3 are needed", done.stderr)
     assert cluster.status()["learners"] == []
+
+
+@pytest.mark.slow
+def test_two_replacements_at_once_both_happen(cluster: Local) -> None:
+    cluster.start()
+    first = cluster.names()
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(lambda name: cluster.ok("admin replace", name), first[1:3]))
+    assert {*cluster.names()} == {first[0], first[3], "quickstart-4", "quickstart-5"}

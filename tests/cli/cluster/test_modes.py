@@ -64,7 +64,7 @@ def test_mode_and_settings_follow_the_manifest(cluster: Local, tmp_path: Path) -
     changed = tmp_path / "changed.yaml"
     changed.write_text(
         f"{QUICKSTART.read_text()}  mode: Datacenter\n  checkpointInterval: 50\n"
-        "  modes: {measureSeconds: 5}\n"
+        "  modes: {roundTripLowMs: 5}\n"
     )
     cluster.here("up", "-f", str(changed))
     assert cluster.status()["epoch"] == epoch + 1

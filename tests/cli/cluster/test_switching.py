@@ -1,4 +1,4 @@
-"""Forced protocol switches on real members under load: no operation is lost or repeated."""
+"""Protocol switches on real members under load: no operation is lost or repeated."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ HUNG_PAUSE_S_MAX = 4.5
 """Up to a second is usual. A client that waits for the hung member pauses for at least 5 s."""
 
 
-def test_a_mode_is_forced_and_released_under_load(shared: Local) -> None:
+def test_the_mode_is_changed_and_rolled_back_under_load(shared: Local) -> None:
     status = shared.status()
     assert status["mode"] == "Internet"
     asyncio.run(under_load(shared))
-    assert f'"epoch": {status["epoch"] + 3}' in shared.here("admin anchor")
-    shared.wait("the supervisor sees it", lambda: shared.status()["epoch"] == status["epoch"] + 3)
+    assert f'"epoch": {status["epoch"] + 2}' in shared.here("admin anchor")
+    shared.wait("the supervisor sees it", lambda: shared.status()["epoch"] == status["epoch"] + 2)
 
 
 async def under_load(cluster: Local) -> None:
@@ -36,13 +36,12 @@ async def under_load(cluster: Local) -> None:
         load = Steady(client, 16, "test")
         load.begin()
         for mode in ("Datacenter", "Internet"):
-            output = await asyncio.to_thread(cluster.ok, "admin force-mode", mode)
-            assert f"{mode} is held until it is released" in output
-            await asyncio.to_thread(
-                cluster.wait, mode, lambda m=mode: cluster.status()["mode"] == m
-            )
-        output = await asyncio.to_thread(cluster.ok, "admin force-mode", "release")
-        assert "nothing is held" in output
+            began_s = time.monotonic()
+            output = await asyncio.to_thread(cluster.ok, "mode", mode)
+            print(f"`dwcp mode {mode}` took {(taken_s := time.monotonic() - began_s):.2f} s")
+            assert_fast(taken_s, 5.0, "seconds for the whole command")
+            assert f"{mode}: set by spec.mode" in output
+            assert (await asyncio.to_thread(cluster.status))["mode"] == mode
         await until(lambda: load.operations > 100, what="writes", seconds=30)
         await load.end()
         assert not load.errors
@@ -76,7 +75,7 @@ async def one_hung(cluster: Local) -> None:
         load.begin()
         for mode in ("Datacenter", "Internet"):
             began_s, epoch = time.monotonic(), client.record.epoch
-            await asyncio.to_thread(cluster.ok, "admin force-mode", mode)
+            await asyncio.to_thread(cluster.ok, "mode", mode)
             count = load.operations + 50
             await until(lambda count=count: load.operations > count, what="writes", seconds=30)
             pause_s = load.pause_s(began_s, time.monotonic())

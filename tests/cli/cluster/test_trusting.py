@@ -38,7 +38,7 @@ async def under_load(cluster: Local) -> None:
         await asyncio.to_thread(cluster.ok, "put", "still", "writing")
         assert [(await client.get("still")).value for _ in range(9)] == [b"writing"] * 9
         assert client._driver.reads["fast"] > 0
-        await asyncio.to_thread(cluster.ok, "admin force-mode", "Internet")
+        await asyncio.to_thread(cluster.ok, "mode", "Internet")
         await asyncio.to_thread(cluster.ok, "scale", "--replicas", "5")
         await load.end()
         assert load.operations > answered

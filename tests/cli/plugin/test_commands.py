@@ -15,7 +15,6 @@ import psutil
 import pytest
 from click.testing import CliRunner, Result
 
-from dwcp_cli.plugin import changes
 from dwcp_cli.plugin.group import COMMANDS, EXAMPLES, plugin
 from dwcp_cli.plugin.logs import LINE_BYTES_MAX
 from dwcp_operator.resource import cluster as resource
@@ -77,11 +76,6 @@ def test_every_command_has_valid_examples() -> None:
             plugin.get_command(context, name).make_context(name, line.split())
 
 
-def test_the_annotations_are_those_of_the_operator() -> None:
-    for name in ("PAUSED", "RESTART", "REMOVE_MEMBERS", "HAND_OVER"):
-        assert getattr(changes, name) == getattr(resource, f"{name}_ANNOTATION")
-
-
 def test_kubectl_gets_the_flags_from_before_and_after_the_command(kubernetes: Kubernetes) -> None:
     kubernetes.answers["PATCH demo"] = [(200, demo())]
     line = "--context c -n first restart demo --no-wait -n shop --kubeconfig k --as ann"
@@ -109,7 +103,7 @@ def test_errors_of_kubectl_get_our_exit_codes(
 @pytest.mark.parametrize(
     ("raw", "line", "message"),
     [
-        (demo({changes.PAUSED: "true"}), "hibernate on demo", "is paused"),
+        (demo({resource.PAUSED_ANNOTATION: "true"}), "hibernate on demo", "is paused"),
         (demo(spec={"hibernate": True}), "restart demo --context p", "demo -n shop --context=p`"),
         (demo(), "replace demo demo-9", "demo-9 is not a member"),
         (demo(), "hand-over demo", "no leader"),
@@ -129,7 +123,7 @@ def test_a_request_that_cannot_work_changes_nothing(
 
 def test_status_shows_suspicions_and_the_last_mode_switch(kubernetes: Kubernetes) -> None:
     member = {"name": "demo-0", "suspicion": "silent", "term": 7, "termReason": "timeout"}
-    switch = {"before": "Datacenter", "after": "Internet", "reason": "network", "index": 70}
+    switch = {"before": "Datacenter", "after": "Internet", "index": 70}
     switch |= {"roundTripUs": 120_000, "ofANewerOperator": 1}
     known = {"mode": "Internet", "epoch": 0, "term": 7, "leader": "demo-2"}
     raw = demo(**known, members=[member], lastSwitch=switch, conditions=[AVAILABLE])
@@ -139,17 +133,19 @@ def test_status_shows_suspicions_and_the_last_mode_switch(kubernetes: Kubernetes
     assert "shop/demo  mode Internet  epoch 0  term 7  leader demo-2" in result.stdout
     assert "demo-0: suspicion: silent" in result.stdout
     assert "why the leader last changed: timeout (from demo-0)" in result.stdout
-    assert "Datacenter to Internet at index 70 (network): round trip 120.00 ms" in result.stdout
+    assert "Datacenter to Internet at index 70: round trip 120.00 ms" in result.stdout
     tree = json.loads(kubernetes.run("status demo -o json").stdout)
     assert (tree["cluster"], tree["term"], tree["members"][0]["pid"]) == ("demo", 7, None)
 
 
 def test_replace_keeps_a_request_that_somebody_made_meanwhile(kubernetes: Kubernetes) -> None:
     kubernetes.answers["PATCH demo"] = [(409, {"message": "modified"}), (200, demo())]
-    kubernetes.answers["GET demo"] = [(200, demo({changes.REMOVE_MEMBERS: "gone-1, demo-2"}))]
+    kubernetes.answers["GET demo"] = [
+        (200, demo({resource.REMOVE_MEMBERS_ANNOTATION: "gone-1, demo-2"}))
+    ]
     assert kubernetes.run("replace demo demo-1 --no-wait").exit_code == 0
     _, (_, patch) = kubernetes.asked("PATCH")
-    annotations = {changes.REMOVE_MEMBERS: "demo-1,demo-2"}
+    annotations = {resource.REMOVE_MEMBERS_ANNOTATION: "demo-1,demo-2"}
     assert patch == {"metadata": {"resourceVersion": "7", "annotations": annotations}}
 
 

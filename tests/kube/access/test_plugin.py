@@ -182,7 +182,9 @@ def test_backup_and_hand_over(admin: User, cluster: Cluster) -> None:
     assert json.loads(admin.run("backup demo --claim backups -o json"))["last"]["sizeBytes"] > 0
     before = cluster.status()["leader"]
     printed = admin.run("hand-over demo")
-    assert f"{cluster.status()['leader']} leads now, instead of {before}." in printed
+    assert f"{cluster.status()['leader']} leads now." in printed
+    assert cluster.status()["leader"] != before
+    assert "Mode Internet: set by spec.mode" in admin.run("mode demo Internet")
 
 
 @pytest.mark.e2e

@@ -257,7 +257,7 @@ def test_the_console_allows_what_kubernetes_allows(
     (backup,) = sandbox.get("dwcpbackups", cluster.where)["items"]
     sandbox.kubectl("delete", "dwcpbackups", "--all", cluster.where)
     assert (backup["spec"]["cluster"], backup["spec"]["claim"]) == (cluster.name, "backups")
-    apply(preview(page, "Force a mode", "Internet"))
+    apply(preview(page, "Set the mode", "Internet"))
     cluster.wait_mode("Internet", 30)
     dialog = preview(page, "Scale", "7")
     expect(dialog).to_contain_text("inviting quickstart-6")

@@ -153,7 +153,7 @@ async def test_a_forged_replayed_or_malformed_status_is_refused(
 
 async def test_health_suspicions_and_the_last_switch_are_read() -> None:
     network = {"rttUs": 1200, "jitterUs": None, "loss": None, "rateBps": 10**9}
-    last = {"before": "Internet", "after": "Datacenter", "reason": "network", "index": 9}
+    last = {"before": "Internet", "after": "Datacenter", "index": 9}
     status = STATUS | {
         "illness": "\x7f\x1bw" * 1000,
         "peers": [{"name": "demo-0", "suspicion": "silent"}, {"name": "demo-2"}],
@@ -164,7 +164,7 @@ async def test_health_suspicions_and_the_last_switch_are_read() -> None:
     )
     assert (report.illness, report.suspects) == ("??w" * 100, {"demo-0": "silent"})
     assert report.switch == SwitchSeen(
-        "Internet", "Datacenter", "network", 9, "2023-11-14T22:13:20Z", 1200, rate_bps=10**9
+        "Internet", "Datacenter", 9, "2023-11-14T22:13:20Z", 1200, rate_bps=10**9
     )
 
 

@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 
 from dwcp.wire.records import STATE_FORMAT
-from dwcp_operator.local.control import follow
+from dwcp_operator.cluster.changes import ChangeError, wait_until
+from dwcp_operator.local.changes import read
 from dwcp_operator.local.errors import (
     AlreadyRunningError,
     NotADataDirectoryError,
     RefusedChangeError,
-    StartFailedError,
 )
 from dwcp_operator.local.layout import (
     Layout,
@@ -248,9 +248,9 @@ def test_an_unchanged_annotation_does_not_rotate_a_key_again(tmp_path: Path) -> 
 def test_a_pause_is_reported_and_ends_when_the_manifest_drops_it(tmp_path: Path) -> None:
     make(tmp_path, manifest())
     layout = Layout(tmp_path)
-    generation = apply(layout, annotated(manifest(), {PAUSED_ANNOTATION: "true"}))
-    with pytest.raises(StartFailedError, match="is paused"):
-        follow(layout, generation, 1.0, lambda _: None)
+    apply(layout, annotated(manifest(), {PAUSED_ANNOTATION: "true"}))
+    with pytest.raises(ChangeError, match="is paused"):
+        wait_until(lambda now: now.is_applied, lambda: read(layout), 1.0, print, "")
     assert preview(layout, manifest()).changes == [f"annotation {PAUSED_ANNOTATION}: absent"]
     apply(layout, manifest())
     assert not open_layout(tmp_path)[2].paused

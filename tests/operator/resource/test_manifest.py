@@ -70,7 +70,7 @@ SPEC_PROBLEMS = {
     "use lower-case letters, digits and hyphens, such as default",
     "replica: 4": "spec.replica is not a field: did you mean replicas?",
     "zzz: 4": "spec.zzz is not a field: the fields here are trust, replicas, mode, modes, "
-    "features, storage, quota, compaction, image, resources, placement, podTemplate, "
+    "storage, quota, compaction, image, resources, placement, podTemplate, "
     "jobPodTemplate, service, upgrade, monitoring, tracing, "
     "replaceAfter, hibernate, "
     "checkpointInterval, requestTimeout, fastReads, clients, documents, access, tls, gateway, "
@@ -186,23 +186,9 @@ def test_an_empty_spec_gets_defaults_and_member_names(tmp_path: Path) -> None:
         "replicas": 4,
         "mode": "Auto",
         "modes": {
-            "detection": True,
-            "pinned": False,
             "roundTripLowMs": 4,
             "roundTripHighMs": 4,
             "bandwidthMbps": 0,
-            "hysteresisPercent": 10,
-            "dwellSeconds": 20,
-            "cooldownSeconds": 30,
-            "measureSeconds": 10,
-            "probeKib": 1024,
-        },
-        "features": {
-            "measuring": 100,
-            "reporting": 100,
-            "switching": 100,
-            "placing": 100,
-            "firstProtocol": False,
         },
         "trust": "Byzantine",
         "storage": {"size": "1Gi", "reclaim": "Retain"},

@@ -40,18 +40,13 @@ def test_only_auto_follows_the_network_and_begins_in_internet(mode: str) -> None
     assert PROTOCOL_OF[mode] == ("pbft" if converted.first == "Internet" else "raft")
 
 
-@pytest.mark.parametrize("modes", ["{pinned: true}", "{detection: false}"])
-def test_auto_ignores_the_network_if_pinned_or_detection_is_off(modes: str) -> None:
-    assert not policy("Auto", modes).detect
-
-
 def test_a_high_threshold_below_the_low_one_is_raised_to_it() -> None:
-    converted = policy("Auto", "{roundTripLowMs: 80, bandwidthMbps: 100, dwellSeconds: 1}")
+    converted = policy("Auto", "{roundTripLowMs: 80, bandwidthMbps: 100}")
     assert (converted.rtt_low_us, converted.rtt_high_us) == (80_000, 80_000)
-    assert (converted.rate_bps, converted.dwell_ms) == (10**8, 1000)
+    assert converted.rate_bps == 10**8
 
 
 def test_mode_thresholds_and_checkpoint_interval_can_be_changed() -> None:
     before = load_manifest(MANIFEST % ("Auto", "{}")).spec.manifest()
-    after = load_manifest(MANIFEST % ("Internet", "{dwellSeconds: 5}")).spec.manifest()
+    after = load_manifest(MANIFEST % ("Internet", "{roundTripLowMs: 5}")).spec.manifest()
     assert forbidden_changes(before, {**after, "checkpointInterval": 50}) == ()

@@ -441,7 +441,7 @@ def test_a_paused_cluster_still_reports_its_health() -> None:
     assert verdict["Available"][0] == "True"
 
 
-SWITCH = SwitchSeen("Internet", "Hybrid", "network", 70, THEN, 25_300, 400, 0.001, 2_000_000_000)
+SWITCH = SwitchSeen("Internet", "Hybrid", 70, THEN, 25_300, 400, 0.001, 2_000_000_000)
 
 
 def status_of(*reports: Report | None) -> ClusterStatus:
@@ -457,17 +457,17 @@ def test_a_switch_is_shown_only_if_f_plus_one_members_report_it() -> None:
     assert status.last_switch is not None
     assert status.last_switch.time == THEN
     assert status.last_switch.sentence() == (
-        "Internet to Hybrid at index 70 (network): round trip 25.30 ms, jitter 0.40 ms, "
+        "Internet to Hybrid at index 70: round trip 25.30 ms, jitter 0.40 ms, "
         "loss 0.10 %, bandwidth 2000.0 Mbps"
     )
     assert status_of(*[replace(runs, switch=lie)], *[report()] * 3).last_switch is None
 
 
 def test_a_switch_without_measurements_says_that_there_are_none() -> None:
-    bare = replace(SWITCH, reason="forced", rtt_us=None, jitter_us=None, loss=None, rate_bps=None)
+    bare = replace(SWITCH, rtt_us=None, jitter_us=None, loss=None, rate_bps=None)
     status = status_of(*[report(switch=bare)] * 4)
     assert status.last_switch is not None
-    assert status.last_switch.sentence().endswith("(forced): no network measurements")
+    assert status.last_switch.sentence().endswith("70: no network measurements")
 
 
 def test_a_suspicion_is_shown_only_if_f_plus_one_members_report_it() -> None:

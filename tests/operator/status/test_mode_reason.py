@@ -28,12 +28,6 @@ AUTO = ModeRule(near_ms=10, far_ms=50)
             80_000,
             "Internet: Datacenter is set by spec.mode and takes over as soon as the members agree",
         ),
-        (
-            ModeRule(fixed="Datacenter", forced="Internet"),
-            "Internet",
-            1100,
-            "Internet: forced by an administrator's order",
-        ),
     ],
 )
 def test_the_mode_reason_names_the_rule_and_the_measurement(

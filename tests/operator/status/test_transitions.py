@@ -54,13 +54,11 @@ def test_losing_and_regaining_a_leader_causes_events_in_order() -> None:
 
 
 def test_a_mode_switch_is_reported_once_with_its_measurements() -> None:
-    numbers = SwitchSeen(
-        "Internet", "Datacenter", "network", 70, "2026-01-01T00:00:00Z", rtt_us=1200
-    )
+    numbers = SwitchSeen("Internet", "Datacenter", 70, "2026-01-01T00:00:00Z", rtt_us=1200)
     before = ClusterStatus(mode="Internet", epoch=0)
     after = ClusterStatus(mode="Datacenter", epoch=1, last_switch=switch_status(numbers))
     assert [(str(t.reason), t.note) for t in transitions(before, after)] == [
-        ("ModeDecided", "Internet to Datacenter at index 70 (network): round trip 1.20 ms"),
+        ("ModeDecided", "Internet to Datacenter at index 70: round trip 1.20 ms"),
         ("ModeSwitched", "Datacenter runs now, in epoch 1"),
     ]
     assert reasons(after, after) == []

@@ -85,7 +85,6 @@ async def test_clients_and_the_admin_trust_the_users_certificate_authority(tmp_p
             cluster.operator.admin,
             15.0,
             lambda same: same,
-            lambda _: True,
             (),
         )
         record = await order(trust_in(tmp_path))

@@ -130,9 +130,7 @@ def test_planned_changes_have_reasons_of_their_own(protocol: Protocol, followers
     cluster.wait(100)
     cluster.order([0, 1, 2, 3], to=1)
     cluster.wait(600)
-    cluster.order(
-        [0, 1, 2, 3], to=1, protocol="pbft" if protocol == "raft" else "raft", hold="force"
-    )
+    cluster.order([0, 1, 2, 3], to=1, protocol="pbft" if protocol == "raft" else "raft")
     cluster.wait(600)
     assert cluster.changes[0].counts == {"handover": 1, "epoch": 1, "protocol": 1}
     assert cluster.changes[3].counts == {followers: 1, "epoch": 1, "protocol": 1}

@@ -14,8 +14,8 @@ from dwcp.wire.records import ModePolicy, Protocol, Settings
 from dwcp_replica.consensus.effects import Alarm
 from dwcp_replica.consensus.modes.decide import Mode, fell_back, mode_in_force
 from dwcp_replica.node import mode_agent
-from dwcp_replica.node.config import DEFAULT_FEATURES, Feature
 from dwcp_replica.store.network_reporter import has_changed
+from support.mode_order import mode_order
 from support.replica.harness import Http, Place, RawClient, Tasks, proxied
 
 QUICK_MODES = ModePolicy(
@@ -57,7 +57,6 @@ async def test_all_members_decide_the_same_mode_from_their_reports(tmp_path: Pat
         )
         switches = [m["lastSwitch"] for m in statuses]
         assert switches[0]["before"] == "Internet"
-        assert switches[0]["reason"] == "network"
         assert 0 < switches[0]["network"]["rttUs"] < 1_000_000
         assert switches.count(switches[0]) == 4, "one decision, in the same place of the log"
         assert {m["switches"] for m in statuses} == {1}
@@ -79,8 +78,8 @@ async def test_all_members_decide_the_same_mode_from_their_reports(tmp_path: Pat
 
 
 @pytest.mark.slow
-async def test_a_forced_protocol_stays_until_the_admin_releases_it(tmp_path: Path) -> None:
-    """Measurements favor Raft, but the epoch record forces PBFT, which stays until released."""
+async def test_a_fixed_mode_stays_until_it_is_auto_again(tmp_path: Path) -> None:
+    """Measurements favor Raft, but the settings say Internet."""
     async with Tasks(tmp_path) as cluster:
         http, places, operator = cluster.http, cluster.places, cluster.operator
         genesis = (await operator.bootstrap(places, settings(QUICK_MODES))).record
@@ -90,28 +89,28 @@ async def test_a_forced_protocol_stays_until_the_admin_releases_it(tmp_path: Pat
             statuses = [await http.status(place) for place in places]
             return all(s["protocol"] == protocol and s["ready"] for s in statuses)
 
-        async def order(**how: Any) -> None:
+        async def order(*, detect: bool) -> None:
             await raw.follow(http, places[0])
-            members = raw.records.current.members
-            await operator.post(places, "orders", operator.order(raw.records, members, **how))
+            modes = msgspec.structs.replace(QUICK_MODES, detect=detect, cooldown_ms=0)
+            signed = mode_order(genesis, raw.records.current, operator.admin, modes)
+            await operator.post(places, "orders", msgspec.msgpack.encode(signed))
 
         await http.eventually(lambda: runs("raft"), what="Raft, as the network asks")
-        await order(force="pbft")
+        await order(detect=False)
         await http.eventually(lambda: runs("pbft"), what="PBFT, as the admin orders")
-        stores = [one.running.store for one in cluster.running.values() if one.running is not None]
-        since_ms = max(h.at_ms for store in stores for h in store.modes.state.reports)
-        later_ms = since_ms + 15 * QUICK_MODES.measure_ms
+        links = cluster.running[places[1].name].running.modes.links
+        later = links.rounds + 15
 
         async def measured_on() -> bool:
-            return all(h.at_ms > later_ms for s in stores for h in s.modes.state.reports)
+            return links.rounds > later
 
         await http.eventually(measured_on, what="many rounds of measuring")
         assert await runs("pbft")
         statuses = await decided(http, places)
-        assert {(m["decided"], m["forced"]) for m in statuses} == {("Datacenter", "Internet")}
-        await order(release=True)
+        assert {(m["decided"], m["fixed"]) for m in statuses} == {("Internet", True)}
+        await order(detect=True)
         await http.eventually(lambda: runs("raft"), what="Raft, as the network still asks")
-        assert {m["forced"] for m in await decided(http, places)} == {None}
+        assert {m["fixed"] for m in await decided(http, places)} == {False}
 
 
 async def test_without_detection_links_are_measured_and_nothing_is_reported(tmp_path: Path) -> None:
@@ -127,30 +126,6 @@ async def test_without_detection_links_are_measured_and_nothing_is_reported(tmp_
         status = await http.status(places[0])
         assert status["modes"]["reports"] == 0
         assert status["finalIndex"] <= 1, "an idle cluster without detection writes nothing"
-
-
-@pytest.mark.slow
-async def test_disabled_features_stop_reports_and_switches(tmp_path: Path) -> None:
-    """One member does not report, so the other three decide. Nobody requests the switch."""
-    features = {0: DEFAULT_FEATURES - {Feature.REPORT, Feature.SWITCH}}
-    others = dict.fromkeys(range(1, 4), DEFAULT_FEATURES - {Feature.SWITCH})
-    async with Tasks(tmp_path, features=features | others) as cluster:
-        http, places = cluster.http, cluster.places
-        await cluster.operator.bootstrap(places, settings(QUICK_MODES))
-
-        async def all_say_datacenter() -> bool:
-            return all(m["decided"] == "Datacenter" for m in await decided(http, places))
-
-        await http.eventually(all_say_datacenter, what="Datacenter decided by all")
-        assert {m["reports"] for m in await decided(http, places)} == {3}
-        rounds = cluster.running[places[1].name].running.modes.links
-        seen = rounds.rounds
-
-        async def later() -> bool:
-            return rounds.rounds >= seen + 5
-
-        await http.eventually(later, what="five rounds more")
-        assert [(await http.status(place))["protocol"] for place in places] == ["pbft"] * 4
 
 
 @pytest.mark.slow
@@ -238,17 +213,14 @@ async def test_a_failover_is_counted(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("decided", "runs", "forced", "failed"),
+    ("decided", "runs", "failed"),
     [
-        (Mode.HYBRID, Mode.INTERNET, False, True),
-        (Mode.DATACENTER, Mode.INTERNET, False, True),
-        (Mode.DATACENTER, Mode.INTERNET, True, False),
-        (Mode.INTERNET, Mode.INTERNET, False, False),
-        (Mode.INTERNET, Mode.DATACENTER, False, False),
-        (Mode.HYBRID, Mode.HYBRID, False, False),
+        (Mode.HYBRID, Mode.INTERNET, True),
+        (Mode.DATACENTER, Mode.INTERNET, True),
+        (Mode.INTERNET, Mode.INTERNET, False),
+        (Mode.INTERNET, Mode.DATACENTER, False),
+        (Mode.HYBRID, Mode.HYBRID, False),
     ],
 )
-def test_only_an_unforced_fallback_to_pbft_is_a_failover(
-    decided: Mode, runs: Mode, *, forced: bool, failed: bool
-) -> None:
-    assert fell_back(decided, runs, forced=forced) is failed
+def test_only_a_fallback_to_pbft_is_a_failover(decided: Mode, runs: Mode, *, failed: bool) -> None:
+    assert fell_back(decided, runs) is failed

@@ -21,7 +21,6 @@ from dwcp.wire.operations import (
     HandOverRequest,
     KeyOperation,
     MemberOperation,
-    ModeSetRequest,
     Operation,
     SessionClosed,
     SessionOpened,
@@ -58,11 +57,7 @@ def test_every_signed_envelope_with_random_operations_is_answered(seed: int) -> 
     session, sequence = opened(driver, seed), 0
     answers: Counter[str] = Counter()
     for number in range(ENVELOPES):
-        shape = (
-            Operation
-            if draw.random() < 0.1
-            else KeyOperation | Command | ModeSetRequest | HandOverRequest
-        )
+        shape = Operation if draw.random() < 0.1 else KeyOperation | Command | HandOverRequest
         asked = operations(draw, shape, draw.choice((1, 1, 2, 5)))
         sequence += 1
         acked = draw.randint(max(0, sequence - 5), sequence - 1)

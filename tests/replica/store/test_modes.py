@@ -1,20 +1,17 @@
-"""Network reports in the log: the median decides, liars cannot, and a forced mode stays."""
+"""Network reports in the log: the median decides, liars cannot, and a fixed mode stays."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from random import Random
-from typing import Any
 
 import msgspec
 import pytest
 
-from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody
 from dwcp.wire.members.modes import (
     HandOverRequest,
     HandOverResponse,
-    ModeSetRequest,
-    ModeSetResponse,
     NetworkReport,
     NetworkReported,
 )
@@ -26,7 +23,8 @@ from dwcp.wire.operations import (
     PutRequest,
 )
 from dwcp.wire.quorum import faults
-from dwcp.wire.records import Member, ModePolicy
+from dwcp.wire.records import Member, ModePolicy, Settings
+from dwcp_operator.resource.manifest import load_manifest
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.store import RefusalReason, Store, failures
 from dwcp_replica.store.modes import HAND_OVER_GAP_MS_MIN, REPORTS_LIVE, WantedLeader
@@ -44,7 +42,7 @@ def test_the_members_reports_change_the_mode_after_the_dwell_time() -> None:
     assert log.mode == "Datacenter"
     last = log.store.modes.state.last
     assert last is not None
-    assert (last.before, last.after, last.reason) == ("Internet", "Datacenter", "network")
+    assert (last.before, last.after) == ("Internet", "Datacenter")
     assert (last.network.rtt_us, last.network.rate_bps) == (1000, 10 * GBPS)
     for _ in range(6):
         log.round([120, 120, 120, 120])
@@ -142,50 +140,24 @@ def test_only_a_member_can_report_and_only_alone_in_an_envelope(
     assert not log.store.modes.state.reports
 
 
-def test_a_mode_forced_by_the_genesis_stays_until_it_is_released() -> None:
-    log = MemberLog(4, ModePolicy(detect=True, first="Datacenter", forced=True))
-    for _ in range(20):
-        log.round([120, 120, 120, 120])
-        assert log.mode == "Datacenter", "lost on the next detection, once"
-    assert log.client(ModeSetRequest()) == ModeSetResponse("Datacenter")
-    for _ in range(4):
-        log.round([120, 120, 120, 120])
-    assert log.mode == "Internet"
-
-
-def test_only_an_administrator_releases_a_mode() -> None:
-    log = MemberLog(4, ModePolicy(detect=True, first="Datacenter", forced=True))
-    log.client(AccessSetRequest(BOB.public_key, Access()))
-    result: Any = log.client(ModeSetRequest(), BOB.public_key)
-    assert isinstance(result, Failure)
-    assert result.code == Code.PERMISSION_DENIED
-    for _ in range(4):
-        log.round([120, 120, 120, 120])
-    assert log.mode == "Datacenter"
-
-
-def test_a_client_cannot_force_a_mode_through_the_log() -> None:
-    """Only the epoch record stores a forced mode, since two copies could disagree."""
-    log = MemberLog(4)
-    result: Any = log.client(ModeSetRequest("Datacenter"))
-    assert isinstance(result, Failure)
-    assert "dwcp admin force-mode" in result.message
-    log.round([120, 120, 120, 120])
-    assert log.mode == "Internet"
-    assert log.store.modes.state.forced is None
-
-
-def test_a_pinned_cluster_never_changes_its_mode() -> None:
-    log = MemberLog(4, ModePolicy(detect=True, pinned=True))
-    assert isinstance(log.client(ModeSetRequest("Datacenter")), Failure)
-    for _ in range(10):
-        log.round([1, 1, 1, 1])
-    assert log.mode == "Internet"
+def test_the_example_of_thresholds_passes_through_all_three_modes() -> None:
+    example = Path(__file__).parents[3] / "examples" / "three-modes.yaml"
+    log = MemberLog(4, load_manifest(example).spec.settings.modes)
+    for rtt_ms, gbps, mode in (
+        (8, 10, "Datacenter"),
+        (12, 10, "Hybrid"),
+        (56, 10, "Internet"),
+        (44, 10, "Hybrid"),
+        (1, 0.8, "Internet"),
+        (1, 1.2, "Datacenter"),
+    ):
+        for _ in range(4):
+            log.round([rtt_ms] * 4, round(gbps * GBPS))
+        assert log.mode == mode
 
 
 def test_without_detection_reports_do_not_change_the_mode() -> None:
     log = MemberLog(4, ModePolicy())
-    assert isinstance(log.client(ModeSetRequest("Datacenter")), Failure)
     for _ in range(10):
         log.round([1, 1, 1, 1])
     assert log.mode == "Internet"
@@ -222,7 +194,12 @@ def test_a_member_asks_for_the_decided_protocol_once_it_has_caught_up() -> None:
     assert modes.preference(back, index + 1) == Preference("raft", "raft"), "a fail-over"
     log.store.enter(back)
     assert modes.preference(back, index + 1) == Preference("raft", "raft")
-    assert modes.preference(msgspec.structs.replace(back, forced="pbft"), index + 1) is None
+    assert (
+        modes.preference(
+            msgspec.structs.replace(back, encoded_settings=Settings().encoded()), index + 1
+        )
+        is None
+    )
     for _ in range(6):
         log.round([120, 120, 120, 120])
     assert modes.preference(back, log.store.applied_index) is None

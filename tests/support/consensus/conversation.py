@@ -46,12 +46,13 @@ from dwcp.wire.members.peer import (
     Vote,
     VoteRequest,
 )
-from dwcp.wire.members.switch import AdminSwitch, Hold, SwitchRequest
+from dwcp.wire.members.switch import AdminSwitch, SwitchRequest
 from dwcp.wire.members.volume import checkpoint_bytes
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import (
     CLUSTER_VERSION,
     Member,
+    Mode,
     ModePolicy,
     Protocol,
     Settings,
@@ -82,6 +83,7 @@ from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.status import EngineStatus
 from dwcp_sim.measurements.costs import is_heartbeat
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of, member_of
+from support.mode_order import mode_order
 
 MODES = ModePolicy()
 VACANT = 999
@@ -236,7 +238,6 @@ class Conversation:
         members: list[int],
         to: int = 0,
         protocol: Protocol | None = None,
-        hold: Hold = "as-is",
     ) -> AdminSwitch:
         """Give one replica the admin's order that makes these replicas the members."""
         record = self.replicas[to].status().record
@@ -245,12 +246,16 @@ class Conversation:
             protocol or record.protocol,
             tuple(map(self.member, members)),
             bytes(64),
-            hold,
         )
         signed = unsigned.signing_bytes(scope_of(self.genesis, record))
         order = msgspec.structs.replace(unsigned, sig=self.admin.sign(signed))
         self._act(to, Order(order))
         return order
+
+    def set_mode(self, mode: Mode, to: int = 0) -> None:
+        """Give one replica the order that the operator signs for a fixed spec.mode."""
+        record = self.replicas[to].status().record
+        self._act(to, Order(mode_order(self.genesis, record, self.admin, ModePolicy(first=mode))))
 
     def deliver(self) -> None:
         """Deliver messages in order, and those they cause, until none is left."""
@@ -319,12 +324,10 @@ class Conversation:
         members: Iterable[int],
         protocol: Protocol,
         at_start: Protocol,
-        *,
-        patient: bool = False,
     ) -> None:
         """Tell these members which protocol the decided mode prefers."""
         for member in members:
-            self._act(member, Preference(protocol, at_start, patient))
+            self._act(member, Preference(protocol, at_start))
 
     def isolate(self, member: int) -> None:
         """Cut a member off from all others."""

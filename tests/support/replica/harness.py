@@ -73,7 +73,7 @@ from dwcp.wire.records import (
 )
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_replica.lies import STRATEGIES
-from dwcp_replica.node.config import DEFAULT_FEATURES, Address, Feature, NodeConfig
+from dwcp_replica.node.config import Address, NodeConfig
 from dwcp_replica.node.hooks import HookMaker
 from dwcp_replica.node.process import ReplicaProcess
 from dwcp_runtime.certificates import TlsFiles
@@ -396,24 +396,10 @@ class Operator:
         code, answer, _ = await self._http.call("PUT", url, body, DWCP_Token_MAC=mac)
         return code, answer
 
-    def order(
-        self,
-        records: RecordChain,
-        members: Sequence[Member],
-        force: Protocol | None = None,
-        *,
-        release: bool = False,
-    ) -> bytes:
-        """The admin's order for a next epoch with these members.
-
-        With `force`, the protocol changes too, and stays forced until an order with `release`.
-        """
+    def order(self, records: RecordChain, members: Sequence[Member]) -> bytes:
+        """The admin's order for a next epoch with these members."""
         record = records.current
         unsigned = AdminSwitch(record.epoch, record.protocol, tuple(members), bytes(64))
-        if force is not None:
-            unsigned = msgspec.structs.replace(unsigned, protocol=force, hold="force")
-        if release:
-            unsigned = msgspec.structs.replace(unsigned, hold="release")
         sig = self.admin.sign(unsigned.signing_bytes(scope_of(records.genesis, record)))
         return msgspec.msgpack.encode(msgspec.structs.replace(unsigned, sig=sig))
 
@@ -589,12 +575,10 @@ class Tasks:
         count: int = 4,
         liars: Mapping[int, str] | None = None,
         log_bytes: int | None = None,
-        features: Mapping[int, frozenset[Feature]] | None = None,
         make_hooks: HookMaker | None = None,
     ) -> None:
         self._make_hooks = make_hooks
         self._log_bytes = log_bytes
-        self._features = features or {}
         self._directory, self._count = directory, count
         self.genesis: SignedGenesis
         self.places = [Place.make(directory, number) for number in range(count)]
@@ -626,9 +610,7 @@ class Tasks:
         self, place: Place, strategy: str | None = None, *, token: bool = True
     ) -> ReplicaProcess:
         make_hooks = self._make_hooks if strategy is None else STRATEGIES[strategy]
-        number = self.places.index(place) if place in self.places else self._count - 1
-        features = self._features.get(number, DEFAULT_FEATURES)
-        config = replace(place.config(self._log_bytes), features=features)
+        config = place.config(self._log_bytes)
         if not token:
             config = replace(config, token=None)
         replica = ReplicaProcess(config, make_hooks)

@@ -1,4 +1,4 @@
-"""Operations that decide the cluster's mode: network reports of the members, and manual choices.
+"""The members' network reports, which decide the mode, and requests for another leader.
 
 Members measure their network and report it through the log. Every replica thus sees the same
 reports at the same point of the log, and computes the same mode from them. A report is the only
@@ -12,7 +12,6 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from dwcp.wire.records import Mode
 from dwcp.wire.signing import Count, PublicKey
 
 Microseconds = Annotated[int, Meta(ge=0, le=3_600_000_000)]
@@ -36,23 +35,6 @@ class NetworkReport(Struct, frozen=True, array_like=True, tag="network_report"):
 
 class NetworkReported(Struct, frozen=True, array_like=True, tag="network_report"):
     """The report was accepted. It counts until the member's next report, or until it is too old."""
-
-
-class ModeSetRequest(Struct, frozen=True, array_like=True, tag="mode_set"):
-    """Let the network decide the mode again, if the genesis fixed one. Requires admin rights.
-
-    Only `None` is accepted. To fix a mode, use the admin's signed order, which becomes part of the
-    epoch record.
-    """
-
-    mode: Mode | None = None
-
-
-class ModeSetResponse(Struct, frozen=True, array_like=True, tag="mode_set"):
-    """The current mode, and the mode that is forced, if any."""
-
-    mode: Mode
-    forced: Mode | None = None
 
 
 class HandOverRequest(Struct, frozen=True, array_like=True, tag="hand_over"):

@@ -6,7 +6,7 @@ A SWITCH is a log entry. If the recovered log contains several, only the first v
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
@@ -24,7 +24,6 @@ from dwcp.wire.sites import SitesOrder
 MEMBERS_MAX = 1024
 CLIENTS_MAX = 256
 """Each record lists all clients, and many records must fit into one answer."""
-Hold = Literal["as-is", "force", "release"]
 
 
 class SwitchRequest(Struct, frozen=True, array_like=True, tag="switch-request"):
@@ -59,16 +58,14 @@ class RequestedSwitch(Struct, frozen=True, array_like=True, tag="requested-switc
 class AdminSwitch(Struct, frozen=True, array_like=True, tag="admin-switch"):
     """The admin's order: the protocol and all members of the epoch that follows `epoch`.
 
-    It is signed under the record of `epoch`, so it cannot be replayed in a later one. `hold` can
-    force the protocol until it is released, release it, or leave this as it is. `admin_change`
-    replaces the admin key.
+    It is signed under the record of `epoch`, so it cannot be replayed in a later one.
+    `admin_change` replaces the admin key.
     """
 
     epoch: Count
     protocol: Protocol
     members: Annotated[tuple[Member, ...], Meta(max_length=MEMBERS_MAX)]
     sig: Signature
-    hold: Hold = "as-is"
     admin_change: AdminChange | None = None
     clients: Annotated[tuple[ClientIdentity, ...], Meta(max_length=CLIENTS_MAX)] | None = None
     """All future clients, or None to keep them. Those not listed lose all access."""

@@ -15,9 +15,16 @@ from dwcp import errors
 from dwcp._net.http import http_session
 from dwcp.wire.codes import Code
 from dwcp_console.actions import Action, Offer, Preview
-from dwcp_operator.cluster.actions import APPLIED, BACKUP_STEPS, ClusterView, refuse, view_of
+from dwcp_operator.cluster.actions import (
+    APPLIED,
+    BACKUP_STEPS,
+    ClusterView,
+    offers_of,
+    refuse,
+    view_of,
+)
+from dwcp_operator.cluster.changes import Resource, new_backup
 from dwcp_operator.cluster.metrics import OperatorMetrics
-from dwcp_operator.cluster.offers import offers_by_status
 from dwcp_operator.cluster_state import MemberContact, StoredGenesis
 from dwcp_operator.errors import UnreadableError
 from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, ApiError, KubeApi
@@ -25,7 +32,7 @@ from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.objects.names import CLUSTER_LABEL, Object
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import KubePlatform, Settings
-from dwcp_operator.kube.snapshot import read_without_secrets, subject_of
+from dwcp_operator.kube.snapshot import read_without_secrets
 from dwcp_operator.kube.writer import Writer
 
 _CODES: Final = {
@@ -98,8 +105,7 @@ class KubeActions:
     async def offers(self) -> list[Offer]:
         """All actions; those that Kubernetes would refuse say which right is missing."""
         with refusals():
-            spec = subject_of(self._raw).cluster.spec.manifest()
-            offers = offers_by_status(spec, self._raw.get("status", {}))
+            offers = offers_of(Resource(self._raw))
             if not await self._api.may("patch", CLUSTER, self._namespace, self._name):
                 refusal = "You need the right to patch this DWCPCluster."
                 offers = [msgspec.structs.replace(one, refusal=refusal) for one in offers]
@@ -156,9 +162,4 @@ class KubeActions:
         offer = await self._backup_offer()
         if claim not in offer.choices:
             refuse(offer.refusal or f"choose one of {', '.join(offer.choices)}")
-        return {
-            "apiVersion": BACKUP.api_version,
-            "kind": BACKUP.kind,
-            "metadata": {"namespace": self._namespace, "generateName": f"{self._name[:24]}-"},
-            "spec": {"cluster": self._name, "claim": claim},
-        }
+        return new_backup(self._raw, {"claim": claim})

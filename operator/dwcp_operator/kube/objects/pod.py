@@ -173,7 +173,7 @@ def _container(
         "command": ["python", "-m", "dwcp_replica"],
         "args": [
             *_arguments(subject, member, with_token=with_token),
-            *template.arguments(*_place(subject, member)),
+            *template.arguments(),
             *(exposure.arguments() if exposure else ()),
         ],
         # A volume that cannot be used is shown in the status; restarting would not help it.
@@ -214,12 +214,6 @@ def _arguments(subject: Subject, member: str, *, with_token: bool) -> list[str]:
 def _restores(subject: Subject, member: str) -> bool:
     """Whether the member may have to download the backup. Joining members ask the others."""
     return subject.restores and member not in subject.joining
-
-
-def _place(subject: Subject, member: str) -> tuple[int, int]:
-    """A member's position in the list. Joining members come last."""
-    members = subject.members
-    return members.index(member) if member in members else len(members), len(members)
 
 
 def _tls(subject: Subject, member: str) -> list[str]:

@@ -1,11 +1,7 @@
 """Which protocol should run now, and when a member may ask for it (epochs.md, Liveness).
 
-The first rule that applies decides:
-
-1. The protocol that the admin forces. The epoch record contains it until it is released.
-2. The protocol of a fixed `spec.mode`.
-3. With `mode: Auto`, the protocol that fits the measured network (modes/decide.py). The
-   measurements are in the store, so this answer reaches the engine as a `Preference`.
+A fixed `spec.mode` names the protocol. With `mode: Auto`, the measured network decides
+(modes/decide.py). The measurements are in the store, so they reach the engine as a `Preference`.
 
 If PBFT takes over although Raft should run, that is a fail-over. Each member then waits for its
 cool-down before it asks for Raft again. A SWITCH needs the requests of f+1 members, so the
@@ -29,34 +25,21 @@ from dwcp_replica.consensus.modes.decide import PROTOCOL_OF, Mode
 class Preference:
     """The protocol that the agreed mode needs, as long as the epoch runs another one.
 
-    `at_start` is the protocol that it needed at the start of the current epoch. With `patient`, the
-    member respects its cool-down even if there was no fail-over, because the other members may want
-    something else.
+    `at_start` is the protocol that it needed at the start of the current epoch.
     """
 
     protocol: Protocol
     at_start: Protocol
-    patient: bool = False
 
 
 def fixed_protocol(genesis: EpochRecord, record: EpochRecord) -> Protocol | None:
-    """The protocol that the admin or the spec chose, or None if the measured network decides."""
-    if record.forced is not None:
-        return record.forced
+    """The protocol that the spec chose, or None if the measured network decides."""
     policy = record.settings.modes
     if policy.detect:
         return None
     if policy == genesis.settings.modes:
         return genesis.protocol
     return PROTOCOL_OF[Mode(policy.first)]
-
-
-def first_protocol(genesis: EpochRecord, record: EpochRecord) -> Preference | None:
-    """The preference of a member with the feature `firstProtocol`. None if that protocol runs."""
-    wanted = genesis.protocol
-    if record.forced is not None or record.protocol == wanted:
-        return None
-    return Preference(wanted, wanted, patient=True)
 
 
 def _is_failover(started: Protocol, wanted: Protocol | None) -> bool:
@@ -97,7 +80,7 @@ class ProtocolChoice:
                 self._count_change(failover=_is_failover(runs, fixed))
 
     def on_tick(self, core: Core) -> None:
-        """Ask for the protocol that the admin or the spec chose, if another one runs."""
+        """Ask for the protocol that the spec chose, if another one runs."""
         wanted = fixed_protocol(self._genesis, core.record)
         if wanted is None or wanted == core.record.protocol:
             return
@@ -117,14 +100,14 @@ class ProtocolChoice:
         if core.phase.sealed or core.phase.waiting or core.phase.halted is not None:
             return
         wanted = preference.protocol
-        if core.record.forced is not None or wanted == core.record.protocol:
+        # The preference may be from before the epoch that fixed the mode.
+        if not core.record.settings.modes.detect or wanted == core.record.protocol:
             return
         mine = core.ending.requests.get(core.me)
-        # Without a fail-over, the agreed decision has already waited for `cooldownSeconds`.
-        must_wait = preference.patient or self.cooldown.failures
+        # Without a fail-over, the agreed decision has already waited for `cooldown_ms`.
         if mine is not None and mine.protocol == wanted:
             core.out.broadcast(mine)
-        elif not must_wait or self.cooldown.allows(core.now_ms):
+        elif not self.cooldown.failures or self.cooldown.allows(core.now_ms):
             epoch_switch.request(core, wanted)
 
     def _count_change(self, *, failover: bool) -> None:

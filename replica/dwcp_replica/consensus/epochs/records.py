@@ -21,7 +21,7 @@ from dwcp.wire.members.switch import (
     Switch,
     VersionSwitch,
 )
-from dwcp.wire.records import EpochRecord, Member, Protocol
+from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.sites import sites_of
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.log.chain import Branch
@@ -86,17 +86,9 @@ def changed_by(record: EpochRecord, switch: Switch | None) -> EpochRecord:
         members=switch.members,
         clients=switch.clients or record.clients,
         encoded_settings=switch.encoded_settings or record.encoded_settings,
-        forced=forced_by(record, switch),
         admin=record.admin if change is None else change.key,
         admin_change=change,
     )
-
-
-def forced_by(record: EpochRecord, switch: Switch | None) -> Protocol | None:
-    """The forced protocol of the next record. An order of the admin can change it."""
-    if isinstance(switch, AdminSwitch) and switch.hold != "as-is":
-        return switch.protocol if switch.hold == "force" else None
-    return record.forced
 
 
 def first_leader(epoch: int, n: int, barred: tuple[int, ...]) -> int:

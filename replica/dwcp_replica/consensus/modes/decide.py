@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Final, Literal
+from typing import Final
 
 from dwcp.wire.records import ModePolicy, Protocol
 from dwcp_replica.consensus.modes.reach import Reach
@@ -41,9 +41,9 @@ def mode_in_force(decided: Mode, protocol: Protocol) -> Mode:
     return Mode.INTERNET if protocol == "pbft" else Mode.DATACENTER
 
 
-def fell_back(decided: Mode, runs: Mode, *, forced: bool) -> bool:
-    """True if PBFT runs although the decided mode needs Raft and nobody forced PBFT."""
-    return runs is Mode.INTERNET and PROTOCOL_OF[decided] == "raft" and not forced
+def fell_back(decided: Mode, runs: Mode) -> bool:
+    """True if PBFT runs although the decided mode needs Raft."""
+    return runs is Mode.INTERNET and PROTOCOL_OF[decided] == "raft"
 
 
 FIRST_DWELL_MS: Final = 12_000
@@ -96,48 +96,22 @@ def _scaled(network: Reach, rtt_factor: float, rate_factor: float) -> Reach:
 class Decision:
     """The decision so far. It is replicated state, and times are agreed time in milliseconds.
 
-    - `forced`: the mode that a person chose, until it is released
-    - `asked`: another mode that has fitted the network without interruption since `asked_since_ms`
-    - `pinned`: the cluster always keeps its first mode
+    `asked` is another mode that has fitted the network without interruption since `asked_since_ms`.
     """
 
     mode: Mode
-    forced: Mode | None = None
-    pinned: bool = False
     asked: Mode | None = None
     asked_since_ms: int = 0
     switched_ms: int | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class Switch:
-    """A switch to another mode is due."""
-
-    to: Mode
-    reason: Literal["network", "forced"]
-    network: Reach
-
-
-def force(decision: Decision, mode: Mode | None) -> Decision:
-    """Force a mode, or release it (None)."""
-    return replace(decision, forced=mode, asked=None)
-
-
 def consider(
     decision: Decision, network: Reach, now_ms: int, rules: ModePolicy
-) -> tuple[Decision, Switch | None]:
-    """Process the current reports. Returns the new decision, and the switch that is due, if any.
+) -> tuple[Decision, Mode | None]:
+    """Process the current reports. Returns the new decision, and the mode to switch to, if any.
 
-    A forced mode applies at once, without dwell or cool-down. After a switch, the caller must call
-    `switched`.
+    After a switch, the caller must call `switched`.
     """
-    if decision.pinned:
-        return replace(decision, asked=None), None
-    if decision.forced is not None:
-        settled = replace(decision, asked=None)
-        if decision.forced is decision.mode:
-            return settled, None
-        return settled, Switch(decision.forced, "forced", network)
     wanted = settle(decision.mode, network, rules)
     if wanted is decision.mode:
         return replace(decision, asked=None), None
@@ -149,7 +123,7 @@ def consider(
     dwell_ms = min(rules.dwell_ms, FIRST_DWELL_MS) if first else rules.dwell_ms
     is_cooled_down = first or now_ms - (decision.switched_ms or 0) >= rules.cooldown_ms
     if is_cooled_down and now_ms - decision.asked_since_ms >= dwell_ms:
-        return decision, Switch(wanted, "network", network)
+        return decision, wanted
     return decision, None
 
 

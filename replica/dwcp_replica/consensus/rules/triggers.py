@@ -138,11 +138,6 @@ def members_fault(members: tuple[Member, ...], trust: Trust) -> str | None:
 
 
 def _requests_fault(membership: Membership, switch: RequestedSwitch) -> str | None:
-    record = membership.record
-    # Members cannot overrule the protocol that the admin has forced. They may still ask for the
-    # current one, which is how a mute member gets a new epoch (epochs.md, Damaged tail).
-    if record.forced is not None and switch.protocol not in (record.forced, record.protocol):
-        return "switch-forced"
     # Among d+1 different members one is honest, and has waited for its cool-down. With fewer, liars
     # could send the cluster back to Raft right after it has failed (epochs.md, Switching, step 1).
     askers = [request.member for request in switch.requests]

@@ -1,12 +1,11 @@
-"""A forced protocol stays until it is released. Raft returns only after its cool-down."""
+"""A fixed mode stays until it is changed. Raft returns only after its cool-down."""
 
 from __future__ import annotations
 
 import msgspec
 import pytest
 
-from dwcp.wire.records import EpochRecord, ModePolicy, Protocol
-from dwcp_replica.consensus.epochs import epoch_switch
+from dwcp.wire.records import EpochRecord, Mode, ModePolicy, Protocol
 from dwcp_replica.consensus.epochs.cooldown import FIRST_MS, NORMAL_MS, Cooldown
 from dwcp_replica.consensus.epochs.protocol_choice import ProtocolChoice, fixed_protocol
 from support.consensus.conversation import Conversation
@@ -20,35 +19,30 @@ def present(talk: Conversation, member: int = 0) -> EpochRecord:
     return record
 
 
-def agreed_protocol(talk: Conversation) -> tuple[int, str, str | None]:
-    """The epoch, protocol and forced protocol, which must be the same on all members."""
-    states = {(r.epoch, r.protocol, r.forced) for r in (present(talk, m) for m in SAME)}
+def agreed_protocol(talk: Conversation) -> tuple[int, str]:
+    """The epoch and the protocol, which must be the same on all members."""
+    states = {(r.epoch, r.protocol) for r in (present(talk, m) for m in SAME)}
     assert len(states) == 1
     return states.pop()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("initial", ["pbft", "raft"])
-@pytest.mark.parametrize("forced", ["pbft", "raft"])
-def test_a_forced_protocol_is_held_until_released(initial: Protocol, forced: Protocol) -> None:
-    """The predecessor project lost a forced mode at the next detection."""
-    talk = Conversation(protocol=initial)
-    talk.order(SAME, protocol=forced, hold="force")
+@pytest.mark.parametrize(("mode", "protocol"), [("Internet", "pbft"), ("Datacenter", "raft")])
+def test_a_fixed_mode_stays(initial: Protocol, mode: Mode, protocol: Protocol) -> None:
+    talk = Conversation(protocol=initial, modes=ModePolicy(detect=True))
+    talk.set_mode(mode)
     talk.wait(300)
-    assert agreed_protocol(talk) == (1, forced, forced)
+    assert agreed_protocol(talk) == (1, protocol)
     talk.wait(2 * NORMAL_MS)
-    assert agreed_protocol(talk) == (1, forced, forced), "nothing goes back by itself"
+    assert agreed_protocol(talk) == (1, protocol), "nothing goes back by itself"
     talk.order(SAME)
     talk.wait(300)
-    assert agreed_protocol(talk) == (2, forced, forced), "a refresh keeps what is held"
     for member in SAME:
         talk.crash(member)
         talk.restart(member)
     talk.wait(2 * NORMAL_MS)
-    assert agreed_protocol(talk) == (2, forced, forced), "nor does a restart"
-    talk.order(SAME, hold="release")
-    talk.wait(2 * NORMAL_MS)
-    assert agreed_protocol(talk)[1:] == (initial, None), "the initial protocol returns"
+    assert agreed_protocol(talk) == (2, protocol), "nor after a refresh and a restart"
 
 
 @pytest.mark.slow
@@ -60,12 +54,12 @@ def test_raft_returns_after_a_cool_down_that_doubles_with_each_fail_over() -> No
         talk.alarm(2)
         talk.wait(500)
         epoch += 1
-        assert agreed_protocol(talk) == (epoch, "pbft", None)
+        assert agreed_protocol(talk) == (epoch, "pbft")
         talk.wait(wait_ms - 2000)
-        assert agreed_protocol(talk) == (epoch, "pbft", None), f"turn {turn}: too early"
+        assert agreed_protocol(talk) == (epoch, "pbft"), f"turn {turn}: too early"
         talk.wait(3000)
         epoch += 1
-        assert agreed_protocol(talk) == (epoch, "raft", None), f"turn {turn}: not back"
+        assert agreed_protocol(talk) == (epoch, "raft"), f"turn {turn}: not back"
 
 
 def test_an_order_ignores_the_cool_down() -> None:
@@ -75,34 +69,31 @@ def test_an_order_ignores_the_cool_down() -> None:
     talk.wait(500)
     talk.order(SAME, protocol="raft")
     talk.wait(300)
-    assert agreed_protocol(talk) == (2, "raft", None)
+    assert agreed_protocol(talk) == (2, "raft")
 
 
-def test_the_forced_protocol_returns_after_a_fail_over() -> None:
+def test_the_fixed_mode_returns_after_a_fail_over() -> None:
     talk = Conversation(protocol="pbft")
-    talk.order(SAME, protocol="raft", hold="force")
+    talk.set_mode("Datacenter")
     talk.wait(300)
     talk.alarm(1)
     talk.alarm(2)
     talk.wait(500)
-    assert agreed_protocol(talk) == (2, "pbft", "raft")
+    assert agreed_protocol(talk) == (2, "pbft")
     talk.wait(FIRST_MS + 1000)
-    assert agreed_protocol(talk) == (3, "raft", "raft")
+    assert agreed_protocol(talk) == (3, "raft")
 
 
-def test_members_cannot_switch_away_from_a_forced_protocol() -> None:
-    talk = Conversation(protocol="raft")
-    talk.order(SAME, protocol="raft", hold="force")
+def test_a_preference_from_before_the_mode_was_fixed_causes_no_switch() -> None:
+    talk = Conversation(modes=ModePolicy(detect=True))
+    talk.set_mode("Datacenter")
     talk.wait(300)
-    for member in (1, 2, 3):
-        core = talk.replicas[member]._core
-
-        epoch_switch.request(core, "pbft")
+    talk.prefer(SAME, "pbft", "pbft")
     talk.wait(2000)
-    assert agreed_protocol(talk) == (1, "raft", "raft")
+    assert agreed_protocol(talk) == (1, "raft")
 
 
-def test_with_mode_detection_only_a_forced_protocol_is_fixed() -> None:
+def test_with_mode_detection_no_protocol_is_fixed() -> None:
     talk = Conversation(protocol="raft")
     record = talk.genesis
     measured = msgspec.structs.replace(
@@ -113,8 +104,6 @@ def test_with_mode_detection_only_a_forced_protocol_is_fixed() -> None:
     )
     assert fixed_protocol(record, record) == "raft"
     assert fixed_protocol(measured, measured) is None
-    held = msgspec.structs.replace(measured, forced="pbft")
-    assert fixed_protocol(measured, held) == "pbft"
 
 
 def test_a_restart_restores_the_cool_down_from_the_epoch_records() -> None:

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from dwcp.wire.members.peer import PeerMessage
 from dwcp.wire.members.switch import SwitchRequest
 from dwcp.wire.records import ModePolicy
 from dwcp_replica.consensus.effects import Tick
-from dwcp_replica.consensus.epochs.cooldown import FIRST_MS, NORMAL_MS
-from dwcp_replica.consensus.epochs.protocol_choice import Preference, first_protocol
+from dwcp_replica.consensus.epochs.cooldown import FIRST_MS
+from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.consensus.replica import Replica
 from support.consensus.conversation import Conversation
 
@@ -24,7 +23,7 @@ def asked(replica: Replica, preference: Preference) -> list[PeerMessage]:
 
 
 def a_member() -> Replica:
-    replica = Conversation(4).replicas[1]
+    replica = Conversation(4, modes=ModePolicy(detect=True)).replicas[1]
     replica.step(Tick(1000, 1_700_000_000_000))
     return replica
 
@@ -80,22 +79,3 @@ def test_each_fail_over_delays_the_return_to_raft_longer() -> None:
         talk.prefer(range(4), "raft", "raft")
         talk.wait(500)
         assert runs(talk) == {"raft"}
-
-
-def test_pinned_members_return_to_the_first_protocol_after_the_cool_down() -> None:
-    """Two of four are pinned. Without the cool-down, the cluster could flap forever."""
-    talk = in_raft_by_preference()
-    record = talk.replicas[0].status().record
-    preference = first_protocol(talk.genesis, record)
-    assert preference == Preference("pbft", "pbft", patient=True)
-    for member in (0, 1):
-        assert asked(talk.replicas[member], preference) == [], "the cluster has just switched"
-    talk.wait(NORMAL_MS)
-    for member in (0, 1):
-        talk.prefer([member], "pbft", "pbft", patient=True)
-    talk.wait(500)
-    assert runs(talk) == {"pbft"}
-    record = talk.replicas[0].status().record
-    assert first_protocol(talk.genesis, record) is None
-    held = msgspec.structs.replace(record, protocol="raft", forced="raft")
-    assert first_protocol(talk.genesis, held) is None, "a forced protocol takes precedence"

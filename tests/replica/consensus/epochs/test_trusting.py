@@ -44,14 +44,14 @@ def test_requests_are_executed_after_each_epoch_switch(n: int, protocol: Protoco
 
 
 @pytest.mark.parametrize("n", [1, 3, 5])
-def test_the_admin_forces_a_protocol_and_releases_it(n: int) -> None:
+def test_the_admin_switches_the_protocol(n: int) -> None:
     talk = served(n)
     members = list(range(n))
-    for protocol, hold in (("pbft", "force"), ("raft", "force"), ("pbft", "force")):
-        talk.order(members, protocol=protocol, hold=hold)  # type: ignore[arg-type]
+    for protocol in ("pbft", "raft", "pbft"):
+        talk.order(members, protocol=protocol)  # type: ignore[arg-type]
         talk.wait(1000)
         record = talk.replicas[0].status().record
-        assert (record.protocol, record.forced) == (protocol, protocol)
+        assert record.protocol == protocol
         makes_progress(talk, f"{record.epoch} {protocol}", members)
 
 

@@ -1,4 +1,4 @@
-"""The specified thresholds as a table, plus hysteresis, dwell, cool-down, force and pin."""
+"""The specified thresholds as a table, plus hysteresis, dwell and cool-down."""
 
 from __future__ import annotations
 
@@ -10,10 +10,8 @@ from dwcp.wire.records import ModePolicy
 from dwcp_replica.consensus.modes.decide import (
     Decision,
     Mode,
-    Switch,
     classify,
     consider,
-    force,
     settle,
     switched,
 )
@@ -90,14 +88,14 @@ def test_a_switch_waits_for_the_dwell_and_then_for_the_cool_down() -> None:
     decision, switch = consider(decision, network(1), 20_999, RULES)
     assert switch is None
     decision, switch = consider(decision, network(1), 21_000, RULES)
-    assert switch == Switch(Mode.DATACENTER, "network", network(1))
+    assert switch is Mode.DATACENTER
     decision = switched(decision, Mode.DATACENTER, 21_000)
     decision, _ = consider(decision, network(120), 22_000, RULES)
     decision, switch = consider(decision, network(120), 50_999, RULES)
     assert switch is None, "the cool-down is not over"
     decision, switch = consider(decision, network(120), 51_000, RULES)
     assert switch is not None
-    assert switch.to is Mode.INTERNET
+    assert switch is Mode.INTERNET
 
 
 def test_one_differing_measurement_restarts_the_dwell() -> None:
@@ -107,27 +105,6 @@ def test_one_differing_measurement_restarts_the_dwell() -> None:
         assert switch is None
     _, switch = consider(decision, network(1), 35_000, RULES)
     assert switch is not None
-
-
-def test_a_forced_mode_is_honoured_at_once_and_until_it_is_released() -> None:
-    decision = force(Decision(Mode.DATACENTER, switched_ms=0), Mode.INTERNET)
-    decision, switch = consider(decision, network(1), 1, RULES)
-    assert switch == Switch(Mode.INTERNET, "forced", network(1))
-    decision = switched(decision, Mode.INTERNET, 1)
-    for now_ms in range(10_000, 1_000_000, 10_000):  # the next detection used to undo it
-        decision, switch = consider(decision, network(1), now_ms, RULES)
-        assert switch is None
-    decision = force(decision, None)
-    decision, _ = consider(decision, network(1), 1_000_000, RULES)
-    _, switch = consider(decision, network(1), 1_020_000, RULES)
-    assert switch == Switch(Mode.DATACENTER, "network", network(1))
-
-
-def test_a_pinned_cluster_never_switches() -> None:
-    decision = force(Decision(Mode.INTERNET, pinned=True), Mode.DATACENTER)
-    for now_ms in range(0, 100_000, 10_000):
-        decision, switch = consider(decision, network(1), now_ms, RULES)
-        assert switch is None
 
 
 @pytest.mark.parametrize("threshold_ms", [10, 50])
@@ -141,5 +118,5 @@ def test_noise_at_a_threshold_does_not_make_the_mode_flap(threshold_ms: int, see
         decision, switch = consider(decision, median(reports, 4), now_ms, RULES)
         if switch is not None:
             switches += 1
-            decision = switched(decision, switch.to, now_ms)
+            decision = switched(decision, switch, now_ms)
     assert switches <= 1, f"seed {seed}: {switches} switches in an hour at {threshold_ms} ms"

@@ -12,7 +12,6 @@ from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.operations import PutRequest
 from dwcp_replica.api import reply_routes
 from dwcp_replica.consensus.effects import HandOver
-from dwcp_replica.node.config import DEFAULT_FEATURES, Feature
 from dwcp_replica.store import SessionLimits, StoreLimits, store
 from support.replica.harness import Tasks
 from support.replica.stalled import CLIENT, stalled_replica
@@ -43,8 +42,7 @@ async def test_a_session_opens_after_an_empty_entry_has_expired_all_others(
     limits = StoreLimits(sessions=SessionLimits(idle_ms=2000))
     monkeypatch.setattr(store, "StoreLimits", lambda: limits)
     monkeypatch.setattr(reply_routes, "TIME_NOTICE_MS", 500)
-    without_reports = dict.fromkeys(range(4), DEFAULT_FEATURES - {Feature.REPORT})
-    async with Tasks(tmp_path, features=without_reports) as cluster:
+    async with Tasks(tmp_path) as cluster:
         await cluster.bootstrap()
         members = [one.running for one in cluster.running.values() if one.running]
         expiry_ms = members[0].store.stamp_ms + limits.sessions.idle_ms

@@ -66,7 +66,7 @@ def order(cluster: Tasks, envelopes: list[Envelope]) -> None:
 
 
 def raft(directory: Path) -> Tasks:
-    cluster = Tasks(directory, features=dict.fromkeys(range(4), frozenset()))  # no reports
+    cluster = Tasks(directory)
     cluster.operator.protocol = "raft"
     return cluster
 

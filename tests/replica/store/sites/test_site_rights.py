@@ -11,7 +11,7 @@ from dwcp.wire.accounts import AccountsSetRequest
 from dwcp.wire.documents.frontiers import FrontierGetRequest
 from dwcp.wire.documents.strategies import DocumentSettings, StrategiesSetRequest
 from dwcp.wire.envelope import decode_results
-from dwcp.wire.members.modes import HandOverRequest, ModeSetRequest
+from dwcp.wire.members.modes import HandOverRequest
 from dwcp.wire.sites import Prefix
 from dwcp_replica.store import KeyLimits, StoreLimits
 from dwcp_replica.store.failures import PERMISSION_DENIED as DENIED
@@ -37,7 +37,6 @@ DONE = op.PutResponse()
         op.AccessSetRequest(key_of("paris")),
         AccountsSetRequest(1, enabled=True, data=b""),
         StrategiesSetRequest(DocumentSettings()),
-        ModeSetRequest(None),
         HandOverRequest(bytes(32)),
     ],
     ids=lambda operation: type(operation).__name__,

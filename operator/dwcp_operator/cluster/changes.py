@@ -1,0 +1,391 @@
+"""The changes that users ask for. The command line, the kubectl plugin and the console share them.
+
+A change checks the resource, patches it, and recognizes its own result in the status. The operator
+does the work. Two rules keep concurrent changes from undoing each other:
+
+- A patch is saved only if the resource is still the one that it was computed from. Local commands
+  hold a lock, and on Kubernetes the patch names the resourceVersion.
+- A change is done when the status shows its effect, and not just when the operator is idle.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any, Final
+
+from dwcp_operator.plan.steps import WaitReason
+from dwcp_operator.resource.cluster import (
+    HAND_OVER_ANNOTATION,
+    PAUSED_ANNOTATION,
+    REMOVE_MEMBERS_ANNOTATION,
+    RESTART_ANNOTATION,
+    ROTATE_KEYS_ANNOTATION,
+)
+from dwcp_operator.status.conditions import Reason
+
+Tree = dict[str, Any]
+Emit = Callable[[str], None]
+POLL_S: Final = 0.2
+PROGRESS_S: Final = 3.0
+
+
+class ChangeError(Exception):
+    """A change does not fit the cluster, or has failed. The message says what to do."""
+
+
+class Resource:
+    """A resource with its status. It is not validated: the operator may run another version."""
+
+    def __init__(self, raw: Tree) -> None:
+        self.raw = raw
+        self.name: str = raw["metadata"]["name"]
+        self.annotations: dict[str, str] = raw["metadata"].get("annotations", {})
+        self.spec: Tree = raw["spec"]
+        self.status: Tree = raw.get("status", {})
+        self.membership: Tree = self.status.get("membership", {})
+        self.members: list[str] = self.membership.get("names", [])
+        self.leader: str = self.status.get("leader", "")
+        self.term = f"{self.status.get('epoch')}/{self.status.get('term')}"
+
+    @property
+    def own_members(self) -> list[str]:
+        """The members, without those of other sites."""
+        if "version" not in (policy := self.status.get("policy", {})):
+            return self.members
+        own = (site for site in self.status["sites"] if site["name"] == policy["site"])
+        return [name for site in own for name in site.get("members", ())]
+
+    @property
+    def leaving(self) -> set[str]:
+        """The members whose removal was requested, and that have not left yet."""
+        names = self.annotations.get(REMOVE_MEMBERS_ANNOTATION, "").split(",")
+        return {name.strip() for name in names}.intersection(self.members)
+
+    @property
+    def is_settled(self) -> bool:
+        """True if the operator is idle. Other sites, or Raft's cool-down, can take days."""
+        doing, long_waits = self.condition("Progressing"), (WaitReason.SITES, Reason.SWITCHING_MODE)
+        return doing["status"] == "False" or doing["reason"] in long_waits
+
+    @property
+    def is_applied(self) -> bool:
+        """Like `is_settled`, but the members also run the mode of the spec."""
+        return self.is_settled and self.condition("Progressing")["reason"] != Reason.SWITCHING_MODE
+
+    def condition(self, kind: str) -> dict[str, str]:
+        """A condition. Its fields are empty if the status doesn't have it."""
+        written = (one for one in self.status.get("conditions", ()) if one["type"] == kind)
+        return next(written, {"status": "", "reason": "", "message": ""})
+
+
+IsDone = Callable[[Resource], bool]
+
+
+class Change(ABC):
+    """One request of a user."""
+
+    def check(self, now: Resource) -> None:
+        """Raise ChangeError if the cluster cannot carry this out."""
+        _check_unpaused(now)
+        if now.spec.get("hibernate"):
+            raise ChangeError(f"{now.name} is hibernated: set spec.hibernate to false")
+
+    @abstractmethod
+    def patch(self, now: Resource, /) -> Tree:
+        """The merge patch. It keeps the requests of others that are not done yet."""
+
+    @abstractmethod
+    def is_done(self, before: Resource, now: Resource, /) -> bool:
+        """Whether it has taken effect. Raises ChangeError if it never will.
+
+        `before` is the resource that was patched.
+        """
+
+    def result(self, now: Resource) -> str:
+        """What to tell the user at the end."""
+        return f"epoch {now.membership['epoch']}: {', '.join(now.members)}"
+
+
+@dataclass(frozen=True)
+class Scale(Change):
+    """Set the number of members."""
+
+    replicas: int
+
+    def check(self, now: Resource) -> None:
+        """The resource's own validation checks the number."""
+        super().check(now)
+        _check_no_policy(now)
+
+    def patch(self, _now: Resource) -> Tree:
+        """Set spec.replicas."""
+        return {"spec": {"replicas": self.replicas}}
+
+    def is_done(self, _before: Resource, now: Resource) -> bool:
+        """True when the cluster has that many members."""
+        _check_still(now, "replicas", self.replicas)
+        return len(now.members) == self.replicas and now.is_settled
+
+
+@dataclass(frozen=True)
+class SetMode(Change):
+    """Choose the mode."""
+
+    mode: str
+
+    def check(self, now: Resource) -> None:
+        """No site chooses the mode alone."""
+        super().check(now)
+        _check_no_policy(now)
+
+    def patch(self, _now: Resource) -> Tree:
+        """Set spec.mode."""
+        return {"spec": {"mode": self.mode}}
+
+    def is_done(self, before: Resource, now: Resource) -> bool:
+        """True when the mode runs. A member that is down does not delay this."""
+        _check_still(now, "mode", self.mode)
+        has_new_epoch = now.membership.get("epoch") != before.membership.get("epoch")
+        is_agreed = has_new_epoch or now.is_settled or before.spec["mode"] == self.mode
+        return is_agreed and "mode" in now.status and self.mode in ("Auto", now.status["mode"])
+
+    def result(self, now: Resource) -> str:
+        """The mode that runs, and why."""
+        return f"Mode {now.status['modeReason']}."
+
+
+@dataclass(frozen=True)
+class Replace(Change):
+    """Replace members with new ones."""
+
+    names: tuple[str, ...]
+
+    def check(self, now: Resource) -> None:
+        """Without a quorum, the change would happen whenever one returns, maybe much later."""
+        super().check(now)
+        _check_own(now, self.names)
+        if (available := now.condition("Available"))["reason"] == Reason.QUORUM_LOST:
+            raise ChangeError(f"the members cannot agree on a change: {available['message']}")
+
+    def patch(self, now: Resource) -> Tree:
+        """Add the names to those that are leaving."""
+        return annotation(REMOVE_MEMBERS_ANNOTATION, ",".join(sorted({*now.leaving, *self.names})))
+
+    def is_done(self, _before: Resource, now: Resource) -> bool:
+        """True when they have left."""
+        staying = set(self.names).intersection(now.members)
+        if dropped := staying - now.leaving:
+            raise ChangeError(f"somebody has withdrawn the removal of {min(dropped)}: try again")
+        return bool(now.members) and not staying and now.is_settled
+
+
+class Remove(Replace):
+    """Remove members, without new ones in their places."""
+
+    def check(self, now: Resource) -> None:
+        """Repeating the command must not shrink the cluster twice."""
+        super().check(now)
+        _check_no_policy(now)
+        if twice := now.leaving.intersection(self.names):
+            raise ChangeError(f"{min(twice)} is already leaving: wait until it has left")
+
+    def patch(self, now: Resource) -> Tree:
+        """Also lower spec.replicas."""
+        return super().patch(now) | Scale(now.spec["replicas"] - len({*self.names})).patch(now)
+
+
+@dataclass(frozen=True)
+class RotateKey(Change):
+    """Give a member a new identity key."""
+
+    name: str
+
+    def check(self, now: Resource) -> None:
+        """The annotation holds one request, so a second one would cancel the first."""
+        super().check(now)
+        _check_own(now, [self.name])
+        if _is_rotating(now):
+            raise ChangeError("an earlier change of keys is not complete: try again when it is")
+
+    def patch(self, _now: Resource) -> Tree:
+        """Name the member in the annotation."""
+        return annotation(ROTATE_KEYS_ANNOTATION, f"{self.name}@{secrets.token_hex(8)}")
+
+    def is_done(self, _before: Resource, now: Resource) -> bool:
+        """True when the current epoch has the new key."""
+        return not _is_rotating(now) and now.is_settled
+
+
+class Restart(Change):
+    """Restart the members, one at a time."""
+
+    def patch(self, _now: Resource) -> Tree:
+        """Ask for a new revision."""
+        return annotation(RESTART_ANNOTATION)
+
+    def is_done(self, before: Resource, now: Resource) -> bool:
+        """True when all run the newest request, because a later restart includes ours."""
+        upgrade, degraded = now.status.get("upgrade", {}), now.condition("Degraded")
+        is_ours = upgrade.get("revision") != before.status.get("upgrade", {}).get("revision")
+        if is_ours and degraded["reason"] in (Reason.ROLL_FAILED, Reason.ROLLED_BACK):
+            raise ChangeError(degraded["message"])
+        done = upgrade.get("stable", {}).get("restart")
+        return is_ours and done == now.annotations.get(RESTART_ANNOTATION) and now.is_settled
+
+    def result(self, now: Resource) -> str:
+        """Who was restarted."""
+        if "policy" in now.spec:
+            return "The members of this site were restarted."
+        return f"All {len(now.members)} members were restarted."
+
+
+class HandOver(Change):
+    """Make another member the leader."""
+
+    def check(self, now: Resource) -> None:
+        """It takes a leader of our own, and a successor."""
+        super().check(now)
+        if len(now.members) == 1:
+            raise ChangeError("no other member can take over")
+        if not now.leader:
+            raise ChangeError("the members have no leader now: try again in a moment")
+        _check_own(now, [now.leader])
+
+    def patch(self, now: Resource) -> Tree:
+        """Name the term that is to end."""
+        return annotation(HAND_OVER_ANNOTATION, now.term)
+
+    def is_done(self, before: Resource, now: Resource) -> bool:
+        """True when another member leads."""
+        is_over = bool(now.leader) and now.term != before.term and now.is_settled
+        if is_over and now.leader == before.leader:
+            raise ChangeError(f"{now.leader} leads the new term, too: try again")
+        return is_over
+
+    def result(self, now: Resource) -> str:
+        """The new leader."""
+        return f"{now.leader} leads now."
+
+
+@dataclass(frozen=True)
+class Hibernate(Change):
+    """Stop all members, or start them again."""
+
+    is_on: bool
+
+    def check(self, now: Resource) -> None:
+        """This is the only change for a hibernated cluster."""
+        _check_unpaused(now)
+
+    def patch(self, _now: Resource) -> Tree:
+        """Set spec.hibernate."""
+        return {"spec": {"hibernate": self.is_on}}
+
+    def is_done(self, _before: Resource, now: Resource) -> bool:
+        """True when all members have stopped, or the cluster accepts writes again."""
+        _check_still(now, "hibernate", self.is_on)
+        if self.is_on:
+            return now.condition("Progressing")["reason"] == Reason.HIBERNATED
+        return now.condition("Available")["status"] == "True"
+
+    def result(self, now: Resource) -> str:
+        """The cluster's state."""
+        return f"{now.name} is {'hibernated. Its volumes are kept' if self.is_on else 'available'}."
+
+
+def new_backup(cluster: Tree, store: Tree) -> Tree:
+    """A DWCPBackup that takes one full backup. `store` has the fields that say where it goes."""
+    name, namespace = cluster["metadata"]["name"], cluster["metadata"]["namespace"]
+    return {
+        "apiVersion": cluster["apiVersion"],
+        "kind": "DWCPBackup",
+        "metadata": {"namespace": namespace, "generateName": f"{name[:24]}-"},
+        "spec": {"cluster": name, **store},
+    }
+
+
+def annotation(name: str, value: str = "") -> Tree:
+    """A patch that sets an annotation, by default to a new random value."""
+    return {"metadata": {"annotations": {name: value or secrets.token_hex(8)}}}
+
+
+def patched(tree: Tree, patch: Tree) -> Tree:
+    """The tree after a merge patch that removes nothing."""
+    return tree | {
+        key: patched(tree.get(key, {}), value) if isinstance(value, dict) else value
+        for key, value in patch.items()
+    }
+
+
+def _check_unpaused(now: Resource) -> None:
+    if now.annotations.get(PAUSED_ANNOTATION, "") not in ("", "false"):
+        raise ChangeError(f"{now.name} is paused: remove the annotation {PAUSED_ANNOTATION}")
+
+
+def _check_no_policy(now: Resource) -> None:
+    if "policy" in now.spec:
+        raise ChangeError("the sites decide this together: change spec.policy")
+
+
+def _check_own(now: Resource, names: Iterable[str]) -> None:
+    for name in names:
+        if name not in now.members:
+            known = ", ".join(now.members) or "none yet"
+            raise ChangeError(f"{name} is not a member. The members are: {known}")
+        if name not in now.own_members:
+            raise ChangeError(f"{name} is not a member of this site: ask its own site")
+
+
+def _check_still(now: Resource, field: str, wanted: object) -> None:
+    if (value := now.spec.get(field, False)) != wanted:
+        raise ChangeError(f"somebody has set spec.{field} to {value} meanwhile, and that applies")
+
+
+def _is_rotating(now: Resource) -> bool:
+    asked, keys = now.annotations.get(ROTATE_KEYS_ANNOTATION, ""), now.membership.get("keys", {})
+    return asked[:64] != keys.get("asked", "") or bool(keys.get("pending"))
+
+
+# --- waiting -------------------------------------------------------------------------------------
+
+
+def wait_until(
+    is_done: IsDone,
+    read: Callable[[], Resource],
+    timeout_s: float,
+    emit: Emit,
+    see: str,
+    condition: str = "Progressing",
+) -> Resource:
+    """Read a resource until its status is current and `is_done`. Raises ChangeError.
+
+    `emit` gets the message of the condition when it changes, and every few seconds. `see` tells the
+    user where to look after a timeout.
+    """
+    began_s, report_s, last = time.monotonic(), 0.0, ""
+    while (spent_s := time.monotonic() - began_s) < timeout_s:
+        _check_unpaused(now := read())
+        if now.status.get("observedGeneration", 0) >= now.raw["metadata"]["generation"]:
+            if is_done(now):
+                return now
+            step = now.condition(condition)
+            is_due = step["message"] != last or spent_s >= report_s
+            if is_due and step["reason"] not in ("", Reason.SETTLED):
+                last, report_s = step["message"], spent_s + PROGRESS_S
+                emit(f"{last} ({_time_left(now, spent_s, timeout_s)})")
+        time.sleep(POLL_S)
+    raise ChangeError(f"the change was not complete within {timeout_s:g} s, and goes on: {see}")
+
+
+def _time_left(now: Resource, spent_s: float, timeout_s: float) -> str:
+    """Estimate a rolling restart from the members that are done. Otherwise name the timeout."""
+    upgrade, count = now.status.get("upgrade", {}), len(now.own_members)
+    restarts = upgrade.get("stable", {}).get("restart") != now.annotations.get(RESTART_ANNOTATION)
+    # The member that was started last may not vote yet.
+    if restarts and (done := upgrade.get("updated", 0) - 1) > 0:
+        return f"{done} of {count} members done, about {spent_s * (count / done - 1):.0f} s left"
+    return f"timeout in {timeout_s - spent_s:.0f} s"

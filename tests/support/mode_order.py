@@ -1,0 +1,23 @@
+"""The admin's order for another spec.mode."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from dwcp.wire.members.switch import AdminSwitch
+from dwcp.wire.records import EpochRecord, ModePolicy, scope_of
+from dwcp.wire.signing import Signer
+
+
+def mode_order(
+    genesis: EpochRecord, record: EpochRecord, admin: Signer, modes: ModePolicy
+) -> AdminSwitch:
+    """The signed order for an epoch with these `modes`, and the protocol of their first mode."""
+    order = AdminSwitch(
+        record.epoch,
+        "pbft" if modes.first == "Internet" else "raft",
+        record.members,
+        bytes(64),
+        encoded_settings=replace(record.settings, modes=modes).encoded(),
+    )
+    return replace(order, sig=admin.sign(order.signing_bytes(scope_of(genesis, record))))
