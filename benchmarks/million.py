@@ -109,7 +109,7 @@ async def restart(processes: Processes, place: Place) -> float:
     async with aiohttp.ClientSession() as http, asyncio.timeout(READY_S):
         while True:
             try:
-                async with http.get(f"{place.url}/readyz") as answer:
+                async with http.get(f"{place.url}/readyz", ssl=False) as answer:
                     if answer.status == 200:
                         return time.monotonic() - began_s
             except aiohttp.ClientError:

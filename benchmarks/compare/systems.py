@@ -16,6 +16,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from dwcp._net.tls import client_context
 from dwcp.wire.records import Settings, Trust
 from support.peers.build import ensure
 from support.replica.harness import Http, Operator, Processes
@@ -46,7 +47,7 @@ class System:
             return None
         total = 0.0
         for url in self.metrics:
-            with urllib.request.urlopen(url, timeout=10) as answer:
+            with urllib.request.urlopen(url, timeout=10, context=client_context()) as answer:
                 text = answer.read().decode()
             for name in self.counters:
                 samples = re.findall(rf"^{name}(?:{{[^}}]*}})? (\S+)$", text, re.MULTILINE)
@@ -340,7 +341,7 @@ async def eventually(url: str, holds: object) -> None:
     async with asyncio.timeout(READY_S):
         while True:
             try:
-                with urllib.request.urlopen(url, timeout=2) as answer:
+                with urllib.request.urlopen(url, timeout=2, context=client_context()) as answer:
                     if holds(answer.read().decode()):
                         return
             except OSError:

@@ -95,11 +95,6 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     title: "Some requests are refused",
     next: "That page says what to do about each limit. This ends by itself when the refusals stop.",
   },
-  "Encrypted False": {
-    tone: "warn",
-    title: "Some connections are not encrypted",
-    next: "Answers are signed, but anyone on the network can read keys and values until these members are replaced.",
-  },
   "Degraded True CertificateExpiring": {
     tone: "warn",
     title: "A certificate expires soon",

@@ -65,13 +65,11 @@ class Platform(Protocol):
         self,
         members: tuple[str, ...] | None,
         joining: tuple[str, ...],
-        plain: Collection[str] = (),
         urls: Mapping[str, str] | None = None,
     ) -> None:
         """Set the members of the newest epoch record (None if there is none), and those joining.
 
-        `plain` are the members that the record names with http:// addresses. `urls` are those of
-        all members, also at other sites, as far as verified records have them.
+        `urls` are those of all members, also at other sites, as far as verified records have them.
         """
 
     def member(self, name: str) -> MemberObserved:

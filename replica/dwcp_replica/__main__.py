@@ -124,8 +124,7 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
     type=_FILE,
     help="One-time token that ties this member to its operator.",
 )
-@click.option("--client-tls", is_flag=True, help="TLS for clients, with the member's certificate.")
-@click.option("--client-tls-certificate", type=_FILE, help="Another certificate, PEM.")
+@click.option("--client-tls-certificate", type=_FILE, help="A certificate for clients, PEM.")
 @click.option("--client-tls-key", type=_FILE, help="The key of that certificate, PEM.")
 @click.option("--log-format", type=click.Choice(get_args(LogFormat)), default="json")
 @click.option("--machine", help="MODULE:CLASS of a custom state machine.")
@@ -168,8 +167,6 @@ def _command(
     test_strategy: str | None,
     client_tls_certificate: Path | None,
     client_tls_key: Path | None,
-    *,
-    client_tls: bool,
 ) -> int:
     """Run one replica of a DWCP cluster."""
     config = NodeConfig(
@@ -180,7 +177,6 @@ def _command(
         client_listen=client_listen,
         peer_listen=peer_listen,
         token=_token(token_file),
-        client_tls=client_tls,
         client_tls_files=_tls_files(client_tls_certificate, client_tls_key),
         stay_on_refusal=os.environ.get("DWCP_STAY_ON_REFUSAL") == "1",
         is_copy=_is_restored_pod(namespace),

@@ -213,7 +213,7 @@ async def test_too_few_replicas_end_in_an_error_that_names_them(
 
 
 async def test_without_any_connection_the_timeout_says_that_nothing_was_sent() -> None:
-    members = Members(urls=["http://127.0.0.1:1"] * 4)
+    members = Members(urls=["https://127.0.0.1:1"] * 4)
     async with Client.connect(members.signed_genesis(), members.client) as client:
         with pytest.raises(errors.TimedOut, match=r"Nothing was sent.*dwcp status"):
             await client.put("a", "1", timeout_ms=100)

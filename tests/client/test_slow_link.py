@@ -44,8 +44,6 @@ async def behind_proxy(
 ) -> AsyncIterator[tuple[Client, Links]]:
     links = SharedLink() if is_shared else Links()
     tasks = Tasks(path, 3 if trust == "Crash" else 4)
-    for place in tasks.places:
-        place.client_tls = True
     async with links, tasks:
         for place in tasks.places:
             place.client_proxy_port = free_port()

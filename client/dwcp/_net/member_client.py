@@ -173,6 +173,8 @@ class MemberClient:
                     return await step
 
         url, tls = self.url.rstrip("/") + path, self.tls or False
+        if tls and not url.startswith("https://"):  # aiohttp would skip the check
+            raise MemberError(silent, "its address does not begin with https://")
         asking = self.http.request(method, url, data=data or None, headers=headers, ssl=tls)
         async with await in_time(asking) as response:
             body, size = bytearray(), 0

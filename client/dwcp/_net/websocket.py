@@ -58,17 +58,17 @@ class WebSocket(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None
 
     async def connect(self, url: str, trust: bytes | ssl.SSLContext) -> None:
-        """Open the connection. Raises OSError.
+        """Open the connection, always with TLS. Raises OSError.
 
-        For HTTPS, `trust` has the authorities to accept, or is the SHA-256 of the certificate.
+        `trust` has the authorities to accept, or is the SHA-256 of the certificate.
         """
         with frame_rules.connecting():
             uri = parse_uri(url.replace("http", "ws", 1))
             self._core = ClientProtocol(uri, max_size=MAX_FRAME_BYTES)
             tls = client_context() if isinstance(trust, bytes) else trust
-            transport = await self._open(uri.host, uri.port, tls if uri.secure else None)
+            transport = await self._open(uri.host, uri.port, tls)
             # Before anything is sent: an impostor could otherwise read keys and values.
-            if uri.secure and isinstance(trust, bytes):
+            if isinstance(trust, bytes):
                 shown = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
                 if hashlib.sha256(shown).digest() != trust:
                     raise WrongCertificateError
@@ -79,12 +79,12 @@ class WebSocket(asyncio.Protocol):
         self.held_bytes = 0
         self._timer = self._loop.call_later(HEARTBEAT_S, self._heartbeat)
 
-    async def _open(self, host: str, port: int, tls: ssl.SSLContext | None) -> asyncio.Transport:
-        addresses, name = await resolve(host, port), host if tls else None
+    async def _open(self, host: str, port: int, tls: ssl.SSLContext) -> asyncio.Transport:
+        addresses = await resolve(host, port)
         while True:
             try:
                 transport, _ = await self._loop.create_connection(
-                    lambda: self, *addresses.pop(0), ssl=tls, server_hostname=name
+                    lambda: self, *addresses.pop(0), ssl=tls, server_hostname=host
                 )
             except BaseException as error:
                 self._abort()  # TLS would wait for the replica to close its side

@@ -142,16 +142,12 @@ class Genesis:
         # Members can withhold newer records. Planning from an older one would start or remove the
         # wrong replicas, so `is_current` blocks changes until we have caught up.
         if status is not None and known is not None and known.epoch > record.epoch:
-            plain = tuple(m.name for m in status.members if m.endpoint.startswith("http://"))
-            return Membership(
-                known.epoch, known.names, frozenset(used), is_current=False, plain=plain
-            )
+            return Membership(known.epoch, known.names, frozenset(used), is_current=False)
         return Membership(
             record.epoch,
             tuple(m.name for m in record.members),
             frozenset(used),
             old_keys=old_keys(self.chain, known, self.chain.current),
-            plain=tuple(m.name for m in record.members if m.client.startswith("http://")),
         )
 
     def admin_key(self) -> Ed25519Signer:

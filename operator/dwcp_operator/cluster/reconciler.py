@@ -272,7 +272,7 @@ class Reconciler:
             own = tuple(filter(self._genesis.owns, known.members))
             members = self._genesis.chain.current.members if self._genesis.chain else ()
             urls = dict.fromkeys(known.members, "") | {m.name: m.client for m in members}
-            self._platform.set_members(own, joining, known.plain, urls)
+            self._platform.set_members(own, joining, urls)
         self._read_at, self._stale = began, False
         return True
 

@@ -12,7 +12,7 @@ from typing import Any, Final, TypedDict
 
 from dwcp_operator.kube import sites
 from dwcp_operator.kube.api import CLAIM, POD
-from dwcp_operator.kube.objects.pod import SPEC_HASH, has_first_secrets, scheme_of
+from dwcp_operator.kube.objects.pod import SPEC_HASH, has_first_secrets
 from dwcp_operator.kube.objects.storage import blank_generation
 from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.plan.observation import CauseReason, MemberObserved, Volume
@@ -56,10 +56,10 @@ class Ages:
         return int((now_s - began_s) * 1000)
 
 
-def pod_url(pod: Mapping[str, Any], scheme: str, port: int) -> str | None:
+def pod_url(pod: Mapping[str, Any], port: int) -> str | None:
     """A port of this Pod, or None if the Pod has no address yet."""
     ip = pod.get("status", {}).get("podIP")
-    return f"{scheme}://{join_address(ip, port)}" if ip else None
+    return f"https://{join_address(ip, port)}" if ip else None
 
 
 def has_ended(pod: Mapping[str, Any]) -> bool:
@@ -133,15 +133,12 @@ def member_state(snapshot: Snapshot, name: str, ages: Ages, *, begun: bool) -> M
     running = pod is not None and not is_terminating(pod) and not has_ended(pod)
     must_wait = (POD.kind, name) in snapshot.taken or is_terminating(pod) or is_terminating(claim)
     age_ms = partial(ages.age_ms, name)
-    scheme = snapshot.subject.scheme(name)
     lost = claim is None or (is_terminating(claim) and begun)
     member = MemberObserved(
         name=name,
         volume=Volume.ABSENT if lost else Volume.PRESENT,
         running=running,
         endpoint=sites.client_url(snapshot, name),
-        # Without a genesis, no record says yet what is right.
-        wrong_scheme=begun and pod is not None and scheme_of(pod) != scheme,
         attempts=1 if must_wait else 0,
         cause=snapshot.causes.get(name),
         evicted=is_terminating(pod) and _is_evicted(pod or {}),

@@ -58,7 +58,7 @@ from dwcp_operator.kube.objects import (
     storage,
 )
 from dwcp_operator.kube.objects.names import CLIENT_PORT, Object, Subject
-from dwcp_operator.kube.objects.pod import CONTAINER, PodSettings, mounts_token, pod, scheme_of
+from dwcp_operator.kube.objects.pod import CONTAINER, PodSettings, mounts_token, pod
 from dwcp_operator.kube.objects.resources import fits_without, with_advice
 from dwcp_operator.kube.objects.site import peer_address
 from dwcp_operator.kube.optional_objects import OptionalObjects, has_optional_objects
@@ -339,11 +339,10 @@ class KubePlatform:
         self,
         members: tuple[str, ...] | None,
         joining: tuple[str, ...],
-        plain: Collection[str] = (),
         urls: Mapping[str, str] | None = None,
     ) -> None:
         """Set the members from the newest epoch record; None before there is one."""
-        subject = replace(self._subject, present=members, joining=joining, plain=frozenset(plain))
+        subject = replace(self._subject, present=members, joining=joining)
         self._remember(replace(self._current, subject=replace(subject, urls=urls or {})))
 
     def member(self, name: str) -> MemberObserved:
@@ -359,9 +358,7 @@ class KubePlatform:
         return MemberContact(
             peer_address=url and peer_address(url),
             client_url=url,
-            current_url=None
-            if running is None
-            else pod_url(running, scheme_of(running), CLIENT_PORT),
+            current_url=None if running is None else pod_url(running, CLIENT_PORT),
             token=None if token is None else secrets.data_of(token).get(secrets.TOKEN),
         )
 

@@ -102,7 +102,7 @@ async def served_backup(
         return ServedBackup()
     if begun:
         return ServedBackup(Source.SERVING)
-    url = pod_url(server_pod, "https", ORIGIN_PORT)
+    url = pod_url(server_pod, ORIGIN_PORT)
     keys = snapshot.find(SECRET, snapshot.subject.restore_secret)
     if url is None or keys is None or _is_outdated(snapshot.subject, server_pod):
         return ServedBackup(Source.STARTING)

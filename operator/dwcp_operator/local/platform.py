@@ -209,11 +209,10 @@ class LocalPlatform:
         self,
         members: tuple[str, ...] | None,
         joining: tuple[str, ...],
-        plain: Collection[str] = (),
         urls: Mapping[str, str] | None = None,
     ) -> None:
         """Set the members from the newest epoch record; None before there is one."""
-        del plain, urls  # cluster.json has the addresses
+        del urls  # cluster.json has the addresses
         self._members, self._joining = members, joining
 
     def _everyone(self) -> tuple[str, ...]:

@@ -42,7 +42,6 @@ def member_command(layout: Layout, cluster: ClusterFile, member: MemberPorts) ->
         *("--namespace", cluster.namespace),
         *("--client-listen", client),
         *("--peer-listen", peer),
-        "--client-tls",
     ]
 
 

@@ -3,7 +3,7 @@
 A member leaves at once if its volume or log is lost, if it is proven to lie, or if the user asks.
 It leaves after `replace_after_ms` without a vote, or far behind, whatever the cause. This needs a
 quorum of the others: without one, a failed member cannot be distinguished from one that is only
-unreachable. If all are healthy, members that have the wrong StorageClass or lack TLS are replaced
+unreachable. If all are healthy, members that have the wrong StorageClass are replaced
 one by one. If there are to be fewer members, those that do not vote leave first, then crowded ones.
 
 A member also leaves if its volume ties it to a drained node, or for a better spread (placement.py).
@@ -45,7 +45,6 @@ class DepartureReason(StrEnum):
     REQUESTED = "its removal was requested"
     FAILING = "it has not voted, or has lagged, for longer than spec.replaceAfter"
     STORAGE_CLASS = "its volume is of another StorageClass"
-    NO_TLS = "it serves clients without TLS"
     MISPLACED = "it is not at the address in spec.site"
     OLD_KEY = "a new key was requested"
     STRANDED = "its node is cordoned or gone, and it cannot run on another"
@@ -141,8 +140,6 @@ def _outdated(
     wanted, known = desired.storage_class, observed.membership
     other = [m.name for m in members if wanted and m.storage_class not in (None, wanted)]
     reasons = dict.fromkeys(other, DepartureReason.STORAGE_CLASS)
-    if desired.require_tls and known is not None:
-        reasons |= dict.fromkeys(known.plain, DepartureReason.NO_TLS)
     reasons |= {m.name: DepartureReason.MISPLACED for m in members if desired.is_misplaced(m)}
     if desired.has_policy and known is not None:
         reasons |= {m.name: DepartureReason.OLD_KEY for m in members if m.name in known.old_keys}

@@ -71,7 +71,6 @@ def desired(
         hibernate=cluster.spec.hibernate,
         replace_after_ms=cluster.spec.replace_after_ms,
         storage_class=cluster.spec.storage.storage_class_name,
-        require_tls=cluster.spec.tls is not None,
         has_zones=bool(cluster.spec.placement.zones),
         removals=cluster.removals,
         hand_over=cluster.metadata.annotations.get(HAND_OVER_ANNOTATION),
@@ -96,15 +95,12 @@ class RollReason(StrEnum):
     REQUESTED = "RestartRequested"
     ROLLED_BACK = "RolledBack"
     VOLUME_GROWN = "VolumeGrown"
-    SCHEME = "TlsMismatch"
     HAND_OVER = "HandOverRequested"
     CHANGED = "SpecChanged"
 
 
 def roll_reason(target: Rollout, member: MemberObserved) -> RollReason:
     """Why this member is restarted: the first difference from what all last ran together."""
-    if member.wrong_scheme:
-        return RollReason.SCHEME
     if member.revision == target.template.revision:
         return RollReason.VOLUME_GROWN if member.needs_restart else RollReason.HAND_OVER
     if target.failed is not None:

@@ -119,7 +119,6 @@ class Desired:
     - `members`, `count`: the current members, and the desired number (0 if unknown).
     - `replace_after_ms`: replace a member that has been failing for this long; 0 for never.
     - `storage_class`: a member whose volume has a different class is replaced.
-    - `require_tls`: a member that serves clients without TLS is replaced.
     - `removals`: members that the user removes. They are replaced unless the cluster scales down.
     - `has_zones`: spec.placement names the zones, and members must run in them.
     - `hand_over`: "EPOCH/VIEW". The leader of that view is to hand over.
@@ -140,7 +139,6 @@ class Desired:
     count: int = 0
     replace_after_ms: int = 0
     storage_class: str | None = None
-    require_tls: bool = False
     removals: frozenset[str] = frozenset()
     settings: tuple[str, ...] = ()
     mode: ModeRule = ModeRule()
@@ -172,7 +170,6 @@ class Membership:
 
     `used` are the names in any record, which are never reused. `is_current` is false if the members
     come only from the status. `old_keys` are the members whose identity key must be rotated.
-    `plain` are the members that serve clients without TLS.
     """
 
     epoch: int
@@ -180,7 +177,6 @@ class Membership:
     used: frozenset[str]
     is_current: bool = True
     old_keys: tuple[str, ...] = ()
-    plain: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,7 +287,6 @@ class MemberObserved:
     - `serving`: the platform considers it ready, whatever the member reports.
     - `unready_for_ms`, `steady_for_ms`: how long the platform has found it unready, or ready.
     - `needs_restart`: its volume has grown, but the new size needs a restart.
-    - `wrong_scheme`: it serves http and its record says https, or the reverse.
     - `volume_bytes`: the requested size, 0 if unknown. `growing`: not reached yet.
     - `storage_class`, `zone`, `node`, `node_state`: None if unknown. A member that does not run
       keeps its last node.
@@ -318,7 +313,6 @@ class MemberObserved:
     unready_for_ms: int = 0
     steady_for_ms: int = 0
     needs_restart: bool = False
-    wrong_scheme: bool = False
     volume_bytes: int = 0
     growing: bool = False
     storage_class: str | None = None

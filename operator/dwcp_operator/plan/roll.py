@@ -91,8 +91,7 @@ def _next(
         return RollMember(idle[0])
     if recently_ready:
         return WaitFor(WaitReason.ROLLED, recently_ready)
-    # Clients cannot reach a member with the wrong scheme, so that repair does not wait.
-    if desired.rolling.opens_in_ms > 0 and not any(m.wrong_scheme for m in outdated):
+    if desired.rolling.opens_in_ms > 0:
         return WaitFor(WaitReason.WINDOW, names, desired.rolling.opens_in_ms)
     # Non-voters come first and the primary last. If the first may not stop, none may.
     first = min(outdated, key=lambda m: (m.name in good, m.serving, m.name == agreed.primary)).name
@@ -144,8 +143,7 @@ def _recently_ready(desired: Desired, members: tuple[MemberObserved, ...]) -> tu
 def is_outdated(desired: Desired, member: MemberObserved) -> bool:
     """True for a running member that needs a restart."""
     known = member.running and member.revision != ""
-    differs = member.revision != desired.revision or member.wrong_scheme
-    return known and (differs or member.needs_restart)
+    return known and (member.revision != desired.revision or member.needs_restart)
 
 
 def _is_returning(member: MemberObserved, agreed: Agreement) -> bool:

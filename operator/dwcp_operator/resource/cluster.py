@@ -106,7 +106,6 @@ ConditionType = Literal[
     "NodesSpread",
     "StoreFull",
     "LimitReached",
-    "Encrypted",
     "SitesIndependent",
     "Ready",
     "Stalled",
@@ -273,9 +272,8 @@ class ClusterSpec(Model):
     """What each client may do. A client without an entry may do everything. If the field is absent,
     the rights that administrators set through a client are kept."""
     tls: Tls | None = None
-    """TLS for clients of the members. New members always use TLS: without secretName, with their
-    own certificates, which clients verify against the epoch records. If this is set, even to {},
-    members that an earlier operator created without TLS are replaced one at a time."""
+    """The certificate that the members show to clients. Absent: each member shows its own, which
+    clients verify against the epoch records."""
     gateway: Gateway | None = None
     """Gateways for programs that use etcd's API. Absent: none."""
     log_retention: Size | None = None

@@ -89,8 +89,6 @@ class Reason(StrEnum):
     DISK_LOW = "DiskLow"
     WITHIN_LIMITS = "WithinLimits"
     LASTING_REFUSALS = "LastingRefusals"
-    ALL_USE_TLS = "AllMembersUseTls"
-    PLAIN_TEXT = "PlainText"
     INDEPENDENT = "NoSiteHoldsTooMany"
     DOMINANT_SITE = "SiteHoldsTooMany"
     VACANT_PLACES = "VacantPlaces"
@@ -315,7 +313,6 @@ def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
     yield "NodesSpread", _spread(seen, "node")
     yield "StoreFull", _store_full(seen)
     yield "LimitReached", _limit_reached(seen)
-    yield "Encrypted", _encrypted(seen)
 
 
 def _available(seen: Situation) -> Verdict:
@@ -594,20 +591,6 @@ def _limit_reached(seen: Situation) -> Verdict:
         return "False", Reason.WITHIN_LIMITS, "no limit keeps refusing requests"
     message = f"limits keep refusing requests: {', '.join(seen.refusing)}"
     return "True", Reason.LASTING_REFUSALS, f"{message}. See docs/reference/limits.md"
-
-
-def _encrypted(seen: Situation) -> Verdict:
-    known = seen.observed.membership
-    if known is None:
-        return "Unknown", Reason.BOOTSTRAPPING, "no epoch record names the members' addresses yet"
-    if not known.plain:
-        return "True", Reason.ALL_USE_TLS, "clients reach every member over TLS"
-    remedy = "they will be replaced" if seen.desired.require_tls else "set spec.tls to {}"
-    return (
-        "False",
-        Reason.PLAIN_TEXT,
-        f"clients reach {', '.join(known.plain)} without TLS: {remedy}",
-    )
 
 
 _SPREAD_REASONS: Final = {

@@ -66,7 +66,7 @@ def decode_frame(frame: bytes) -> _Frame | tuple[str, str]:
 
 
 class EnvelopeHandler:
-    """Accepts envelopes over plain HTTP."""
+    """Accepts envelopes in HTTP requests."""
 
     def __init__(self, host: Host, problems: Problems) -> None:
         self._host = host

@@ -93,8 +93,8 @@ class ApiServer:
                 return self._problems.json(403, "permission", message)
         return await handler(request)
 
-    async def start(self, host: str, port: int, context: ssl.SSLContext | None) -> None:
-        """Listen, with TLS when a context is given. Raises OSError when the address is taken."""
+    async def start(self, host: str, port: int, context: ssl.SSLContext) -> None:
+        """Listen with TLS. Raises OSError when the address is taken."""
         await self._port.start(host, port, context)
 
     async def disconnect_clients(self) -> None:

@@ -40,8 +40,7 @@ class NodeConfig:
     - `machine`: "module:Class" of a custom state machine
     - `log_bytes`: the growth that triggers a cut of the log; None derives it from the quota
     - `log_retention_bytes`: how much truncated log to keep for incremental backups
-    - `client_tls`: the client port uses TLS, with the member's certificate that the genesis names
-    - `client_tls_files`: another certificate for the client port
+    - `client_tls_files`: a certificate for the client port, instead of the member's own
     - `restore`: the path or https URL of the backup to restore
     - `restore_tls`: the directory with the TLS files for that URL
     - `site_key`: the public key of this member's site, if it belongs to one
@@ -60,7 +59,6 @@ class NodeConfig:
     machine: str | None = None
     log_bytes: int | None = None
     log_retention_bytes: int = 0
-    client_tls: bool = False
     client_tls_files: TlsFiles | None = None
     restore: str | None = None
     restore_tls: Path | None = None

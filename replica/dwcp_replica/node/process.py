@@ -127,13 +127,11 @@ class ReplicaProcess:
             if (code := self._refuse(fault)) is not None:
                 return code
         listen = self.config.client_listen
-        context = self._client_context()
-        await self._api.start(listen.host, listen.port, context)
+        await self._api.start(listen.host, listen.port, self._client_context())
         try:
             if (inside := self.config.metrics_listen) is not None:
                 await self._api.metrics_port.start(inside.host, inside.port, None)
-            tls = context is not None
-            _log.info("listening", extra={"phase": self.phase, "port": listen.port, "tls": tls})
+            _log.info("listening", extra={"phase": self.phase, "port": listen.port})
             code = await self._serve(tasks)
             await self._api.kubelet.wait_for_gap()
             return code
@@ -151,8 +149,8 @@ class ReplicaProcess:
         self._directory = DataDirectory.open(config.data, name=config.name, cluster=config.cluster)
         self._genesis = MemberGenesis(config, self._directory)
 
-    def _client_context(self) -> ssl.SSLContext | None:
-        """The TLS context of the client port; None for plain HTTP.
+    def _client_context(self) -> ssl.SSLContext:
+        """The TLS context of the client port.
 
         A member with an unusable directory has no certificate, so it creates a temporary one.
         Probes can then reach it, but clients refuse it.
@@ -160,8 +158,6 @@ class ReplicaProcess:
         files, directory = self.config.client_tls_files, self._directory
         if files is not None:
             return renewing_context(files, self.metrics.tls)
-        if not self.config.client_tls:
-            return None
         if directory is None:
             return temporary_context(self.config.name)
         return server_context(directory.tls_certificate_path, directory.tls_key_path)

@@ -37,7 +37,7 @@ GENESIS = EpochRecord(
     protocol="pbft",
     trust="Byzantine",
     members=tuple(
-        Member(f"court-{i}", s.public_key, s.public_key, "127.0.0.1:1", "http://127.0.0.1:9")
+        Member(f"court-{i}", s.public_key, s.public_key, "127.0.0.1:1", "https://127.0.0.1:9")
         for i, s in enumerate(SIGNERS)
     ),
     clients=(),

@@ -22,10 +22,11 @@ from dwcp.wire.envelope import Busy
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.members.peer import MAX_FRAME_BYTES
 from dwcp_replica.api.connect import check_hello
-from support.client.members import Members
+from support.client.members import Members, server_tls
 from support.replica.wait import until
 
 MEMBERS = Members()
+TLS, CERTIFICATE = server_tls(2)
 IDENTITY = MEMBERS.genesis.members[2].identity
 HELLO = msgspec.msgpack.encode(ServerHello(bytes(range(32)), IDENTITY))
 BUSY = Busy(bytes(32), 5, 0, 0, bytes(64))
@@ -71,12 +72,12 @@ def converse(
         app.router.add_get("/dwcp/v1/connect", serve)
         runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
         await runner.setup()
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=TLS).start()
         connection = Connection(
             member=2,
             identity=IDENTITY,
-            url=f"http://127.0.0.1:{runner.addresses[0][1]}",
-            certificate=bytes(32),
+            url=f"https://127.0.0.1:{runner.addresses[0][1]}",
+            certificate=CERTIFICATE,
             answer=lambda hello: client_hello(MEMBERS.genesis.hash(), MEMBERS.client, hello),
             on_change=lambda _, up: seen.changes.append(up),
             on_message=lambda _, message: seen.messages.append(message),
@@ -255,12 +256,12 @@ async def test_a_bug_in_the_client_is_raised_and_not_blamed_on_the_replica() -> 
     app.router.add_get("/dwcp/v1/connect", serve)
     runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
     await runner.setup()
-    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=TLS).start()
     connection = Connection(
         member=2,
         identity=IDENTITY,
-        url=f"http://127.0.0.1:{runner.addresses[0][1]}",
-        certificate=bytes(32),
+        url=f"https://127.0.0.1:{runner.addresses[0][1]}",
+        certificate=CERTIFICATE,
         answer=broken,  # type: ignore[arg-type]
         on_change=lambda *_: None,
         on_message=lambda *_: None,

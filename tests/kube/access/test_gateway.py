@@ -53,7 +53,6 @@ except OSError:
 def cluster(make: Make, image: str) -> Cluster:
     cluster = make(
         "guarded",
-        tls={},
         clients=["default", "web"],
         access=[{"client": "web", "read": ["web/"], "write": ["web/"]}],
         gateway={"client": "web"},

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.kube, pytest.mark.timeout(400)]
 
 @pytest.fixture(scope="module")
 def cluster(make: Make) -> Cluster:
-    demo = make("demo", clients=["default", "web"], tls={}, upgrade={"settleTime": "0s"})
+    demo = make("demo", clients=["default", "web"], upgrade={"settleTime": "0s"})
     demo.wait_available(120)
     demo.wait_all_ready()
     return demo

@@ -81,7 +81,6 @@ def test_the_commands_of_the_kubernetes_guide_work(
         )
         wait_members(demo, 4, without="demo-1")
         until(lambda: demo.status()["adminKey"]["epoch"] > 0, "a new admin key")
-        page.run("kubectl patch dwcp demo", "kubectl wait dwcp/demo --for=condition=Encrypted")
         page.run("kubectl annotate dwcpcluster demo dwcp.dev/paused", "kubectl patch")
         page.inline("kubectl scale")
         page.own["0123abcd..."] = demo.status()["clusterId"]

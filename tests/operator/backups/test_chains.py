@@ -297,7 +297,8 @@ async def test_members_that_send_forged_or_old_data_are_skipped(
     await runner.setup()
     try:
         for place in history.places:
-            await web.TCPSite(runner, "127.0.0.1", place.client_port).start()
+            tls = place.server_context()
+            await web.TCPSite(runner, "127.0.0.1", place.client_port, ssl_context=tls).start()
         (taken,) = await asyncio.to_thread(
             rows, "create", *history.options, "--to", tmp_path, "--incremental", 1
         )

@@ -66,7 +66,6 @@ class World:
     gone: frozenset[str] = frozenset()
     lagging: frozenset[str] = frozenset()
     old_disks: frozenset[str] = frozenset()
-    plain: frozenset[str] = frozenset()
 
     def desired(self) -> Desired:
         return Desired(
@@ -75,7 +74,6 @@ class World:
             count=self.count,
             replace_after_ms=HOUR_MS,
             storage_class="fast",
-            require_tls=True,
         )
 
     def observed(self) -> Observed:
@@ -83,12 +81,11 @@ class World:
             b"g" * 32, dict.fromkeys(NAMES, b"k"), frozenset(NAMES), published=True
         )
         extra = self.running - set(self.members) - set(self.joining)
-        plain = tuple(name for name in self.members if name in self.plain)
         return Observed(
             keys=True,
             genesis=genesis,
             members=tuple(self._member(name) for name in self.members),
-            membership=Membership(self.epoch, self.members, self.used, plain=plain),
+            membership=Membership(self.epoch, self.members, self.used),
             joining=tuple(self._learner(name) for name in self.joining),
             former=tuple(sorted(extra)),
         )
@@ -344,18 +341,6 @@ def test_a_stuck_learner_with_an_old_revision_is_recreated() -> None:
     joining = (learner, *observed.joining[1:])
     steps = plan(replace(world.desired(), revision="new"), replace(observed, joining=joining))
     assert RemoveMember("demo-4") in steps
-
-
-def test_members_without_tls_are_replaced_one_at_a_time_and_only_on_request() -> None:
-    world = World(4, plain=frozenset(NAMES))
-    assert wanted_change(replace(world.desired(), require_tls=False), world.observed()) is None
-    change = wanted_change(world.desired(), world.observed())
-    assert change is not None
-    assert change.leaving == {"demo-0": DepartureReason.NO_TLS}
-    ill = replace(world, gone=frozenset({"demo-3"}))
-    assert wanted_change(replace(ill.desired(), replace_after_ms=0), ill.observed()) is None
-    done = goal(world)
-    assert (done.epoch, done.members) == (4, ("demo-4", "demo-5", "demo-6", "demo-7"))
 
 
 def test_another_storage_class_takes_one_member_at_a_time_and_the_primary_last() -> None:

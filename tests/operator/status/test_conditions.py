@@ -100,7 +100,6 @@ def test_a_healthy_cluster_has_healthy_conditions() -> None:
         "NodesSpread": ("Unknown", "NodesUnknown"),
         "StoreFull": ("False", "HasSpace"),
         "LimitReached": ("False", "WithinLimits"),
-        "Encrypted": ("Unknown", "Bootstrapping"),
     }
 
 

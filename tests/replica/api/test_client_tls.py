@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 from functools import partial
 from pathlib import Path
@@ -14,7 +15,9 @@ from aiohttp import web
 from dwcp import errors
 from dwcp._client.directory import trust_in
 from dwcp._net.http import open_session
-from dwcp._net.tls import pinned
+from dwcp._net.member_client import MemberClient, MemberError
+from dwcp._net.tls import fingerprint, pinned
+from dwcp._net.websocket import WebSocket
 from dwcp.client import Client
 from dwcp.wire.records import SignedGenesis
 from dwcp_operator.admin.epochs import order_epoch
@@ -27,11 +30,23 @@ from support.replica.harness import Tasks
 from support.replica.wait import until
 
 
-def tls_tasks(path: Path) -> Tasks:
-    cluster = Tasks(path)
-    for place in cluster.places:
-        place.client_tls = True
-    return cluster
+async def test_an_address_without_tls_does_not_turn_the_check_off() -> None:
+    received: list[bytes] = []
+
+    async def impostor(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        received.append(await reader.read(1))
+        writer.close()
+
+    async with (
+        await asyncio.start_server(impostor, "127.0.0.1", 0) as server,
+        open_session() as http,
+    ):
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        with pytest.raises(MemberError, match="does not begin with https"):
+            await MemberClient(http, "test-0", url, fingerprint(bytes(32))).request("GET", "/")
+        with pytest.raises(ConnectionError):
+            await WebSocket().connect(url, bytes(32))
+    assert received == [b"\x16"], "only the start of a TLS handshake"
 
 
 async def genesis_of(cluster: Tasks) -> SignedGenesis:
@@ -39,7 +54,7 @@ async def genesis_of(cluster: Tasks) -> SignedGenesis:
 
 
 async def test_a_client_pins_the_certificates_that_the_genesis_names(tmp_path: Path) -> None:
-    async with tls_tasks(tmp_path) as cluster:
+    async with Tasks(tmp_path) as cluster:
         genesis = await genesis_of(cluster)
         assert all(member.client.startswith("https://") for member in genesis.record.members)
         async with Client.connect(genesis, cluster.client) as client:
@@ -56,7 +71,7 @@ async def test_a_client_pins_the_certificates_that_the_genesis_names(tmp_path: P
 @pytest.mark.slow
 async def test_another_certificate_is_refused_and_counted(tmp_path: Path) -> None:
     """Member 3 presents an unexpected certificate, so the client talks only to the others."""
-    cluster = tls_tasks(tmp_path)
+    cluster = Tasks(tmp_path)
     cluster.places[3].client_tls_files = Authority(tmp_path).issue("somebody")
     async with cluster:
         genesis = await genesis_of(cluster)

@@ -1,4 +1,4 @@
-"""Envelopes over plain HTTP, against four real replicas."""
+"""Envelopes in HTTP requests, against four real replicas."""
 
 from __future__ import annotations
 

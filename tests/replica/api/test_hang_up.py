@@ -31,13 +31,13 @@ RESET = struct.pack("ii", 1, 0)
 """SO_LINGER: close with a reset."""
 
 
-def hang_up(port: int, path: str, *, tls: bool) -> None:
+def hang_up(port: int, path: str) -> None:
     """Ask for a WebSocket and reset the connection without waiting for the answer."""
     with socket.create_connection(("127.0.0.1", port), timeout=20) as plain:
         plain.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        used = context.wrap_socket(plain) if tls else plain
+        used = context.wrap_socket(plain)
         used.sendall(f"GET {path} HTTP/1.1\r\n{HEADERS}".encode())
         used.close()
 
@@ -50,7 +50,7 @@ async def test_a_disconnect_during_the_upgrade_logs_no_error(
     is_peer = path == PEER_PATH
     for _ in range(30):
         port = place.peer_port if is_peer else place.client_port
-        await asyncio.to_thread(hang_up, port, path, tls=is_peer)
+        await asyncio.to_thread(hang_up, port, path)
     assert await shared_cluster.http.is_ready(place)
     assert not [record for record in caplog.records if record.exc_info]
 

@@ -41,7 +41,7 @@ from support.replica.site_keys import NAMES, clients_of, list_of, policy_of
 
 def named(cluster: Tasks) -> Tasks:
     for place, site in zip(cluster.places, NAMES, strict=True):
-        place.name, place.client_tls = f"test-{site}-0", True
+        place.name = f"test-{site}-0"
     return cluster
 
 

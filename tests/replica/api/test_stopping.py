@@ -8,13 +8,18 @@ from pathlib import Path
 import aiohttp
 import msgspec
 
+from dwcp._net.http import Connector
+from dwcp._net.tls import client_context
 from dwcp.wire.hello import ServerHello, client_hello
 from support.replica.harness import Tasks
 from support.replica.wait import until
 
 
 async def test_callers_of_a_removed_member_are_sent_away(tmp_path: Path) -> None:
-    async with Tasks(tmp_path) as cluster, aiohttp.ClientSession() as http:
+    async with (
+        Tasks(tmp_path) as cluster,
+        aiohttp.ClientSession(connector=Connector(ssl=False)) as http,
+    ):
         client = await cluster.bootstrap()
         place = cluster.places[0]
         process = cluster.running[place.name]
@@ -22,7 +27,9 @@ async def test_callers_of_a_removed_member_are_sent_away(tmp_path: Path) -> None
         assert member is not None
 
         body = msgspec.msgpack.encode(client.put(b"k", b"v"))
-        reader, writer = await asyncio.open_connection("127.0.0.1", place.client_port)
+        reader, writer = await asyncio.open_connection(
+            "127.0.0.1", place.client_port, ssl=client_context()
+        )
         head = f"POST /dwcp/v1/envelopes HTTP/1.1\r\nHost: a\r\nContent-Length: {len(body)}\r\n\r\n"
         writer.write(head.encode() + body[:1])
         socket = await http.ws_connect(f"{place.url}/dwcp/v1/docs/connect")

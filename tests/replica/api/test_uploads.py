@@ -13,6 +13,8 @@ import aiohttp
 import msgspec
 import pytest
 
+from dwcp._net.http import Connector
+from dwcp._net.tls import client_context
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.hello import ServerHello, client_hello
@@ -35,7 +37,7 @@ async def test_unfinished_uploads_are_bounded_and_keep_nobody_out(
         streams = []
         for _ in range(4):
             reader, writer = await asyncio.open_connection(
-                "127.0.0.1", place.client_port, local_addr=("127.0.0.2", 0)
+                "127.0.0.1", place.client_port, ssl=client_context(), local_addr=("127.0.0.2", 0)
             )
             head = "PUT /dwcp/v1/join HTTP/1.1\r\nHost: a\r\nContent-Length: 5000000\r\n\r\n"
             writer.write(head.encode() + PIECE)
@@ -54,7 +56,10 @@ async def test_unauthenticated_connections_do_not_count_towards_the_connection_l
 ) -> None:
     monkeypatch.setattr(connect, "CONNECTIONS_MAX", 2)
     monkeypatch.setattr(documents, "CONNECTIONS_MAX", 2)
-    async with Tasks(tmp_path) as cluster, aiohttp.ClientSession() as http:
+    async with (
+        Tasks(tmp_path) as cluster,
+        aiohttp.ClientSession(connector=Connector(ssl=False)) as http,
+    ):
         await cluster.bootstrap()
         place = cluster.places[0]
         for path in ("connect", "docs/connect"):
@@ -69,7 +74,10 @@ async def test_one_client_cannot_take_all_connections(
 ) -> None:
     monkeypatch.setattr(connect, "CONNECTIONS_MAX", 16)
     monkeypatch.setattr(documents, "CONNECTIONS_MAX", 16)
-    async with Tasks(tmp_path) as cluster, aiohttp.ClientSession() as http:
+    async with (
+        Tasks(tmp_path) as cluster,
+        aiohttp.ClientSession(connector=Connector(ssl=False)) as http,
+    ):
         greedy, other = cluster.operator.clients = [cluster.client, Ed25519Signer.generate()]
         await cluster.bootstrap()
         url, genesis = f"{cluster.places[0].url}/dwcp/v1", cluster.genesis.record.hash()

@@ -30,7 +30,7 @@ from dwcp_replica.node.clients.pending_pulls import PendingPulls
 from dwcp_replica.store import Outcome, Refusal, Store
 from dwcp_replica.store.kv.watch_events import PulledEvents
 from dwcp_replica.store.member_operations import member_envelope
-from support.client.members import Members
+from support.client.members import Members, server_tls
 from support.replica.ports import free_port
 
 
@@ -54,6 +54,7 @@ class LoopbackMember:
         self.handler = ConnectHandler(self, Problems(metrics), metrics)
         self.runner: web.AppRunner | None = None
         self.port = free_port()
+        self.tls, self.certificate = server_tls(me)
         self.alter_page: Callable[[Page], Page] | None = None
         self.pulls = PendingPulls(self.store, self.page, self.denied)
         self._task: asyncio.Task[None] | None = None
@@ -99,7 +100,7 @@ class LoopbackMember:
         app.router.add_get("/dwcp/v1/connect", self.handler.get)
         self.runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
         await self.runner.setup()
-        site = web.TCPSite(self.runner, "127.0.0.1", self.port)
+        site = web.TCPSite(self.runner, "127.0.0.1", self.port, ssl_context=self.tls)
         await site.start()
 
     async def stop(self) -> None:
@@ -208,8 +209,9 @@ class Loopback:
     async def __aenter__(self) -> Self:
         for node in self.nodes:
             await node.listen()
-        urls = [f"http://{self.host}:{node.port}" for node in self.nodes]
-        self.members = replace(self.members, urls=urls)
+        urls = [f"https://{self.host}:{node.port}" for node in self.nodes]
+        certificates = tuple(node.certificate for node in self.nodes)
+        self.members = replace(self.members, urls=urls, certificates=certificates)
         for node in self.nodes:
             node.be(Store(self.members.genesis))
             node.work()

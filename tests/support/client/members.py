@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import ssl
 from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import msgspec
 
@@ -31,6 +35,8 @@ from dwcp.wire.records import (
 from dwcp.wire.shared_replies import SALT_BYTES, SharedReply, sign_together
 from dwcp.wire.signing import digest
 from dwcp.wire.watch import Page, page_signing_bytes
+from dwcp_runtime.certificates import TlsFiles
+from dwcp_runtime.self_signed import certificate_fingerprint, make_certificate_pem, make_key_pem
 
 OK = msgspec.msgpack.encode((PutResponse(),))
 
@@ -43,6 +49,18 @@ def signer(name: str) -> Ed25519Signer:
     return Ed25519Signer(digest("test-key", name.encode()))
 
 
+@cache
+def server_tls(member: int) -> tuple[ssl.SSLContext, bytes]:
+    """The TLS context of a member's client port, and the fingerprint for its record."""
+    key = make_key_pem()
+    certificate = make_certificate_pem(key, f"test-{member}")
+    with TemporaryDirectory() as directory:
+        files = TlsFiles(Path(directory, "tls.crt"), Path(directory, "tls.key"))
+        files.certificate.write_bytes(certificate)
+        files.key.write_bytes(key)
+        return files.context(), certificate_fingerprint(certificate)
+
+
 @dataclass
 class Members:
     """n members. `urls` are their client addresses; `others` names the clients besides "app"."""
@@ -51,6 +69,7 @@ class Members:
     urls: list[str] = field(default_factory=list)
     fast_reads: bool = False
     others: tuple[str, ...] = ()
+    certificates: tuple[bytes, ...] = ()
 
     def __post_init__(self) -> None:
         self.signers = [signer(f"member-{i}") for i in range(self.n)]
@@ -129,7 +148,8 @@ class Members:
         )
 
     def _record(self) -> EpochRecord:
-        urls = self.urls or [f"http://127.0.0.1:{9 + i}" for i in range(self.n)]
+        urls = self.urls or [f"https://127.0.0.1:{9 + i}" for i in range(self.n)]
+        certificates = self.certificates or [digest("cert", bytes((i,))) for i in range(self.n)]
         cluster_id = digest("test-cluster")[:16]
         return EpochRecord(
             cluster_id=cluster_id,
@@ -139,7 +159,7 @@ class Members:
             protocol="pbft",
             trust="Byzantine",
             members=tuple(
-                Member(f"test-{i}", s.public_key, digest("cert", bytes((i,))), "127.0.0.1:1", url)
+                Member(f"test-{i}", s.public_key, certificates[i], "127.0.0.1:1", url)
                 for i, (s, url) in enumerate(zip(self.signers, urls, strict=True))
             ),
             clients=(

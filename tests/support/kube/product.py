@@ -32,7 +32,6 @@ HEALTHY = {
     "ModeSettled": "True",
     "StoreFull": "False",
     "LimitReached": "False",
-    "Encrypted": "True",
     "Ready": "True",
     "Stalled": "False",
 }

@@ -15,6 +15,7 @@ import logging
 import os
 import secrets
 import signal
+import ssl
 import subprocess
 import sys
 import time
@@ -104,7 +105,6 @@ class Place:
     """The port that other members dial if a proxy is in front of its peer port."""
     client_proxy_port: int | None = None
     """The same for its client port."""
-    client_tls: bool = False
     client_tls_files: TlsFiles | None = None
     restore: str | None = None
     restore_tls: Path | None = None
@@ -127,10 +127,11 @@ class Place:
 
     @property
     def url(self) -> str:
-        tls = self.client_tls or self.client_tls_files is not None
-        return (
-            f"{'https' if tls else 'http'}://127.0.0.1:{self.client_proxy_port or self.client_port}"
-        )
+        return f"https://127.0.0.1:{self.client_proxy_port or self.client_port}"
+
+    def server_context(self) -> ssl.SSLContext:
+        """For a server that takes this member's place."""
+        return TlsFiles(self.data / "tls.crt", self.data / "tls.key").context()
 
     def config(self, log_bytes: int | None = None) -> NodeConfig:
         return NodeConfig(
@@ -142,7 +143,6 @@ class Place:
             client_listen=Address("127.0.0.1", self.client_port),
             peer_listen=Address("127.0.0.1", self.peer_port),
             token=self.token,
-            client_tls=self.client_tls,
             client_tls_files=self.client_tls_files,
             restore=self.restore,
             restore_tls=self.restore_tls,
@@ -167,7 +167,6 @@ class Place:
             f"127.0.0.1:{self.peer_port}",
             "--token-file",
             str(self.token_file),
-            *(["--client-tls"] if self.client_tls else []),
         ]
 
 
@@ -192,7 +191,7 @@ class Http:
 
     def __init__(self) -> None:
         self._session = aiohttp.ClientSession(
-            connector=Connector(), timeout=aiohttp.ClientTimeout(total=30)
+            connector=Connector(ssl=False), timeout=aiohttp.ClientTimeout(total=30)
         )
 
     async def __aenter__(self) -> Self:

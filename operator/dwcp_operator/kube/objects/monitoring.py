@@ -66,7 +66,7 @@ Counters of rare events have no series before the first one; `or vector(0)` show
 def pod_monitor(subject: Subject) -> Object:
     """The PodMonitor that makes the Prometheus operator scrape the members."""
     of_site = {"port": "site-metrics", "path": "/metrics", "interval": SCRAPE_INTERVAL}
-    endpoints = [_endpoint(subject), *([of_site] if subject.cluster.spec.site else [])]
+    endpoints = [_endpoint(), *([of_site] if subject.cluster.spec.site else [])]
     return {
         "apiVersion": API_VERSION,
         "kind": "PodMonitor",
@@ -93,20 +93,10 @@ def gateway_monitor(subject: Subject) -> Object:
     }
 
 
-def _endpoint(subject: Subject) -> Object:
+def _endpoint() -> Object:
     """The scrape endpoint. A member's self-signed certificate is not verified."""
     endpoint: Object = {"port": "client", "path": "/metrics", "interval": SCRAPE_INTERVAL}
-    endpoint |= {"scheme": "https", "tlsConfig": {"insecureSkipVerify": True}}
-    if subject.plain:
-        rule = {
-            "action": "replace",
-            "sourceLabels": ["__meta_kubernetes_pod_name"],
-            "regex": "|".join(sorted(subject.plain)),
-            "targetLabel": "__scheme__",
-            "replacement": "http",
-        }
-        endpoint["relabelings"] = [rule]
-    return endpoint
+    return endpoint | {"scheme": "https", "tlsConfig": {"insecureSkipVerify": True}}
 
 
 def prometheus_rule(subject: Subject) -> Object:

@@ -36,8 +36,7 @@ class Subject:
     """The cluster that objects are built for. `uid` is the UID of its resource.
 
     `present` are the members in the newest epoch record, or None if there is no record yet.
-    `joining` are the future members. `domain` is the DNS domain of Kubernetes. `plain` are the
-    members whose records have http:// addresses, because an earlier operator created them.
+    `joining` are the future members. `domain` is the DNS domain of Kubernetes.
     `adopted_id` is the cluster's id if an earlier resource has created it. `recovered_from` is the
     id of the cluster whose volumes supplied its first state.
     `next_members` are all members after a change that adds some, if the caller knows them.
@@ -52,7 +51,6 @@ class Subject:
     adopted_id: str | None = None
     recovered_from: str | None = None
     domain: str = DEFAULT_DOMAIN
-    plain: frozenset[str] = frozenset()
     next_members: tuple[str, ...] = ()
     urls: Mapping[str, str] = field(default_factory=dict)
     refusal: str | None = None
@@ -227,13 +225,9 @@ class Subject:
         tls = self.cluster.spec.tls
         return None if tls is None else tls.secret_name
 
-    def scheme(self, member: str) -> str:
-        """The scheme of the member's client API. Every new member gets https."""
-        return "http" if member in self.plain else "https"
-
     def client_url(self, member: str) -> str:
         """The member's client API inside Kubernetes."""
-        return f"{self.scheme(member)}://{self.host(member)}:{CLIENT_PORT}"
+        return f"https://{self.host(member)}:{CLIENT_PORT}"
 
     # --- metadata --------------------------------------------------------------------------
 

@@ -121,12 +121,6 @@ def mounts_token(pod: Mapping[str, Any]) -> bool:
     return any(v.get("name") == _TOKEN_KEY for v in pod["spec"].get("volumes", ()))
 
 
-def scheme_of(pod: Mapping[str, Any]) -> str:
-    """The scheme that the member in this Pod serves on its client port."""
-    replica = next(c for c in pod["spec"]["containers"] if c["name"] == CONTAINER)
-    return "https" if any(word.startswith("--client-tls") for word in replica["args"]) else "http"
-
-
 def has_first_secrets(subject: Subject, pod: Mapping[str, Any]) -> bool:
     """Whether a founder's Pod fits spec.tls and spec.bootstrap, which no revision covers."""
     held = {v["name"]: v["secret"]["secretName"] for v in pod["spec"]["volumes"] if "secret" in v}
@@ -166,7 +160,6 @@ def _container(
     if _restores(subject, member):
         mounts.append(restore_keys.mount())
     tracing = tracing_variables(template.tracing, f"{subject.name}-member")
-    scheme = subject.scheme(member)
     return {
         "name": CONTAINER,
         **settings.image_fields(template.image),
@@ -181,7 +174,7 @@ def _container(
         "ports": [{"name": name, "containerPort": port} for name, port in ports.items()],
         "resources": with_defaults(template.resources, MEMBER_REQUESTS),
         "securityContext": container_security(),
-        **probes(next(iter(ports)), CLIENT_PORT, "/healthz", tls=scheme == "https"),
+        **probes(next(iter(ports)), CLIENT_PORT, "/healthz", tls=True),
         "volumeMounts": mounts,
     }
 
@@ -208,24 +201,15 @@ def _arguments(subject: Subject, member: str, *, with_token: bool) -> list[str]:
         arguments += ["--restore", subject.restore_url, "--restore-tls", restore_keys.DIRECTORY]
     if with_token:
         arguments += ["--token-file", f"{_TOKEN_DIRECTORY}/{_TOKEN_KEY}"]
-    return arguments + _tls(subject, member)
+    if subject.tls_secret is not None:
+        arguments += ["--client-tls-certificate", f"{_TLS_DIRECTORY}/{CERTIFICATE}"]
+        arguments += ["--client-tls-key", f"{_TLS_DIRECTORY}/{PRIVATE_KEY}"]
+    return arguments
 
 
 def _restores(subject: Subject, member: str) -> bool:
     """Whether the member may have to download the backup. Joining members ask the others."""
     return subject.restores and member not in subject.joining
-
-
-def _tls(subject: Subject, member: str) -> list[str]:
-    """The certificate of the client port: the member's own, or the user's."""
-    if member in subject.plain:
-        return []
-    if subject.tls_secret is None:
-        return ["--client-tls"]
-    return [
-        *("--client-tls-certificate", f"{_TLS_DIRECTORY}/{CERTIFICATE}"),
-        *("--client-tls-key", f"{_TLS_DIRECTORY}/{PRIVATE_KEY}"),
-    ]
 
 
 def _volumes(subject: Subject, member: str, *, with_token: bool) -> list[Object]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -83,17 +82,9 @@ def test_panels_do_not_overlap() -> None:
     assert len(set(places)) == len(places)
 
 
-def test_metrics_are_scraped_over_tls_where_members_speak_it() -> None:
-    def endpoint(*plain: str) -> dict[str, Any]:
-        cluster = replace(subject(), plain=frozenset(plain))
-        (only,) = monitoring.pod_monitor(cluster)["spec"]["podMetricsEndpoints"]
-        assert isinstance(only, dict)
-        return only
-
-    assert (endpoint()["scheme"], endpoint().get("relabelings")) == ("https", None)
-    (rule,) = endpoint("demo-3", "demo-1")["relabelings"]
-    assert rule["regex"] == "demo-1|demo-3"
-    assert (rule["targetLabel"], rule["replacement"]) == ("__scheme__", "http")
+def test_metrics_are_scraped_over_tls() -> None:
+    (endpoint,) = monitoring.pod_monitor(subject())["spec"]["podMetricsEndpoints"]
+    assert endpoint["scheme"] == "https"
 
 
 @pytest.mark.lint

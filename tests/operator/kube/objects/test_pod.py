@@ -174,7 +174,7 @@ def test_the_client_port_speaks_tls_by_default() -> None:
         return replica["args"], scheme, [v["name"] for v in body["spec"]["volumes"]]
 
     arguments, scheme, volumes = of()
-    assert ("--client-tls" in arguments, scheme, "tls" in volumes) == (True, "HTTPS", False)
+    assert ("--client-tls-key" in arguments, scheme, "tls" in volumes) == (False, "HTTPS", False)
     arguments, scheme, volumes = of(tls={"secretName": "mine"})
     assert ("--client-tls-key" in arguments, scheme, "tls" in volumes) == (True, "HTTPS", True)
 
