@@ -415,7 +415,8 @@ def _print_up(layout: Layout, status: ClusterStatus) -> None:
 
 
 def _print_warnings(status: ClusterStatus) -> None:
-    for condition in status.conditions:
+    # The gateway's problem has been printed as an event, or follows when `up` waits for it.
+    for condition in (one for one in status.conditions if one.reason != "GatewaysNotReady"):
         if (condition.type, condition.status) in (("Available", "False"), ("Degraded", "True")):
             say(f"Warning: {cell_text(condition.message)}")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from datetime import datetime
 from enum import StrEnum
 
@@ -12,7 +12,7 @@ from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.kube.admission import Admission
 from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, SECRET, SERVICE, ApiError, Kind
 from dwcp_operator.kube.certificate_authority import Authority, authority, renewed, utc
-from dwcp_operator.kube.credentials import given_secret
+from dwcp_operator.kube.credentials import given_secret, mounted_keys
 from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.lost_secrets import TLS_KEYS, is_being_issued
 from dwcp_operator.kube.objects import gateway as build
@@ -22,7 +22,7 @@ from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.objects.resources import with_advice
 from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.kube.writer import Writer
-from dwcp_operator.resource.access import Gateway, GatewayStatus, rotations
+from dwcp_operator.resource.access import Gateway, GatewayStatus
 from dwcp_operator.resource.services import NAMES_MAX
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.event_reasons import EventKind, EventReason
@@ -201,11 +201,12 @@ class Gateways:
             given_secret(snapshot, name, "spec.gateway.tls", TLS_KEYS)
         await Admission.of(self._writer.api, self._settings, snapshot).gateway()
         # Names can coincide: the client "client" of the cluster web, and the cluster web-client.
-        mounted = (subject.client_secret(client) for client in build.clients(subject, asked))
-        if not all(snapshot.find(SECRET, secret) for secret in mounted):
+        keys, clients = mounted_keys(snapshot), build.clients(subject, asked)
+        if not all(client in keys for client in clients):
             return
         is_new = snapshot.find(DEPLOYMENT, subject.gateway_name) is None
-        annotations = _rotation_annotations(snapshot, build.clients(subject, asked))
+        # Gateways read keys only at startup, so another key must give another Pod template.
+        annotations = {f"client-key.dwcp.dev/{c}": keys[c].signer.public_key.hex() for c in clients}
         body = build.deployment(subject, asked, self._settings, annotations)
         self._applied = (await self._writer.ensure(snapshot, body))["metadata"]
         if is_new:
@@ -265,15 +266,6 @@ def _require_admitted(snapshot: Snapshot) -> None:
         if (condition["type"], condition["status"]) == ("ReplicaFailure", "True"):
             refusal = re.sub(r'^pods "[^"]*" is', "the Pod is", condition.get("message", ""))
             raise ActionError(with_advice(refusal, "spec.gateway.resources"))
-
-
-def _rotation_annotations(snapshot: Snapshot, clients: Iterable[str]) -> dict[str, str]:
-    """The rotation annotations of the mounted keys. Gateways read keys only at startup."""
-    asked: dict[str, str] = {}
-    for client in clients:
-        secret = snapshot.find(SECRET, snapshot.subject.client_secret(client)) or {}
-        asked |= rotations(secret.get("metadata", {}).get("annotations") or {}, client)
-    return asked
 
 
 def _authority_of(snapshot: Snapshot) -> Authority | None:

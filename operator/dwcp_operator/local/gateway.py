@@ -14,6 +14,9 @@ from typing import Final
 import msgspec
 import psutil
 
+from dwcp._client.directory import CLIENT_KEY_FILE, read_directory
+from dwcp.errors import BadCluster
+from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp_operator.local import ports
 from dwcp_operator.local.files import last_lines
 from dwcp_operator.local.layout import Layout, read_process
@@ -43,16 +46,21 @@ class LocalGateway:
         self._stopped_at = 0.0
         self._answers = False
         self._requested_ns = 0
+        self._key = b""
+        self.problem = ""
+        """Why the gateway is down although one is wanted, and what to do."""
 
     def ensure_running(self, variables: Mapping[str, str], options: Sequence[str]) -> None:
         """Start the gateway if needed, and report when it answers. Call this repeatedly.
 
-        A gateway that runs with other environment `variables` or `options` is restarted.
+        A gateway that runs with other environment `variables` or `options` is restarted, and so
+        is one whose key was replaced.
         """
         self._follow_request()
         if self._port is None or not self._layout.genesis.exists():
             return
-        revision = " ".join([str(self._port), *variables.values(), *options])
+        self._follow_key()
+        revision = " ".join([str(self._port), self._key.hex(), *variables.values(), *options])
         if self._process is None:
             self._start(self._port, variables, options, revision)
         elif not self._process.running():
@@ -61,9 +69,19 @@ class LocalGateway:
             self._attempts = 0
             terminate(self._process.process)
         elif not self._answers and answers(self._port):
-            self._answers = True
+            self._answers, self.problem = True, ""
             self._emit(f"etcd's clients can use http://{ports.LOOPBACK}:{self._port}")
             self._emit(f"Console: http://{ports.LOOPBACK}:{self._port}/console/")
+
+    def _follow_key(self) -> None:
+        """Take a new key once an epoch names it. Until then, only the old one works."""
+        with suppress(KeyFileError, BadCluster):  # the status reports missing files
+            key = Ed25519Signer.load(self._layout.root / CLIENT_KEY_FILE).public_key
+            if key == self._key:
+                return
+            files = read_directory(self._layout.root)
+            if (files.records[-1] if files.records else files.genesis).record.has_client(key):
+                self._key, self._attempts = key, 0
 
     def _follow_request(self) -> None:
         """Take the port from `request_port`. Each request counts, also for the same port."""
@@ -74,7 +92,7 @@ class LocalGateway:
             self._port = requested_port(self._layout)
         except (OSError, ValueError):
             return
-        self._requested_ns = written_ns
+        self._requested_ns, self.problem = written_ns, ""
         if self._port is None:
             self.stop()
             self._process, self._answers = None, False
@@ -95,8 +113,11 @@ class LocalGateway:
         if time.monotonic() - self._stopped_at < (restart_delay_ms(self._attempts, 1) or 0) / 1000:
             return
         if not ports.is_free(port):
-            self._emit(port_in_use(self._layout, port))
-            self._port = None
+            self._port, self.problem = (
+                None,
+                f"{port_in_use(self._layout, port)}, or `--gateway off`",
+            )
+            self._emit(self.problem)
             return
         host = ports.LOOPBACK
         if os.environ.get(EXPOSE) == "1":
@@ -117,6 +138,8 @@ class LocalGateway:
         self._attempts += 1
         self._stopped_at = time.monotonic()
         self._emit(f"the gateway stopped (exit code {code}) and is started again")
+        if code not in (0, None):
+            self.problem = f"the gateway is down (exit code {code}): see {self._layout.log(NAME)}"
         for line in last_lines(self._layout.log(NAME), 3) if code != 0 else ():
             self._emit(f"gateway said: {line[:400]}")
 

@@ -108,6 +108,7 @@ class LocalPlatform:
         self.gateway_variables: dict[str, str] = {}
         self.gateway_options: list[str] = []
         """The environment and the options that the manifest asks for."""
+        self.gateway_problem = ""
 
     # --- the resource ----------------------------------------------------------------------------
 
@@ -194,9 +195,10 @@ class LocalPlatform:
         return iter(())
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
-        """None, as there are no supporting objects."""
+        """A gateway that is down."""
         del seen
-        return iter(())
+        if self.gateway_problem:
+            yield Concern(EventReason.GATEWAYS_NOT_READY, "Gateway down", self.gateway_problem)
 
     def waits(self, seen: Situation) -> Iterator[WaitFor]:
         """None, as there are no supporting objects."""

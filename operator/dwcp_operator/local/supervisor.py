@@ -121,6 +121,7 @@ class Supervisor:
                 self._gateway.ensure_running(
                     self._platform.gateway_variables, self._platform.gateway_options
                 )
+                self._platform.gateway_problem = self._gateway.problem
                 if (status := self._platform.status) is not None:
                     self._on_status(status)
                 self._failed_rounds = 0

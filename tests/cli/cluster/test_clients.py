@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import suppress
 from pathlib import Path
+from urllib.request import urlopen
 
+import psutil
 import pytest
 from click.testing import CliRunner
 
@@ -13,6 +16,7 @@ from dwcp import Client, errors
 from dwcp.wire.epoch_chain import read_records
 from dwcp_cli.group import dwcp
 from support.cli.local import MANIFEST, Local
+from support.replica.ports import free_port
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -109,3 +113,33 @@ def test_the_request_timeout_of_an_existing_cluster_can_be_raised(
     (one,) = read_records(epochs.read_bytes())
     assert one.record.settings.request_timeout_ms == 5000
     assert "v" in cluster.here("get", "k")
+
+
+@pytest.mark.slow
+def test_the_gateway_follows_a_new_key_and_the_status_shows_when_it_is_down(
+    shared: Local, tmp_path: Path
+) -> None:
+    port = free_port()
+
+    def writes() -> bool:
+        with (
+            suppress(OSError),
+            urlopen(f"http://127.0.0.1:{port}/v3/kv/put", b'{"key": "Zw=="}', 5),
+        ):
+            return True
+        return False
+
+    shared.here("up", "--gateway", str(port))
+    try:
+        shared.wait("a write", writes)
+        shared.here("admin client rotate-key", "default")
+        shared.wait("a write with the new key", writes, 60)
+        shared.here("backup create", "--to", str(tmp_path))
+
+        gateway = psutil.Process(json.loads((shared.root / "gateway.json").read_text())["pid"])
+        gateway.kill()
+        shared.wait("a warning", lambda: "gateway is down" in shared.condition("Ready")["message"])
+        shared.wait("the warning to end", lambda: shared.status()["summary"] == "Healthy", 60)
+        assert writes()
+    finally:
+        shared.here("up", "--gateway", "off")

@@ -20,12 +20,11 @@ from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.snapshot import Snapshot, read
 from dwcp_operator.kube.writer import Writer
-from dwcp_operator.resource.access import rotation_annotation
-from dwcp_operator.resource.template import DEFAULT_CONTAINER
 from support.kube.apiserver import ApiServer, serving
 from support.kube.subjects import resource, subject
 
 NAMES = {"demo-client", "demo-gateway-ca", "demo-gateway-client", "demo-gateway-tls"}
+KEY = {secrets.CLIENT_KEY: b"11" * 32}
 
 
 class Stage:
@@ -55,7 +54,7 @@ class Stage:
     def change(self, **spec: Any) -> None:
         self.server.put("dwcpclusters", resource(**spec))
         for client in spec.get("clients", ["default"]):
-            self.server.put("secrets", secrets.client(subject(**spec), client, {}))
+            self.server.put("secrets", secrets.client(subject(**spec), client, KEY))
 
     def secret(self, name: str) -> dict[str, bytes]:
         return secrets.data_of(self.server.objects["secrets", "shop", name])
@@ -161,27 +160,19 @@ async def test_a_foreign_deployment_is_left_alone() -> None:
         assert cluster.server.names("deployments") == {"demo-gateway"}
 
 
-async def test_gateways_are_restarted_when_their_client_has_another_key() -> None:
-    async with stage(gateway={}) as cluster:
-        asked = {rotation_annotation("default"): "1"}
-        for annotations in ({}, {"other": "1"}, {**asked, "other": "2"}):
-            secret = secrets.client(subject(), "default", {}, annotations)
-            cluster.server.put("secrets", secret)
+@pytest.mark.parametrize(("client", "restarts"), [("default", True), ("web", True), ("job", False)])
+async def test_gateways_restart_when_one_of_their_keys_changes(client: str, restarts: bool) -> None:
+    """This needs no annotation: the operator also replaces a key that somebody has revoked."""
+    users = {"secretName": "people", "clients": ["web"]}
+    async with stage(clients=["default", "web", "job"], gateway={"users": users}) as cluster:
+        templates = []
+        for files in (KEY, KEY | {secrets.EPOCHS: b"later"}, {secrets.CLIENT_KEY: b"22" * 32}):
+            cluster.server.put("secrets", secrets.client(subject(), client, files))
             await cluster.round()
             deployment = cluster.server.objects["deployments", "shop", "demo-gateway"]
-            mounted = deployment["spec"]["template"]["metadata"]["annotations"]
-            expected = asked if asked.items() <= annotations.items() else {}
-            assert mounted == {DEFAULT_CONTAINER: "gateway", **expected}
-
-
-async def test_gateways_are_restarted_when_a_users_client_has_another_key() -> None:
-    users = {"secretName": "people", "clients": ["web"]}
-    async with stage(clients=["default", "web"], gateway={"users": users}) as cluster:
-        asked = {rotation_annotation("web"): "1"}
-        cluster.server.put("secrets", secrets.client(subject(), "web", {}, asked))
-        await cluster.round()
-        deployment = cluster.server.objects["deployments", "shop", "demo-gateway"]
-        assert deployment["spec"]["template"]["metadata"]["annotations"].items() > asked.items()
+            templates.append(str(deployment["spec"]["template"]))
+        assert templates[0] == templates[1]
+        assert (templates[1] != templates[2]) is restarts
 
 
 async def test_gateways_never_mount_another_clusters_secret_with_the_name_of_ours() -> None:
