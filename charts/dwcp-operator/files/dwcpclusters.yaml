@@ -60,19 +60,10 @@ spec:
                 - Hybrid
                 - Internet
               modes:
-                description: How the members measure their network and choose the mode.
+                description: The thresholds by which mode Auto chooses.
                 type: object
                 default: {}
                 properties:
-                  detection:
-                    description: With mode Auto, members measure the network and choose the mode. If false,
-                      Auto is the same as Internet.
-                    type: boolean
-                    default: true
-                  pinned:
-                    description: Keep the current mode, regardless of network conditions.
-                    type: boolean
-                    default: false
                   roundTripLowMs:
                     description: Use Datacenter if the round trip to a quorum is shorter than this, in
                       milliseconds.
@@ -95,77 +86,6 @@ spec:
                     default: 0
                     maximum: 10000000
                     minimum: 0
-                  hysteresisPercent:
-                    description: How far a value must be beyond a threshold before the mode changes, in
-                      percent of the threshold.
-                    type: integer
-                    default: 10
-                    maximum: 99
-                    minimum: 0
-                  dwellSeconds:
-                    description: How long the measurements must favor another mode before the cluster
-                      switches.
-                    type: integer
-                    default: 20
-                    maximum: 86400
-                    minimum: 0
-                  cooldownSeconds:
-                    description: The minimum time between two automatic switches.
-                    type: integer
-                    default: 30
-                    maximum: 86400
-                    minimum: 0
-                  measureSeconds:
-                    description: Time between two measurements.
-                    type: integer
-                    default: 10
-                    maximum: 3600
-                    minimum: 1
-                  probeKib:
-                    description: How much data one measurement of a fast link's bandwidth may send, in
-                      KiB. 0 turns it off.
-                    type: integer
-                    default: 1024
-                    maximum: 4096
-                    minimum: 0
-              features:
-                description: Turns parts of mode detection on or off, each for a percentage of the members.
-                  A change restarts members one at a time.
-                type: object
-                default: {}
-                properties:
-                  measuring:
-                    description: Percentage of members that measure the network.
-                    type: integer
-                    default: 100
-                    maximum: 100
-                    minimum: 0
-                  reporting:
-                    description: Percentage of members that report their measurements to the others. Reports
-                      have no effect unless a quorum sends them.
-                    type: integer
-                    default: 100
-                    maximum: 100
-                    minimum: 0
-                  switching:
-                    description: Percentage of members that ask for a switch. With 0, status.lastSwitch
-                      shows what would happen, without doing it.
-                    type: integer
-                    default: 100
-                    maximum: 100
-                    minimum: 0
-                  placing:
-                    description: Percentage of members that transfer leadership to a member with a much
-                      better position in the network.
-                    type: integer
-                    default: 100
-                    maximum: 100
-                    minimum: 0
-                  firstProtocol:
-                    description: Return to the protocol with which the cluster was created, and stay there.
-                      A protocol that an administrator forces still wins.
-                    type: boolean
-                    default: false
               storage:
                 description: The volume of each member.
                 type: object
@@ -4191,10 +4111,8 @@ spec:
                 x-kubernetes-list-map-keys:
                 - client
               tls:
-                description: 'TLS for clients of the members. New members always use TLS: without secretName,
-                  with their own certificates, which clients verify against the epoch records. If this
-                  is set, even to {}, members that an earlier operator created without TLS are replaced
-                  one at a time.'
+                description: 'The certificate that the members show to clients. Absent: each member shows
+                  its own, which clients verify against the epoch records.'
                 type: object
                 properties:
                   secretName:
@@ -6728,7 +6646,6 @@ spec:
                 required:
                 - before
                 - after
-                - reason
                 - index
                 - time
                 properties:
@@ -6746,13 +6663,6 @@ spec:
                     - Datacenter
                     - Hybrid
                     - Internet
-                  reason:
-                    description: 'network: because of the measurements. forced: an administrator asked
-                      for it.'
-                    type: string
-                    enum:
-                    - network
-                    - forced
                   index:
                     description: The log entry at which the members decided.
                     type: integer
@@ -6993,43 +6903,6 @@ spec:
                         type: object
                         x-kubernetes-map-type: atomic
                         x-kubernetes-preserve-unknown-fields: true
-                      features:
-                        description: Parts of mode detection, each for a percentage of the members.
-                        type: object
-                        default: {}
-                        properties:
-                          measuring:
-                            description: Percentage of members that measure the network.
-                            type: integer
-                            default: 100
-                            maximum: 100
-                            minimum: 0
-                          reporting:
-                            description: Percentage of members that report their measurements to the others.
-                              Reports have no effect unless a quorum sends them.
-                            type: integer
-                            default: 100
-                            maximum: 100
-                            minimum: 0
-                          switching:
-                            description: Percentage of members that ask for a switch. With 0, status.lastSwitch
-                              shows what would happen, without doing it.
-                            type: integer
-                            default: 100
-                            maximum: 100
-                            minimum: 0
-                          placing:
-                            description: Percentage of members that transfer leadership to a member with
-                              a much better position in the network.
-                            type: integer
-                            default: 100
-                            maximum: 100
-                            minimum: 0
-                          firstProtocol:
-                            description: Return to the protocol with which the cluster was created, and
-                              stay there. A protocol that an administrator forces still wins.
-                            type: boolean
-                            default: false
                       logRetention:
                         description: How much old log each member keeps for incremental backups.
                         type: string
@@ -7108,6 +6981,12 @@ spec:
                       epoch:
                         description: Keys from before this epoch are replaced, one member at a time.
                         type: integer
+                      pending:
+                        description: The members that still have such a key.
+                        type: array
+                        default: []
+                        items:
+                          type: string
               adminKey:
                 description: The admin key.
                 type: object
@@ -7373,7 +7252,6 @@ spec:
                       - NodesSpread
                       - StoreFull
                       - LimitReached
-                      - Encrypted
                       - SitesIndependent
                       - Ready
                       - Stalled
