@@ -189,7 +189,6 @@ class Simulation:
                 **self._store_settings(),
                 checkpoint_interval=self.scenario.interval,
                 request_timeout_ms=self.scenario.timeout_ms,
-                fast_reads=self.scenario.fast_reads,
                 modes=self.scenario.modes,
             ).encoded(),
             start_index=0,

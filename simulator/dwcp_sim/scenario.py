@@ -339,8 +339,7 @@ class Scenario:
     clients: int = CLIENTS
     timeout_ms: int = 500
     fast_reads: bool = False
-    reads_ask_all: bool = False
-    """Without `fast_reads`: linearizable reads ask all members first, instead of using the log."""
+    """Linearizable reads ask all members first, instead of using the log."""
     protocol: Protocol = "pbft"
     trust: Trust = "Byzantine"
     modes: ModePolicy = NO_DETECTION
@@ -449,8 +448,7 @@ def derive(
             *_zone(Random(f"{seed}/zone"), n, only_down),
         ),
         real=seed % REAL_EVERY == 0,
-        fast_reads=reads < 0.3 and trust == "Byzantine",
-        reads_ask_all=reads > 0.7,
+        fast_reads=reads < 0.3,
         protocol=protocol,
         trust=trust,
         value_bytes_max=Random(f"{seed}/values").choice((0, VALUE_BYTES_MAX, VALUE_BYTES_MAX)),
@@ -489,7 +487,6 @@ def fault_free(seed: int, n: int, operations: int, protocol: Protocol) -> Scenar
         liars={},
         faults=(),
         real=False,
-        reads_ask_all=False,
         evicting=False,
         store=None,
     )

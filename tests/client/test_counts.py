@@ -214,18 +214,13 @@ COUNTS: dict[str, Callable[[History], Count]] = {
 }
 
 
-def history_for(count: str, change: Change) -> History:
-    settings = replace(KEYS.genesis.settings, fast_reads=count == "linearizable reads")
-    return History(change, encoded_settings=settings.encoded())
-
-
 @pytest.mark.parametrize("early", [0, 1], ids=["after the record", "one before the record"])
 @pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 @pytest.mark.parametrize("count", COUNTS)
 def test_liars_and_stolen_keys_cannot_choose_an_old_record(
     count: str, change: Change, early: int
 ) -> None:
-    steps = COUNTS[count](history_for(count, change))
+    steps = COUNTS[count](History(change))
     say = next(steps)
     for key in change.faulty[:early]:
         say(key, 0)
@@ -239,7 +234,7 @@ def test_liars_and_stolen_keys_cannot_choose_an_old_record(
 @pytest.mark.parametrize("count", [count for count in COUNTS if count != "linearizable reads"])
 def test_signatures_of_the_newest_records_members_count(count: str, change: Change) -> None:
     """The first of them has not entered the new epoch yet."""
-    steps = COUNTS[count](history_for(count, change))
+    steps = COUNTS[count](History(change))
     say, believed = next(steps), next(steps)
     for key in change.after:
         say(key, int(key != change.after[0]))
@@ -269,7 +264,7 @@ def test_a_repeated_reply_is_counted_again_after_the_cluster_has_shrunk() -> Non
 
 @pytest.mark.parametrize("epoch", [0, 1])
 def test_a_linearizable_read_needs_members_that_have_entered_the_newest_epoch(epoch: int) -> None:
-    steps = COUNTS["linearizable reads"](history_for("linearizable reads", CHANGES["shrunk"]))
+    steps = COUNTS["linearizable reads"](History(CHANGES["shrunk"]))
     say, believed = next(steps), next(steps)
     for key in CHANGES["shrunk"].after:
         say(key, epoch)

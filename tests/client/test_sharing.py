@@ -112,7 +112,7 @@ def test_a_call_that_was_partly_executed_is_never_reported_as_not_executed() -> 
 
 def test_deferred_reads_are_repeated_without_the_log() -> None:
     asking = Asking()
-    a, b = RangeRequest(b"a"), RangeRequest(b"b")
+    a, b = (RangeRequest(key, serializable=True) for key in (b"a", b"b"))
     first, second = asking.core.submit([a]), asking.core.submit([a, b])
     query = asking.poll()[0][1]
     assert isinstance(query, Query)

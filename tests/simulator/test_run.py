@@ -101,12 +101,7 @@ def test_seeds_that_once_failed_pass(seed: int, monkeypatch: pytest.MonkeyPatch)
     """
     # these faults and reads were added later, and would change the runs
     monkeypatch.setattr("dwcp_sim.scenario._interrupted", lambda *_: ())
-    assert (
-        Simulation(replace(derive(seed), reads_ask_all=False, leases=False, evicting=False))
-        .run()
-        .operations
-        == 20
-    )
+    assert Simulation(replace(derive(seed), leases=False, evicting=False)).run().operations == 20
 
 
 @pytest.mark.slow

@@ -182,7 +182,6 @@ def _conditions(benchmark: Benchmark, client: Client, *, folded: bool) -> dict[s
         "members": len(records[-1].members),
         "protocol": ", then ".join(name for name, _ in groupby(r.protocol for r in records)),
         "trust": records[-1].trust,
-        "spec_fast_reads": records[-1].settings.fast_reads,
         "equal_replies_needed": driver.needed,
         "folded": folded,
         "reads": dict(driver.reads),

@@ -27,7 +27,7 @@ def run_torture(
 ) -> Result:
     """Test a new cluster, with its files in `root`. Replaces the process's signal handlers."""
     namespace = f"dwcp-torture-{secrets.token_hex(3)}" if kube else "default"
-    manifest = _manifest(replicas, seed, namespace)
+    manifest = _manifest(replicas, namespace)
     cluster = KubeCluster(root, manifest) if kube else LocalCluster(root, manifest)
     # asyncio warns about commands that exit just as they are killed.
     logging.getLogger("asyncio").setLevel(logging.ERROR)
@@ -45,7 +45,7 @@ def run_torture(
     return run.result
 
 
-def _manifest(replicas: int, seed: int, namespace: str) -> DWCPCluster:
+def _manifest(replicas: int, namespace: str) -> DWCPCluster:
     from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
 
     is_crash_only = replicas in (3, 5)
@@ -57,7 +57,6 @@ def _manifest(replicas: int, seed: int, namespace: str) -> DWCPCluster:
             "spec": {
                 "replicas": replicas,
                 "trust": "Crash" if is_crash_only else "Byzantine",
-                "fastReads": not is_crash_only and seed % 2 == 1,
                 "quota": "16Mi",  # small enough to be reached within seconds
             },
         }

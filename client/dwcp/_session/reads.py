@@ -3,21 +3,12 @@
     add ──> waiting ──fold──> asked ──enough equal replies──> Answered
                                  └──too few can be equal, or too late──> through the log
 
-*A fast read* is linearizable. By default it needs a reply from every member. Those with the highest
+*A fast read* is linearizable. It needs a reply from every member. Those with the highest
 revision must be equal, and there must be f+1 of them. Whatever was answered before the read began
 was signed by f+1 members, so an honest member had executed it. That member is among those who
 reply, so the highest revision includes it. And one of the f+1 is honest, so the result is true, and
 later reads cannot miss it. A slow member or a liar can only send the read through the log. After
 that, the client uses the log for a while without trying.
-
-With `spec.fastReads`, a fast read needs no reply from the slowest f. It takes quorum(n) replies
-with one revision and equal results, and in such a cluster everything that goes through the log is
-answered by quorum(n) equal replies too. Two quorums share f+1 members, so an honest one of them had
-executed whatever was answered before the read began, and its revision is the one that all agree on.
-With f+1 replies for ordered operations a liar and the replicas that lag could answer with the old
-value (Berger, Reiser and Bessani 2021, "Making Reads in BFT State Machine Replication Fast,
-Linearizable, and Live"). Ordered *reads* must wait for quorum(n) as well: one that f+1 have
-answered shows a write which the next fast read's quorum need not have executed.
 
 Under Crash trust one reply does: only the leader answers a linearizable read, after a quorum has
 confirmed that it still leads (the read index; Ongaro 2014, section 6.4). Others say Busy.
@@ -172,7 +163,7 @@ class Reads:
         """How reads ended: "fast", "serializable", or the reason why they went through the log."""
         self._genesis_hash = genesis.hash()
         self._is_crash_trust = genesis.trust == "Crash"
-        self._needs_all = not (genesis.settings.fast_reads or self._is_crash_trust)
+        self._needs_all = not self._is_crash_trust
         self._failures = self._resume_ms = self._now_ms = 0
         self.is_sending: Callable[[int], bool] = lambda _member: False
         """Tells whether a part of a member's next message has arrived. The shell sets it."""
@@ -350,7 +341,7 @@ class Reads:
         """How many replies a query needs. The newest record decides, also for queries in flight."""
         if fast and self._needs_all:
             return len(self._checker.members)
-        return self._checker.quorum if fast and not self._is_crash_trust else self._checker.f + 1
+        return self._checker.f + 1
 
     def _forget_outdated(self, asked: _PendingQuery) -> None:
         """Drop the replies that do not count under the newest record.
@@ -465,14 +456,10 @@ class Reads:
         """Answer when every member has replied and f+1 agree on the newest state."""
         # Only one honest member is sure to have the latest acknowledged write, and it can be any of
         # them (docs/design/engine.md, Reads beside the log).
-        if asked.waits_for and len(asked.votes) + len(asked.waits_for) >= self._replies_needed(
-            fast=True
-        ):
+        missing = self._replies_needed(fast=True) - len(asked.votes)
+        if asked.waits_for and len(asked.waits_for) >= missing:
             return ()
-        newest = asked.newest()
-        if len(asked.votes) >= self._replies_needed(fast=True) and len(
-            newest
-        ) >= self._replies_needed(fast=False):
+        if missing <= 0 and len(newest := asked.newest()) > self._checker.f:
             self._failures = max(0, self._failures - 1)
             return self._settle(asked, newest)
         self._fall_back(asked, "different")

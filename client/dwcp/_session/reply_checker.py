@@ -3,7 +3,7 @@
 At most f of the replicas lie, so among f+1 that agree at least one is honest, and an
 honest replica answers only what was executed at `final`. A reply from the primary alone is not
 enough, and neither is a majority of the replies so far. Replies with invalid signatures are
-ignored. In a cluster with fast reads (reads.py) quorum(n) replies are needed.
+ignored.
 
 The newest verified record alone decides whose signatures count and how many are needed. The epoch
 that a message names only says how to check its signature. Otherwise a sender could choose an old
@@ -158,7 +158,7 @@ class ReplyChecker:
         """So many may refuse what the others execute: liars, or a zone that is cut off."""
         self.quorum = quorum(members, record.trust)
         self.wants_proof = record.trust == "Crash"
-        self.needed = self.quorum if record.settings.fast_reads else self.f + 1
+        self.needed = self.f + 1
         known = {peer.identity: place for place, peer in enumerate(self.peers)}
         for member in record.members:
             if member.identity in known:

@@ -113,8 +113,6 @@ class Settings(Struct, frozen=True):
     """What all members must share. The resource and a policy take their defaults from here.
 
     - `checkpoint_interval` is a number of log entries.
-    - `fast_reads` lets a quorum answer reads that skip the log; otherwise all members must. Clients
-      then wait for a quorum of equal replies to every other request.
     - `modes` says how links are measured and how the mode is chosen.
     - `quota_bytes` limits the size of the store.
     - `keep_ms` and `keep_revisions` schedule compactions: the store compacts history that is older
@@ -123,7 +121,6 @@ class Settings(Struct, frozen=True):
 
     checkpoint_interval: Annotated[int, Meta(ge=1, le=1000)] = 100
     request_timeout_ms: Annotated[int, Meta(ge=1)] = 2000
-    fast_reads: bool = False
     modes: ModePolicy = ModePolicy()
     quota_bytes: Annotated[int, Meta(ge=1, le=8 * 1024**3)] = 2 * 1024**3
     keep_ms: Count = 3_600_000

@@ -193,8 +193,6 @@ def _difference(old: Subject, record: EpochRecord) -> str:
         return f"it belongs to the namespace {record.namespace}"
     if record.trust != spec.trust:
         return f"its spec.trust was {record.trust}"
-    if record.settings.fast_reads != spec.fast_reads:
-        return f"its spec.fastReads was {str(record.settings.fast_reads).lower()}"
     if all(client.name != spec.clients[0] for client in record.clients):
         return f"it has no client {spec.clients[0]}, which is the first of spec.clients"
     return ""

@@ -148,8 +148,6 @@ def first_policy_problem(
         return f"this cluster exists: give its first policy version: 1 and founder: {site.name}"
     if not has_begun and is_founder:
         return f"{site.name} has no cluster: remove spec.policy.founder"
-    if not has_begun and spec.fast_reads:
-        return "spec.fastReads is not supported for a new site: remove it"
     if is_founding(policy) and (policy.origin is None) != (spec.restore is None):
         return "set both spec.bootstrap and spec.policy.origin, or neither"
     return None

@@ -255,9 +255,6 @@ class ClusterSpec(Model):
     """How long a request may take before members replace the leader: 100ms to 60s. It must be
     longer than a request takes on your network. Overloaded members wait up to four times as
     long."""
-    fast_reads: bool = False
-    """Let linearizable reads skip the log even if f members are slow or down. Writes then wait for
-    a quorum of equal answers instead of f+1. By default, all members must answer such a read."""
     clients: Annotated[
         tuple[Label, ...],
         Field(strict=False, min_length=1, max_length=16),
@@ -309,7 +306,6 @@ class ClusterSpec(Model):
         return Settings(
             checkpoint_interval=self.checkpoint_interval,
             request_timeout_ms=self.request_timeout_ms,
-            fast_reads=self.fast_reads,
             modes=self.modes.policy(rules.first_mode(self.mode, self.trust)),
             quota_bytes=self.quota_bytes,
             keep_ms=compaction.keep_ms,
@@ -319,11 +315,6 @@ class ClusterSpec(Model):
     @model_validator(mode="after")
     def _quota_fits_the_volume(self) -> Self:
         refuse(quota_problem(self.quota, self.storage.size, self.log_retention))
-        return self
-
-    @model_validator(mode="after")
-    def _fast_reads_fit_the_trust(self) -> Self:
-        refuse(rules.FAST_READS_CRASH if self.fast_reads and self.trust == "Crash" else None)
         return self
 
     @model_validator(mode="after")

@@ -274,8 +274,6 @@ def _spec_rules() -> Iterator[Schema]:
     for trust, sizes in SIZES.items():
         rule = f"self.trust != '{trust}' || self.replicas in {list(sizes)}"
         yield _rule(rule, f"this value of spec.replicas {size_problem(0, trust)}", ".replicas")
-    unsafe_reads = f"spec{rules.FAST_READS_CRASH}"
-    yield _rule("self.trust != 'Crash' || !self.fastReads", unsafe_reads, ".fastReads")
     yield from _duration_rules()
     yield from _store_rules()
     yield from _bootstrap_rules()

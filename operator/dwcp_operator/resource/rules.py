@@ -53,7 +53,6 @@ OWN_SECRET: Final = (
     "-client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten digits"
 )
 OWN_CLAIM: Final = "is reserved for a member's volume, which holds its key: use another claim"
-FAST_READS_CRASH: Final = ".fastReads is not possible with spec.trust Crash: remove it"
 
 _UNITS: Final = {
     "": 1,
@@ -257,11 +256,8 @@ class Fixed:
         return f"{self.name} cannot be changed: {self.reason}"
 
 
-_IN_GENESIS: Final = "it is part of the cluster's genesis; create a new cluster instead"
-
 FIXED: Final = (
-    Fixed(("trust",), _IN_GENESIS),
-    Fixed(("fastReads",), _IN_GENESIS),
+    Fixed(("trust",), "it is part of the cluster's genesis; create a new cluster instead"),
     Fixed(("tls", "secretName"), "running clients would refuse the members' new certificates"),
     Fixed(("bootstrap",), "it is read once, when the cluster is founded"),
 )

@@ -62,7 +62,6 @@ class Setting:
     faults: tuple[Fault, ...] | None = None
     network: Link | None = None
     fast_reads: bool | None = None
-    reads_ask_all: bool = False
     protocol: Protocol = "pbft"
     changes_max: int | None = None
     quiet: tuple[int, int] = (0, 0)
@@ -105,7 +104,6 @@ class Setting:
             scenario = replace(scenario, sites=self.sites, machines=(Machine(),) * scenario.n)
         scenario = replace(
             scenario,
-            reads_ask_all=self.reads_ask_all,
             changes_max=self.changes_max,
             quiet=self.quiet,
             leases=self.leases,

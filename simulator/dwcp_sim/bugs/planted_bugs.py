@@ -84,7 +84,6 @@ READING: Final = Setting(
     fast_reads=True,
 )
 MIXED_READS: Final = replace(READING, liars={2: "mixed-reads"})
-ASKING_ALL: Final = replace(READING, fast_reads=False, reads_ask_all=True)
 READING_AGAIN: Final = replace(
     READING,
     faults=(*READING_LOSS, *(Crash(0, at, 5) for at in range(150, 2400, 150))),
@@ -290,17 +289,9 @@ _BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = 
     ("stale-reads", quorum_bugs.stale_reads, ANY, 30),
     ("lost-writes", quorum_bugs.lost_writes, ANY, 30),
     ("one-reply-is-enough", quorum_bugs.one_reply_is_enough, lying("wrong-replies", 2), 30),
-    ("fast-reads-with-f+1-writes", quorum_bugs.fast_reads_with_writes_of_f_plus_1, READING, 60),
-    (
-        "fast-reads-with-ordered-reads-of-f+1",
-        quorum_bugs.fast_reads_with_ordered_reads_of_f_plus_1,
-        # two reads must fall into the few milliseconds in which two members are behind
-        replace(READING, operations=100, clients=8, think_ms=2, network=Link(1, 40)),
-        600,
-    ),
     ("fast-reads-of-f+1", quorum_bugs.fast_reads_of_f_plus_1, READING, 60),
-    ("fast-reads-without-the-slowest", quorum_bugs.fast_reads_without_the_slowest, ASKING_ALL, 60),
-    ("fast-reads-of-the-majority", quorum_bugs.fast_reads_of_the_majority, ASKING_ALL, 60),
+    ("fast-reads-without-the-slowest", quorum_bugs.fast_reads_without_the_slowest, READING, 60),
+    ("fast-reads-of-the-majority", quorum_bugs.fast_reads_of_the_majority, READING, 60),
     ("fast-reads-without-results", quorum_bugs.fast_reads_without_results, MIXED_READS, 30),
     ("fast-reads-without-revision", quorum_bugs.fast_reads_without_revision, MIXED_READS, 30),
     ("fast-reads-while-replaying", quorum_bugs.fast_reads_while_replaying, READING_AGAIN, 200),

@@ -11,8 +11,8 @@ from msgspec import structs
 
 from dwcp._session import reads
 from dwcp._session.reads import Reads
-from dwcp._session.reply_checker import Collector, Finding, ReplyChecker, results_of
-from dwcp.wire.envelope import Reply, decode_batch
+from dwcp._session.reply_checker import ReplyChecker
+from dwcp.wire.envelope import decode_batch
 from dwcp.wire.members.peer import (
     Certificate,
     CheckpointVote,
@@ -25,7 +25,7 @@ from dwcp.wire.members.peer import (
     VoteSig,
     vote_signing_bytes,
 )
-from dwcp.wire.operations import PutRequest, PutResponse, RangeRequest, RangeResponse
+from dwcp.wire.operations import PutRequest, PutResponse, RangeRequest
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus import budget
 from dwcp_replica.consensus.core import Core
@@ -317,35 +317,6 @@ def one_reply_is_enough(patches: Patches) -> None:
     patches.set(ReplyChecker, "enter", enter)
 
 
-def fast_reads_with_writes_of_f_plus_1(patches: Patches) -> None:
-    """With fast reads, clients accept f+1 replies to requests that go through the log."""
-    original = ReplyChecker.enter
-
-    def enter(self: ReplyChecker, record: EpochRecord) -> None:
-        original(self, record)
-        self.needed = self.f + 1
-
-    patches.set(ReplyChecker, "enter", enter)
-
-
-def fast_reads_with_ordered_reads_of_f_plus_1(patches: Patches) -> None:
-    """With fast reads, clients accept f+1 replies to reads that go through the log."""
-    original = Collector._decide
-
-    def decide(self: Collector, reply: Reply) -> Finding:
-        checker = self._checker
-        needed = checker.needed
-        results = results_of(reply.results) or ()
-        is_read = all(isinstance(result, RangeResponse) for result in results)
-        checker.needed = checker.f + 1 if is_read else needed
-        try:
-            return original(self, reply)
-        finally:
-            checker.needed = needed
-
-    patches.set(Collector, "_decide", decide)
-
-
 def fast_reads_of_f_plus_1(patches: Patches) -> None:
     """A client accepts a linearizable fast read if f+1 replies agree."""
     original = Reads.is_fast
@@ -357,7 +328,7 @@ def fast_reads_of_f_plus_1(patches: Patches) -> None:
 
 
 def fast_reads_without_the_slowest(patches: Patches) -> None:
-    """Without `fastReads`, a client accepts a fast read that only a quorum has answered."""
+    """A client accepts a fast read that only a quorum has answered."""
     original = Reads._judge_all
 
     def judge_all(self: Reads, asked: Any) -> Any:
@@ -373,7 +344,7 @@ def fast_reads_without_the_slowest(patches: Patches) -> None:
 
 
 def fast_reads_of_the_majority(patches: Patches) -> None:
-    """Without `fastReads`, a client takes the most common reply instead of the newest."""
+    """A client takes the most common reply instead of the newest."""
     patches.set(reads._PendingQuery, "newest", reads._PendingQuery.best)
 
 

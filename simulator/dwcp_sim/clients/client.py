@@ -62,7 +62,7 @@ class SimClient:
         self.name = name
         self.calls: list[Call] = []
         self.lies: list[Lie] = []
-        fast = genesis.settings.fast_reads or genesis.trust == "Crash" or scenario.reads_ask_all
+        fast = scenario.fast_reads or genesis.trust == "Crash"
         seed = random.randbytes(SEED_BYTES) if fast else None
         self.session = SessionCore(genesis, *keys, Limits(retry_ms=RETRY_MS), seed)
         self.workload = Workload(

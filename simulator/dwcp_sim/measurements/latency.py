@@ -42,9 +42,8 @@ ONE_WAY_MS: Final[Mapping[frozenset[str], int]] = {
 }
 """One-way delays within and between regions. They are our assumptions, of realistic size."""
 ORDERED: Final = "ordered"
-ORDERED_BESIDE_FAST: Final = "ordered, with fastReads"
 FAST_READ: Final = "fast read"
-DELAYS: Final[Mapping[str, int]] = {ORDERED: 5, ORDERED_BESIDE_FAST: 5, FAST_READ: 2}
+DELAYS: Final[Mapping[str, int]] = {ORDERED: 5, FAST_READ: 2}
 """The minimum number of one-way delays from the request to the answer."""
 OPERATIONS: Final = 12
 EQUAL_MS: Final = 40
@@ -98,11 +97,9 @@ def measured_ms(n: int, client: str, one_way_ms: OneWay) -> dict[str, int]:
     """
     plain = [call for call in _calls(n, client, one_way_ms, fast_reads=False) if _linear(call)]
     beside = [call for call in _calls(n, client, one_way_ms, fast_reads=True) if _linear(call)]
-    return {
-        ORDERED: _median_ms(plain),
-        ORDERED_BESIDE_FAST: _median_ms([call for call in beside if _ordered(call)]),
-        FAST_READ: _median_ms([call for call in beside if not _ordered(call)]),
-    }
+    # If one member is much farther away than the others, all reads go through the log.
+    kinds = {ORDERED: plain, FAST_READ: [call for call in beside if not _ordered(call)]}
+    return {kind: _median_ms(calls) for kind, calls in kinds.items() if calls}
 
 
 def _calls(n: int, client: str, one_way_ms: OneWay, *, fast_reads: bool) -> list[Call]:
@@ -162,7 +159,7 @@ def floor_ms(n: int, client: str, one_way_ms: OneWay) -> dict[str, int]:
     committed = [sorted(prepared[j] + between(j, i) for j in members)[2 * f] for i in members]
     answered = sorted(max(prepared[i], committed[i]) + back[i] for i in members)
     read = sorted(there[i] + back[i] for i in members)
-    return {ORDERED: answered[f], ORDERED_BESIDE_FAST: answered[2 * f], FAST_READ: read[2 * f]}
+    return {ORDERED: answered[f], FAST_READ: read[-1]}
 
 
 def rows() -> list[Row]:
@@ -173,5 +170,5 @@ def rows() -> list[Row]:
     for n in SIZES:
         for label, client, one_way_ms in settings:
             measured, floor = measured_ms(n, client, one_way_ms), floor_ms(n, client, one_way_ms)
-            results += [Row(n, label, kind, measured[kind], floor[kind]) for kind in DELAYS]
+            results += [Row(n, label, kind, measured[kind], floor[kind]) for kind in measured]
     return results

@@ -9,7 +9,6 @@ from dwcp_sim.measurements.latency import (
     FAST_READ,
     ONE_WAY_MS,
     ORDERED,
-    ORDERED_BESIDE_FAST,
     REGIONS,
     SIZES,
     Row,
@@ -37,13 +36,15 @@ def table(rows: Sequence[Row]) -> str:
         f"|---|---|{'---|' * len(heads)}",
     ]
     lines += [
-        f"| {n} | {client} | {' | '.join(_cell(row) for row in group)} |"
+        f"| {n} | {client} | {' | '.join(_cell(group, kind) for kind in DELAYS)} |"
         for (n, client), group in _grouped(rows).items()
     ]
     return "\n".join(lines)
 
 
-def _cell(row: Row) -> str:
+def _cell(group: Sequence[Row], kind: str) -> str:
+    if (row := next((row for row in group if row.kind == kind), None)) is None:
+        return "through the log"
     return f"{row.measured_ms} ({row.floor_ms}), {row.delays:.2f}"
 
 
@@ -56,7 +57,6 @@ def _grouped(rows: Sequence[Row]) -> dict[tuple[int, str], list[Row]]:
 
 def picture(rows: Sequence[Row]) -> str:
     """Draw a bar for each result, with a mark at the minimum."""
-    rows = [row for row in rows if row.kind != ORDERED_BESIDE_FAST]
     longest = max(max(row.measured_ms, row.floor_ms) for row in rows)
     width = _LEFT + int(longest * _PIXELS_PER_MS) + 120
     height = _TOP + len(rows) * (_BAR + _GAP) + len(SIZES) * _GROUP

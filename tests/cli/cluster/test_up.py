@@ -49,8 +49,8 @@ def alive(pid: int) -> bool:
 
 def assert_change_is_refused(cluster: Local, tmp_path: Path) -> None:
     other = tmp_path / "other.yaml"
-    other.write_text(MANIFEST.read_text() + "  fastReads: true\n")
-    assert "spec.fastReads cannot be changed" in cluster.refused("up", "-f", str(other), "--detach")
+    other.write_text(MANIFEST.read_text().replace("replicas: 4", "replicas: 3\n  trust: Crash"))
+    assert "spec.trust cannot be changed" in cluster.refused("up", "-f", str(other), "--detach")
 
 
 def test_status_shows_every_member(shared: Local) -> None:

@@ -15,7 +15,6 @@ from dwcp._session.reads import COPIES_BYTES_MAX, GRACE_MS_MIN, SEED_BYTES
 from dwcp._session.session import SessionCore
 from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse
 from dwcp.wire.codes import Code
-from dwcp.wire.envelope import Envelope
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.operations import (
     Failure,
@@ -23,7 +22,6 @@ from dwcp.wire.operations import (
     PutRequest,
     RangeRequest,
     RangeResponse,
-    SessionOpened,
 )
 from dwcp.wire.query import Query, decode_query_body, query_reply_signing_bytes, results_hash
 from dwcp.wire.records import scope_of
@@ -38,11 +36,11 @@ NEW = results(RangeResponse((KeyValue(b"k", 2, 3, 2, b"new"),), count=1))
 
 
 @pytest.mark.parametrize("n", [4, 7, 10])
-def test_a_fast_read_takes_a_quorum_of_equal_replies(n: int) -> None:
+def test_a_fast_read_reports_an_index_that_an_honest_member_has_reached(n: int) -> None:
     asking = Asking(n)
     ticket, query = asking.ask(READ)
     f = asking.members.f
-    for member in range(2 * f + 1):
+    for member in range(n):
         asking.poll()
         assert ticket not in asking.outcomes
         asking.say(member, query, NEW, index=5 + member)
@@ -50,12 +48,12 @@ def test_a_fast_read_takes_a_quorum_of_equal_replies(n: int) -> None:
     outcome = asking.outcomes[ticket]
     assert isinstance(outcome, Answered)
     assert (outcome.revision, outcome.ordered) == (3, False)
-    assert outcome.index == 5 + f, "as far as an honest one is, at least"
+    assert outcome.index == 4 + n - f, "as far as an honest one is, at least"
     assert asking.core.idle
 
 
 def test_equal_results_are_hashed_once_and_every_signature_is_checked() -> None:
-    asking = Asking(fast=False)
+    asking = Asking()
     ticket, query = asking.ask(READ)
     replies = [asking.members.query_reply(member, query, NEW) for member in range(4)]
     with cProfile.Profile() as profile:
@@ -71,21 +69,20 @@ def test_equal_results_are_hashed_once_and_every_signature_is_checked() -> None:
     assert isinstance(asking.outcomes[ticket], Answered)
 
 
-def test_a_serializable_read_needs_f_plus_one_replies_with_or_without_fast_reads() -> None:
-    for fast in (True, False):
-        asking = Asking(fast=fast)
-        ticket, query = asking.ask(OLD_READ)
-        asking.say(2, query, OLD)
-        asking.poll()
-        assert ticket not in asking.outcomes
-        asking.say(0, query, OLD)
-        asking.poll()
-        assert isinstance(asking.outcomes[ticket], Answered)
+def test_a_serializable_read_needs_f_plus_one_replies() -> None:
+    asking = Asking()
+    ticket, query = asking.ask(OLD_READ)
+    asking.say(2, query, OLD)
+    asking.poll()
+    assert ticket not in asking.outcomes
+    asking.say(0, query, OLD)
+    asking.poll()
+    assert isinstance(asking.outcomes[ticket], Answered)
 
 
 def test_serializable_reads_go_only_to_the_fastest_f_plus_one_members() -> None:
     """Counts the queries sent. One in 16 goes to all members, to find the fastest ones."""
-    asking = Asking(fast=False)
+    asking = Asking()
     counts = []
     for _ in range(17):
         ticket = asking.core.submit([OLD_READ])
@@ -102,7 +99,7 @@ def test_serializable_reads_go_only_to_the_fastest_f_plus_one_members() -> None:
 
 def test_when_the_quickest_members_differ_or_are_silent_the_others_are_asked() -> None:
     for differ in (True, False):
-        asking = Asking(fast=False)
+        asking = Asking()
         _, query = asking.ask(OLD_READ)
         for member in (0, 1):
             asking.say(member, query, OLD)
@@ -126,8 +123,8 @@ def test_when_the_quickest_members_differ_or_are_silent_the_others_are_asked() -
 
 
 @pytest.mark.parametrize("n", [4, 7])
-def test_without_fast_reads_all_members_must_reply_and_the_newest_state_wins(n: int) -> None:
-    asking = Asking(n, fast=False)
+def test_all_members_must_reply_and_the_newest_state_wins(n: int) -> None:
+    asking = Asking(n)
     ticket, query = asking.ask(READ)
     for member in range(n):
         asking.poll()
@@ -141,8 +138,8 @@ def test_without_fast_reads_all_members_must_reply_and_the_newest_state_wins(n: 
 
 
 @pytest.mark.parametrize("last", [(NEW, 4), (OLD, 3)], ids=["alone ahead", "another result"])
-def test_without_fast_reads_one_member_can_only_force_the_log(last: tuple[bytes, int]) -> None:
-    asking = Asking(fast=False)
+def test_one_member_can_only_force_the_log(last: tuple[bytes, int]) -> None:
+    asking = Asking()
     ticket, query = asking.ask(READ)
     for member, (content, revision) in enumerate([(NEW, 3), (NEW, 3), (NEW, 3), last]):
         asking.say(member, query, content, revision=revision)
@@ -151,7 +148,7 @@ def test_without_fast_reads_one_member_can_only_force_the_log(last: tuple[bytes,
 
 def test_a_hung_member_delays_few_reads_and_only_briefly() -> None:
     """Reads every 10 ms for a minute, and counts the reads that query all members."""
-    asking = Asking(fast=False)
+    asking = Asking()
     reads, tried = asking.core.reads, 0
     assert reads is not None
     while asking.now_ms < 60_000:
@@ -170,38 +167,24 @@ def test_a_hung_member_delays_few_reads_and_only_briefly() -> None:
     assert 10 < tried < 20, "in the end one in ten seconds, so that a recovery is noticed"
 
 
-def test_without_fast_reads_a_read_uses_the_log_while_a_member_is_disconnected() -> None:
-    asking = Asking(fast=False)
+def test_a_read_uses_the_log_while_a_member_is_disconnected() -> None:
+    asking = Asking()
     asking.core.disconnected(3, asking.now_ms)
     assert asking.is_ordered(asking.core.submit([READ]))
-
-
-def test_with_fast_reads_operations_in_the_log_need_a_quorum_of_replies() -> None:
-    for fast, needed in ((True, 3), (False, 2)):
-        asking = Asking(fast=fast)
-        asking.core.submit([PutRequest(b"k")])
-        (_, opening), *_ = asking.poll()
-        assert isinstance(opening, Envelope)
-        for member in range(needed):
-            assert asking.core.session is None
-            content = results(SessionOpened(1))
-            reply = asking.members.reply(member, opening.digest(), content=content)
-            asking.core.received(member, reply, asking.now_ms)
-        assert asking.core.session == 1
 
 
 @pytest.mark.parametrize(
     "others",
     [
-        [(OLD, 2), (NEW, 3)],  # a write is in progress
-        [(OLD, 3), (NEW, 3)],  # somebody lies
-        [(NEW, 4), (NEW, 3)],  # one result, two states
+        [(OLD, 2), (OLD, 2), (OLD, 2), (NEW, 3)],  # a write is in progress
+        [(OLD, 3), (NEW, 3)] * 2,  # somebody lies
+        [(NEW, 4), (NEW, 3), (NEW, 3), (NEW, 3)],  # one result, two states
     ],
 )
 def test_replies_that_differ_send_the_read_through_the_log(others: list[tuple[bytes, int]]) -> None:
     asking = Asking()
     ticket, query = asking.ask(READ)
-    for member, (content, revision) in enumerate([*others, *others]):
+    for member, (content, revision) in enumerate(others):
         asking.say(member, query, content, revision=revision)
     assert asking.is_ordered(ticket)
     assert asking.core.reads is not None
@@ -254,7 +237,7 @@ def test_reads_gather_and_share_one_query() -> None:
     gone = asking.core.submit([READ])
     assert asking.core.cancel(gone)
     assert asking.poll() == []
-    for member in range(3):
+    for member in range(4):
         asking.say(member, query, NEW)
     ((_, shared), *_) = asking.poll()
     assert isinstance(shared, Query)
@@ -262,7 +245,7 @@ def test_reads_gather_and_share_one_query() -> None:
         RangeRequest(b"%d" % i) for i in range(5)
     )
     assert not asking.core.cancel(tickets[2]), "it is asked already"
-    for member in range(3):
+    for member in range(4):
         asking.say(member, shared, results(*[RangeResponse(count=i) for i in range(5)]))
     asking.poll()
     answers = {t: o.results for t, o in asking.outcomes.items() if isinstance(o, Answered)}
@@ -274,7 +257,7 @@ def test_a_reply_to_an_earlier_query_does_not_count() -> None:
     asking = Asking()
     _, query = asking.ask(READ)
     earlier = [asking.members.query_reply(m, query, OLD, revision=2) for m in range(4)]
-    for reply in earlier[:3]:
+    for reply in earlier:
         asking.core.received(reply.member, reply, asking.now_ms)
     asking.poll()
     ticket, again = asking.ask(READ)
@@ -287,7 +270,7 @@ def test_a_reply_to_an_earlier_query_does_not_count() -> None:
 
 def test_early_and_late_lies_are_reported_but_a_concurrent_write_is_no_lie() -> None:
     asking = Asking(7)
-    _, query = asking.ask(READ)
+    _, query = asking.ask(OLD_READ)
     asking.say(6, query, OLD, revision=3)
     asking.say(5, query, OLD, revision=2)
     asking.say(5, query, NEW, revision=3)  # a duplicated query, not a lie
@@ -302,7 +285,7 @@ def test_early_and_late_lies_are_reported_but_a_concurrent_write_is_no_lie() -> 
 
 def test_a_failure_that_differs_from_the_answer_is_not_a_lie() -> None:
     asking = Asking()
-    _, query = asking.ask(READ)
+    _, query = asking.ask(OLD_READ)
     asking.say(3, query, results(Failure(Code.OUT_OF_RANGE, "compacted")))
     for member in range(3):
         asking.say(member, query, NEW)
@@ -314,7 +297,7 @@ def test_an_answer_that_does_not_fit_is_asked_again_through_the_log() -> None:
     for content in (results(), results(RangeResponse(), RangeResponse()), b"no results"):
         asking = Asking()
         ticket, query = asking.ask(READ)
-        for member in range(3):
+        for member in range(4):
             asking.say(member, query, content)
         assert asking.is_ordered(ticket)
 
@@ -352,15 +335,13 @@ CONTENTS = [(OLD, 2), (OLD, 3), (NEW, 3), (NEW, 4), (NOTHING, 1), (b"", 9)]
 
 @pytest.mark.slow
 @settings(max_examples=200)
-@given(data=st.data(), n=st.sampled_from([4, 7]), fast=st.booleans())
-def test_f_liars_never_hide_a_write_that_a_quorum_confirmed(
-    data: st.DataObject, n: int, fast: bool
-) -> None:
+@given(data=st.data(), n=st.sampled_from([4, 7]))
+def test_f_liars_never_hide_a_confirmed_write(data: st.DataObject, n: int) -> None:
     """As few honest members as possible have executed the confirmed write of revision 3."""
-    asking = Asking(n, fast=fast)
+    asking = Asking(n)
     f = asking.members.f
     liars = set(range(f))
-    lagging = set(range(f, 2 * f if fast else n - 1))
+    lagging = set(range(f, n - 1))
     ticket, query = asking.ask(READ)
     messages = []
     for member in range(f, n):
@@ -385,8 +366,8 @@ def test_f_liars_never_hide_a_write_that_a_quorum_confirmed(
 class Growing(Asking):
     """Four members, then seven: two may lie instead of one."""
 
-    def __init__(self, *, fast: bool) -> None:
-        super().__init__(7, fast=fast)
+    def __init__(self) -> None:
+        super().__init__(7)
         self.seven = self.members.genesis
         four = msgspec.structs.replace(self.seven, members=self.seven.members[:4])
         m = self.members
@@ -418,7 +399,7 @@ class Growing(Asking):
 
 def test_a_read_asked_of_four_is_not_answered_by_the_liars_among_seven() -> None:
     """Two liars are tolerated among seven members, but would be f+1 among four."""
-    asking = Growing(fast=True)
+    asking = Growing()
     ticket = asking.core.submit([OLD_READ])
     (_, query), *_ = asking.poll()
     assert isinstance(query, Query)
@@ -431,8 +412,8 @@ def test_a_read_asked_of_four_is_not_answered_by_the_liars_among_seven() -> None
 
 
 def test_a_fast_read_asked_of_too_few_goes_through_the_log() -> None:
-    """Four members were asked, but five of seven must agree."""
-    asking = Growing(fast=True)
+    """Four members were asked, but all seven must answer."""
+    asking = Growing()
     asking.core.submit([READ])
     (_, query), *_ = asking.poll()
     assert isinstance(query, Query)
@@ -445,7 +426,7 @@ def test_a_fast_read_asked_of_too_few_goes_through_the_log() -> None:
 
 
 def test_replies_under_the_old_record_count_towards_the_new_threshold() -> None:
-    asking = Growing(fast=True)
+    asking = Growing()
     ticket = asking.core.submit([OLD_READ])
     (_, query), *_ = asking.poll()
     assert isinstance(query, Query)
@@ -466,7 +447,7 @@ def test_equal_reads_of_one_query_are_asked_once() -> None:
     assert isinstance(query, Query)
     assert decode_query_body(query.body).operations == (READ, other)
     responses = RangeResponse(count=1), RangeResponse(count=2)
-    for member in range(3):
+    for member in range(4):
         asking.say(member, query, results(*responses))
     asking.poll()
     answers = [asking.outcomes[ticket] for ticket in tickets]
@@ -479,7 +460,7 @@ def test_equal_reads_do_not_multiply_a_large_answer_without_limit() -> None:
     (_, query), *_ = asking.poll()
     assert isinstance(query, Query)
     large = RangeResponse((KeyValue(b"k", 2, 2, 1, bytes(COPIES_BYTES_MAX // 8)),), count=1)
-    for member in range(3):
+    for member in range(4):
         asking.say(member, query, results(large))
     asking.poll()
     assert not asking.outcomes
@@ -498,7 +479,7 @@ def test_accounts_that_differ_at_one_revision_prove_no_lie() -> None:
 
 @pytest.mark.parametrize("is_last_silent", [False, True])
 def test_a_read_waits_for_a_slow_link_but_not_for_one_silent_member(is_last_silent: bool) -> None:
-    asking = Asking(fast=False)
+    asking = Asking()
     ticket = asking.core.submit([RangeRequest(b"large")], 60_000)
     for member, query in asking.poll()[: 4 - is_last_silent]:
         assert isinstance(query, Query)

@@ -62,9 +62,8 @@ class Caller:
 
 
 @pytest.fixture
-async def caller(request: pytest.FixtureRequest) -> AsyncIterator[Caller]:
-    options = getattr(request, "param", {})
-    async with running(**options) as gateway, aiohttp.ClientSession(gateway.url) as http:
+async def caller() -> AsyncIterator[Caller]:
+    async with running() as gateway, aiohttp.ClientSession(gateway.url) as http:
         yield Caller(http, gateway)
 
 
@@ -158,7 +157,6 @@ async def test_requests_of_many_users_share_envelopes_and_a_liar_is_outvoted(
     await until(lambda: caller.client.liars, what="the liar is named")
 
 
-@pytest.mark.parametrize("caller", [{"fast_reads": True}], indirect=True, ids=["fast reads"])
 async def test_fast_reads_skip_the_log(caller: Caller) -> None:
     await caller.ok("/v3/kv/put", key=b64("k"), value=b64("v"))
     before = len(caller.loopback.log)

@@ -83,7 +83,9 @@ def test_changes_are_refused_with_their_reason(make: Make, sandbox: Sandbox) -> 
     assert "is not possible with Byzantine trust: use 4 to 13" in refuse(
         *patch, '{"spec":{"replicas":2}}'
     )
-    assert "part of the cluster's genesis" in refuse(*patch, '{"spec":{"fastReads":true}}')
+    assert "part of the cluster's genesis" in refuse(
+        *patch, '{"spec":{"trust":"Crash","replicas":3}}'
+    )
     # Removing the field first does not bypass the rule.
     assert "genesis" in refuse(
         "patch",
@@ -91,7 +93,7 @@ def test_changes_are_refused_with_their_reason(make: Make, sandbox: Sandbox) -> 
         "fixed",
         "--type=json",
         "--patch",
-        '[{"op":"replace","path":"/spec/fastReads","value":true}]',
+        '[{"op":"replace","path":"/spec/trust","value":"Crash"}]',
     )
     assert "volumes cannot shrink" in refuse(*patch, '{"spec":{"storage":{"size":"500Mi"}}}')
     assert "cannot be changed" in refuse(*patch, '{"spec":{"trust":"Crash"}}')

@@ -39,7 +39,7 @@ from support.kube.subjects import resource, subject
 
 async def test_the_genesis_has_the_settings_of_the_resource() -> None:
     async with serving() as (server, api):
-        spec = {"requestTimeout": "700ms", "checkpointInterval": 50, "fastReads": True}
+        spec = {"requestTimeout": "700ms", "checkpointInterval": 50}
         server.put("dwcpclusters", resource(clients=["app"], tls={}, **spec))
         platform = platform_of(api)
         await platform.read()
@@ -51,7 +51,6 @@ async def test_the_genesis_has_the_settings_of_the_resource() -> None:
         record = genesis.signed.record
         assert record.settings.request_timeout_ms == 700
         assert record.settings.checkpoint_interval == 50
-        assert record.settings.fast_reads
         assert [c.name for c in record.clients] == ["app"]
         assert record.members[2].peer == "demo-2.demo-members.shop.svc:7421"
         assert record.members[2].client == "https://demo-2.demo-members.shop.svc:7420"

@@ -77,7 +77,7 @@ def test_an_allowed_change_increments_the_generation(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("wanted", "sentence"),
     [
-        (manifest("{fastReads: true}"), "part of the cluster's genesis"),
+        (manifest("{trust: Crash, replicas: 3}"), "part of the cluster's genesis"),
         (manifest("{clients: [a]}"), "the first name in spec.clients cannot be changed"),
         (manifest(name="other"), "metadata.name=demo, and the manifest says other"),
         (manifest(namespace="other"), "metadata.namespace=default, and the manifest says other"),

@@ -25,7 +25,7 @@ from support.kube.genesis_setup import IDENTITIES, SIGNERS, signed_by_all
 
 TEXT = (
     "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata: {name: demo%s}\n"
-    "spec: {clients: [%s], requestTimeout: 700ms, checkpointInterval: 50, fastReads: true}\n"
+    "spec: {clients: [%s], requestTimeout: 700ms, checkpointInterval: 50}\n"
 )
 MANIFEST = load_manifest(TEXT % ("", "app, batch"))
 
@@ -213,7 +213,7 @@ async def test_a_rotated_client_key_records_its_annotation(layout: Layout) -> No
 
 
 async def test_the_quota_follows_from_the_size_of_the_storage(tmp_path: Path) -> None:
-    text = (TEXT % ("", "app")).replace("fastReads: true", "storage: {size: 4Gi}")
+    text = (TEXT % ("", "app")).replace("requestTimeout: 700ms", "storage: {size: 4Gi}")
     layout, lock = prepare(tmp_path / "d", load_manifest(text))
     lock.release()
     signed = (await created(layout)).signed
@@ -222,8 +222,8 @@ async def test_the_quota_follows_from_the_size_of_the_storage(tmp_path: Path) ->
 
 
 async def test_fields_for_kubernetes_restart_no_local_member(tmp_path: Path) -> None:
-    fields = "image: other, podTemplate: {spec: {hostname: x}}, fastReads"
-    text = (TEXT % ("", "app")).replace("fastReads", fields)
+    fields = "image: other, podTemplate: {spec: {hostname: x}}, requestTimeout"
+    text = (TEXT % ("", "app")).replace("requestTimeout", fields)
     layout, lock = prepare(tmp_path / "d", load_manifest(text))
     lock.release()
     template = (await platform_of(layout)).state.cluster.template

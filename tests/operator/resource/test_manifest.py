@@ -30,8 +30,6 @@ SPEC_PROBLEMS = {
     "trust: Crash": "spec.replicas=4 is not possible with Crash trust: use 1, 3 or 5",
     "{replicas: 7, trust: Crash}": "spec.replicas=7 is not possible with Crash trust: "
     "use 1, 3 or 5",
-    "{replicas: 3, trust: Crash, fastReads: true}": "spec.fastReads is not possible with "
-    "spec.trust Crash: remove it",
     "trust: none": "spec.trust=none is not known: use Byzantine or Crash",
     "storage: 1Gi": "spec.storage=1Gi is not a mapping: write its fields below it, indented",
     "storage: {siz: 1Gi}": "spec.storage.siz is not a field: did you mean size?",
@@ -73,7 +71,7 @@ SPEC_PROBLEMS = {
     "storage, quota, compaction, image, resources, placement, podTemplate, "
     "jobPodTemplate, service, upgrade, monitoring, tracing, "
     "replaceAfter, hibernate, "
-    "checkpointInterval, requestTimeout, fastReads, clients, documents, access, tls, gateway, "
+    "checkpointInterval, requestTimeout, clients, documents, access, tls, gateway, "
     "logRetention, bootstrap, site, policy",
     "access: [{client: nobody}]": f"spec.access {access.NO_CLIENT}",
     "access: [{client: default, read: [a]}]": f"spec.access {access.NO_ADMIN}",
@@ -200,7 +198,6 @@ def test_an_empty_spec_gets_defaults_and_member_names(tmp_path: Path) -> None:
         "hibernate": False,
         "checkpointInterval": 100,
         "requestTimeout": "2s",
-        "fastReads": False,
         "clients": ["default"],
     }
 

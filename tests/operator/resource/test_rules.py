@@ -8,7 +8,6 @@ from dwcp_operator.resource.cluster import ClusterSpec
 CHANGES = {
     "tls": ({"secretName": "mine"}, "running clients would refuse"),
     "trust": ("Crash", "it is part of the cluster's genesis; create a new cluster"),
-    "fastReads": (True, "it is part of the cluster's genesis; create a new cluster"),
     "bootstrap": ({"backup": {}}, "it is read once, when the cluster is created"),
 }
 
@@ -70,11 +69,11 @@ def test_other_fields_may_change(field: str) -> None:
 
 def test_a_fixed_field_cannot_be_added_or_removed() -> None:
     old = ClusterSpec().manifest()
-    new = {key: value for key, value in old.items() if key != "fastReads"}
+    new = {key: value for key, value in old.items() if key != "trust"}
     (added,) = rules.forbidden_changes(old, new)
     (removed,) = rules.forbidden_changes(new, old)
     assert added == removed
-    assert added.startswith("spec.fastReads cannot be changed")
+    assert added.startswith("spec.trust cannot be changed")
 
 
 def test_all_clients_but_the_first_may_change() -> None:

@@ -14,11 +14,10 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import Busy, Rejected, Reply, decode_results
 from dwcp.wire.operations import Failure, RangeRequest, RangeResponse
 from dwcp.wire.query import MAX_QUERY_BYTES, QueryBody, QueryReply
-from support.replica.harness import QUICK, RawClient, Tasks, refusal_metric
+from support.replica.harness import RawClient, Tasks, refusal_metric
 from support.replica.wait import until
 
 READ = RangeRequest(b"k")
-FAST = msgspec.structs.replace(QUICK, fast_reads=True)
 
 
 async def test_each_replica_answers_from_its_own_state_without_the_log(tmp_path: Path) -> None:
@@ -97,7 +96,7 @@ async def test_a_query_has_the_same_size_limit_as_a_read_through_the_log(tmp_pat
 @pytest.mark.liars
 async def test_fast_reads_return_the_right_values_despite_one_liar(tmp_path: Path) -> None:
     async with Tasks(tmp_path, liars={2: "wrong-replies"}) as cluster:
-        genesis = await cluster.operator.bootstrap(cluster.places, FAST)
+        genesis = await cluster.operator.bootstrap(cluster.places)
         patient = Limits(read_ms=5000)  # a read that takes longer goes through the log
         async with Client.connect(genesis, cluster.client, limits=patient) as client:
             for n in range(30):
@@ -106,7 +105,7 @@ async def test_fast_reads_return_the_right_values_despite_one_liar(tmp_path: Pat
                 assert kv is not None
                 assert kv.value == str(n).encode()
             await asyncio.gather(*(client.get("k") for _ in range(100)))
-            assert client._driver.reads["fast"] > 100, dict(client._driver.reads)
+            assert client._driver.reads["different"], "the liar can only force the log"
             old = await client.get("k", serializable=True)
             assert old is not None
             assert client._driver.reads["serializable"] == 1

@@ -10,7 +10,6 @@ from dwcp_sim.measurements.latency import (
     EQUAL,
     FAST_READ,
     ORDERED,
-    ORDERED_BESIDE_FAST,
     REGIONS,
     SIZES,
     Row,
@@ -35,7 +34,7 @@ def latencies() -> list[Row]:
 def test_over_equal_links_a_write_takes_five_delays_and_a_fast_read_two(n: int) -> None:
     measured = measured_ms(n, "Sydney", uniform(40))
     assert measured == floor_ms(n, "Sydney", uniform(40))
-    assert measured == {ORDERED: 5 * 40, ORDERED_BESIDE_FAST: 5 * 40, FAST_READ: 2 * 40}
+    assert measured == {ORDERED: 5 * 40, FAST_READ: 2 * 40}
 
 
 @pytest.mark.slow

@@ -17,8 +17,8 @@ from support.client.members import Members
 class Asking:
     """One client with scripted members."""
 
-    def __init__(self, n: int = 4, *, fast: bool = True, limits: Limits | None = None) -> None:
-        self.members = Members(n, fast_reads=fast)
+    def __init__(self, n: int = 4, *, limits: Limits | None = None) -> None:
+        self.members = Members(n)
         m = self.members
         self.core = SessionCore(m.genesis, m.client, m.verifier, limits, bytes(SEED_BYTES))
         self.now_ms = 1000

@@ -195,12 +195,11 @@ class Loopback:
         self,
         stamp_ms: int,
         *,
-        fast_reads: bool = False,
         others: tuple[str, ...] = (),
         host: str = "127.0.0.1",
     ) -> None:
         self.host = host
-        self.members = Members(fast_reads=fast_reads, others=others)
+        self.members = Members(others=others)
         self.stamp_ms = stamp_ms
         self.log: list[Batch] = []
         self.compactions_reported = 0

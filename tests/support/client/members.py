@@ -67,7 +67,6 @@ class Members:
 
     n: int = 4
     urls: list[str] = field(default_factory=list)
-    fast_reads: bool = False
     others: tuple[str, ...] = ()
     certificates: tuple[bytes, ...] = ()
 
@@ -167,7 +166,7 @@ class Members:
                 *(ClientIdentity(name, signer(name).public_key) for name in self.others),
             ),
             admin=self.admin.public_key,
-            encoded_settings=Settings(fast_reads=self.fast_reads).encoded(),
+            encoded_settings=Settings().encoded(),
             start_index=0,
             start_hash=start_hash(cluster_id),
             leader=0,

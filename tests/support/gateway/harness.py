@@ -36,9 +36,9 @@ class Running:
 
 
 @asynccontextmanager
-async def running(*, fast_reads: bool = False, accounts: bool = False) -> AsyncIterator[Running]:
+async def running(*, accounts: bool = False) -> AsyncIterator[Running]:
     """Run a gateway. With `accounts`, users can be created through the API."""
-    loopback = Loopback(time.time_ns() // 1_000_000, fast_reads=fast_reads)
+    loopback = Loopback(time.time_ns() // 1_000_000)
     async with loopback:
         key = loopback.members.client
         limits = Limits(retry_ms=200, read_ms=TIMEOUT_MS)
