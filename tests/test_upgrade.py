@@ -20,13 +20,15 @@ import pytest
 
 from dwcp.wire.records import CLUSTER_VERSION
 from support.cli.local import QUICKSTART, Local, local_cluster
+from support.replica.next_version import with_new_setting
 from support.replica.ports import free_port
 from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
 
 PREVIOUS = "HEAD"
-"""The last release. Until there is one, today's code stands in, with a lower cluster version."""
+"""The last release. Until there is one, today's code is updated to a copy with a new setting."""
+NEW_VERSION = CLUSTER_VERSION + (PREVIOUS == "HEAD")
 OLDER_FORMAT = "a8bde43f48d2f1bb0b3a1d4ab760a6461d3e5493"
 FOLDERS = ("cli", "client", "console", "gateway", "operator", "replica", "runtime", "torture")
 WRITER = """
@@ -68,13 +70,18 @@ def cluster(tmp_path: Path) -> Iterator[Local]:
 
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> str:
-    folder = tmp_path_factory.mktemp("previous")
-    python_path = checked_out(PREVIOUS, folder)
-    if PREVIOUS == "HEAD":
-        records, line = folder / "client/dwcp/wire/records.py", "CLUSTER_VERSION: Final = {}"
-        now, before = line.format(CLUSTER_VERSION), line.format(CLUSTER_VERSION - 1)
-        records.write_text(records.read_text().replace(now, before))
-    return python_path
+    return checked_out(PREVIOUS, tmp_path_factory.mktemp("previous"))
+
+
+@pytest.fixture(scope="module")
+def newer(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The PYTHONPATH of the version after the update."""
+    if PREVIOUS != "HEAD":
+        return ""
+    folder = tmp_path_factory.mktemp("newer")
+    records = shutil.copytree(ROOT / "client/dwcp", folder / "dwcp") / "wire/records.py"
+    records.write_text(with_new_setting(records.read_text()))
+    return str(folder)
 
 
 @contextmanager
@@ -136,12 +143,14 @@ def test_a_cluster_with_an_older_format_is_refused_and_left_as_it_is(
 def test_a_rolling_upgrade_loses_nothing(
     cluster: Local,
     previous: str,
+    newer: str,
     mode: str,
     tmp_path: Path,
     tell: Callable[[str], None],
 ) -> None:
     old, port, manifest = Local(cluster.root), free_port(), tmp_path / "cluster.yaml"
     old.command = ["env", f"PYTHONPATH={previous}", *old.command]
+    cluster.command = ["env", f"PYTHONPATH={newer}", *cluster.command]
     # At each checkpoint, members of both versions must agree on the digest of the state.
     manifest.write_text(f"{QUICKSTART.read_text()}  mode: {mode}\n  checkpointInterval: 20\n")
     old.ok("up", "-f", str(manifest), "--detach", "--gateway", str(port))
@@ -151,17 +160,15 @@ def test_a_rolling_upgrade_loses_nothing(
 
     assert runs_previous(cluster, previous) == [True] * 6
     assert "dwcp restart" in cluster.dwcp("up", "-f", str(manifest)).stderr
-    with writing(old.root, "old", previous) as before, writing(old.root, "new", "") as after:
+    with writing(old.root, "old", previous) as before, writing(old.root, "new", newer) as after:
         cluster.ok("restart")
         old.ok("restart")
         assert runs_previous(cluster, previous) == [True] * 6, "the update can be rolled back"
-        assert cluster_versions(cluster) == {CLUSTER_VERSION - 1}
+        assert cluster_versions(cluster) == {NEW_VERSION - 1}
         cluster.ok("restart")
-        cluster.wait(
-            "the version rises", lambda: cluster_versions(cluster) == {CLUSTER_VERSION}, 180
-        )
+        cluster.wait("the version rises", lambda: cluster_versions(cluster) == {NEW_VERSION}, 180)
         old.ok("put", "older-client", "works")
-    assert f"the cluster version is {CLUSTER_VERSION}" in old.dwcp("restart").stderr
+    assert f"the cluster version is {NEW_VERSION}" in old.dwcp("restart").stderr
     assert runs_previous(cluster, previous) == [False] * 6
 
     assert cluster.pids().keys() == members, "no member was replaced"

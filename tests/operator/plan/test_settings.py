@@ -7,10 +7,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.records import Settings
+from dwcp.wire.records import ADDED_IN, ModePolicy, Settings
+from dwcp.wire.sites import founding_record
 from dwcp_operator.plan.observation import MemberObserved
 from dwcp_operator.plan.settings import setting_changes, settings_of
 from dwcp_operator.resource.cluster import ClusterSpec
+from dwcp_operator.resource.sites import SharedPolicy
 from support.store.driver import GENESIS
 
 MIB, GIB = 2**20, 2**30
@@ -52,3 +54,20 @@ def test_the_quota_rises_only_when_all_volumes_have_grown() -> None:
     assert quota_bytes(larger, volume_bytes=2 * GIB) == 512 * MIB
     assert quota_bytes(larger) == 512 * MIB, "a local member has no volume to wait for"
     assert quota_bytes(spec(storage={"size": "2Gi"}, quota="64Mi"), volume_bytes=GIB) == 64 * MIB
+
+
+def test_sites_have_the_same_defaults_as_a_single_operator() -> None:
+    sites = [{"name": name, "key": name * 64, "address": f"{name}:7000"} for name in "abcd"]
+    prefixes = [{"prefix": "k", "quota": "1Mi"}]
+    policy = SharedPolicy.model_validate({"version": 1, "sites": sites, "prefixes": prefixes})
+    for settings in (spec().settings, founding_record("demo", policy.encoded(), ()).settings):
+        assert settings == Settings(modes=ModePolicy(detect=True), quota_bytes=settings.quota_bytes)
+
+
+def test_the_operator_orders_a_setting_only_from_its_cluster_version_on(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(ADDED_IN, "keep_revisions", 2)
+    wanted = spec(compaction={"revisions": 1000})
+    before, after = (settings_of(wanted, replace(GENESIS, version=v), ()) for v in (1, 2))
+    assert list(setting_changes(before, after)) == ["history 1000 revisions"]
