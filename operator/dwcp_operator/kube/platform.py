@@ -629,11 +629,7 @@ class KubePlatform:
             return True
         if (patch := genesis.genesis_patch(self._subject, kept, signed, epochs)) is None:
             return False
-        if kept.get("immutable"):  # from an earlier version of the operator
-            await self._writer.delete(kept)
-            await self.store_genesis(signed, epochs)
-        else:
-            await self._writer.merge(kept, patch)
+        await self._writer.merge(kept, patch)
         return True
 
     async def publish(self, files: Mapping[str, bytes], clients: Collection[str]) -> bool:

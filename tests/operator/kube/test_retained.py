@@ -269,19 +269,6 @@ async def test_copies_that_arrive_late_are_reported_and_never_started(shop: Name
 
 
 @pytest.mark.slow
-async def test_a_cluster_of_an_earlier_operator_keeps_its_volumes(shop: Namespace) -> None:
-    await shop.begin()
-    for name in shop.server.names(CLAIMS):
-        metadata = shop.get(CLAIMS, name)["metadata"]
-        metadata |= {"annotations": {}, "managedFields": [{"manager": "dwcp-operator"}]}
-    await shop.run(1)
-    shop.delete()
-    shop.create()
-    await shop.run(1)
-    shop.assert_adopted()
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("is_deleted", [True, False])
 async def test_an_original_that_velero_fills_with_files_becomes_a_copy(
     shop: Namespace, *, is_deleted: bool

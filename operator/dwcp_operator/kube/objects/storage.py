@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 
-from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, MANAGER, Object, Subject
+from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, Object, Subject
 from dwcp_operator.resource.cluster import ORIGINAL_ANNOTATION
 
 AccessMode = Literal["ReadWriteOnce", "ReadWriteOncePod"]
@@ -65,12 +65,7 @@ def metadata_patch(subject: Subject, existing: Mapping[str, Any]) -> Object | No
 
 def is_original(subject: Subject, existing: Mapping[str, Any]) -> bool:
     """False for a claim that was created again, and whose volume may have forgotten votes."""
-    metadata = existing["metadata"]
-    if stamp := _stamp(existing):
-        return stamp in (metadata["uid"], subject.uid)
-    # An earlier version of the operator has created it for this resource.
-    is_own: bool = metadata.get("labels", {}).get(CLUSTER_ID_LABEL) == subject.uid.replace("-", "")
-    return is_own and any(one["manager"] == MANAGER for one in metadata.get("managedFields", ()))
+    return _stamp(existing) in (existing["metadata"]["uid"], subject.uid)
 
 
 def blank_generation(existing: Mapping[str, Any]) -> str | None:

@@ -151,8 +151,7 @@ def durable(core: Core, past: PastEpochs, saved: int) -> list[Record]:
         # propose it again, and may have to fetch it from here.
         prepared = slot_state.prepared
         if prepared is not None and prepared.value != digest:
-            value = slot_state.values.get(prepared.value)  # an older version's file may lack it
-            records += [] if value is None else [SlotVoteRecord(prepared.view, value)]
+            records.append(SlotVoteRecord(prepared.view, slot_state.values[prepared.value]))
         records.append(SlotVoteRecord(view, slot_state.values[digest], slot_state.proposal))
     if slot_state.prepared is not None:
         records.append(SlotPreparedRecord(slot_state.prepared))
