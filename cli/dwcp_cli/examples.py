@@ -78,7 +78,6 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "backup export": ["s3://backups/demo --at 2026-01-01T14:30:00Z --to demo.dwcpbackup"],
     "backup keygen": ["backup.key"],
     "backup list": ["s3://backups/demo"],
-    "backup read-volume": [".dwcp/members/demo-0"],
     "backup restore": [
         "demo.dwcpbackup --to ./restored",
         "s3://backups/demo --at 2026-01-01T14:30:00Z --genesis $GENESIS_HASH --to ./restored",

@@ -67,6 +67,7 @@ NOT_FOLLOWED = {
         "gateway/auth/passwords.py: gateway user",
         "operator/backups/encryption.py: backup keygen",
         "operator/backups/recovery.py: backup restore",
+        "operator/backups/replay.py: backup export",
         "operator/cluster/other_sites.py: up",
         "operator/diagnostics/report.py: report",
         "operator/local/restore.py: backup export",

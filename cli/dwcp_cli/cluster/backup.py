@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 import click
+from msgspec.structs import replace
 
 from dwcp.errors import BadCluster
 from dwcp_cli.cluster.lifecycle import up
@@ -32,6 +33,7 @@ from dwcp_cli.common.output import RESULT, row_text, say, show, warn
 from dwcp_cli.common.progress import progress
 from dwcp_cli.servers.gateway import Address
 from dwcp_operator.admin.directory import load_genesis
+from dwcp_operator.admin.errors import AdminError
 from dwcp_operator.backups import encryption
 from dwcp_operator.backups.catalog import Catalog, time_text
 from dwcp_operator.backups.download import NotTakenError
@@ -64,6 +66,15 @@ class _Hash(click.ParamType[bytes]):
 _genesis_hash = click.option(
     "--genesis", type=_Hash(), metavar="HASH", help="The genesis hash that you trust."
 )
+NEW_DIR: Final = click.option(
+    "--to",
+    "new_dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    required=True,
+    metavar="DIR",
+    help="A new directory, for the new cluster.",
+)
+_sources = click.argument("names", metavar="SOURCE...", nargs=-1, required=True)
 _key_file = click.option("--key-file", type=_FILE, help="The encryption key, from `keygen`.")
 _at = click.option(
     "--at",
@@ -248,7 +259,7 @@ def verify(
 
 
 @backup.command()
-@click.argument("source")
+@_sources
 @click.option("--to", "file", type=_FILE, required=True, help="The new file. It is not encrypted.")
 @_at
 @_data
@@ -256,34 +267,31 @@ def verify(
 @_key_file
 @RESULT
 def export(
-    source: str,
+    names: tuple[str, ...],
     file: Path,
     at: datetime | None,
     data_dir: Path,
     genesis: bytes | None,
     key_file: Path | None,
 ) -> None:
-    """Check SOURCE, and write one file from which `dwcp up` can restore a cluster."""
-    from dwcp_operator.backups.replay import assemble
+    """Check SOURCE, and write one file from which `dwcp up` can restore a cluster.
+
+    SOURCE can also be a stopped member's volume. Several are joined: the file gets the longest log,
+    and the edits of documents from all of them.
+    """
+    from dwcp_operator.backups.sources import Sources
 
     genesis = genesis or _genesis_hash_in(data_dir)
     if file.exists():
         fail(EXIT_REFUSED, f"{file} exists: name a new file with --to")
-    with exit_on(EXIT_REFUSED, BackupError, OSError):
-        verified = assemble(source, encryption.read_key(key_file), genesis, at, file)
+    with exit_on(EXIT_REFUSED, BackupError, OSError, AdminError):
+        verified = Sources(genesis, warn, encryption.read_key(key_file), at).assemble(names, file)
     _show(verified.row(str(file), file.stat().st_size))
 
 
 @backup.command(params=[one for one in up.params if one.name in ("gateway_port", "timeout_s")])
 @click.argument("source")
-@click.option(
-    "--to",
-    "new_dir",
-    type=click.Path(path_type=Path, file_okay=False),
-    required=True,
-    metavar="DIR",
-    help="A new directory, for the restored cluster.",
-)
+@NEW_DIR
 @click.option("-f", "--file", type=EXISTING_FILE, help="The new cluster's manifest.")
 @_at
 @data_option(help="The old cluster's or a client's directory, instead of --genesis.")
@@ -306,14 +314,15 @@ def restore(
     quota. Its other settings are the defaults. It has new keys, and the old cluster is not changed.
     """
     from dwcp_operator.backups.local_restore import prepare_restore
+    from dwcp_operator.backups.sources import Sources
     from dwcp_operator.resource.manifest import ManifestError, load_manifest
 
     with exit_on(EXIT_BAD_INPUT, ManifestError):
         wanted = None if file is None else load_manifest(file)
     genesis = genesis or _genesis_hash_in(data_dir)
-    with exit_on(EXIT_REFUSED, BackupError, OSError), progress("checking the backup"):
-        key = encryption.read_key(key_file)
-        verified = prepare_restore(source, key, genesis, at, new_dir, wanted)
+    with exit_on(EXIT_REFUSED, BackupError, OSError, AdminError), progress("checking the backup"):
+        sources = Sources(genesis, warn, encryption.read_key(key_file), at)
+        verified = prepare_restore(sources, source, new_dir, wanted)
     when = time_text(verified.wall_ms / 1000)
     say(f"Restoring revision {verified.revision}, written at {when}, into {new_dir}.")
     if verified.warning:
@@ -323,8 +332,9 @@ def restore(
 
 
 @backup.command()
-@click.argument("source")
-@click.option("--genesis", type=_Hash(), metavar="HASH", required=True)
+@_sources
+@click.option("--compare", multiple=True, metavar="SOURCE", help="Fail if this one has more data.")
+@_genesis_hash
 @_at
 @_key_file
 @click.option("--listen", type=Address(), default="127.0.0.1:7430", show_default=True)
@@ -337,8 +347,9 @@ def restore(
     help="The server's tls.crt and tls.key, and ca.crt, which verifies the members.",
 )
 def serve(
-    source: str,
-    genesis: bytes,
+    names: tuple[str, ...],
+    compare: tuple[str, ...],
+    genesis: bytes | None,
     at: datetime | None,
     key_file: Path | None,
     listen: tuple[str, int],
@@ -348,41 +359,21 @@ def serve(
 ) -> None:
     """Check SOURCE, then serve it to the members of a cluster that is restored from it.
 
-    SOURCE can also be the volume of a stopped member.
+    It joins sources as `export` does. A SOURCE can also be the https URL of another such server.
+    Without --genesis, they may belong to any one cluster.
     """
-    from dwcp_operator.backups.replay import assemble
     from dwcp_operator.backups.server import serve_backup
-    from dwcp_operator.backups.volumes import read_volume
-    from dwcp_replica.durable.rekey import MEMBER
+    from dwcp_operator.backups.sources import Sources
     from dwcp_runtime.certificates import TlsFiles
 
-    with exit_on(EXIT_REFUSED, BackupError, OSError), TemporaryDirectory() as scratch:
-        file = Path(scratch) / "backup"
-        stored = source
-        if Path(source, MEMBER).is_file():
-            stored = str(Path(scratch) / "volume")
-            with exit_on_admin_errors():
-                read_volume(Path(source), Path(stored), warn)
-        origin = assemble(stored, encryption.read_key(key_file), genesis, at, file, revision).origin
-        click.echo(f"serving entry {origin.index} of {source} on {join_address(*listen)}")
+    with exit_on(EXIT_REFUSED, BackupError, OSError, AdminError), TemporaryDirectory() as scratch:
+        sources = Sources(genesis, warn, encryption.read_key(key_file), at, revision, tls)
+        verified = sources.assemble(names, file := Path(scratch, "backup"))
+        for name in compare:
+            verified.check_contains(sources.assemble([name], Path(scratch, "own")))
+        origin = replace(verified.origin, loss=verified.loss)
+        click.echo(f"serving entry {origin.index} on {join_address(*listen)}")
         asyncio.run(serve_backup(file, origin, *listen, origin_port, TlsFiles.in_directory(tls)))
-
-
-@backup.command("read-volume")
-@click.argument("volume", type=click.Path(path_type=Path, exists=True, file_okay=False))
-@click.option("--result", type=click.Path(path_type=Path), hidden=True)
-@RESULT
-@exit_on_admin_errors()
-def read_volume_(volume: Path, result: Path | None) -> None:
-    """Check a stopped member's VOLUME, and show its genesis and last entry."""
-    from dwcp_operator.backups.volumes import read_volume
-
-    with exit_on(EXIT_REFUSED, BackupError, OSError), TemporaryDirectory() as scratch:
-        file = Path(scratch) / "backup"
-        row = read_volume(volume, file, warn).row(str(volume), file.stat().st_size)
-    _show(row)
-    if result is not None:
-        result.write_text(json.dumps(row))
 
 
 def _genesis_hash_in(data_dir: Path) -> bytes:

@@ -227,7 +227,7 @@ class Attempt:
         return self._file.stat().st_size > 2 * used_bytes + OVERHEAD_BYTES_MAX
 
     def _add_documents(self, replay: Replay, files: dict[bytes, Path]) -> Verified:
-        parts = documents.joined_parts(files, replay, self._other_sites)
+        parts = documents.joined_parts(files.items(), replay, self._other_sites.items())
         documents.insert(parts, self._file)
         try:
             replay.take("the members' documents", map(framed, (*parts, replay.end)))

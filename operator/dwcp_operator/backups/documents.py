@@ -8,21 +8,22 @@ from __future__ import annotations
 
 import os
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import Final
 
 from dwcp.crdt import Document, Rules, Store
 from dwcp.crdt.store import DOCUMENTS_MAX
 from dwcp.wire.backup import (
     BackupDamagedError,
+    BackupEnd,
     BackupPart,
     BackupWitnesses,
-    HeldVersion,
     Witness,
     framed,
     parts_of,
@@ -32,7 +33,9 @@ from dwcp_operator.backups.replay import Replay
 from dwcp_replica.node.restore_backup import pieces_of
 from dwcp_replica.store.backup import BackupFaultError
 from dwcp_replica.store.backup.documents import (
+    DocumentImporter,
     Holding,
+    Versions,
     covers,
     document_parts,
     holdings_in,
@@ -42,13 +45,14 @@ from dwcp_replica.store.backup.documents import (
 
 Source = Callable[[], Iterable[Holding]]
 """Reads one member's documents, any number of times."""
-Versions = dict[str, HeldVersion | None]
+Files = Collection[tuple[bytes, Path]]
+"""Members' keys, each with a file of documents as a member sends them. Keys may be repeated."""
 FORGED: Final = frozenset({"signature", "author", "document", "malformed", "budget"})
 """No honest member has an operation that is refused for these reasons, whatever its image."""
 
 
-def union(sources: Mapping[bytes, Source], replay: Replay) -> Store:
-    """Merge everything valid. `sources` are by the members' keys.
+def union(sources: Collection[tuple[bytes, Source]], replay: Replay) -> Store:
+    """Merge everything valid. Each source comes with its member's key.
 
     A source is read up to its first error or forgery.
     """
@@ -59,7 +63,7 @@ def union(sources: Mapping[bytes, Source], replay: Replay) -> Store:
     # Twice, because a member with a newer image has operations that follow those of the others.
     merge = partial(_merge, store)
     for take in (*steps, merge, merge):
-        for key, source in sources.items():
+        for key, source in sources:
             with suppress(BackupDamagedError, BackupFaultError):
                 for holding in source():
                     take(key, holding)
@@ -83,7 +87,8 @@ class _Images:
 
     def take_agreed(self, key: bytes, holding: Holding) -> None:
         name, image = holding.name, image_digest(holding.image or b"")
-        self._holders[name, image].add(key)
+        if any(held and held.image == image for held in holding.versions):
+            self._holders[name, image].add(key)
         if (frontier := self._wanted(name)) is not None and frontier.image == image:
             self._store.document(name).adopt(holding.image)
 
@@ -132,23 +137,21 @@ def _next_image(holding: Holding, frontier: Frontier, rules: Rules) -> bytes | N
     return image if image_digest(image) == frontier.image else None
 
 
-def joined_parts(
-    files: Mapping[bytes, Path], replay: Replay, other_sites: Mapping[bytes, Path] | None = None
-) -> list[BackupPart]:
-    """The parts that add the members' downloads to a replay's documents. `files` are by key.
+def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[BackupPart]:
+    """The parts that add the members' downloads to a replay's documents.
 
     `other_sites` count only as witnesses. Their edits could exceed any quota, and so prevent a
     restore.
     """
     documents = replay.importer.documents
-    store = union({key: partial(_holdings, file) for key, file in files.items()}, replay)
+    store = union([(key, partial(read_holdings, file)) for key, file in files], replay)
     witnessed: dict[Witness, Versions] = {}
-    for key, file in (*sorted((other_sites or {}).items()), *sorted(files.items())):
+    for key, file in (*sorted(other_sites), *sorted(files)):
         with suppress(BackupDamagedError, BackupFaultError):
             witness, versions = _witness(file), Versions()
-            for holding in _holdings(file):
+            for holding in read_holdings(file):
                 name, (held,) = holding.name, holding.versions
-                if held is None or not covers(store.find(name), held):
+                if held is not None and not covers(store.find(name), held):
                     raise BackupFaultError("it names a version that nobody has")
                 versions[name] = held
             is_signed = witness.key == key and documents.is_witness(witness)
@@ -158,8 +161,18 @@ def joined_parts(
         _without(holding, documents.store.find(holding.name), witnessed.values())
         for holding in holdings_of(store)
     )
-    others = sum(witness.key not in files for witness in witnessed)
+    others = sum(witness.key not in dict(files) for witness in witnessed)
     return list(document_parts(list(witnessed), lacking, others))
+
+
+def split(documents: DocumentImporter, folder: Path) -> Iterator[tuple[bytes, Path]]:
+    """Write a backup's documents as if each of its witnesses had sent them. Raises OSError."""
+    holdings = holdings_of(documents.store)
+    for key, (witness, versions) in documents.witnessed.items():
+        held = (replace(one, versions=(versions.get(one.name),)) for one in holdings)
+        with NamedTemporaryFile(dir=folder, delete=False) as file:
+            file.writelines(map(framed, (*document_parts([witness], held), BackupEnd(None))))
+        yield key, Path(file.name)
 
 
 def _witness(file: Path) -> Witness:
@@ -170,7 +183,8 @@ def _witness(file: Path) -> Witness:
             raise BackupFaultError("these are not a member's documents")
 
 
-def _holdings(file: Path) -> Iterator[Holding]:
+def read_holdings(file: Path) -> Iterator[Holding]:
+    """The documents in one member's file, not verified."""
     # A liar could list millions of names, and each takes memory.
     return islice(holdings_in(islice(parts_of(pieces_of(file)), 1, None), 1), DOCUMENTS_MAX)
 

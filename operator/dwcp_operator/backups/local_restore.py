@@ -6,7 +6,6 @@ import os
 import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,7 +15,8 @@ from dwcp import system
 from dwcp._client.directory import data_flag
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.replay import Verified, assemble
+from dwcp_operator.backups.replay import Verified
+from dwcp_operator.backups.sources import Sources
 from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.resource.cluster import API_VERSION, KIND, ClusterSpec, DWCPCluster
 from dwcp_operator.resource.sites import HOW_TO
@@ -28,47 +28,44 @@ _MIB: Final = 1024 * 1024
 
 
 def prepare_restore(
-    source: str,
-    key: bytes | None,
-    genesis: bytes,
-    at: datetime | None,
-    new_dir: Path,
-    wanted: DWCPCluster | None,
+    sources: Sources, name: str, new_dir: Path, wanted: DWCPCluster | None
 ) -> Verified:
     """Verify a backup, and write it and `manifest.yaml` to `new_dir`, or else change nothing.
 
-    Without `wanted`, the manifest follows the backup. Raises BackupError, OSError.
+    Without `wanted`, the manifest follows the backup. Raises AdminError, BackupError, OSError.
     """
     if wanted is not None and wanted.spec.policy is not None:
         raise BackupError(
             "one site cannot restore a cluster of several sites. Leave out -f to get a local copy, "
             f"or see {HOW_TO}#recover-from-a-lost-quorum"
         )
-    new_dir = new_dir.absolute()
-    with _claim(new_dir) as scratch:
-        draft = scratch / BACKUP_FILE
-        verified = assemble(source, key, genesis, at, draft)
+    with claim(new_dir) as draft:
+        verified = sources.assemble([name], draft)
         record = verified.record
-        name, namespace, spec = record.cluster, record.namespace, spec_of(record)
+        cluster, namespace, spec = record.cluster, record.namespace, spec_of(record)
         if wanted is not None:  # its annotations are left out: they are orders to another cluster
-            name, namespace, spec = wanted.metadata.name, wanted.metadata.namespace, wanted.spec
+            cluster, namespace, spec = wanted.metadata.name, wanted.metadata.namespace, wanted.spec
         if (problem := restore_problem(verified.origin, spec)) is not None:
             raise BackupError(f"{problem}. Name such a manifest with -f")
-        backup = draft.replace(new_dir / BACKUP_FILE)
-    bootstrap = {"backup": {"file": str(backup), "genesisHash": genesis.hex()}}
-    manifest = {
-        "apiVersion": API_VERSION,
-        "kind": KIND,
-        "metadata": {"name": name, "namespace": namespace},
-        "spec": spec.manifest() | {"bootstrap": bootstrap},
-    }
-    replace_file(new_dir / "manifest.yaml", yaml.safe_dump(manifest, sort_keys=False).encode())
+        tree = {"metadata": {"name": cluster, "namespace": namespace}, "spec": spec.manifest()}
+        commit(draft, verified, tree, new_dir / "manifest.yaml")
     return verified
 
 
+def commit(
+    draft: Path, verified: Verified, tree: dict[str, Any], manifest: Path, loss: str = ""
+) -> None:
+    """Keep the draft from `claim`, and write `tree` as a manifest that starts from it."""
+    file = draft.replace(draft.parent.with_name(BACKUP_FILE)).absolute()
+    backup = {"file": str(file), "genesisHash": verified.origin.genesis.hex(), "acceptedLoss": loss}
+    tree["spec"]["bootstrap"] = {"backup": backup}
+    text = yaml.safe_dump({"apiVersion": API_VERSION, "kind": KIND, **tree}, sort_keys=False)
+    replace_file(manifest, text.encode())
+
+
 @contextmanager
-def _claim(new_dir: Path) -> Iterator[Path]:
-    """Lock an empty or new directory, and yield a scratch directory in it.
+def claim(new_dir: Path) -> Iterator[Path]:
+    """Lock an empty or new directory, and yield the path for a draft of the backup.
 
     A restore that is killed leaves unencrypted data there. The next one deletes it.
     """
@@ -96,7 +93,7 @@ def _claim(new_dir: Path) -> Iterator[Path]:
         shutil.rmtree(scratch, ignore_errors=True)
         scratch.mkdir(mode=0o700)
         stack.callback(shutil.rmtree, scratch, ignore_errors=True)
-        yield scratch
+        yield scratch / BACKUP_FILE
 
 
 def spec_of(record: EpochRecord) -> ClusterSpec:

@@ -13,12 +13,10 @@ from __future__ import annotations
 
 import math
 import os
-import shlex
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
-from datetime import datetime
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Final, Self
 
@@ -38,6 +36,7 @@ from dwcp.wire.backup import (
 )
 from dwcp.wire.chain import Entry
 from dwcp.wire.envelope import Batch
+from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord, Origin
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_operator.backups.catalog import Catalog, Chain, time_text
@@ -48,11 +47,11 @@ from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.node.machines import load_machine
 from dwcp_replica.store.backup import BackupFaultError, Importer, batch_of
-from dwcp_replica.store.backup.documents import time_of
-from dwcp_runtime.files import replacing
+from dwcp_replica.store.backup.documents import holdings_of, time_of
 
 CLOCK_SKEW_S_MAX: Final = 300
 
+LOSS_LENGTH_MAX: Final = 1024
 LINKS_PER_PART: Final = 4096
 
 
@@ -70,6 +69,41 @@ class Verified:
     documents: int
     documents_ms: int
     warning: str
+    importer: Importer = field(compare=False)
+    end: BackupEnd = field(compare=False)
+
+    @property
+    def loss(self) -> str:
+        """What a recovery from this backup may lose. All sites get the same text."""
+        log = f"entries up to {self.origin.index} are recovered; any later writes are lost"
+        return "; ".join(filter(None, (log, self.warning)))[:LOSS_LENGTH_MAX]
+
+    def log_problem(self, other: Origin, chain: RecordChain) -> str | None:
+        """Why this backup does not contain another one's log. `chain` has the other's records."""
+        ours = self.origin
+        if ours.index < other.index:
+            return f"ends at entry {ours.index} instead of {other.index}"
+        if (ours.genesis, ours.entry) == (other.genesis, other.entry):
+            return None
+        # The keys of former members, such as a founder's, can sign a longer log of another history.
+        since = next(r for r in chain.records if r.configuration == chain.current.configuration)
+        if ours.index > other.index and self.importer.is_proven_since(since, self.end):
+            return None
+        return f"does not continue entry {other.index} and epoch {since.epoch}"
+
+    def check_contains(self, own: Verified, known: RecordChain | None = None) -> None:
+        """Raise BackupError unless this backup has all writes and edits of a site's own.
+
+        `known` are the site's records, which may be newer than those of its members.
+        """
+        held = own.importer.documents
+        chain = known if known and known.current.epoch > own.origin.epoch else held.chain
+        problem = self.log_problem(own.origin, chain)
+        if problem := problem or self.importer.documents.lacking(holdings_of(held.store)):
+            raise BackupError(
+                f"compared with this site's volumes, the backup {problem}: join the backups of "
+                "all sites with `dwcp backup export`"
+            )
 
     def row(self, file: str, size_bytes: int) -> dict[str, object]:
         """The fields that commands print about this backup."""
@@ -91,7 +125,7 @@ class Replay:
     """Restores files, up to the time `at_ms`, and writes what it uses to `out`.
 
     With `starts_cluster`, the origin has a first revision that was never used: `revision`, if
-    that is given and high enough.
+    that is given and high enough. Without a `genesis`, the backup of any cluster is accepted.
 
     Methods raise BackupError, also once the monotonic clock passes `ends_s`. After an error the
     object cannot be used again.
@@ -99,7 +133,7 @@ class Replay:
 
     def __init__(
         self,
-        genesis: bytes,
+        genesis: bytes | None,
         at_ms: int | None = None,
         out: BinaryIO | None = None,
         ends_s: float = math.inf,
@@ -183,6 +217,8 @@ class Replay:
             len(importer.images),
             importer.documents.at_ms or 0,
             importer.documents.warning,
+            importer,
+            self.end,
         )
 
     def _select(self, part: BackupPart) -> Iterator[BackupPart]:
@@ -193,7 +229,8 @@ class Replay:
         match part:
             case BackupHead():
                 # Anybody can create a cluster, and sign a backup that is valid for its genesis.
-                if (genesis := part.genesis.record.hash()) != self._genesis:
+                genesis = part.genesis.record.hash()
+                if self._genesis is not None and genesis != self._genesis:
                     raise BackupError(
                         f"it belongs to the cluster with genesis {genesis.hex()}, "
                         f"not to {self._genesis.hex()}"
@@ -284,26 +321,20 @@ def verify_all(
     return problems
 
 
-def assemble(
-    source: str,
-    key: bytes | None,
-    genesis: bytes,
-    at: datetime | None,
-    path: Path,
-    revision: int | None = None,
-) -> Verified:
-    """Write one verified, unencrypted backup to `path`. Raises BackupError, OSError."""
-    catalog, chains, is_named = Catalog.find(source, key)
-    if at is None and not is_named:
-        newest = shlex.quote(catalog.storage.url(chains[-1].last.name))
-        raise BackupError(f"give a time with --at, or name one backup, such as {newest}")
-    at_ms = None if at is None else round(at.timestamp() * 1_000_000) // 1000
-    problems = [] if at is None else [f"no backup covers {time_text(at.timestamp())}"]
-    for chain in reversed(chains):
-        try:
-            with replacing(path) as out:
-                replay = Replay(genesis, at_ms, out, starts_cluster=True, revision=revision)
-                return replay.read(catalog, chain).finish()
-        except BackupError as error:
-            problems.append(str(error))
-    raise BackupError("; ".join(problems))
+def keep_newest(
+    backups: Iterable[tuple[str, Verified]], draft: Path, file: Path
+) -> Verified | None:
+    """Move the backup with the longest log to `file`. Each is in `draft` while it is yielded.
+
+    Raises BackupError if that log does not continue all others, and OSError.
+    """
+    best, best_name, highest, logs = None, "", (-1, -1), {}
+    for name, one in backups:
+        logs[name] = one.origin, one.importer.documents.chain
+        if (position := (one.origin.index, one.origin.epoch)) > highest:
+            best, best_name, highest = one, name, position
+            draft.replace(file)
+    for name, log in logs.items():
+        if best is not None and (problem := best.log_problem(*log)):
+            raise BackupError(f"{best_name} {problem} of {name}: leave out the one you distrust")
+    return best

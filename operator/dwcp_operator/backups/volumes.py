@@ -11,22 +11,22 @@ import signal
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from dwcp import system
 from dwcp.crdt import Rules
 from dwcp.wire.backup import BackupEntries, BackupLinks, BackupPart
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
-from dwcp_operator.admin.directory import Warn, load_genesis
+from dwcp_operator.admin.directory import Warn
 from dwcp_operator.backups.documents import union
 from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.replay import Replay, Verified
+from dwcp_operator.backups.replay import Replay, Verified, keep_newest
 from dwcp_replica.node.machines import load_machine
 from dwcp_replica.node.stopped_member import backup_of, documents_of, volumes_in
 from dwcp_replica.store.backup.documents import Holding, document_parts, holdings_of, witness_of
+from dwcp_runtime.files import replacing
 
 ENTRY_S_MAX: Final = 60.0
 
@@ -47,7 +47,6 @@ class Volumes:
     - `entry_s_max`: how long one entry may take
     - `option`: the command's option that sets `until`, for error messages
     - `warn`: called for each volume that cannot be used
-    - `used`: the names of the volumes that gave a valid backup, after `take`
     """
 
     path: Path
@@ -55,35 +54,15 @@ class Volumes:
     entry_s_max: float
     option: str
     warn: Warn
-    used: list[str] = field(default_factory=list)
+    _stuck: tuple[int, str] = (0, "")
     _held: list[tuple[list[Holding], Signer]] | None = None
 
     def take(self, genesis: EpochRecord, file: Path) -> Verified:
         """Write the newest backup of any volume to `file`. Raises BackupError, OSError."""
         draft = file.with_name(f"{file.name}.tmp")
-        best: Verified | None = None
-        stuck = (0, "")
-        for volume in volumes_in(self.path):
-            try:
-                draft.touch(0o600)
-                with draft.open("wb") as out:
-                    verified = self._read(volume, genesis, out)
-                    out.flush()
-                    system.sync_file(out.fileno())
-                self.used.append(volume.name)
-                if best is None or verified.origin.index > best.origin.index:
-                    best = verified
-                    draft.replace(file)
-            except _StuckError as error:
-                stuck = max(stuck, error.args)
-            except Exception as error:  # noqa: BLE001 - a liar's volume must not block the others
-                reason = str(error) or "it is damaged"
-                self.warn(f"{volume} is not used: {reason}")
-            finally:
-                draft.unlink(missing_ok=True)
-        return self._checked(best, *stuck)
-
-    def _checked(self, best: Verified | None, stuck_index: int, reason: str) -> Verified:
+        best = keep_newest(self._read_all(genesis, draft), draft, file)
+        draft.unlink(missing_ok=True)
+        stuck_index, reason = self._stuck
         # The stuck volume holds entries that the best one lacks. Don't drop them silently.
         if stuck_index > (0 if best is None else best.origin.index + 1):
             raise BackupError(
@@ -101,6 +80,17 @@ class Volumes:
                 f"volumes, or run the command again with {self.option} {best.origin.index}"
             )
         return best
+
+    def _read_all(self, genesis: EpochRecord, draft: Path) -> Iterator[tuple[str, Verified]]:
+        for volume in volumes_in(self.path):
+            try:
+                with replacing(draft) as out:
+                    verified = self._read(volume, genesis, out)
+                yield str(volume), verified
+            except _StuckError as error:
+                self._stuck = max(self._stuck, error.args)
+            except Exception as error:  # noqa: BLE001 - a liar's volume must not block the others
+                self.warn(f"{volume} is not used: {str(error) or 'it is damaged'}")
 
     def _read(self, volume: Path, genesis: EpochRecord, out: BinaryIO) -> Verified:
         replay = Replay(genesis.hash(), out=out)
@@ -131,7 +121,7 @@ class Volumes:
         documents = replay.importer.documents
         if self._held is None:
             self._held = list(self._read_documents(documents.rules))
-        sources = {signer.public_key: holdings.copy for holdings, signer in self._held}
+        sources = [(signer.public_key, holdings.copy) for holdings, signer in self._held]
         joined = holdings_of(union(sources, replay))
         # The members do not run, so we sign for them, and only what could be verified.
         genesis, now_ms = documents.rules.genesis, int(time.time() * 1000)
@@ -164,16 +154,6 @@ class Volumes:
                 raise _StuckError(index, f"takes longer than {self.entry_s_max:g} s") from None
             except (MemoryError, RecursionError) as error:
                 raise _StuckError(index, f"causes a {type(error).__name__}") from None
-
-
-def read_volume(volume: Path, file: Path, warn: Warn) -> Verified:
-    """Write one volume's backup to `file`, verified against the volume's own genesis.
-
-    The caller must compare it with a genesis it trusts. Raises AdminError, BackupError, OSError.
-    """
-    return Volumes(volume, None, ENTRY_S_MAX, "--until", warn).take(
-        load_genesis(volume).record, file
-    )
 
 
 @contextmanager

@@ -270,8 +270,8 @@ class KubePlatform:
             yield "gateway", action
         yield from takeover.kept_objects(self._writer, snapshot)
         yield from takeover.stamps(self._writer, snapshot)
-        if snapshot.sources and all(member.ready for member in seen.observed.members):
-            yield "end of the recovery", recovery.remove_readers(self._writer, snapshot)
+        if snapshot.sources and seen.begun and all(one.ready for one in seen.observed.members):
+            yield "end of the recovery", self.drop_backup()
         if seen.begun:
             yield from self._used_tokens()
         for member, member_pod in lost_secrets.lost_tokens(snapshot):
@@ -673,21 +673,14 @@ class KubePlatform:
         """Create the Pod that serves the backup, but never without its NetworkPolicy."""
         subject = self._subject
         await self._writer.ensure(self._current, backup.restore_policy(subject))
-        settings = self._settings.pod
-        if self._current.find(POD, subject.restore_name) is not None:
-            return
-        restore = None if subject.recovered_from else subject.cluster.spec.restore
-        await self._admission(self._current).job(None if restore is None else restore.claim)
-        if subject.recovered_from is None:
-            await self._writer.create_pod(backup.restore_pod(subject, settings))
-        elif source := await recovery.choose_source(self._writer, self._current, settings):
-            await self._writer.create_pod(backup.recovery_pod(subject, source, settings))
+        if self._current.find(POD, subject.restore_name) is None:
+            source = subject.first_backup
+            await self._admission(self._current).job(source.claim if source else None)
+            await recovery.serve(self._writer, self._current, self._settings.pod)
 
     async def drop_backup(self) -> None:
-        """Delete the Pod. The Service has no endpoints then, and is deleted with the resource."""
-        server_pod = self._current.find(POD, self._subject.restore_name)
-        if server_pod is not None and not is_terminating(server_pod):
-            await self._writer.delete(server_pod)
+        """Delete the Pods. The Service has no endpoints then, and is deleted with the resource."""
+        await recovery.stop(self._writer, self._current)
 
 
 def _is_recovered(snapshot: Snapshot) -> bool:

@@ -1,155 +1,82 @@
-"""Chooses the volume of an earlier cluster from which a new one takes its first state.
+"""Starts the Pods that serve a new cluster's first state, also from an earlier cluster's volumes.
 
-Volumes are usually in different zones, so no Pod can mount them all. One Pod for each volume
-verifies it and reports its last entry. The newest volume is then served like a backup. The Pods
-stay until all members vote, so that a new operator makes the same choice.
+Volumes are usually in different zones, so no Pod can mount them all. One Pod for each volume serves
+it as a backup, and the restore Pod takes these as its sources. Any volume may be the only one with
+a confirmed write, so only the user can leave one out.
 """
 
 from __future__ import annotations
 
-import json
-import time
-from collections import Counter
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
-from datetime import datetime
-from typing import Final
+from dataclasses import replace
 
-from dwcp.wire.quorum import quorum
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import CONFIG_MAP, POD
 from dwcp_operator.kube.causes import cause_of
 from dwcp_operator.kube.member_state import (
-    container_exit,
+    container_status,
     has_ended,
     is_terminating,
+    pod_url,
     termination_message,
 )
 from dwcp_operator.kube.objects import backup
-from dwcp_operator.kube.objects.names import Object
+from dwcp_operator.kube.objects.names import SERVE_PORT, Object
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.retained import records_in
-from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.snapshot import Snapshot, is_ours
 from dwcp_operator.kube.writer import Writer
-from dwcp_operator.resource.cluster import BackupSource
-
-PENDING_S_MAX: Final = 120.0
-"""A Pod that has not started after this long is reported."""
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class Reading:
-    """What a volume proves. A greater one is the better source."""
-
-    index: int
-    documents: int
-    claim: str
-    genesis_hash: str
-
-
-def newest(readings: list[Reading], genesis_hash: str | None) -> Reading | None:
-    """The best volume with this genesis or, without a hash, with the genesis that most have."""
-    # A member can put a valid cluster of its own on its volume, with any number of entries.
-    if genesis_hash is None:
-        counts = Counter(one.genesis_hash for one in readings)
-        genesis_hash = next((h for h, count in counts.items() if 2 * count > len(readings)), None)
-    return max((one for one in readings if one.genesis_hash == genesis_hash), default=None)
-
-
-async def choose_source(
-    writer: Writer, snapshot: Snapshot, settings: PodSettings
-) -> BackupSource | None:
-    """Read the volumes, and return the newest; None until all are read. Raises ActionError."""
+async def serve(writer: Writer, snapshot: Snapshot, settings: PodSettings) -> None:
+    """Create the readers and, once all serve, the restore Pod. Raises ActionError, ApiError."""
     subject = snapshot.subject
     old = replace(subject, adopted_id=subject.recovered_from)
     if any((POD.kind, member) in snapshot.taken for member in snapshot.sources):
-        return None  # an old member may still write to its volume
+        return  # an old member may still write to its volume
     records = records_in(await writer.api.get(CONFIG_MAP, old.namespace, old.genesis_map))
-    last = snapshot.sources if records is None else [m.name for m in records[-1].members]
-    claims = [old.claim(member) for member in last if member in snapshot.sources]
-    readers = await _readers(writer, snapshot)
+    last = snapshot.sources if records is None else {m.name for m in records[-1].members}
     pods = {}
-    for claim in claims:
-        name = subject.reader(claim)
-        body = backup.reader_pod(subject, claim, settings)
-        pods[claim] = readers.get(name) or await writer.create_pod(body)
-    for claim, pod in pods.items():
-        _check_started(subject.namespace, claim, pod)
-        if not _is_read(pod) and (cause := await cause_of(writer.api, pod)) is not None:
-            raise ActionError(f"{pod['metadata']['name']}: {cause.text}")
-    if not all(map(_is_read, pods.values())):
-        return None
-    readings = [one for claim, pod in pods.items() if (one := _reading(claim, pod)) is not None]
-    best = newest(readings, None if records is None else records[0].hash().hex())
-    # Large volumes are the likeliest to fail. Without a quorum, all that are left may be outdated.
-    usable = sum(best is not None and one.genesis_hash == best.genesis_hash for one in readings)
-    needed = len(pods) if records is None else quorum(len(last), records[-1].trust)
-    failed = {claim: pod for claim, pod in pods.items() if _reading(claim, pod) is None}
-    if failed and usable < needed:
-        raise ActionError(_failure(subject.namespace, failed))
-    if best is None:
+    for claim in map(old.claim, sorted(snapshot.sources & last)):
+        pod = await writer.api.get(POD, subject.namespace, subject.reader(claim))
+        if pod is None or not is_ours(subject, pod):
+            pod = await writer.create_pod(backup.reader_pod(subject, claim, settings))
+        pods[claim] = pod
+    if not pods and subject.first_backup is None:
         raise ActionError(
-            f"no volume proves the data of the cluster {old.cluster_id}: restore its volumes. To "
-            "start without them, delete this resource and create it again"
+            f"no volume of the cluster {old.cluster_id} is left: restore its volumes. To start "
+            "without them, delete this resource and create it again"
         )
-    loss = (
-        f"recovered from the volume {best.claim}, which proves entries up to {best.index}; any "
-        "later writes, and edits of documents that this volume lacks, are lost"
-    )
-    # Not validated, because users may not name another cluster's claim.
-    return BackupSource.model_construct(
-        claim=best.claim, genesis_hash=best.genesis_hash, accepted_loss=loss
-    )
+    urls = [await _url(writer, claim, pod) for claim, pod in pods.items()]
+    if all(urls):
+        genesis = records[0].hash().hex() if records else None
+        await writer.create_pod(backup.restore_pod(subject, settings, urls, genesis))
 
 
-async def remove_readers(writer: Writer, snapshot: Snapshot) -> None:
-    """Delete the Pods that have read the volumes. Raises ApiError."""
-    for pod in (await _readers(writer, snapshot)).values():
-        if not is_terminating(pod):
+async def stop(writer: Writer, snapshot: Snapshot) -> None:
+    """Delete the readers and the restore Pod. Raises ApiError."""
+    subject = snapshot.subject
+    for pod in await writer.api.list(POD, subject.namespace, {backup.READER_LABEL: subject.name}):
+        if is_ours(subject, pod) and not is_terminating(pod):
             await writer.delete(pod)
 
 
-async def _readers(writer: Writer, snapshot: Snapshot) -> dict[str, Object]:
-    subject = snapshot.subject
-    pods = await writer.api.list(POD, subject.namespace, {backup.READER_LABEL: subject.name})
-    return {pod["metadata"]["name"]: pod for pod in pods}
-
-
-def _check_started(namespace: str, claim: str, pod: Object) -> None:
-    created = datetime.fromisoformat(pod["metadata"]["creationTimestamp"])
-    is_pending = pod.get("status", {}).get("phase", "Pending") == "Pending"
-    if is_pending and time.time() - created.timestamp() > PENDING_S_MAX:
-        raise ActionError(
-            f"the Pod {pod['metadata']['name']} has not started, so the volume {claim} is not "
-            f"read yet. To recover without it: {_leave_out(namespace, claim)}"
-        )
-
-
-def _is_read(pod: Object) -> bool:
-    return has_ended(pod) or bool(container_exit(pod, backup.CONTAINER))
-
-
-def _reading(claim: str, pod: Object) -> Reading | None:
-    if container_exit(pod, backup.CONTAINER).get("exitCode") != 0:
-        return None
-    try:
-        row = json.loads(termination_message(pod, backup.CONTAINER))
-        return Reading(int(row["index"]), int(row["documents"]), claim, str(row["genesis"]))
-    except (KeyError, TypeError, ValueError):
-        return None
-
-
-def _failure(namespace: str, failed: Mapping[str, Object]) -> str:
-    claims, first = " ".join(failed), next(iter(failed.values()))
-    names = " ".join(pod["metadata"]["name"] for pod in failed.values())
-    why = termination_message(first, backup.CONTAINER) or first["status"].get("message")
-    why = why or container_exit(first, backup.CONTAINER).get("reason", "no reason was given")
+def advice(pod: Object, claim: str) -> str:
+    """What the user can do about a Pod of a recovery that has failed."""
+    name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
     return (
-        f"volumes that may have the newest data cannot be read: {claims} ({why}). To try again: "
-        f"`kubectl delete pod {names} -n {namespace}`. To recover without them: "
-        f"{_leave_out(namespace, claims)}"
+        f"To try again: `kubectl delete pod {name} -n {namespace}`. To accept the loss of a "
+        f"volume's data, first run `kubectl label pvc {claim} -n {namespace} dwcp.dev/cluster-`"
     )
 
 
-def _leave_out(namespace: str, claims: str) -> str:
-    return f"`kubectl label pvc {claims} -n {namespace} dwcp.dev/cluster-`"
+async def _url(writer: Writer, claim: str, pod: Object) -> str:
+    """Where a reader serves its volume, or "" if it is still starting. Raises ActionError."""
+    url = pod_url(pod, SERVE_PORT)
+    if url and container_status(pod, backup.CONTAINER).get("ready") and not is_terminating(pod):
+        return f"{url}/backup#{claim}"  # so that errors name the volume
+    cause = await cause_of(writer.api, pod)
+    why = termination_message(pod, backup.CONTAINER) or (cause and cause.text)
+    if why or has_ended(pod):
+        why = why or "its Pod has ended"
+        raise ActionError(f"the volume {claim} cannot be read: {why}. {advice(pod, claim)}")
+    return ""

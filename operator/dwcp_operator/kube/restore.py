@@ -15,6 +15,7 @@ from dwcp.wire.records import Origin
 from dwcp_operator.cluster.probe import NEARBY_S_MAX
 from dwcp_operator.cluster_state import ServedBackup
 from dwcp_operator.errors import StoreError
+from dwcp_operator.kube import recovery
 from dwcp_operator.kube.api import POD, POLICY, SECRET, SERVICE
 from dwcp_operator.kube.member_state import is_terminating, pod_url, termination_message
 from dwcp_operator.kube.objects import backup, secrets
@@ -89,16 +90,10 @@ def server_trust(held: Object) -> ssl.SSLContext:
 async def served_backup(
     http: aiohttp.ClientSession, snapshot: Snapshot, *, begun: bool
 ) -> ServedBackup:
-    """The state of the backup server. Its backup must match the resource's genesis hash."""
+    """The state of the backup server, which has checked the genesis hash."""
     name = snapshot.subject.restore_name
     server_pod = snapshot.find(POD, name)
-    if server_pod is None or is_terminating(server_pod):
-        return ServedBackup()
-    if (
-        wanted := backup.recovered_source(server_pod) or snapshot.subject.cluster.spec.restore
-    ) is None:
-        return ServedBackup()
-    if snapshot.find(SERVICE, name) is None:
+    if server_pod is None or is_terminating(server_pod) or snapshot.find(SERVICE, name) is None:
         return ServedBackup()
     if begun:
         return ServedBackup(Source.SERVING)
@@ -113,17 +108,15 @@ async def served_backup(
     except MemberError as error:
         ended = termination_message(server_pod, backup.CONTAINER)
         problem = f"{name} cannot serve the backup: {ended}" if ended else ""
+        if ended and snapshot.subject.recovered_from:
+            problem += f". {recovery.advice(server_pod, 'NAME')}"
         if isinstance(error.__cause__, aiohttp.ClientSSLError):
             problem = f"{name} does not show its TLS certificate: delete the Pod to get a new one"
         return ServedBackup(Source.STARTING, problem=problem)
-    # A valid backup of another cluster verifies too. Only this hash says that it is the data
-    # that the user asked for.
-    if origin.genesis.hex() != wanted.genesis_hash:
-        problem = f"{name} serves a backup of another cluster than spec.bootstrap.backup names"
-        return ServedBackup(Source.STARTING, problem=problem)
+    if wanted := snapshot.subject.first_backup:
+        origin = msgspec.structs.replace(origin, loss=wanted.accepted_loss)
     spec = snapshot.subject.cluster.spec
-    accepted = msgspec.structs.replace(origin, loss=wanted.accepted_loss)
     agreed = spec.policy.encoded().origin if spec.policy else None
-    if misfit := restore_problem(origin, spec) or (agreed and origin_problem(accepted, agreed)):
+    if misfit := restore_problem(origin, spec) or (agreed and origin_problem(origin, agreed)):
         return ServedBackup(Source.STARTING, problem=misfit)
-    return ServedBackup(Source.SERVING, accepted)
+    return ServedBackup(Source.SERVING, origin)

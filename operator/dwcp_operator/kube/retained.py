@@ -137,7 +137,7 @@ async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Re
         cluster_id=old.cluster_id,
         originals=originals,
         copies=frozenset(volumes) - originals,
-        is_for_site=old.cluster.spec.site is not None,
+        lacks_backup=old.cluster.spec.site is not None and old.cluster.spec.restore is None,
         recovered_from=next((label(claim, RECOVERED_LABEL) for claim in claims), None),
     )
     records = records_in(kept)

@@ -170,7 +170,7 @@ def _created_once(snapshot: Snapshot) -> Iterator[tuple[Object, Object]]:
     """The objects that are never applied again, each with the metadata that it must keep."""
     subject = snapshot.subject
     wanted = [(CONFIG_MAP, subject.kept_metadata(subject.genesis_map))]
-    wanted += [(POD, backup.restore_metadata(subject))]
+    wanted += [(POD, backup.server_metadata(subject, subject.restore_name))]
     for member in subject.everyone:
         wanted += [(POD, subject.metadata(member, member))]
         wanted += [(CLAIM, subject.kept_metadata(subject.claim(member), member))]

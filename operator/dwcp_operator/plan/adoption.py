@@ -31,7 +31,7 @@ class Retained:
     - `obstacle`: why this resource cannot continue it, whatever the volumes are
     - `recovered_from`: the id of the cluster from whose volumes it was recovered
     - `has_other_backup`: the resource names a backup from which this cluster did not start
-    - `is_for_site`: the resource is a site, and sites recover only from a shared backup
+    - `lacks_backup`: the resource is a site, and names no backup that all sites recover from
     """
 
     cluster_id: str
@@ -42,7 +42,7 @@ class Retained:
     obstacle: str = ""
     recovered_from: str | None = None
     has_other_backup: bool = False
-    is_for_site: bool = False
+    lacks_backup: bool = False
 
     @property
     def tag(self) -> str:
@@ -62,7 +62,7 @@ class Retained:
     @property
     def is_recoverable(self) -> bool:
         """Whether any volume of its last members is there."""
-        return bool(self.last(self.originals | self.copies)) and not self.is_for_site
+        return bool(self.last(self.originals | self.copies)) and not self.lacks_backup
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,7 +138,7 @@ def _sentences(resource: NewResource, retained: Sequence[Retained]) -> Iterator[
         yield f"The answer {resource.choice[:40]} is not possible."
     elif resource.answer:
         yield f"The annotation {BOOTSTRAP_ANNOTATION} is ignored: it is not for this resource."
-    how = "from spec.bootstrap.backup" if resource.has_backup else "empty"
+    how = "from spec.bootstrap.backup, ignoring all volumes" if resource.has_backup else "empty"
     for one in retained[:DESCRIBED_MAX]:
         yield from _options(resource, one)
     yield f"To start {how}: {resource.command('new')}."

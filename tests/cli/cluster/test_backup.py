@@ -109,7 +109,7 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         assert not third.exists()
         index = output.split("--lose-above ")[1].strip()
         dwcp("recover", "--data", new, "--to", third, "--lose-above", index)
-        assert (tmp_path / "third.dwcpbackup").stat().st_mode & 0o777 == 0o600
+        assert (third / "restored.dwcpbackup").stat().st_mode & 0o777 == 0o600
         dwcp("down", "--data", new)
         dwcp("up", "--detach", "-f", third / "manifest.yaml", "--data", third)
         assert "restore" in dwcp("get", "--data", third, "after")
@@ -117,7 +117,7 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         assert "precious and more" in dwcp("doc", "get", "notes", "--data", third)
         assert asyncio.run(_settings(third)) == (SETTINGS, RIGHTS), "no operator has reset them"
         chain = dwcp("admin", "verify-chain", "--data", third)
-        assert "quorum lost: the volumes of small-0, small-1 prove" in chain
+        assert f"entries up to {index} are recovered" in chain
     finally:
         for data in (old, new, third):
             if (data / "cluster.json").exists():

@@ -128,7 +128,7 @@ def check_that_an_old_backup_is_refused(site: Site, old: Tree) -> None:
     site.here("down")
     new = site.root.with_name("new")
     recover = ("recover", "--backup", old["file"], "--to", str(new))
-    assert f"ends at entry {old['index']}, but this site can prove" in site.refused(*recover)
+    assert f"ends at entry {old['index']} instead of" in site.refused(*recover)
     manifest = str(site.root / "manifest.yaml")
     restore = ("backup restore", old["file"], "--to", str(new), "-f", manifest)
     assert "one site cannot restore" in site.refused(*restore)
@@ -258,13 +258,21 @@ def test_sites_recover_from_a_lost_quorum(sites: Sites, tmp_path: Path) -> None:
     old = sites.found()
     old[3].here("down")
     old[0].here("put", "shared/a", "hello")
+    old[0].here("doc edit", "contract", "--set", "price=100")
     for site in reversed(old):
         site.here("down")
-    options = ("--volumes", str(old[0].root / "members"), "--to", str(tmp_path), "-o", "json")
-    backup = json.loads(old[0].here("backup create", *options))
+    # A hostile site offers the newest log without the documents.
+    ignore, joined = shutil.ignore_patterns("documents*"), str(tmp_path / "joined")
+    hostile = shutil.copytree(old[0].root / "members", tmp_path / "hostile", ignore=ignore)
+    create = ("backup create", "--to", str(tmp_path), "-o", "json", "--volumes")
+    folders = (hostile, old[0].root / "members", old[3].root / "members")
+    files = [json.loads(old[0].here(*create, str(folder)))["file"] for folder in folders]
+    refusal = old[0].refused("recover", "--backup", files[0], "--to", str(tmp_path / "refused"))
+    assert "lacks edits of the document 'contract'" in refusal
+    old[0].here("backup export", *files, "--to", joined)
     new = [sites.new("paris"), sites.new("perth")]
     for before, site in zip((old[0], old[3]), new, strict=True):
-        before.here("recover", "--backup", backup["file"], "--to", str(site.root))
+        before.here("recover", "--backup", joined, "--to", str(site.root))
         manifest = site.root.with_suffix(".recovered.yaml")
         assert before.line["key"] in site.here("up", "-f", str(manifest))
         site.spec, site.line = yaml.safe_load(manifest.read_text())["spec"], before.line
@@ -274,4 +282,5 @@ def test_sites_recover_from_a_lost_quorum(sites: Sites, tmp_path: Path) -> None:
     assert "does not match this backup" in new[1].refused("up", "-f", wrong)
     agree(new, policy_of(new, origin=origin))
     assert "hello" in new[2].here("get", "shared/a")
+    assert "100" in new[2].here("doc get", "contract")
     new[3].here("put", "oslo/a", "b")

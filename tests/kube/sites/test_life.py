@@ -68,10 +68,11 @@ def test_a_site_notices_that_its_ports_are_closed(sites: list[KubeSite]) -> None
 
 def start_anew(site: KubeSite, **fields: object) -> None:
     """Delete the resource, and create the site again with a new key."""
+    choice = f"recover:{site.status()['policy']['siteId'][:8]}" if "bootstrap" in fields else "new"
     site.sandbox.kubectl("delete", "dwcpcluster/ledger", site.where, "--cascade=foreground")
     site.apply(policy=None, **fields)
     site.wait_condition("Degraded", "RetainedVolumes")
-    site.annotate(f"dwcp.dev/bootstrap=new@{site.raw()['metadata']['uid'][:8]}")
+    site.annotate(f"dwcp.dev/bootstrap={choice}@{site.raw()['metadata']['uid'][:8]}")
     site.create_key()
 
 

@@ -37,6 +37,7 @@ from dwcp.wire.operations import DocumentRequest
 from dwcp_operator.backups.documents import joined_parts
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
+from dwcp_operator.backups.sources import Sources
 from dwcp_replica.store import Store
 from dwcp_replica.store.backup.documents import (
     DocumentImporter,
@@ -64,9 +65,9 @@ def copy(text: str, name: str = "notes", compacted: int = 0) -> Document:
     return document
 
 
-def state(agreed: str = "") -> list[BackupPart]:
+def state(agreed: str = "", stamp_ms: int = 1) -> list[BackupPart]:
     """A certified state in which the frontier of "notes" is after these letters."""
-    store, batch = Store(KEYS.genesis), Batch(1, ())
+    store, batch = Store(KEYS.genesis), Batch(stamp_ms, ())
     store.apply(1, batch)
     if agreed:
         notes = copy(agreed, compacted=len(agreed))
@@ -111,7 +112,7 @@ def join(
                 folder / signer.public_key.hex()
             )
             file.write_bytes(b"".join(map(framed, (*parts, END))))
-    return [*before, *joined_parts(files, replayed(*before), others)]
+    return [*before, *joined_parts(files.items(), replayed(*before), others.items())]
 
 
 def has(*documents: Document) -> list[Holding]:
@@ -326,3 +327,78 @@ def test_an_empty_list_of_another_site_does_not_make_a_backup_valid(tmp_path: Pa
 def test_a_list_of_countless_versions_is_not_decoded() -> None:
     with pytest.raises(BackupDamagedError, match="length"):
         next(parts_of([framed(BackupDocument("notes", (None,) * 10_000))]))
+
+
+# --- several backups -----------------------------------------------------------------------------
+
+
+def backup_by(folder: Path, member: int, before: list[BackupPart], *documents: Document) -> str:
+    """The backup that one member makes alone."""
+    held = [has(*documents) if number == member else None for number in range(4)]
+    file = folder / f"member-{member}"
+    file.write_bytes(b"".join(map(framed, (*join(folder, before, *held), END))))
+    return str(file)
+
+
+def assemble(*names: str) -> Verified:
+    return Sources(GENESIS, print).assemble(names, Path(names[0]).with_name("joined"))
+
+
+@pytest.mark.parametrize("agreed", ["", "ab"])
+def test_joined_backups_have_all_edits_and_every_site_accepts_them(
+    tmp_path: Path, agreed: str
+) -> None:
+    names = [
+        backup_by(tmp_path, 0, state(agreed)),
+        backup_by(tmp_path, 1, state(agreed), copy("abc", compacted=len(agreed))),
+        backup_by(tmp_path, 2, state(), copy("abcd")),
+        backup_by(tmp_path, 3, state(agreed), copy("x", "other")),
+    ]
+    joined = assemble(*names)
+    texts, stored = restore(list(parts_of([(tmp_path / "joined").read_bytes()]))[:-1])
+    assert (texts, joined.warning, stored.warning) == ({"notes": "abcd", "other": "x"}, "", "")
+    for name in names:
+        stored.check_contains(assemble(name))
+
+
+@pytest.mark.parametrize(
+    ("agreed", "offered", "own"),
+    [
+        ("", [], ("ab", 0)),
+        ("", [("a", 0)], ("ab", 0)),
+        ("ab", [], ("ab", 2)),
+        ("ab", [("a", 0)], ("ab", 2)),
+        ("ab", [("ab", 2)], ("abc", 0)),
+    ],
+    ids=["document", "edit", "image", "image behind old edits", "edit behind a newer image"],
+)
+def test_a_site_notices_what_another_has_dropped(
+    tmp_path: Path, agreed: str, offered: list[tuple[str, int]], own: tuple[str, int]
+) -> None:
+    theirs = backup_by(tmp_path, 0, state(agreed), *(copy(t, compacted=n) for t, n in offered))
+    ours = backup_by(tmp_path, 1, state(own[0][: own[1]]), copy(own[0], compacted=own[1]))
+    with pytest.raises(BackupError, match="lacks edits of the document 'notes'"):
+        assemble(theirs).check_contains(assemble(ours))
+
+
+def test_edits_that_cannot_be_joined_are_named(tmp_path: Path) -> None:
+    without_image = backup_by(tmp_path, 0, state("abcde"))
+    behind = backup_by(tmp_path, 1, state("ab"), copy("abc", compacted=2))
+    assert "lacks edits of the document 'notes'" in assemble(without_image, behind).loss
+
+
+def test_two_histories_are_not_joined(tmp_path: Path) -> None:
+    names = [backup_by(tmp_path, number, state(stamp_ms=number)) for number in (1, 2)]
+    with pytest.raises(BackupError, match=r"member-1 does not continue entry 1 .*member-2"):
+        assemble(*names)
+    assert not (tmp_path / "joined").exists()
+
+
+def test_a_longer_log_that_only_former_members_have_signed_is_refused(tmp_path: Path) -> None:
+    longer = assemble(backup_by(tmp_path, 0, state()))
+    own = replace(longer, origin=msgspec.structs.replace(longer.origin, index=0, entry=GENESIS))
+    known = RecordChain(KEYS.genesis, KEYS.verifier)
+    longer.check_contains(own, known)
+    known.records.append(msgspec.structs.replace(KEYS.genesis, epoch=1, configuration=GENESIS))
+    with pytest.raises(BackupError, match="does not continue entry 0 and epoch 1"):
+        longer.check_contains(own, known)

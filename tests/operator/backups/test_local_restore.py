@@ -14,6 +14,7 @@ from dwcp.wire.records import ClientIdentity, ModePolicy
 from dwcp_cli import group
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.local_restore import BACKUP_FILE, prepare_restore, spec_of
+from dwcp_operator.backups.sources import Sources
 from support.store.driver import GENESIS
 
 
@@ -40,7 +41,7 @@ def fail_to_restore(tmp_path: Path, message: str) -> None:
     source = tmp_path / "cut.dwcpbackup"
     source.touch()
     with pytest.raises(BackupError, match=message):
-        prepare_restore(str(source), None, GENESIS.hash(), None, tmp_path / "new", None)
+        prepare_restore(Sources(GENESIS.hash(), print), str(source), tmp_path / "new", None)
 
 
 def test_a_restore_deletes_the_draft_of_a_killed_one_but_not_of_a_running_one(

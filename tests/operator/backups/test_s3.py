@@ -6,41 +6,31 @@ import asyncio
 import json
 import os
 import signal
-import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
-from urllib.request import urlopen
 
 import msgspec
 import pytest
 
-from dwcp.wire.records import Origin
 from dwcp_operator.backups.catalog import Catalog, time_text
 from dwcp_operator.backups.download import make_permit
 from dwcp_operator.backups.encryption import read_key
 from dwcp_operator.backups.storage import Bucket
 from dwcp_operator.kube import restore
 from dwcp_operator.kube.objects import backup as build
-from dwcp_operator.kube.objects.names import SERVE_PORT
-from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.objects.secrets import data_of
 from dwcp_operator.resource.backups import DWCPBackup
 from support.backups.history import History, rows, run, times_of_writes
+from support.backups.pods import PROGRAMS, SETTINGS, as_process, running, served_origin
 from support.kube.backups import mounted
 from support.kube.subjects import resource, subject
 from support.peers.s3 import s3_server
 from support.replica.backups import from_backup, keys
 from support.replica.ports import free_port
-from support.sandbox.shell import wait_until
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
-
-SETTINGS = PodSettings("dwcp:1")
-PROGRAMS = Path(sys.executable).parent
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -52,47 +42,6 @@ def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
         for name, value in variables.items():
             patch.setenv(name, value)
         yield variables
-
-
-@contextmanager
-def running(command: list[Any], env: dict[str, str] | None = None) -> Iterator[subprocess.Popen]:
-    with subprocess.Popen(command, env=env, stdout=subprocess.PIPE) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
-
-
-def as_process(
-    pod: dict[str, Any], secrets: dict[str, dict[str, bytes]], root: Path, port: int = 0
-) -> tuple[list[Any], dict[str, str]]:
-    """The command and the whole environment of a Pod, with its volumes below `root`."""
-    (container,) = pod["spec"]["containers"]
-    volumes = {volume["name"]: volume for volume in pod["spec"]["volumes"]}
-    (root / "dev").mkdir(parents=True, exist_ok=True)
-    for mount in container["volumeMounts"]:
-        place = root / mount["mountPath"][1:]
-        place.mkdir(parents=True, exist_ok=True)
-        if secret := volumes.pop(mount["name"]).get("secret"):
-            data = secrets[secret["secretName"]]
-            for item in secret.get("items") or [{"key": key, "path": key} for key in data]:
-                if item["key"] in data or not secret.get("optional"):
-                    (place / item["path"]).write_bytes(data[item["key"]])
-    assert not volumes
-
-    def moved(word: str) -> str:
-        word = word.replace(f":{SERVE_PORT}", f"127.0.0.1:{port}")
-        return f"{root}{word}" if word.startswith("/") else word
-
-    env = {"PATH": str(PROGRAMS)}
-    for variable in container["env"]:
-        if "value" in variable:
-            env[variable["name"]] = moved(variable["value"])
-            continue
-        ref = variable["valueFrom"]["secretKeyRef"]
-        if ref["key"] in secrets[ref["name"]] or not ref["optional"]:
-            env[variable["name"]] = secrets[ref["name"]][ref["key"]].decode()
-    return [*container["command"], *map(moved, container["args"])], env
 
 
 @pytest.mark.parametrize("where", ["s3", "claim"])
@@ -139,22 +88,6 @@ async def test_the_pods_back_up_and_restore_a_cluster(
         url = f"https://127.0.0.1:{port}/backup"
         async with from_backup(tmp_path / "new", url, origin, tls) as new:
             assert await keys(new, await new.bootstrap()) == expected
-
-
-def served_origin(port: int, trust: ssl.SSLContext, process: subprocess.Popen) -> Origin:
-    url = f"https://127.0.0.1:{port}"
-
-    def missing() -> str:
-        assert process.poll() is None
-        try:
-            with urlopen(f"{url}/origin", context=trust):
-                return ""
-        except OSError as error:
-            return str(error)
-
-    wait_until(missing, timeout_s=60)
-    with urlopen(f"{url}/origin", context=trust) as answer:
-        return msgspec.msgpack.decode(answer.read(), type=Origin)
 
 
 async def test_a_schedule_keeps_whole_chains_and_damage_is_found(tmp_path: Path) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -13,16 +15,27 @@ from dwcp import Client
 from dwcp.wire.chain import Entry
 from dwcp.wire.envelope import batch_digest
 from dwcp.wire.members.peer import PrePrepare
-from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.wire.records import EpochRecord, Origin, scope_of
 from dwcp.wire.signing import Signer
 from dwcp_operator.admin.directory import Warn
 from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.replay import Replay, Verified, assemble
-from dwcp_operator.backups.volumes import Volumes, read_volume
+from dwcp_operator.backups.replay import Replay, Verified
+from dwcp_operator.backups.sources import Sources
+from dwcp_operator.backups.volumes import Volumes
+from dwcp_operator.kube import restore
+from dwcp_operator.kube.objects.backup import reader_pod, restore_pod
+from dwcp_operator.kube.objects.names import Object
+from dwcp_operator.kube.objects.secrets import data_of
 from dwcp_replica.consensus.effects import Outbound
 from dwcp_replica.lies import honest, honest_reply
 from dwcp_replica.node.stopped_member import volumes_in
+from dwcp_runtime.certificates import pinning_context
+from support.backups.pods import SETTINGS, as_process, running, served_origin
+from support.kube.backups import mounted
+from support.kube.subjects import subject
+from support.replica.backups import from_backup, keys
 from support.replica.harness import PATIENT, Tasks
+from support.replica.ports import free_port
 from support.replica.wait import until
 
 Stopped = tuple[Path, EpochRecord]
@@ -36,6 +49,10 @@ async def stopped(tmp_path_factory: pytest.TempPathFactory) -> Stopped:
     async with Tasks(tmp_path_factory.mktemp("stopped")) as cluster:
         await cluster.bootstrap(PATIENT)
         async with Client.connect(cluster.genesis.record, cluster.client) as client:
+            with client.doc("notes").edit() as edit:
+                edit.set("price", 100)
+            last = cluster.running[cluster.places[3].name].running
+            await until(lambda: "notes" in last.documents.member.store, what="the edit")
             for number in range(PUTS):
                 if number == PUTS - 3:
                     await cluster.stop(cluster.places[3])
@@ -108,11 +125,52 @@ def test_one_volume_gives_the_same_first_state_each_time_it_is_read(
 ) -> None:
     """A recovery's server may restart after the genesis has fixed the state."""
     folder, genesis = stopped
-    first, second = (read_volume(volumes_in(folder)[1], tmp_path / n, print) for n in "ab")
+    sources, names = Sources(None, print, revision=2**51), [str(volumes_in(folder)[1])]
+    first, second = (sources.assemble(names, tmp_path / name) for name in "ab")
     assert first.origin == second.origin
     assert (first.origin.genesis, first.revision) == (genesis.hash(), PUTS + 1)
-    served = assemble(str(tmp_path / "a"), None, genesis.hash(), None, tmp_path / "served")
-    assert served.origin.revision > 10**15
+    with pytest.raises(BackupError, match="not to 0000"):
+        Sources(bytes(32), print).assemble(names, tmp_path / "c")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+async def test_pods_join_volumes_and_compare_them_with_the_backup_of_a_site(
+    stopped: Stopped, tmp_path: Path
+) -> None:
+    """The newest volume has dropped its documents, and the other one lacks the last puts."""
+    held, genesis = restore.new_secret(subject()), stopped[1].hash().hex()
+    secrets = {subject().restore_secret: data_of(held)}
+    for name, number, dropped in (("behind", 3, "nothing"), ("liar", 1, "documents*")):
+        volume, ignore = volumes_in(stopped[0])[number], shutil.ignore_patterns(dropped)
+        shutil.copytree(volume, tmp_path / name / "backup", ignore=ignore)
+
+    def serve(pod: Object, name: str, side: str) -> tuple[str, Origin]:
+        port, open_port = free_port(), free_port()
+        command, env = as_process(pod, secrets, tmp_path / name, port)
+        process = stack.enter_context(running([*command, f"--origin-port={open_port}"], env))
+        trust = pinning_context(data_of(held)[f"{side}.crt"])
+        return f"https://127.0.0.1:{port}/backup#{name}", served_origin(open_port, trust, process)
+
+    def refusal(offered: str) -> str:
+        source = {"claim": "backups", "file": "offered", "genesisHash": genesis}
+        pod = restore_pod(subject(bootstrap={"backup": source}), SETTINGS, urls)
+        command, env = as_process(pod, secrets, tmp_path / "site")
+        take(tmp_path / offered / "backup", stopped[1], tmp_path / "site/backup/offered")
+        done = subprocess.run(command, env=env, capture_output=True, timeout=90, check=False)
+        return done.stderr.decode()
+
+    with ExitStack() as stack:
+        reader = reader_pod(subject(), "old", SETTINGS)
+        urls = [serve(reader, name, "member")[0] for name in ("behind", "liar")]
+        assert "lacks edits of the document 'notes'" in refusal("liar")
+        assert "the backup ends at entry" in refusal("behind")
+        url, origin = serve(restore_pod(subject(), SETTINGS, urls, genesis), "joined", "server")
+        assert origin.documents_bytes > 0
+        assert "from only 2 of 4 members" in origin.loss
+        tls = mounted(held, "member", tmp_path / "tls")
+        async with from_backup(tmp_path / "new", url, origin, tls) as new:
+            assert len(await keys(new, await new.bootstrap())) == PUTS
 
 
 @pytest.mark.slow

@@ -108,7 +108,7 @@ def test_every_kind_of_pod_gets_its_template_and_keeps_our_container_first() -> 
         assert (security["runAsUser"], security["runAsNonRoot"]) == (1234, True)
         assert body["spec"]["serviceAccountName"] == "demo-member"
     reader = backup.reader_pod(owner, "demo-0-ffffffff", SETTINGS)["spec"]
-    assert (len(reader["containers"]), reader["securityContext"]["runAsUser"]) == (1, 1234)
+    assert (len(reader["containers"]), reader["securityContext"]["runAsUser"]) == (2, 1234)
 
 
 def test_odd_values_that_the_api_server_accepts_are_merged() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -15,8 +14,8 @@ import pytest
 
 from dwcp.identity import Ed25519Signer
 from dwcp_operator.kube.api import KubeApi
+from dwcp_operator.kube.objects.names import SERVE_PORT
 from dwcp_operator.kube.process.elector import LeaseLostError
-from dwcp_operator.kube.recovery import Reading, newest
 from support.backups import velero
 from support.kube.apiserver import ApiServer, Object, serving
 from support.kube.genesis_setup import (
@@ -312,7 +311,6 @@ async def test_a_recovery_waits_for_velero_and_for_volumes_that_may_be_newer(
     shop: Namespace,
 ) -> None:
     await shop.begin()
-    genesis_hash = status_of(shop.server)["genesisHash"]
     shop.restore()
     shop.get("pods", "demo-0")["spec"]["initContainers"] = [{"name": "restore-wait"}]
     shop.create()
@@ -323,34 +321,38 @@ async def test_a_recovery_waits_for_velero_and_for_volumes_that_may_be_newer(
     assert "kubectl delete pod demo-0" in condition(shop.server, "Degraded")["message"]
     del shop.server.objects["pods", "shop", "demo-0"]
     await shop.run(2)
-    finish_readers(shop, genesis_hash, (1, None, None, 2))
+    start_readers(shop, "demo-0")
     await shop.run(5)
     assert "demo-restore" not in shop.server.names("pods")
     message = condition(shop.server, "Degraded")["message"]
-    assert "OOMKilled" in message
+    assert "ran out of memory" in message
     (claims,) = re.findall("`kubectl label pvc (.*) -n shop dwcp.dev/cluster-`", message)
     for name in claims.split():
         del shop.get(CLAIMS, name)["metadata"]["labels"]["dwcp.dev/cluster"]
     await shop.run(1)
-    assert f"demo-4-{TAG}" in json.dumps(shop.get("pods", "demo-restore")["spec"])
+    assert served(shop)[:4] == [*map(url_of, LAST[1:]), "--genesis"]
 
 
-def finish_readers(shop: Namespace, genesis_hash: str, indexes: tuple[int | None, ...]) -> None:
-    """None stands for a reader that runs out of memory, and 99 for a volume of another cluster."""
-    for member, index in zip(LAST, indexes, strict=True):
-        row = {"index": index, "documents": 0, "genesis": genesis_hash if index != 99 else "f" * 64}
-        killed = {"exitCode": 137, "reason": "OOMKilled"}
-        state = {"terminated": {"exitCode": 0, "message": json.dumps(row)} if index else killed}
-        ended = {"name": "backup", "state": state}
+def start_readers(shop: Namespace, *killed: str) -> None:
+    """The readers of the members `killed` run out of memory, and the others serve."""
+    for member in LAST:
+        failed = {"lastState": {"terminated": {"exitCode": 137, "reason": "OOMKilled"}}}
+        container = {"name": "backup", **(failed if member in killed else {"ready": True})}
+        status = {"phase": "Running", "podIP": f"127.0.1.{member[-1]}"}
         reader = shop.get("pods", f"{member}-{TAG}-aaaaaaaa-read")
-        reader["status"] = {"phase": "Succeeded", "containerStatuses": [ended]}
+        reader["status"] = status | {"containerStatuses": [container]}
+
+
+def url_of(member: str) -> str:
+    return f"https://127.0.1.{member[-1]}:{SERVE_PORT}/backup#{member}-{TAG}"
+
+
+def served(shop: Namespace) -> list[str]:
+    return shop.get("pods", "demo-restore")["spec"]["containers"][0]["args"][2:]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("liars", [99, None])
-async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(
-    shop: Namespace, liars: int | None
-) -> None:
+async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(shop: Namespace) -> None:
     await shop.begin()
     genesis_hash = status_of(shop.server)["genesisHash"]
     shop.restore()
@@ -368,18 +370,32 @@ async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(
     assert "demo-restore" not in shop.server.names("pods"), "the volumes are still being read"
     assert f"demo-1-{TAG}" not in shop.mounted(), "a former member"
     assert "--restore" in shop.get("pods", "demo-0")["spec"]["containers"][0]["args"]
-    finish_readers(shop, genesis_hash, (7, 9, 8, liars))
+    start_readers(shop)
     await shop.run(1)
-    server = shop.get("pods", "demo-restore")["spec"]
-    assert {"claimName": f"demo-2-{TAG}"} in [
-        volume.get("persistentVolumeClaim") for volume in server["volumes"]
-    ]
-    assert genesis_hash in server["containers"][0]["args"]
+    assert served(shop)[:6] == [*map(url_of, LAST), "--genesis", genesis_hash]
+    platform = platform_of(shop.api)
+    await platform.read()
+    await platform.drop_backup()
+    assert not [name for name in shop.server.names("pods") if name.endswith(("read", "restore"))]
 
 
-def test_without_a_genesis_hash_most_volumes_must_agree() -> None:
-    honest = [Reading(5, 1, "a", "good"), Reading(5, 2, "b", "good")]
-    forged = Reading(99, 9, "c", "forged")
-    assert newest([*honest, forged], None) == honest[1]
-    assert newest([honest[0], forged], None) is None
-    assert newest([forged], "good") is None
+@pytest.mark.slow
+async def test_a_site_compares_the_shared_backup_with_its_volumes(shop: Namespace) -> None:
+    await shop.begin()
+    shop.delete()
+    shop.server.put(CLAIMS, {"metadata": {"name": "backups", "namespace": "shop"}})
+    shop.create(site={"name": "paris", "address": "paris.example:7400"}, bootstrap=BACKUP)
+    await shop.run(1)
+    shop.answer("To recover")
+    await shop.run(4)
+    start_readers(shop)
+    await shop.run(2)
+    compared = [f"--compare={url_of(member)}" for member in LAST]
+    assert served(shop)[:5] == ["/backup/old.dwcpbackup", *compared]
+    ended = {"name": "backup", "lastState": {"terminated": {"message": "it lacks edits"}}}
+    shop.get("pods", "demo-restore")["status"] = {
+        "podIP": "127.0.1.9",
+        "containerStatuses": [ended],
+    }
+    await shop.run(3)
+    assert re.search("it lacks edits.*label pvc", condition(shop.server, "Degraded")["message"])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
-import json
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -24,14 +24,13 @@ from dwcp_operator.kube.objects.resources import of_job
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource.backup_store import S3, BackupStore
 from dwcp_operator.resource.backups import KIND, DWCPBackup, FromVolume
-from dwcp_operator.resource.cluster import API_VERSION, BackupSource
+from dwcp_operator.resource.cluster import API_VERSION
 from dwcp_operator.resource.template import with_overrides
 
 BACKUP_LABEL: Final = "dwcp.dev/backup"
 RESTORE_LABEL: Final = "dwcp.dev/restore"
 READER_LABEL: Final = "dwcp.dev/reader"
-SOURCE_ANNOTATION: Final = "dwcp.dev/source"
-"""Of a Pod that serves a recovered volume: the genesis hash and the loss, as JSON."""
+"""Of all Pods that serve a backup: the restore Pod, and those that read volumes for it."""
 CONTAINER: Final = "backup"
 DEADLINE_S: Final = 600
 """The time for a Pod to start, and to back up an empty cluster."""
@@ -115,7 +114,8 @@ def backup_pod(attempt: Attempt, subject: Subject, settings: PodSettings) -> Obj
     ]
     body = _pod(subject, attempt.metadata(), arguments, volumes, mounts, settings)
     _add_store(body, spec, read_only=False)
-    body["spec"] |= _one_attempt(subject)
+    deadline_s = DEADLINE_S + subject.cluster.spec.quota_bytes // _BYTES_PER_S
+    body["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
     if spec.from_volume is not None:
         _add_member_volume(body, subject, spec.from_volume)
     return _as_job(body, subject)
@@ -130,11 +130,6 @@ def _as_job(pod: Object, subject: Subject) -> Object:
     return with_overrides(pod, subject.cluster.spec.job_pod_template)
 
 
-def _one_attempt(subject: Subject) -> Object:
-    deadline_s = DEADLINE_S + subject.cluster.spec.quota_bytes // _BYTES_PER_S
-    return {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
-
-
 def _add_member_volume(pod: Object, subject: Subject, source: FromVolume) -> None:
     (container,) = pod["spec"]["containers"]
     claim = {"claimName": subject.claim(source.member)}  # see _add_store
@@ -146,64 +141,55 @@ def _add_member_volume(pod: Object, subject: Subject, source: FromVolume) -> Non
         container["args"] += ["--until", str(source.until)]
 
 
-def restore_metadata(subject: Subject) -> Object:
-    """The metadata of the restore Pod. It lacks the members' label, since it is not a member."""
-    labels = {RESTORE_LABEL: subject.name, "app.kubernetes.io/part-of": "dwcp"}
-    return {**subject.metadata(subject.restore_name), "labels": labels | {MANAGER_LABEL: MANAGER}}
+def server_metadata(subject: Subject, name: str) -> Object:
+    """The metadata of the restore Pod or a reader. They are no members, and lack their label."""
+    labels = {READER_LABEL: subject.name, "app.kubernetes.io/part-of": "dwcp"}
+    labels |= {RESTORE_LABEL: subject.name} if name == subject.restore_name else {}
+    return {**subject.metadata(name), "labels": labels | {MANAGER_LABEL: MANAGER}}
 
 
 def reader_pod(subject: Subject, claim: str, settings: PodSettings) -> Object:
-    """The Pod that verifies a member's volume, and describes it in its termination message."""
-    metadata = subject.metadata(subject.reader(claim))
-    metadata["labels"] = {READER_LABEL: subject.name, MANAGER_LABEL: MANAGER}
-    arguments = ["backup", "read-volume", _VOLUME, "--result", _RESULT]
-    body = _pod(subject, metadata, arguments, [], [], settings)
+    """The Pod that serves an old member's volume as a backup, only to the restore Pod."""
+    body = _server(subject, subject.reader(claim), [_VOLUME], restore_keys.MEMBER, settings)
+    # Not validated, because users may not name another cluster's claim.
     _add_store(body, BackupStore.model_construct(claim=claim), read_only=True)
-    body["spec"] |= _one_attempt(subject)
-    body = _as_job(body, subject)
-    del body["spec"]["containers"][1:]  # a sidecar would keep the volume from the next Pod
-    return body
-
-
-def recovery_pod(subject: Subject, source: BackupSource, settings: PodSettings) -> Object:
-    """The Pod that serves the member's volume `source.claim` like a backup."""
-    body = restore_pod(subject, settings, source)
-    described = json.dumps([source.genesis_hash, source.accepted_loss])
-    body["metadata"].setdefault("annotations", {})[SOURCE_ANNOTATION] = described
-    return body
-
-
-def recovered_source(pod: Object) -> BackupSource | None:
-    """What the operator has asked a Pod from `recovery_pod` to serve; None for other Pods."""
-    described = (pod["metadata"].get("annotations") or {}).get(SOURCE_ANNOTATION)
-    if described is None:
-        return None
-    genesis_hash, loss = json.loads(described)
-    return BackupSource.model_construct(genesis_hash=genesis_hash, accepted_loss=loss)
+    return _as_job(body, subject)
 
 
 def restore_pod(
-    subject: Subject, settings: PodSettings, source: BackupSource | None = None
+    subject: Subject, settings: PodSettings, readers: Sequence[str] = (), genesis: str | None = None
 ) -> Object:
-    """The Pod that serves a backup, by default that of spec.bootstrap, after checking it."""
-    source = source or subject.cluster.spec.restore
-    assert source is not None, "a cluster that begins from a backup"
-    arguments = [
-        *("backup", "serve", f"{_location(source)}/{(source.file or '').lstrip('/')}"),
-        *("--genesis", source.genesis_hash, "--listen", f":{SERVE_PORT}"),
-        *(f"--origin-port={ORIGIN_PORT}", "--tls", restore_keys.DIRECTORY),
-    ]
-    arguments += revision_option(subject)
-    if source.time is not None:
-        arguments += ["--at", source.time]
-    keys, mount = restore_keys.volume(subject, restore_keys.SERVER), restore_keys.mount()
-    body = _pod(subject, restore_metadata(subject), arguments, [keys], [mount], settings)
-    _add_store(body, source, read_only=True)
+    """The Pod that serves the first state to the members, after checking it.
+
+    That is the backup in spec.bootstrap, which must contain all that the URLs `readers` serve.
+    Without such a backup, those are joined, and must have the hash `genesis` if it is known.
+    """
+    arguments = list(readers)
+    if source := subject.first_backup:
+        arguments = [f"{_location(source)}/{(source.file or '').lstrip('/')}"]
+        arguments += [*(f"--compare={url}" for url in readers), *revision_option(subject)]
+        arguments += ["--at", source.time] if source.time else []
+        genesis = source.genesis_hash
+    arguments += ["--genesis", genesis] if genesis else []
+    body = _server(subject, subject.restore_name, arguments, restore_keys.SERVER, settings)
     body["metadata"]["annotations"] = {SPEC_HASH: restore_hash(subject)}
+    if source:
+        _add_store(body, source, read_only=True)
+    return _as_job(body, subject)
+
+
+def _server(
+    subject: Subject, name: str, arguments: list[str], side: str, settings: PodSettings
+) -> Object:
+    """A Pod that runs `dwcp backup serve`."""
+    arguments = ["backup", "serve", *arguments, "--listen", f":{SERVE_PORT}"]
+    arguments += [f"--origin-port={ORIGIN_PORT}", "--tls", restore_keys.DIRECTORY]
+    keys, mount = restore_keys.volume(subject, side), restore_keys.mount()
+    body = _pod(subject, server_metadata(subject, name), arguments, [keys], [mount], settings)
     container = body["spec"]["containers"][0]
     container["ports"] = [{"name": "serve", "containerPort": SERVE_PORT}]
     container["startupProbe"] = startup(f"tcp://localhost:{ORIGIN_PORT}")
-    return _as_job(body, subject)
+    return body
 
 
 def restore_hash(subject: Subject) -> str:
@@ -234,18 +220,19 @@ def restore_service(subject: Subject) -> Object:
 
 
 def restore_policy(subject: Subject) -> Object:
-    """Only members may reach the backup's port. The operator needs only its hashes."""
-    members = [{"podSelector": {"matchLabels": subject.selector}}]
+    """Only members and the restore Pod may reach a backup. The operator needs only its hashes."""
+    callers = [{"podSelector": {"matchLabels": subject.selector}}]
+    callers.append({"podSelector": {"matchLabels": {RESTORE_LABEL: subject.name}}})
     return {
         "apiVersion": "networking.k8s.io/v1",
         "kind": "NetworkPolicy",
         "metadata": subject.metadata(subject.restore_name),
         "spec": {
-            "podSelector": {"matchLabels": {RESTORE_LABEL: subject.name}},
+            "podSelector": {"matchLabels": {READER_LABEL: subject.name}},
             "policyTypes": ["Ingress"],
             "ingress": [
                 {"ports": [{"protocol": "TCP", "port": ORIGIN_PORT}]},
-                {"from": members, "ports": [{"protocol": "TCP", "port": SERVE_PORT}]},
+                {"from": callers, "ports": [{"protocol": "TCP", "port": SERVE_PORT}]},
             ],
         },
     }
@@ -256,15 +243,13 @@ def _location(store: BackupStore) -> str:
 
 
 def _add_store(pod: Object, store: BackupStore, *, read_only: bool) -> None:
-    """Give a Pod access to the backups, their key, and room for temporary files."""
+    """Give a Pod access to the backups and their key."""
     (container,) = pod["spec"]["containers"]
 
     def mount(name: str, path: str, volume: Object, *, read_only: bool) -> None:
         pod["spec"]["volumes"].append({"name": name, **volume})
         container["volumeMounts"].append({"name": name, "mountPath": path, "readOnly": read_only})
 
-    mount("scratch", _SCRATCH, {"emptyDir": {}}, read_only=False)
-    container["env"] = [{"name": "TMPDIR", "value": _SCRATCH}]
     if store.s3 is None:
         # Only the mount is read-only. The kubelet applies no fsGroup to a read-only claim, so files
         # that another user id has written would be unreadable. Nor could it replay a journal.
@@ -312,7 +297,8 @@ def _pod(
         "resources": of_job(subject.cluster.spec.resources),
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": container_security(),
-        "volumeMounts": mounts,
+        "env": [{"name": "TMPDIR", "value": _SCRATCH}],
+        "volumeMounts": [*mounts, {"name": "scratch", "mountPath": _SCRATCH}],
     }
     return {
         "apiVersion": "v1",
@@ -324,6 +310,6 @@ def _pod(
             "terminationGracePeriodSeconds": 2,
             **settings.pod_fields(subject),
             "containers": [container],
-            "volumes": volumes,
+            "volumes": [*volumes, {"name": "scratch", "emptyDir": {}}],
         },
     }

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
+from dwcp_operator.resource.cluster import API_VERSION, KIND, BackupSource, DWCPCluster
 
 Object = dict[str, Any]
 """A Kubernetes object as it is in JSON."""
@@ -82,6 +82,12 @@ class Subject:
         Using the UID prevents two different ids, from two operators or after a crash.
         """
         return self.adopted_id or self.uid.replace("-", "")
+
+    @property
+    def first_backup(self) -> BackupSource | None:
+        """The backup in spec.bootstrap, unless volumes replace it. At a site they never do."""
+        spec = self.cluster.spec
+        return spec.restore if spec.site or self.recovered_from is None else None
 
     @property
     def restores(self) -> bool:

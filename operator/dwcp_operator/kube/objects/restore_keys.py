@@ -1,6 +1,7 @@
 """The TLS keys with which the server of a backup and the new members recognize each other.
 
-Each side gets its own key, and trusts only the other side's self-signed certificate.
+Each side gets its own key, and trusts only the other side's self-signed certificate. Pods that
+serve volumes to the server use the members' side, so that only the server can read them.
 """
 
 from __future__ import annotations

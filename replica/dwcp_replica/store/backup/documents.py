@@ -44,6 +44,7 @@ PART_BYTES: Final = 1024 * 1024
 OPERATION_OVERHEAD_BYTES: Final = 120
 NAMES_SHOWN_MAX: Final = 5
 LOST: Final = "no member had the agreed version"
+Versions = dict[str, HeldVersion | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,10 +153,11 @@ class DocumentImporter:
 
     - `at_ms`: when the members read the newest documents, or None if there were none so far
     - `warning`: why these may lack confirmed edits, or ""
+    - `witnessed`: by key, the witnesses of the newest documents, and the versions that they signed
     """
 
     def __init__(self, chain: RecordChain, verifier: Verifier) -> None:
-        self._chain = chain
+        self.chain = chain
         self._authors = EpochAuthors(chain.records)
         self.rules = Rules(chain.genesis.hash(), verifier, self._authors)
         self.store = Store(self.rules)
@@ -163,10 +165,11 @@ class DocumentImporter:
         self._logged: list[DocumentRequest] = []
         self.at_ms: int | None = None
         self.warning = ""
+        self.witnessed: dict[bytes, tuple[Witness, Versions]] = {}
 
     def follow_epochs(self) -> None:
         """Accept the authors of all epochs that the backup has so far."""
-        for record in self._chain.records:
+        for record in self.chain.records:
             self._authors.add(record)
         # An author can put an edit for a later epoch into the log.
         for document in self.store:
@@ -188,14 +191,14 @@ class DocumentImporter:
 
     def is_attested(self, keys: Iterable[bytes]) -> bool:
         """True if these keys include one of an honest current member."""
-        record = self._chain.current
+        record = self.chain.current
         count = len({member.identity for member in record.members}.intersection(keys))
         return count > liars(len(record.members), record.trust)
 
     def is_witness(self, witness: Witness) -> bool:
         """True if a member of any epoch has signed this."""
         signed = witness.signing_bytes(self.rules.genesis)
-        is_member = any(one.member_with(witness.key) is not None for one in self._chain.records)
+        is_member = any(one.member_with(witness.key) is not None for one in self.chain.records)
         return is_member and self.rules.verifier.verify(witness.key, signed, witness.sig)
 
     def check(self, frontiers: Mapping[str, Frontier]) -> None:
@@ -203,23 +206,22 @@ class DocumentImporter:
         (first, *parts), self._parts = self._parts, []
         if not isinstance(first, BackupWitnesses) or not first.sources:
             raise BackupFaultError("no member has signed the list of documents")
-        witnesses = first.witnesses
+        witnesses, self.witnessed = first.witnesses, {}
         holdings = list(holdings_in(parts, len(witnesses)))
         for number, witness in enumerate(witnesses):
             if not self.is_witness(witness):
                 raise BackupFaultError("the list of documents has a signature that is not valid")
-            if (
-                inventory_of((one.name, one.versions[number]) for one in holdings)
-                != witness.inventory
-            ):
+            versions = {one.name: one.versions[number] for one in holdings}
+            if inventory_of(versions.items()) != witness.inventory:
                 raise BackupFaultError("documents are missing: the members have signed others")
+            self.witnessed[witness.key] = witness, versions
         lost = set(frontiers)
         for holding in holdings:
             if self._merge(holding, witnesses, frontiers.get(holding.name)):
                 lost.discard(holding.name)
         self.merge_log()
         self.at_ms = time_of(first.sources)
-        self.warning = self._warning({one.key for one in witnesses}, sorted(lost))
+        self.warning = self._warning(set(self.witnessed), sorted(lost))
 
     def _merge(
         self, holding: Holding, witnesses: Sequence[Witness], frontier: Frontier | None
@@ -254,10 +256,20 @@ class DocumentImporter:
                     if document_of(operation := decode_operation(data)) == request.document:
                         self.store.receive(operation)
 
+    def lacking(self, holdings: Iterable[Holding]) -> str | None:
+        """Name the first of these documents that has edits which ours lacks, or return None."""
+        for holding in holdings:
+            ours = self.store.find(holding.name)
+            # Versions are not enough: a later image need not have all edits of an earlier version.
+            has_versions = all(covers(ours, held) for held in holding.versions if held)
+            if not (has_versions and all(map(ours.has, holding.operations))):
+                return f"lacks edits of the document {holding.name[:64]!r}"
+        return None
+
     def _warning(self, keys: set[bytes], lost: list[str]) -> str:
-        members = self._chain.current.members
+        members = self.chain.current.members
         count, problems = sum(one.identity in keys for one in members), []
-        if count < quorum(len(members), self._chain.current.trust):
+        if count < quorum(len(members), self.chain.current.trust):
             problems.append(
                 f"the documents are from only {count} of {len(members)} members, so recent edits "
                 "may be missing"

@@ -1,0 +1,108 @@
+"""Turns any sources into the one backup from which a cluster starts.
+
+A source is a stored backup, a location with a point in time, the volume of a stopped member, or the
+URL of a server of one of these. Each yields an ordinary backup, which replay.py verifies. Several
+are joined: the result has the longest log, and the edits of documents from all. A source can
+therefore add valid data, but cannot take away what another one has.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from datetime import datetime
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from dwcp.wire.backup import framed
+from dwcp_operator.admin.directory import Warn, load_genesis
+from dwcp_operator.backups import documents
+from dwcp_operator.backups.catalog import Catalog, time_text
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.replay import Replay, Verified, keep_newest
+from dwcp_operator.backups.volumes import ENTRY_S_MAX, Volumes
+from dwcp_replica.durable.rekey import MEMBER
+from dwcp_replica.node.restore_backup import pieces_of, read_source
+from dwcp_runtime.files import replacing
+
+
+@dataclass(frozen=True, slots=True)
+class Sources:
+    """Reads sources of the cluster with the hash `genesis`, or else of any one cluster.
+
+    `key` and `at` apply to stored backups, and the certificates in `tls` to URLs. `revision` is the
+    first revision, if sites have agreed on one.
+    """
+
+    genesis: bytes | None
+    warn: Warn
+    key: bytes | None = None
+    at: datetime | None = None
+    revision: int | None = None
+    tls: Path | None = None
+
+    def assemble(self, names: Sequence[str], path: Path) -> Verified:
+        """Write one verified, unencrypted backup. Raises AdminError, BackupError, OSError."""
+        if len(names) == 1:
+            return self._read(names[0], path)
+        files: list[tuple[bytes, Path]] = []  # the documents of all would not fit into memory
+
+        def read_all(draft: Path) -> Iterator[tuple[str, Verified]]:
+            for name in names:
+                verified = self._read(name, draft)
+                files.extend(documents.split(verified.importer.documents, draft.parent))
+                yield name, verified
+
+        with TemporaryDirectory() as scratch, self._replay(path) as replay:
+            draft, newest = Path(scratch, "draft"), Path(scratch, "newest")
+            keep_newest(read_all(draft), draft, newest)
+            replay.take("the newest source", pieces_of(newest))
+            parts = (*documents.joined_parts(files, replay), replay.end)
+            replay.take("the joined documents", map(framed, parts))
+            joined = replay.finish()
+            # An edit cannot be joined if it follows an image that the longest log does not prove.
+            held = (one for _, file in files for one in documents.read_holdings(file))
+            if problem := replay.importer.documents.lacking(held):
+                return replace(
+                    joined, warning=f"the result {problem}; {joined.warning}".strip("; ")
+                )
+            return joined
+
+    @contextmanager
+    def _replay(self, path: Path, at_ms: int | None = None) -> Iterator[Replay]:
+        with replacing(path) as out:
+            yield Replay(self.genesis, at_ms, out, starts_cluster=True, revision=self.revision)
+
+    def _read(self, name: str, path: Path) -> Verified:
+        if self.tls is not None and name.startswith("https://"):
+            pieces = read_source(name, self.tls)
+        elif self.at is None and Path(name, MEMBER).is_file():
+            pieces = self._backup_of(Path(name))
+        else:
+            return self._read_stored(name, path)
+        with self._replay(path) as replay:
+            replay.take_stored(name, pieces)
+            return replay.finish()
+
+    def _backup_of(self, volume: Path) -> Iterator[bytes]:
+        with TemporaryDirectory() as scratch:
+            file, genesis = Path(scratch, "backup"), load_genesis(volume).record
+            Volumes(volume, None, ENTRY_S_MAX, "--until", self.warn).take(genesis, file)
+            yield from pieces_of(file)
+
+    def _read_stored(self, name: str, path: Path) -> Verified:
+        catalog, chains, is_named = Catalog.find(name, self.key)
+        if (at := self.at) is None and not is_named:
+            newest = shlex.quote(catalog.storage.url(chains[-1].last.name))
+            raise BackupError(f"give a time with --at, or name one backup, such as {newest}")
+        at_ms = None if at is None else round(at.timestamp() * 1_000_000) // 1000
+        problems = [] if at is None else [f"no backup covers {time_text(at.timestamp())}"]
+        for chain in reversed(chains):
+            try:
+                with self._replay(path, at_ms) as replay:
+                    return replay.read(catalog, chain).finish()
+            except BackupError as error:
+                problems.append(str(error))
+        raise BackupError("; ".join(problems))
