@@ -9,6 +9,7 @@ from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import click
@@ -294,7 +295,7 @@ def _await_gateway(layout: Layout, port: int) -> bool:
 def _preview(file: Path | None, data_dir: Path) -> None:
     """Show what `up` would do."""
     from dwcp_operator.local.errors import LocalError
-    from dwcp_operator.local.layout import Layout, Update, check_backup, check_new, preview
+    from dwcp_operator.local.layout import Layout, Update, check_new, preview
 
     layout, wanted = Layout(data_dir.absolute()), _load_manifest(file, data_dir)
     with exit_on(EXIT_REFUSED, LocalError):
@@ -303,7 +304,10 @@ def _preview(file: Path | None, data_dir: Path) -> None:
         else:
             check_new(data_dir, wanted)
             if wanted.spec.restore is not None:
-                check_backup(wanted.spec.restore, wanted.spec)
+                from dwcp_operator.local.restore import check_backup
+
+                with TemporaryDirectory() as scratch:
+                    check_backup(wanted.spec, Path(scratch, "backup"))
             new = f"create a cluster with {wanted.spec.replicas} members in {data_dir}"
             if wanted.spec.site is not None:
                 new = f"create the site {wanted.spec.site.name} in {data_dir}"

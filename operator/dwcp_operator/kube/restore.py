@@ -26,7 +26,6 @@ from dwcp_operator.kube.snapshot import Snapshot, is_ours
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.plan.observation import Source
 from dwcp_operator.plan.settings import restore_problem
-from dwcp_operator.resource.sites import origin_problem
 from dwcp_runtime.certificates import pinning_context
 from dwcp_runtime.self_signed import make_certificate_pem, make_key_pem
 
@@ -115,8 +114,6 @@ async def served_backup(
         return ServedBackup(Source.STARTING, problem=problem)
     if wanted := snapshot.subject.first_backup:
         origin = msgspec.structs.replace(origin, loss=wanted.accepted_loss)
-    spec = snapshot.subject.cluster.spec
-    agreed = spec.policy.encoded().origin if spec.policy else None
-    if misfit := restore_problem(origin, spec) or (agreed and origin_problem(origin, agreed)):
+    if misfit := restore_problem(origin, snapshot.subject.cluster.spec):
         return ServedBackup(Source.STARTING, problem=misfit)
     return ServedBackup(Source.SERVING, origin)

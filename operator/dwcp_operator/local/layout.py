@@ -26,7 +26,6 @@ from dwcp_operator.local.errors import (
     NotADataDirectoryError,
     RefusedChangeError,
 )
-from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.plan.site import first_policy_problem
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import (
@@ -34,12 +33,11 @@ from dwcp_operator.resource.cluster import (
     APPLIED_ANNOTATION,
     KIND,
     PAUSED_ANNOTATION,
-    BackupSource,
     ClusterSpec,
     DWCPCluster,
 )
 from dwcp_operator.resource.manifest import load_manifest
-from dwcp_operator.resource.sites import origin_line, origin_problem, policy_line
+from dwcp_operator.resource.sites import origin_line, policy_line
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.files import DRAFTS, replace_file, write_once
 
@@ -123,10 +121,10 @@ class Layout:
         """The genesis record with the admin's signature, before members have signed."""
         self.origin = root / "origin.msgpack"
         """Where the cluster's first state came from, if it was restored from a backup."""
-        self.backup = root / "backup-path"
-        """Holds the path of the backup that members take their first state from."""
-        self.used_backup = root / "backup-path.used"
-        """The new name of `backup` once every member has restored it."""
+        self.used_origin = root / "origin.used"
+        """The new name of `origin` once every member has restored the backup."""
+        self.backup = root / "restored.dwcpbackup"
+        """The verified backup that members take their first state from."""
         self.genesis = root / "genesis.msgpack"
         """The genesis that every member has signed."""
         self.epochs = root / "epochs.msgpack"
@@ -277,14 +275,10 @@ def check_new(path: Path, wanted: DWCPCluster) -> None:
         _check_unused(path)
 
 
-def check_backup(source: BackupSource, spec: ClusterSpec) -> tuple[Path, Origin]:
-    """Verify a backup, and check that it fits a new cluster. Raises RefusedChangeError."""
-    from dwcp_operator.local.restore import origin_of  # loads half of the replica
+def _take_backup(layout: Layout, spec: ClusterSpec) -> None:
+    from dwcp_operator.local.restore import check_backup  # loads half of the replica
 
-    path, origin = origin_of(source)
-    if (problem := restore_problem(origin, spec)) is not None:
-        raise RefusedChangeError(problem)
-    return path, origin
+    replace_file(layout.origin, msgspec.msgpack.encode(check_backup(spec, layout.backup)))
 
 
 def _refuse_foreign_fields(layout: Layout, wanted: DWCPCluster) -> None:
@@ -299,7 +293,6 @@ def _check_unused(path: Path) -> None:
     known = {
         "supervisor.lock",
         "manifest.yaml",
-        "backup-path",
         "restored.dwcpbackup",
         "origin.msgpack",
         "admin.key",
@@ -316,13 +309,9 @@ def _check_unused(path: Path) -> None:
 
 def _make(layout: Layout, wanted: DWCPCluster) -> None:
     names = () if wanted.spec.site else wanted.member_names  # a site has fixed ports
-    source = wanted.spec.restore
-    if source is not None:
-        path, origin = check_backup(source, wanted.spec)
-        replace_file(layout.backup, bytes(path))
-        replace_file(layout.origin, msgspec.msgpack.encode(origin))
-    else:  # an interrupted start with another manifest may have left them
-        layout.backup.unlink(missing_ok=True)
+    if wanted.spec.restore is not None:
+        _take_backup(layout, wanted.spec)
+    else:  # an interrupted start with another manifest may have left it
         layout.origin.unlink(missing_ok=True)
     chosen = ports.choose(2 * len(names)) if names else ()
     pairs = zip(names, chosen[: len(names)], chosen[len(names) :], strict=True)
@@ -552,12 +541,7 @@ def _prepare_site(layout: Layout, spec: ClusterSpec) -> None:
         return
     write_once(layout.site_key, Ed25519Signer.generate().seed.hex().encode() + b"\n")
     if spec.policy and spec.policy.origin and spec.restore and not layout.record.exists():
-        from dwcp_operator.local.restore import origin_of  # loads half of the replica
-
-        origin = origin_of(spec.restore, spec.policy.origin.revision)[1]
-        if problem := origin_problem(origin, bytes.fromhex(spec.policy.origin.hash)):
-            raise RefusedChangeError(problem)
-        replace_file(layout.origin, msgspec.msgpack.encode(origin))
+        _take_backup(layout, spec)
 
 
 def policy_lines(layout: Layout, spec: ClusterSpec) -> dict[str, str]:

@@ -324,8 +324,8 @@ class LocalPlatform:
             command += ["--site-key", self.site_key().public_key.hex()]
         if self._layout.token(name).exists():
             command += ["--token-file", str(self._layout.token(name))]
-        if self._layout.backup.exists() and name not in self._joining:
-            command += ["--restore", os.fsdecode(self._layout.backup.read_bytes())]
+        if self._layout.origin.exists() and name not in self._joining:
+            command += ["--restore", str(self._layout.backup)]
         strategy = self._strategy(name)
         command += [] if strategy is None else ["--test-strategy", strategy]
         lies = strategy is not None
@@ -490,18 +490,17 @@ class LocalPlatform:
     async def served_backup(self, *, begun: bool) -> ServedBackup:
         """The backup to restore. It was verified when the directory was created."""
         del begun
-        origin = _read(self._layout.origin)
-        if origin is None or not self._layout.backup.exists():
+        if (origin := _read(self._layout.origin)) is None:
             return ServedBackup()
         return ServedBackup(Source.SERVING, _decode_origin(origin))
 
     async def serve_backup(self) -> None:
         """Let members that start from now on read the backup."""
-        self._layout.used_backup.replace(self._layout.backup)
+        self._layout.used_origin.replace(self._layout.origin)
 
     async def drop_backup(self) -> None:
         """Stop offering the backup."""
-        self._layout.backup.replace(self._layout.used_backup)
+        self._layout.origin.replace(self._layout.used_origin)
 
 
 def _read(path: Path) -> bytes | None:

@@ -2,41 +2,39 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 
 import msgspec
 
 from dwcp.wire.records import Origin
-from dwcp_operator.backups.encryption import decrypt
+from dwcp_operator.admin.errors import AdminError
 from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.replay import Replay
+from dwcp_operator.backups.sources import Sources
 from dwcp_operator.local.errors import RefusedChangeError
-from dwcp_operator.resource.cluster import BackupSource
-from dwcp_replica.node.restore_backup import pieces_of
+from dwcp_operator.plan.settings import restore_problem
+from dwcp_operator.resource.cluster import ClusterSpec
+from dwcp_runtime.os_errors import explain
+
+_log = logging.getLogger(__name__)
 
 
-def origin_of(source: BackupSource, revision: int | None = None) -> tuple[Path, Origin]:
-    """The backup's absolute path and its verified origin. Raises RefusedChangeError.
-
-    `revision` is the first revision, if sites have agreed on one.
-    """
+def check_backup(spec: ClusterSpec, copy: Path) -> Origin:
+    """Verify that spec.bootstrap fits, and write it to `copy`. Raises RefusedChangeError."""
+    source, agreed = spec.restore, spec.policy.origin if spec.policy else None
+    assert source is not None, "the cluster starts from a backup"
     if source.file is None or any((source.claim, source.s3, source.key_secret_name, source.time)):
         raise RefusedChangeError(
             "claim, s3, keySecretName and time of spec.bootstrap.backup are for Kubernetes: write "
             "the backup to a file with `dwcp backup export`, and name only that file"
         )
-    path = Path(source.file).absolute()
-    # A valid backup of another cluster verifies too. Only this hash says that it is the data that
-    # the user asked for.
-    replay = Replay(bytes.fromhex(source.genesis_hash), starts_cluster=True, revision=revision)
+    genesis, revision = bytes.fromhex(source.genesis_hash), agreed.revision if agreed else None
     try:
-        replay.take_stored(str(path), decrypt(pieces_of(path), None))
-        origin = replay.finish().origin
-    except OSError as error:
-        raise RefusedChangeError(f"{path} cannot be read: {error.strerror}") from None
-    except BackupError as error:
-        raise RefusedChangeError(
-            f"{error}. Check spec.bootstrap.backup. If the backup is encrypted or incremental, use "
-            "`dwcp backup export` first"
-        ) from None
-    return path, msgspec.structs.replace(origin, loss=source.accepted_loss)
+        verified = Sources(genesis, _log.warning, revision=revision).assemble([source.file], copy)
+    except (AdminError, BackupError, OSError) as error:
+        advice = "Check spec.bootstrap.backup. If it is encrypted, use `dwcp backup export` first"
+        raise RefusedChangeError(f"{explain(error)}. {advice}") from None
+    origin = msgspec.structs.replace(verified.origin, loss=source.accepted_loss)
+    if problem := restore_problem(origin, spec):
+        raise RefusedChangeError(problem)
+    return origin

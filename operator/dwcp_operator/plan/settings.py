@@ -41,6 +41,11 @@ def settings_of(
 
 def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
     """Why a backup does not fit into a cluster with this spec, or None if it does."""
+    if spec.policy and spec.policy.origin and origin.hash() != spec.policy.encoded().origin:
+        return (
+            f"spec.policy.origin does not match this backup, which ends at entry {origin.index}: "
+            "all sites need the same file and the same acceptedLoss"
+        )
     quota_bytes = spec.quota_bytes
     # The history takes room too until it is deleted, but only on the volume.
     volume_bytes = 3 * largest_quota(None, spec.storage.size, spec.log_retention) // 2

@@ -272,13 +272,3 @@ def origin_line(origin: Origin) -> str:
     """The line for spec.policy with which sites recover from a backup."""
     fields = f'revision: {origin.revision}, hash: "{origin.hash().hex()}"'
     return f"origin: {{{fields}}}  # up to entry {origin.index}"
-
-
-def origin_problem(origin: Origin, wanted: bytes) -> str | None:
-    """Why a backup is not the one with the hash in the policy, or None."""
-    if origin.hash() == wanted:
-        return None
-    return (
-        f"spec.policy.origin does not match this backup, which ends at entry {origin.index}: "
-        "all sites need the same file and the same acceptedLoss"
-    )

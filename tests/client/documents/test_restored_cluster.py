@@ -11,8 +11,7 @@ import pytest
 from dwcp import Client
 from dwcp._client.directory import GENESIS_FILE
 from dwcp.crdt import Document
-from dwcp_operator.local.restore import origin_of
-from dwcp_operator.resource.cluster import BackupSource
+from dwcp_operator.backups.sources import Sources
 from support.backups.history import rows
 from support.client.documents import Cluster, cluster, typed
 from support.replica.backups import from_backup
@@ -38,8 +37,8 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
         typed(ann.doc("notes"), " offline")
         typed(ann.doc("draft"), "new")
 
-    source = BackupSource(file=row["file"], genesisHash=row["genesis"])
-    new = from_backup(tmp_path / "new", *origin_of(source))
+    origin = Sources(None, print).assemble([row["file"]], tmp_path / "backup").origin
+    new = from_backup(tmp_path / "new", tmp_path / "backup", origin)
     new.client, new.operator.clients = old.keys[0], old.keys
     async with new:
         await new.bootstrap()

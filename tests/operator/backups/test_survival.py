@@ -25,9 +25,8 @@ from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
 from dwcp.wire.documents.strategies import DocumentSettings, StrategyRule
 from dwcp.wire.epoch_chain import records_file
 from dwcp.wire.operations import Access, AlarmRequest, Grant
+from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.volumes import Volumes
-from dwcp_operator.local.restore import origin_of
-from dwcp_operator.resource.cluster import BackupSource
 from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.store.layout import FROM_KEY
 from support.backups.history import rows, run
@@ -97,7 +96,8 @@ class World(Tasks):
             WithMachine(p.name, p.data, p.token_file, restore=source) for p in self.places
         ]
         if backup is not None:
-            self.operator.origin = origin_of(BackupSource(file=source, genesisHash=genesis))[1]
+            sources = Sources(bytes.fromhex(genesis), print)
+            self.operator.origin = sources.assemble([source], root / "backup").origin
         self.raw: RawClient
 
     async def begin(self) -> None:
