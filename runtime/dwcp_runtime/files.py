@@ -17,6 +17,7 @@ from typing import BinaryIO, Final
 
 from dwcp import system
 
+PIECE_BYTES: Final = 1024 * 1024
 PRIVATE: Final = 0o600
 PUBLIC: Final = 0o644
 DRAFTS: Final = "*.????????.tmp"
@@ -100,3 +101,10 @@ def _draft(path: Path, mode: int) -> Iterator[tuple[Path, BinaryIO]]:
             yield draft, file
         finally:
             draft.unlink(missing_ok=True)
+
+
+def pieces_of(path: Path) -> Iterator[bytes]:
+    """Read a file in pieces. Raises OSError."""
+    with path.open("rb") as file:
+        while piece := file.read(PIECE_BYTES):
+            yield piece

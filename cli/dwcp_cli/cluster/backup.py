@@ -339,7 +339,7 @@ def restore(
 @_key_file
 @click.option("--listen", type=Address(), default="127.0.0.1:7430", show_default=True)
 @click.option("--revision", type=int, help="The first revision, if sites have agreed on one.")
-@click.option("--origin-port", type=int, help="A second port that serves only the backup's hashes.")
+@click.option("--origin-port", default=7431, show_default=True, help="Serves only its hashes.")
 @click.option(
     "--tls",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
@@ -354,7 +354,7 @@ def serve(
     key_file: Path | None,
     listen: tuple[str, int],
     revision: int | None,
-    origin_port: int | None,
+    origin_port: int,
     tls: Path,
 ) -> None:
     """Check SOURCE, then serve it to the members of a cluster that is restored from it.

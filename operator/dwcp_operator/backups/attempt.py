@@ -46,10 +46,9 @@ from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_operator.backups.witnesses import Witnesses
 from dwcp_operator.resource.sites import inside_url
-from dwcp_replica.node.restore_backup import pieces_of
 from dwcp_replica.store.backup.documents import LOST
 from dwcp_runtime.expiry import time_text
-from dwcp_runtime.files import replace_file
+from dwcp_runtime.files import pieces_of, replace_file
 
 _USE_VOLUMES: Final = "If the members cannot run, take the backup from their volumes (--volumes)"
 OVERHEAD_BYTES_MAX: Final = 2 * PART_BYTES_MAX

@@ -25,6 +25,7 @@ from dwcp_operator.backups.download import SUFFIX
 from dwcp_operator.backups.encryption import decrypt, encrypt
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.storage import DAY_S, Directory, Storage, StoredFile, open_storage
+from dwcp_runtime.files import pieces_of
 
 _NAME: Final = re.compile(rf"(.+?)(?:\.(?!0000)([0-9]{{4}}))?{re.escape(SUFFIX)}")
 _TIME: Final = "%Y%m%dT%H%M%S"
@@ -111,10 +112,9 @@ class Catalog:
 
     def add(self, name: str, path: Path) -> None:
         """Encrypt and store a file, then read it back."""
-        local = Directory(path.parent)
-        self.storage.write(name, encrypt(local.read(path.name), self.key))
+        self.storage.write(name, encrypt(pieces_of(path), self.key))
         try:
-            intact = _digest(self.read(name)) == _digest(local.read(path.name))
+            intact = _digest(self.read(name)) == _digest(pieces_of(path))
         except BackupError:
             intact = False
         if not intact:

@@ -30,7 +30,6 @@ from dwcp.wire.backup import (
 )
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp_operator.backups.replay import Replay
-from dwcp_replica.node.restore_backup import pieces_of
 from dwcp_replica.store.backup import BackupFaultError
 from dwcp_replica.store.backup.documents import (
     DocumentImporter,
@@ -42,6 +41,7 @@ from dwcp_replica.store.backup.documents import (
     holdings_of,
     inventory_of,
 )
+from dwcp_runtime.files import pieces_of
 
 Source = Callable[[], Iterable[Holding]]
 """Reads one member's documents, any number of times."""

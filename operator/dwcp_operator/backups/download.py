@@ -29,7 +29,6 @@ from dwcp.wire.records import EpochRecord, Member
 PERMIT_HEADER: Final = "DWCP-Permit"
 PERMIT_MS: Final = 900_000
 SUFFIX: Final = ".dwcpbackup"
-PIECE_BYTES: Final = 1024 * 1024
 DOCUMENTS_BYTES_MAX: Final = 512 * 1024**2
 """More than a member holds, even with the largest quota."""
 EXTRA_BYTES_MAX: Final = 320 * 1024**2

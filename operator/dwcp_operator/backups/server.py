@@ -16,7 +16,7 @@ from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
 
 
 async def serve_backup(
-    file: Path, origin: Origin, host: str, port: int, origin_port: int | None, tls: TlsFiles
+    file: Path, origin: Origin, host: str, port: int, origin_port: int, tls: TlsFiles
 ) -> None:
     """Serve until SIGTERM arrives. Raises OSError.
 
@@ -32,9 +32,7 @@ async def serve_backup(
         return web.FileResponse(file)
 
     ports = [(port, web.get("/backup", get_backup), tls)]
-    if origin_port is not None:
-        anybody = TlsFiles(tls.certificate, tls.key)
-        ports.append((origin_port, web.get("/origin", get_origin), anybody))
+    ports += [(origin_port, web.get("/origin", get_origin), TlsFiles(tls.certificate, tls.key))]
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     async with AsyncExitStack() as running:

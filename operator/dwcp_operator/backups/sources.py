@@ -24,8 +24,8 @@ from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified, keep_newest
 from dwcp_operator.backups.volumes import ENTRY_S_MAX, Volumes
 from dwcp_replica.durable.rekey import MEMBER
-from dwcp_replica.node.restore_backup import pieces_of, read_source
-from dwcp_runtime.files import replacing
+from dwcp_replica.node.restore_backup import read_source
+from dwcp_runtime.files import pieces_of, replacing
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from dwcp_operator.backups.download import PIECE_BYTES, SUFFIX
-from dwcp_runtime.files import replacing
+from dwcp_operator.backups.download import SUFFIX
+from dwcp_runtime.files import PIECE_BYTES, pieces_of, replacing
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig
@@ -50,9 +50,7 @@ class Directory:
 
     def read(self, name: str) -> Iterator[bytes]:
         """Read a file in pieces."""
-        with (self._path / name).open("rb") as file:
-            while piece := file.read(PIECE_BYTES):
-                yield piece
+        return pieces_of(self._path / name)
 
     def write(self, name: str, pieces: Iterator[bytes]) -> None:
         """Write a file durably, and remove old drafts of writers that were killed."""

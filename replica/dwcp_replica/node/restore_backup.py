@@ -32,11 +32,10 @@ from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.node.machines import load_machine
 from dwcp_replica.store.backup import BackupFaultError, Importer
 from dwcp_runtime.certificates import TlsFiles, pinning_context
-from dwcp_runtime.files import replace_file
+from dwcp_runtime.files import PIECE_BYTES, pieces_of, replace_file
 
 DONE: Final = "restored.json"
 AGAIN_S: Final = 2.0
-READ_BYTES: Final = 1024 * 1024
 READ_S_MAX: Final = 30.0
 
 _log = logging.getLogger(__name__)
@@ -85,14 +84,7 @@ def read_source(source: str, tls: Path | None) -> Iterator[bytes]:
     context.load_cert_chain(files.certificate, files.key, password="")
     opener = build_opener(ProxyHandler({}), HTTPSHandler(context=context))
     with opener.open(source, timeout=READ_S_MAX) as response:
-        while piece := response.read(READ_BYTES):
-            yield piece
-
-
-def pieces_of(path: Path) -> Iterator[bytes]:
-    """Read a file in chunks. Raises OSError."""
-    with path.open("rb") as file:
-        while piece := file.read(READ_BYTES):
+        while piece := response.read(PIECE_BYTES):
             yield piece
 
 

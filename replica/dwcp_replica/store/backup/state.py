@@ -202,7 +202,7 @@ class Importer:
     def is_proven_since(self, record: EpochRecord, end: BackupEnd) -> bool:
         """True if this epoch record or a later one proves the last entry.
 
-        Call `prove(end)` first.
+        If `end` has a certificate, call `prove(end)` first.
         """
         if self._chain is None or self._chain.record(record.epoch) != record:
             return False
@@ -266,19 +266,17 @@ class Importer:
         problem = check_genesis(head.genesis, self._verifier)
         if problem is None and not is_complete(head.genesis):
             problem = "not all members have signed its genesis"
-        if problem is None:
-            chain = RecordChain(head.genesis.record, self._verifier, keeps_all=True)
-            problem = chain.extend(head.records)
         if problem is not None:
             raise BackupFaultError(f"the backup's epoch records are not valid: {problem}")
-        if problem := version_problem(chain.current.version):
-            raise BackupFaultError(problem)
-        self._head, self._chain = head, chain
-        self._documents = DocumentImporter(chain, self._verifier)
+        self._head = head
+        self._chain = RecordChain(head.genesis.record, self._verifier, keeps_all=True)
+        self._documents = DocumentImporter(self._chain, self._verifier)
+        self._take_epochs(head.records)
         self._top = head.genesis.record.start_hash
         if head.checkpoint is not None:
             self._check_checkpoint(head)
-        self._records.set_target(self._target())
+        state = ZERO_HASH if head.checkpoint is None else head.checkpoint.state
+        self._records.set_target((self._index, state))
 
     def _check_checkpoint(self, head: BackupHead) -> None:
         certificate = head.checkpoint
@@ -292,11 +290,6 @@ class Importer:
         if batch_digest(head.body) != header.batch:
             raise BackupFaultError("the checkpoint's entry is not the one that was certified")
         self._top, self._index = header.hash(), header.index
-
-    def _target(self) -> Target:
-        assert self._head is not None, "the head was read"
-        certificate = self._head.checkpoint
-        return (self._index, ZERO_HASH if certificate is None else certificate.state)
 
     def record(self, epoch: int) -> EpochRecord:
         """The backup's record of an epoch. Raises BackupFaultError."""
@@ -457,7 +450,7 @@ class Importer:
                 decides and membership.is_valid_certificate(end.certificate)
             ):
                 raise BackupFaultError(f"nothing proves that entry {self._index} is final")
-        elif not self._is_proven_without_certificate(self._index, self._top):
+        elif not self.is_proven_since(self.record(0), end):
             raise BackupFaultError(f"nothing proves that entry {self._index} is final")
 
     def _end(self, end: BackupEnd) -> None:
@@ -512,15 +505,6 @@ class Importer:
                 self.images[document.name] = image
                 frontiers[document.name] = Frontier((head,), image_digest(image))
         return frontiers
-
-    def _is_proven_without_certificate(self, index: int, top: bytes) -> bool:
-        """True if this entry is the checkpoint's, or the one at which an epoch starts."""
-        assert self._head is not None, "the head was read"
-        assert self._chain is not None, "the head was read"
-        checkpoint = self._head.checkpoint
-        is_base = checkpoint is not None and checkpoint.header.hash() == top
-        starts = {(r.start_index, r.start_hash) for r in self._chain.records}
-        return is_base or (index, top) in starts
 
 
 class _WithoutTarget:
