@@ -3945,12 +3945,6 @@ spec:
                 default: 2s
                 pattern: ^[0-9]{1,6}(ms|s)$
                 maxLength: 8
-              fastReads:
-                description: Let linearizable reads skip the log even if f members are slow or down. Writes
-                  then wait for a quorum of equal answers instead of f+1. By default, all members must
-                  answer such a read.
-                type: boolean
-                default: false
               clients:
                 description: Names of the clients that may connect. Each gets a key of its own. The first
                   name cannot change.
@@ -6463,10 +6457,6 @@ spec:
               message: 'this value of spec.replicas is not possible with Crash trust: use 1, 3 or 5'
               fieldPath: .replicas
               reason: FieldValueInvalid
-            - rule: self.trust != 'Crash' || !self.fastReads
-              message: 'spec.fastReads is not possible with spec.trust Crash: remove it'
-              fieldPath: .fastReads
-              reason: FieldValueInvalid
             - rule: duration(self.requestTimeout) >= duration('100ms') && duration(self.requestTimeout)
                 <= duration('60000ms')
               message: 'spec.requestTimeout is out of range: use 100ms to 60s'
@@ -7307,12 +7297,6 @@ spec:
             && (!(has(self.spec) && has(self.spec.trust)) || self.spec.trust == oldSelf.spec.trust)'
           message: 'spec.trust cannot be changed: it is part of the cluster''s genesis; create a new cluster
             instead'
-          reason: FieldValueForbidden
-        - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
-            || (has(self.spec) && has(self.spec.fastReads)) == (has(oldSelf.spec) && has(oldSelf.spec.fastReads))
-            && (!(has(self.spec) && has(self.spec.fastReads)) || self.spec.fastReads == oldSelf.spec.fastReads)'
-          message: 'spec.fastReads cannot be changed: it is part of the cluster''s genesis; create a new
-            cluster instead'
           reason: FieldValueForbidden
         - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
             || (has(self.spec) && has(self.spec.tls) && has(self.spec.tls.secretName)) == (has(oldSelf.spec)
