@@ -6397,12 +6397,10 @@ spec:
                             pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                             maxLength: 63
                             minLength: 1
-                  vacant:
-                    description: Places without a member. Members and vacant places must add up to 4,
-                      7, 10 or 13.
-                    type: integer
-                    maximum: 13
-                    minimum: 0
+                  allowVeto:
+                    description: Allow three sites with one member each. Any of them can then stop the
+                      cluster.
+                    type: boolean
                   allowDominantSite:
                     description: Allow a site to have more than f members. It can then stop the cluster
                       and forge answers.
@@ -6565,17 +6563,16 @@ spec:
               message: 'spec.mode cannot be set by one site: remove it, and see spec.policy'
               fieldPath: .mode
               reason: FieldValueInvalid
-            - rule: '!has(self.policy) || (self.policy.sites.map(s, has(s.members) ? s.members : 1).sum()
-                + (has(self.policy.vacant) ? self.policy.vacant : 0)) in [4, 7, 10, 13]'
-              message: 'spec.policy needs 4, 7, 10 or 13 places: change `sites` or `vacant`'
+            - rule: '!has(self.policy) || self.policy.sites.map(s, has(s.members) ? s.members : 1).sum()
+                >= 3 && self.policy.sites.map(s, has(s.members) ? s.members : 1).sum() <= 13'
+              message: spec.policy needs 3 to 13 members
               reason: FieldValueInvalid
-            - rule: '!has(self.policy) || (self.policy.sites.map(s, has(s.members) ? s.members : 1).sum()
-                + (has(self.policy.vacant) ? self.policy.vacant : 0)) < 4 || 3 * self.policy.sites.map(s,
-                has(s.members) ? s.members : 1).max() < (self.policy.sites.map(s, has(s.members) ? s.members
-                : 1).sum() + (has(self.policy.vacant) ? self.policy.vacant : 0)) || has(self.policy.allowDominantSite)
-                && self.policy.allowDominantSite'
-              message: 'spec.policy lets one site stop the cluster and forge answers: give each site fewer
-                than a third of the members, or set `allowDominantSite`'
+            - rule: '!has(self.policy) || has(self.policy.allowDominantSite) && self.policy.allowDominantSite
+                || 3 * self.policy.sites.map(s, has(s.members) ? s.members : 1).max() < self.policy.sites.map(s,
+                has(s.members) ? s.members : 1).sum() || self.policy.sites.map(s, has(s.members) ? s.members
+                : 1).max() == 1 && (!has(self.policy) || has(self.policy.allowVeto) && self.policy.allowVeto)'
+              message: 'spec.policy depends on one site: give each site fewer than a third of the members,
+                or set `allowVeto` (three sites with one member each) or `allowDominantSite`'
               reason: FieldValueInvalid
           status:
             description: The observed state of the cluster. A member's report about itself may be false,
@@ -6747,10 +6744,6 @@ spec:
                   version:
                     description: The version of the agreed policy.
                     type: integer
-                  vacant:
-                    description: The number of its vacant places.
-                    type: integer
-                    default: 0
                   pending:
                     description: 'Such as "version 2: approved by paris and ohio, one more needed".'
                     type: string
@@ -7128,7 +7121,6 @@ spec:
                       - waiting
                       - stopped
                       - unknown
-                      - vacant
                     mode:
                       description: The mode that the member reports.
                       type: string

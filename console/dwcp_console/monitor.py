@@ -119,7 +119,7 @@ class Monitor:
     async def _ask_all(self, http: aiohttp.ClientSession, tasks: asyncio.TaskGroup) -> None:
         """Ask each member that owes no answer. A slow one delays neither the others nor a page."""
         self._asking = {name: task for name, task in self._asking.items() if not task.done()}
-        members = (m for m in self.cluster.record.filled if m.name not in self._asking)
+        members = (m for m in self.cluster.record.members if m.name not in self._asking)
         asked = {member.name: tasks.create_task(self._ask(http, member)) for member in members}
         self._asking |= asked
         if asked:

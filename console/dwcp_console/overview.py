@@ -116,12 +116,12 @@ class Overview(Struct, frozen=True, rename="camel", kw_only=True):
 
 def overview(record: EpochRecord, observations: Mapping[str, Observation]) -> Overview:
     """The cluster as the members of `record` report it."""
-    observed = [observations.get(member.name, Observation()) for member in record.filled]
+    observed = [observations.get(member.name, Observation()) for member in record.members]
     reports = [one.report for one in observed if one.report is not None and one.problem is None]
     agreed, suspected = agree(record, reports), _suspected(record, reports)
     rows = tuple(
         _row(member, one, agreed, suspected.get(member.name))
-        for member, one in zip(record.filled, observed, strict=True)
+        for member, one in zip(record.members, observed, strict=True)
     )
     return Overview(
         cluster=record.cluster,

@@ -75,7 +75,7 @@ class Timeline:
         if first <= last:  # a chain drops only records that changed neither members nor clients
             which = f"Epoch {first}" if first == last else f"Epochs {first} to {last}"
             yield Event(self._began_ms.get(first), "epoch", f"{which} had the same members")
-        old, new = ({member.name: member for member in one.filled} for one in (before, record))
+        old, new = ({member.name: member for member in one.members} for one in (before, record))
         joined, left = [n for n in new if n not in old], [n for n in old if n not in new]
         renewed = [n for n in new if n in old and new[n].identity != old[n].identity]
         moves = (joined, "joined"), (left, "left"), (renewed, "got a new key")

@@ -49,7 +49,7 @@ def links(data_dir: Path) -> None:
 
 
 def _matrix(record: EpochRecord, reports: dict[str, StatusView]) -> str:
-    names = [member.name for member in record.filled]
+    names = [member.name for member in record.members]
     peers = {(name, peer.name): peer for name, status in reports.items() for peer in status.peers}
     rows = [
         [name, *("" if name == other else _cell(peers.get((name, other))) for other in names)]

@@ -404,7 +404,7 @@ class Driver:
     def connected(self) -> Mapping[str, bool]:
         """Which members this client is connected to, by name."""
         names = self._core.checker.peers
-        numbers = (n for n in self._core.checker.current if not names[n].is_vacant)
+        numbers = self._core.checker.current
         return MappingProxyType({names[n].name: self._connections[n].up for n in numbers})
 
     @property

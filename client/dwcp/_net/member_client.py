@@ -228,8 +228,8 @@ def checked_genesis(name: str, body: bytes) -> SignedGenesis:
 def clients_of(
     http: aiohttp.ClientSession, members: Iterable[Member], trust: Trust | None = None
 ) -> list[MemberClient]:
-    """A client for each name that is not vacant. The last member with that name counts."""
-    by_name = {member.name: member for member in members if not member.is_vacant}
+    """A client for each name. The last member with that name counts."""
+    by_name = {member.name: member for member in members}
     return [MemberClient.of(http, member, trust) for member in by_name.values()]
 
 
@@ -272,7 +272,7 @@ async def ask_statuses(
     chain: RecordChain, clients: Iterable[MemberClient], **options: Any
 ) -> tuple[dict[str, StatusView], dict[str, str]]:
     """Like `ask_all`, for the verified status of those that are current members."""
-    keys = {member.name: member.identity for member in chain.current.filled}
+    keys = {member.name: member.identity for member in chain.current.members}
     current = (client for client in clients if client.name in keys)
     return await ask_all(current, lambda one: one.status(chain.genesis, keys[one.name]), **options)
 

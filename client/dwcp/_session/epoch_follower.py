@@ -70,8 +70,7 @@ class RecordRequests:
 
     def pick(self, *, only_claimants: bool = False) -> set[int]:
         """The members to ask now, by number."""
-        peers = enumerate(self._checker.peers)
-        members = {number for number, peer in peers if not peer.is_vacant} - self._asked
+        members = set(range(self._checker.n)) - self._asked
         if only_claimants:
             members &= self._checker.members & self._checker.claimants
         self._asked |= members

@@ -169,8 +169,7 @@ class ReplyChecker:
             next(i for i, p in enumerate(self.peers) if p.identity == member.identity)
             for member in record.members
         )
-        # A vacant place has answered nothing, so no read has to wait for it.
-        self.members = frozenset(n for n in self._current if not self.peers[n].is_vacant)
+        self.members = frozenset(self._current)
 
     @property
     def n(self) -> int:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import lru_cache
-from itertools import zip_longest
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -44,9 +43,10 @@ CLUSTER_VERSION: Final = 1
 """The highest cluster version that this code supports (docs/design/versions.md)."""
 ADDED_IN: Final[dict[str, int]] = {}
 """The first cluster version of each setting that version 1 does not have."""
+SITE_MEMBERS_MIN: Final = 3
+"""Three of four sites can evict the fourth. One of them may then lie, and none may be down."""
 NO_ADMIN: Final = digest("no-admin")
 """The admin key of a cluster of sites. It is a hash, so nobody has its private key."""
-_NOWHERE: Final = "127.0.0.1:0"
 OLDER_FORMAT: Final = (
     "an older version of DWCP created this cluster, and this version cannot read its data: run "
     "it with the older version, and copy its keys to a new cluster with `dwcp migrate`"
@@ -66,17 +66,6 @@ class Member(Struct, frozen=True, array_like=True):
     certificate: Hash
     peer: str
     client: str
-
-    @property
-    def is_vacant(self) -> bool:
-        """True for a place that a policy leaves empty."""
-        return self.peer == _NOWHERE and self.name.startswith("vacant-")
-
-
-def vacancy(number: int) -> Member:
-    """A vacant place: a member that is down, because nobody can have its key or its port."""
-    key = digest("vacant", bytes((number,)))
-    return Member(f"vacant-{number}", key, key, _NOWHERE, f"https://{_NOWHERE}")
 
 
 class ClientIdentity(Struct, frozen=True, array_like=True):
@@ -186,8 +175,8 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     - `previous` is the hash of the record before. It is zero in genesis, or names the Origin if the
       cluster was created from a backup.
     - `seals` is the digest of the SEALs from which this record was computed, or zero in genesis.
-    - `barred` are members that were proven to have lied as leaders, the other members of their
-      sites, and vacant places. They never lead in this epoch.
+    - `barred` are members that were proven to have lied as leaders, and the other members of their
+      sites. They never lead in this epoch.
     - `configuration` is a digest of all changes of members, clients and the admin key since
       genesis, where it is zero. It shows that a chain with gaps lacks none of them.
     - `admin_change` is the change that made `admin` the admin key, or None for the first key.
@@ -245,11 +234,6 @@ class EpochRecord(Struct, frozen=True, array_like=True):
             return (self.leader + view - 1) % n
         eligible = [m for k in range(n) if (m := (self.leader + k) % n) not in self.barred]
         return eligible[(view - 1) % len(eligible)]
-
-    @property
-    def filled(self) -> tuple[Member, ...]:
-        """The members without the vacant places."""
-        return tuple(member for member in self.members if not member.is_vacant)
 
     def member_with(self, identity: bytes) -> int | None:
         """The number of the member with this key, or None."""
@@ -385,8 +369,7 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
     message = genesis_signing_bytes(record)
     if record.epoch != 0 or record.start_index != 0 or record.start_term != 0:
         return "a genesis record must have epoch 0 and start at index 0"
-    vacant = tuple(number for number, member in enumerate(record.members) if member.is_vacant)
-    if record.seals != ZERO_HASH or record.barred != vacant or record.admin_change is not None:
+    if record.seals != ZERO_HASH or record.barred or record.admin_change is not None:
         return "a genesis record must not refer to SEALs, bar members or change the admin key"
     # The origin is not signed by itself. Only this hash keeps it from being replaced.
     if record.previous != (ZERO_HASH if signed.origin is None else signed.origin.hash()):
@@ -396,7 +379,8 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
     # With one key for two members, its holder would have two votes in every quorum.
     if len({m.name for m in record.members}) != n or len({m.identity for m in record.members}) != n:
         return "two members of the genesis record share a name or a key"
-    if problem := size_problem(n, record.trust):
+    has_three_sites = record.has_sites and n == SITE_MEMBERS_MIN
+    if not has_three_sites and (problem := size_problem(n, record.trust)):
         return f"a genesis record with {n} members {problem}"
     if record.leader >= n:
         return f"the genesis record's leader is member {record.leader} of {n}"
@@ -413,5 +397,4 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
 
 def is_complete(signed: SignedGenesis) -> bool:
     """True if every member has signed."""
-    pairs = zip_longest(signed.record.members, signed.member_sigs)
-    return all(sig or (member is not None and member.is_vacant) for member, sig in pairs)
+    return len(signed.member_sigs) == len(signed.record.members) and all(signed.member_sigs)

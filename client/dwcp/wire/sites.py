@@ -30,7 +30,6 @@ from dwcp.wire.records import (
     decode_settings,
     settings_problem,
     start_hash,
-    vacancy,
 )
 from dwcp.wire.signing import (
     ZERO_HASH,
@@ -53,8 +52,8 @@ VALID_MS: Final = 600_000
 """For how long a site signs an approval or a list."""
 NAMESPACE: Final = "sites"
 """The namespace in a genesis that sites create together. Each may really use another."""
-PLACE_BYTES: Final = 16 * 1024**2
-"""What each place adds to the quota, so that a site's shares suffice even with small prefixes."""
+MEMBER_BYTES: Final = 16 * 1024**2
+"""What each member adds to the quota, so that a site's shares suffice even with small prefixes."""
 
 
 class Site(Struct, frozen=True, omit_defaults=True):
@@ -77,7 +76,8 @@ class Prefix(Struct, frozen=True, omit_defaults=True):
 class Policy(Struct, frozen=True, omit_defaults=True):
     """What the sites agree on. Defaults are not encoded, so they must never change.
 
-    - `vacant`: the places without a member. Each counts as a member that is down.
+    - `allow_veto`, `allow_dominant_site`: one site may be able to stop the cluster, or also to
+      forge answers.
     - `encoded_settings`: the cluster's settings, except for the quota.
     - `founder`: the site that has the cluster already, if it grows out of a single operator's.
     - `origin`: the hash of the Origin, if the sites found the cluster from a backup.
@@ -86,7 +86,7 @@ class Policy(Struct, frozen=True, omit_defaults=True):
     version: Annotated[int, Meta(ge=1, le=2**31)]
     sites: Annotated[tuple[Site, ...], Meta(min_length=1, max_length=SITES_MAX)]
     prefixes: Annotated[tuple[Prefix, ...], Meta(max_length=PREFIXES_MAX)]
-    vacant: Annotated[int, Meta(ge=0, le=SITES_MAX)] = 0
+    allow_veto: bool = False
     allow_dominant_site: bool = False
     # With a factory, it is always encoded. msgspec omits only the default's own object, and not
     # equal bytes, so one policy would have several encodings and hashes.
@@ -99,14 +99,14 @@ class Policy(Struct, frozen=True, omit_defaults=True):
         return digest("policy", msgspec.msgpack.encode(self))
 
     @property
-    def places(self) -> int:
-        """n: the members of all sites, and the vacant places."""
-        return self.vacant + sum(site.members for site in self.sites)
+    def size(self) -> int:
+        """n: the number of members of all sites."""
+        return sum(site.members for site in self.sites)
 
     @property
     def quota_bytes(self) -> int:
         """The quota of the whole store: the prefixes, and room for history and leases."""
-        return 2 * sum(prefix.quota_bytes for prefix in self.prefixes) + self.places * PLACE_BYTES
+        return 2 * sum(prefix.quota_bytes for prefix in self.prefixes) + self.size * MEMBER_BYTES
 
     def site(self, name: str) -> Site | None:
         """The site with this name, or None."""
@@ -232,9 +232,8 @@ class Sites(Struct, frozen=True, omit_defaults=True):
             yield from ((client.key, one.site) for client in one.clients)
 
     def members(self) -> tuple[Member, ...]:
-        """The members of an epoch record, with the vacant places last."""
-        listed = (listed.member for one in self.lists for listed in one.members)
-        return (*listed, *map(vacancy, range(self.policy.vacant)))
+        """The members of an epoch record."""
+        return tuple(listed.member for one in self.lists for listed in one.members)
 
     def record_fields(self) -> dict[str, Any]:
         """The fields of an epoch record that follow from the sites."""
@@ -289,7 +288,6 @@ def founding_record(cluster: str, policy: Policy, lists: Sequence[SiteList]) -> 
         start_index=0,
         start_hash=start_hash(cluster_id),
         leader=0,
-        barred=tuple(range(policy.places - policy.vacant, policy.places)),
         previous=policy.origin or ZERO_HASH,
         version=min(v for v in versions if not settings_problem(policy.encoded_settings, v)),
         **fields,

@@ -141,7 +141,7 @@ async def move_leader(backend: Backend, m: pb.MoveLeaderRequest) -> pb.MoveLeade
 
     if await has_moved():
         return pb.MoveLeaderResponse()
-    known = {member_id_of(member.identity): member for member in backend.client.record.filled}
+    known = {member_id_of(member.identity): member for member in backend.client.record.members}
     if (target := known.get(m.targetID)) is None:
         raise errors.Refused(Code.FAILED_PRECONDITION, BAD_TARGET)
     if not backend.driver.connected.get(target.name):
@@ -176,7 +176,7 @@ async def members(backend: Backend, _m: pb.MemberListRequest) -> pb.MemberListRe
             peerURLs=[member.peer],
             clientURLs=urls.get(member_id_of(member.identity)),
         )
-        for member in backend.client.record.filled
+        for member in backend.client.record.members
     ]
     return pb.MemberListResponse(header=header, members=listed)
 

@@ -251,7 +251,7 @@ class Attempt:
             record = self._record = records.current
             folder, sources = self._file.parent, self._sources(record)
             # They are asked first, so that our own members have their edits by then.
-            others = [member for member in record.filled if member not in sources]
+            others = [member for member in record.members if member not in sources]
             self._other_sites = await download.download_witnesses(
                 http,
                 others,

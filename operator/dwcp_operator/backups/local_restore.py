@@ -13,6 +13,7 @@ import yaml
 
 from dwcp import system
 from dwcp._client.directory import data_flag
+from dwcp.wire.quorum import SIZES
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Verified
@@ -100,7 +101,7 @@ def spec_of(record: EpochRecord) -> ClusterSpec:
     """A spec with a record's number of members, trust, mode, clients and quota."""
     quota_mib, policy = -(-record.settings.quota_bytes // _MIB), record.settings.modes
     fields: dict[str, Any] = {
-        "replicas": len(record.members),
+        "replicas": max(len(record.members), SIZES[record.trust][0]),  # sites can have three
         "trust": record.trust,
         # The order counts: commands and the gateway use the key of the first client.
         "clients": [one.name for one in record.clients],

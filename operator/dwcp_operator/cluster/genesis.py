@@ -120,7 +120,7 @@ class Genesis:
             signed = frozenset(m.name for m in members)
         else:
             places = zip(members, self.signed.member_sigs, strict=True)
-            signed = frozenset(m.name for m, sig in places if sig or m.is_vacant)
+            signed = frozenset(m.name for m, sig in places if sig)
         return GenesisHeld(
             hash=self.signed.record.hash(),
             identities={m.name: m.identity for m in members},

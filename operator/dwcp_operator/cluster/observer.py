@@ -75,7 +75,7 @@ class Observer:
     def probe(self, member: str) -> Probe | None:
         """A probe for the member's current address, or None if it has no address."""
         if (remote := self._remote_members().get(member)) is not None:
-            return None if remote.is_vacant else remote_probe(self._http, remote)
+            return remote_probe(self._http, remote)
         url = self._platform.contact(member).current_url
         return None if url is None else Probe(self._http, member, url, timeout_s=NEARBY_S_MAX)
 
@@ -155,7 +155,7 @@ class Observer:
         chain, members = self._genesis.chain, self._remote_members().values()
         if chain is None:
             return []
-        asked = {m: partial(self._ask_remote, m, chain) for m in members if not m.is_vacant}
+        asked = {m: partial(self._ask_remote, m, chain) for m in members}
         reports = {}
         for member, ((report, records), age_s) in (await self._polls.ask(asked)).items():
             chain.extend(records)
@@ -165,9 +165,8 @@ class Observer:
             MemberObserved(
                 name=member.name,
                 is_remote=True,
-                is_vacant=member.is_vacant,
-                running=not member.is_vacant,
-                endpoint="" if member.is_vacant else member.client,
+                running=True,
+                endpoint=member.client,
                 report=reports.get(member),
             )
             for member in members

@@ -182,8 +182,8 @@ class SiteAgent:
             return notice
         ready = {member.name for member in observed.members if member.ready}
         if notices.clock_ms is None or not notices.keeps_quorum(ready):
-            filled = standing.record.filled if standing.record else ()
-            silent = ", ".join(one.name for one in filled if one.name not in ready)
+            members = standing.record.members if standing.record else ()
+            silent = ", ".join(one.name for one in members if one.name not in ready)
             return replace(notice, obstacle=plain(f"it waits to see {silent or 'a quorum'} vote"))
         try:
             key = self._genesis.admin_key() if standing.is_admin else self._platform.site_key()

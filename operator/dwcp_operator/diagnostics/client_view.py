@@ -80,7 +80,7 @@ class ClientView:
             )
         by_name: dict[str, Report | str] = {
             m.name: reports.get(m.name) or problems.get(m.name, f"{m.name} is starting")
-            for m in record.filled
+            for m in record.members
         }
         seen = situation_of(self._genesis, record, by_name, None)
         request = await self._check(record) if len(seen.good) >= seen.quorum else None
@@ -91,15 +91,15 @@ class ClientView:
         async with http_session() as http:
             statuses, problems = await ask_statuses(self._chain, await self._probes(http))
         answers = msgspec.to_builtins(statuses) | problems
-        return {member.name: answers[member.name] for member in self._chain.current.filled}
+        return {member.name: answers[member.name] for member in self._chain.current.members}
 
     async def _probes(self, http: aiohttp.ClientSession) -> list[Probe]:
         """Fetch the newest record, and return a probe for each of its members."""
         await follow_chain(self._chain, partial(clients_of, http, trust=self._trust))
         record = self._chain.current
         if record.has_sites:
-            return [remote_probe(http, member) for member in record.filled]
-        return [Probe(http, m.name, m.client, timeout_s=NEARBY_S_MAX) for m in record.filled]
+            return [remote_probe(http, member) for member in record.members]
+        return [Probe(http, m.name, m.client, timeout_s=NEARBY_S_MAX) for m in record.members]
 
     async def _check(self, record: EpochRecord) -> RequestResult:
         """Send a request through the log. It changes no key."""
@@ -129,7 +129,6 @@ def situation_of(
         MemberObserved(
             name=member.name,
             running=True,
-            is_vacant=member.is_vacant,
             endpoint=member.client,
             report=answer if isinstance(answer := answers.get(member.name), Report) else None,
         )
@@ -164,7 +163,7 @@ def status_of(
     known = {k: v for k, v in status.manifest().items() if k not in _UNKNOWN_FIELDS}
     if (sites := sites_of(record)) is not None:
         policy = sites.policy
-        known["policy"] = {"version": policy.version, "vacant": policy.vacant}
+        known["policy"] = {"version": policy.version}
         shown = (site_status(site, sites, seen, None, None) for site in policy.sites)
         known["sites"] = [
             s.model_dump(mode="json", by_alias=True, exclude_none=True) for s in shown
@@ -202,9 +201,9 @@ def _doubts(
     seen: Situation, silent: Mapping[str, str], request: RequestResult | None
 ) -> dict[str, dict[str, str]]:
     """What differs in the conditions that a client cannot decide, by their type."""
-    need, votes = seen.quorum, f"{len(seen.good)} of {len(seen.filled)} members are seen to vote"
+    need, votes = seen.quorum, f"{len(seen.good)} of {seen.n} members are seen to vote"
     why = {}
-    could_vote = len(seen.good) + len(silent) >= need or len(seen.filled) - len(silent) < need
+    could_vote = len(seen.good) + len(silent) >= need or seen.n - len(silent) < need
     if silent and len(seen.good) <= need and could_vote:
         maybe = f"{', '.join(silent)} may be down, or not reachable from this machine"
         why["QuorumAtRisk"] = f"{votes}, and {need} are needed: {maybe}"

@@ -210,7 +210,7 @@ _SERVING: Final = (Reason.REQUESTS_SUCCEED, Reason.STORE_FULL)
 
 
 def _not_ready(status: ClusterStatus) -> list[str]:
-    return [one.name for one in status.members if not one.ready and one.role != "vacant"]
+    return [one.name for one in status.members if not one.ready]
 
 
 def _is_new(layout: Layout) -> bool:

@@ -129,7 +129,7 @@ class Notices:
         for (genesis, configuration), sites in groups.items():
             # The founder's word counts only while the cluster is its own anyway.
             has_founder = policy.version == 1 and any(s.name == policy.founder for s in sites)
-            if has_founder or sum(site.members for site in sites) > faults(policy.places):
+            if has_founder or sum(site.members for site in sites) > faults(policy.size):
                 return genesis, configuration, [self.heard[site.key].url for site in sites]
         return None
 
@@ -140,7 +140,7 @@ class Notices:
             return True
         lists = (sites.list_of(site.name) for site in policy.sites if site not in signers)
         staying = sum(m.member.name in ready for one in lists if one for m in one.members)
-        return staying + sum(site.members for site in signers) >= quorum(policy.places)
+        return staying + sum(site.members for site in signers) >= quorum(policy.size)
 
     def supporters(self, policy: Policy) -> list[Site]:
         """The sites of the agreed policy that have applied this one."""

@@ -295,7 +295,6 @@ class MemberObserved:
     - `cause`: why it does not run, if the platform knows.
     - `evicted`: it is being stopped on purpose, as by a drain.
     - `is_remote`: another site runs it, so only its report is known.
-    - `is_vacant`: it is only a place, which the sites have left without a member.
     """
 
     name: str
@@ -324,7 +323,6 @@ class MemberObserved:
     cause: Cause | None = None
     evicted: bool = False
     is_remote: bool = False
-    is_vacant: bool = False
 
     @property
     def ready(self) -> bool:

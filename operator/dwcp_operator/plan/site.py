@@ -183,7 +183,7 @@ def differences(old: Policy, new: Policy) -> Iterator[str]:
 
 def _settings(policy: Policy) -> tuple[str, ...]:
     return (
-        f"vacant {policy.vacant}",
+        f"allowVeto {str(policy.allow_veto).lower()}",
         f"allowDominantSite {str(policy.allow_dominant_site).lower()}",
         f"founder {policy.founder or 'absent'}",
         f"origin {policy.origin.hex() if policy.origin else 'absent'}",

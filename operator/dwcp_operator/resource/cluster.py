@@ -382,7 +382,7 @@ class MemberStatus(Model):
     """The member's name. Names are never reused."""
     id: int
     """The member's number in the epoch record."""
-    role: Literal["leader", "follower", "waiting", "stopped", "unknown", "vacant"]
+    role: Literal["leader", "follower", "waiting", "stopped", "unknown"]
     """The member's current role. The leader orders the writes, and the followers vote on them."""
     mode: Literal["Datacenter", "Hybrid", "Internet"] | None = None
     """The mode that the member reports."""

@@ -401,16 +401,16 @@ def _site_rules() -> Iterator[Schema]:
         rule = f"!has(self.policy) || self.{field} == {_literal(defaults[field])}"
         yield _rule(rule, f"spec.{field} {sites.NOT_ALONE}", f".{field}")
     counts = "self.policy.sites.map(s, has(s.members) ? s.members : 1)"
-    places = f"({counts}.sum() + (has(self.policy.vacant) ? self.policy.vacant : 0))"
+    size, most = f"{counts}.sum()", f"{counts}.max()"
+    allows = "!has(self.policy) || has(self.policy.{0}) && self.policy.{0}".format
     yield _rule(
-        f"!has(self.policy) || {places} in [4, 7, 10, 13]",
-        "spec.policy needs 4, 7, 10 or 13 places: change `sites` or `vacant`",
+        f"!has(self.policy) || {size} >= 3 && {size} <= 13", "spec.policy needs 3 to 13 members"
     )
     yield _rule(
-        f"!has(self.policy) || {places} < 4 || 3 * {counts}.max() < {places} || "
-        "has(self.policy.allowDominantSite) && self.policy.allowDominantSite",
-        "spec.policy lets one site stop the cluster and forge answers: give each site fewer than "
-        "a third of the members, or set `allowDominantSite`",
+        f"{allows('allowDominantSite')} || 3 * {most} < {size} || "
+        f"{most} == 1 && ({allows('allowVeto')})",
+        "spec.policy depends on one site: give each site fewer than a third of the members, or "
+        "set `allowVeto` (three sites with one member each) or `allowDominantSite`",
     )
 
 

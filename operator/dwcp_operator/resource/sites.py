@@ -150,8 +150,8 @@ class SharedPolicy(Model):
         tuple[PolicyPrefix, ...], Field(strict=False, min_length=1, max_length=wire.PREFIXES_MAX)
     ]
     """The keys that can be written. Prefixes must not overlap."""
-    vacant: Annotated[int, Field(ge=0, le=wire.SITES_MAX)] = 0
-    """Places without a member. Members and vacant places must add up to 4, 7, 10 or 13."""
+    allow_veto: bool = False
+    """Allow three sites with one member each. Any of them can then stop the cluster."""
     allow_dominant_site: bool = False
     """Allow a site to have more than f members. It can then stop the cluster and forge answers."""
     mode: Literal["Auto", "Datacenter", "Hybrid", "Internet"] = "Auto"
@@ -184,7 +184,7 @@ class SharedPolicy(Model):
             version=self.version,
             sites=tuple(sorted(sites, key=lambda one: one.name)),
             prefixes=tuple(sorted(prefixes, key=lambda one: one.prefix)),
-            vacant=self.vacant,
+            allow_veto=self.allow_veto,
             allow_dominant_site=self.allow_dominant_site,
             encoded_settings=Settings(
                 request_timeout_ms=rules.duration_ms(self.request_timeout),
@@ -255,8 +255,6 @@ class PolicyStatus(Model):
     """The origin for the first policy, if the sites recover from a backup."""
     version: int | None = None
     """The version of the agreed policy."""
-    vacant: int = 0
-    """The number of its vacant places."""
     pending: str | None = None
     """Such as "version 2: approved by paris and ohio, one more needed"."""
     changes: Annotated[tuple[str, ...], Field(strict=False)] = ()

@@ -72,7 +72,7 @@ def cluster_status(
         ready=f"{ready}/{seen.n}",
         tolerates=f"{seen.down_max} down, {seen.liars} lying",
         ready_replicas=ready,
-        replicas=len([m for m in members if m.role not in ("stopped", "vacant")]),
+        replicas=len([m for m in members if m.role != "stopped"]),
         selector=f"{SELECTOR_LABEL}={seen.desired.cluster}",
         cluster_id=cluster_id,
         genesis_hash=genesis.hash.hex() if genesis is not None else None,
@@ -141,8 +141,6 @@ def _skew_s(skew_ms: int | None) -> int | None:
 
 
 def _member(seen: Situation, number: int, member: MemberObserved) -> MemberStatus:
-    if member.is_vacant:
-        return MemberStatus(name=member.name, id=number, role="vacant", endpoint="", ready=False)
     report, revision = member.report, member.revision or None
     if report is None:
         return MemberStatus(

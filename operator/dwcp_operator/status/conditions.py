@@ -91,7 +91,7 @@ class Reason(StrEnum):
     LASTING_REFUSALS = "LastingRefusals"
     INDEPENDENT = "NoSiteHoldsTooMany"
     DOMINANT_SITE = "SiteHoldsTooMany"
-    VACANT_PLACES = "VacantPlaces"
+    VETO = "SiteHasVeto"
     NO_LOAD_BALANCER = "NoLoadBalancer"
     SITE_UNREACHABLE = "SiteUnreachable"
     NO_POLICY = "NoPolicy"
@@ -144,11 +144,6 @@ class Situation:
         return liars(self.n, self.desired.trust)
 
     @property
-    def filled(self) -> list[str]:
-        """The members' names without the vacant places, which count only for the quorum."""
-        return [name for name in self.desired.members if not self.observed.member(name).is_vacant]
-
-    @property
     def begun(self) -> bool:
         """True once the genesis is published: from then on a missing member is a fault."""
         return self.observed.genesis is not None and self.observed.genesis.published
@@ -194,7 +189,7 @@ def _with_planned(seen: Situation, previous: tuple[Condition, ...]) -> Situation
     takes longer than spec.upgrade.stepDeadline.
     """
     was = next((c.reason for c in previous if (c.type, c.status) == ("Degraded", "False")), None)
-    members = [seen.observed.member(name) for name in seen.filled]
+    members = [seen.observed.member(name) for name in seen.desired.members]
     missing = [m for m in members if not m.ready]
     rolling = seen.desired.rolling
     is_late = any(max(m.unready_for_ms, m.steady_for_ms) >= rolling.deadline_ms for m in missing)
@@ -242,7 +237,7 @@ def condition(
 
 def summary(seen: Situation) -> str:
     """The cluster's health in a few words: the worst thing first."""
-    down = sum(not seen.observed.member(name).ready for name in seen.filled)
+    down = sum(not seen.observed.member(name).ready for name in seen.desired.members)
     if seen.desired.paused:
         return "Paused"
     if not seen.begun:
@@ -250,11 +245,11 @@ def summary(seen: Situation) -> str:
         doing = "Waiting for sites" if waits else "Starting"
         return f"Cannot start: {cause[0]}" if (cause := _causes(seen)) else doing
     if seen.hibernates:
-        return "Hibernating" if down < len(seen.filled) else "Hibernated"
+        return "Hibernating" if down < seen.n else "Hibernated"
     if seen.planned is Reason.STARTING_MEMBERS and not _causes(seen):
         return "Starting"
     if len(seen.good) < seen.quorum:
-        return f"No quorum: {_votes(seen)}{_vacancies(seen)}"
+        return f"No quorum: {_votes(seen)}"
     if (request := seen.observed.request) is None or (request.problem and request.was_sent):
         return "Starting" if request is None else "Requests fail"
     if _is_corrupt(seen):
@@ -278,21 +273,16 @@ def _summary_while_available(seen: Situation, down: int) -> str:
     acts = [step for step in seen.steps if not isinstance(step, WaitFor)]
     if acts:
         return "Updating"
-    is_whole = len(seen.good) == len(seen.filled)
+    is_whole = len(seen.good) == seen.n
     health = "At a limit" if seen.refusing else "Healthy"
-    return f"{health}{_vacancies(seen)}" if is_whole else _votes(seen)
+    return health if is_whole else _votes(seen)
 
 
 def _votes(seen: Situation) -> str:
     # Without a quorum, the members that are left stop voting too.
     if (reachable := len(verified_reports(seen.observed))) < seen.quorum:
         return f"{reachable} of {seen.n} members are reachable"
-    return f"{len(seen.good)} of {len(seen.filled)} members vote"
-
-
-def _vacancies(seen: Situation) -> str:
-    count = seen.n - len(seen.filled)
-    return f" ({count} of {seen.n} places vacant)" if count else ""
+    return f"{len(seen.good)} of {seen.n} members vote"
 
 
 def _members(count: int) -> str:
@@ -415,7 +405,7 @@ def _degraded(seen: Situation) -> Verdict:
         return _degraded_during_bootstrap(seen)
     if seen.hibernates:
         return "False", Reason.HIBERNATED, _HIBERNATED
-    missing = [name for name in seen.filled if not seen.observed.member(name).ready]
+    missing = [name for name in seen.desired.members if not seen.observed.member(name).ready]
     if seen.planned is Reason.STARTING_MEMBERS:
         return "False", seen.planned, "the members are starting"
     if seen.planned is not None:
@@ -426,12 +416,12 @@ def _degraded(seen: Situation) -> Verdict:
         idle = ", ".join(m.name for m in unready if m.report)
         both = (_unreachable(unready), idle and f"running, but not voting now: {idle}")
         return "True", Reason.MEMBERS_NOT_READY, "; ".join(filter(None, both))
-    if absent := [name for name in seen.filled if name not in seen.good]:
+    if absent := [name for name in seen.desired.members if name not in seen.good]:
         message = f"running, but not voting now: {', '.join(absent)}"
         if any(seen.observed.member(name).failing_for_ms >= REJOIN_MS_MAX for name in absent):
             return "True", Reason.MEMBERS_NOT_READY, message
         return "False", Reason.MEMBERS_REJOINING, message
-    return "False", Reason.ALL_READY, f"all {len(seen.filled)} members are ready{_vacancies(seen)}"
+    return "False", Reason.ALL_READY, f"all {seen.n} members are ready"
 
 
 def _unreachable(members: list[MemberObserved]) -> str:
@@ -531,7 +521,7 @@ def _quorum_at_risk(seen: Situation) -> Verdict:
         return (
             "True",
             Reason.NO_SPARE,
-            f"losing one more member would stop writes{_vacancies(seen)}: do not restart any",
+            "losing one more member would stop writes: do not restart any",
         )
     return "False", Reason.SPARE, f"writes continue if up to {spare} of the voting members fail"
 

@@ -76,7 +76,7 @@ def failing_since(seen: Situation, before: ClusterStatus | None, now: str) -> Ma
         return known if _lost_for_s(before, now) < GRACE_S else {}
     return {
         name: known.get(name) or now
-        for name in seen.filled
+        for name in seen.desired.members
         if not is_caught_up_voter(seen.observed.member(name), seen.agreed, good)
     }
 

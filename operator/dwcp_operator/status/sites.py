@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from dwcp.wire.members.site_rules import approvals_missing, dominance
-from dwcp.wire.quorum import faults
+from dwcp.wire.members.site_rules import approvals_missing, dominance, veto
 from dwcp.wire.records import Origin
 from dwcp.wire.sites import Policy, Site, Sites
 from dwcp.wire.status import plain
@@ -39,7 +38,6 @@ def policy_status(notices: Notices, site_id: str, origin: Origin | None) -> Poli
         key=standing.key.hex(),
         origin=origin_line(origin) if origin and standing.genesis is None else None,
         version=agreed.version if agreed else None,
-        vacant=agreed.vacant if agreed else 0,
         pending=pending_text(notices),
         changes=tuple(map(plain, differences(agreed, following))) if agreed and following else (),
     )
@@ -64,11 +62,9 @@ def independence(policy: Policy | None) -> Verdict:
         return "False", Reason.NO_POLICY, "the sites have not agreed on a policy yet"
     if problem := dominance(policy):
         return "False", Reason.DOMINANT_SITE, problem
-    n, f = policy.places, faults(policy.places)
-    if needed := [site.name for site in policy.sites if site.members + policy.vacant > f]:
-        risk = f"each of {listed(needed)} can stop the cluster, but not forge answers: add a site"
-        return "False", Reason.VACANT_PLACES, f"with {policy.vacant} of {n} places vacant, {risk}"
-    return "True", Reason.INDEPENDENT, f"no site has more than {f} of {n} members"
+    if problem := veto(policy):
+        return "False", Reason.VETO, f"{problem}: add a site"
+    return "True", Reason.INDEPENDENT, "no site alone can stop the cluster or forge answers"
 
 
 def _site(site: Site, seen: Situation, notices: Notices) -> SiteStatus:

@@ -65,7 +65,7 @@ def _problems(status: ClusterStatus) -> Iterator[_Problem]:
     has_stopped = not is_planned and any(member.role == "stopped" for member in status.members)
     patience_s = 0.0 if has_stopped else PATIENCE_S
     if has_begun and not is_planned:
-        if missing := [m.name for m in status.members if not m.ready and m.role != "vacant"]:
+        if missing := [m.name for m in status.members if not m.ready]:
             note = f"not voting: {listed(missing)}"
             yield EventReason.MEMBER_NOT_READY, note, note, patience_s
         for why in sorted({member.suspicion for member in status.members if member.suspicion}):

@@ -6,7 +6,6 @@ only on the median of the reports in the log.
 
 from __future__ import annotations
 
-import math
 from typing import Any, Final
 
 import msgspec
@@ -51,9 +50,6 @@ def delays_ms(record: EpochRecord, reports: dict[str, StatusView]) -> list[list[
         for peer in status.peers
         if peer.rtt_us is not None and 0 <= peer.rtt_us <= MEASURED_MS_MAX * 1000
     }
-    for place in (member.name for member in record.members if member.is_vacant):
-        for name in names:  # its votes never arrive
-            rtt_us[place, name] = rtt_us[name, place] = math.inf
     matrix = []
     for one in names:
         row = []
@@ -101,7 +97,6 @@ def predictions(record: EpochRecord, reports: dict[str, StatusView]) -> list[dic
             ranking(protocol, matrix, trust=record.trust, costs=costs_of[protocol]),
             key=lambda one: one.leader_ms,
         )
-        if not record.members[one.leader].is_vacant
     ]
 
 

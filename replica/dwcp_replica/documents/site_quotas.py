@@ -62,13 +62,13 @@ class SiteQuotas(Quotas):
         """A site's share. The whole is enough even if one site gets it once at each member."""
         policy = self._owners.policy
         assert policy is not None, "a cluster never loses its policy"
-        return max(1, self.share_bytes // (policy.places + len(policy.sites) - 1))
+        return max(1, self.share_bytes // (policy.size + len(policy.sites) - 1))
 
     @property
     def site_bytes_max(self) -> int:
         """The limit for edits that a member of another site sends. It holds if sites collude."""
         assert self._owners.policy is not None, "a cluster never loses its policy"
-        return int(self._owners.policy.places * REMOVALS * self.site_bytes)
+        return int(self._owners.policy.size * REMOVALS * self.site_bytes)
 
     def follow(self, keys: KeyStore | None) -> None:
         """Ignore a founder's limit for each author, because nobody could change it any more."""

@@ -131,9 +131,9 @@ class Roster:
         return number in self._retired or not is_answer
 
     def others(self) -> Iterable[int]:
-        """All numbers but our own, and those of vacant places."""
+        """All numbers but our own."""
         mine = self.local.signer.public_key
-        return (n for n, m in enumerate(self.members) if m.identity != mine and not m.is_vacant)
+        return (n for n, m in enumerate(self.members) if m.identity != mine)
 
     def dialed(self, inbound: Container[int]) -> list[int]:
         """The peers to dial. `inbound` are those that are connected to us."""

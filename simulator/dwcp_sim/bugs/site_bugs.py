@@ -121,7 +121,7 @@ def new_site_key_does_not_sign(patches: Patches) -> None:
 
 
 def policy_unchecked(patches: Patches) -> None:
-    """Sites can approve a policy under which there is no quorum."""
+    """Sites can approve a policy that gives one of them a veto, without allowing that."""
     _overlook(patches, "policy_problem")
 
 
@@ -153,20 +153,6 @@ def admin_key_survives_policy(patches: Patches) -> None:
 
     _wrap(patches, records, "changed_by", changed_by)
     _wrap(patches, Sites, "record_fields", fields)
-
-
-def vacancy_lowers_quorum(patches: Patches) -> None:
-    """A vacant place does not count as a member."""
-    _wrap(patches, Sites, "members", lambda old, s: tuple(m for m in old(s) if not m.is_vacant))
-
-
-def vacancy_leads(patches: Patches) -> None:
-    """A vacant place gets its turn as the leader."""
-
-    def barred_in(old: Any, following: Any, *arguments: Any) -> Any:
-        return tuple(m for m in old(following, *arguments) if not following.members[m].is_vacant)
-
-    _wrap(patches, records, "barred_in", barred_in)
 
 
 # --- how members keep orders ---------------------------------------------------------------------
@@ -441,8 +427,6 @@ _SETTINGS: Final[dict[Callable[[Patches], None], Setting]] = {
     leader_chooses_protocol: _calm("choose-protocol"),
     first_policy_without_admin: _calm("usurp", delay_ms=15, is_grown=True),
     admin_key_survives_policy: _calm("usurp", is_grown=True),
-    vacancy_lowers_quorum: _EVICTION,
-    vacancy_leads: _EVICTION,
     epoch_cancels_eviction: _calm("resist", "evict", site=3, sends_once=True),
     one_order_for_all_sites: _calm("resist", "evict", site=3, sends_once=True),
     policy_goes_last: _RESISTED,

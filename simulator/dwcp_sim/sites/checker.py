@@ -150,8 +150,8 @@ class SitesChecker(Checker):
     def _policy_faults(self, old: Sites, new: Sites, stamp_ms: int) -> Iterator[str]:
         sites, current = old.policy.sites, old.policy.hash()
         votes = sum(s.members for s in sites if self._approves(s.key, current, new, stamp_ms))
-        if 3 * votes <= 2 * old.policy.places:
-            yield f"only {votes} of {old.policy.places} wanted the new policy"
+        if 2 * votes <= old.policy.size + max(1, (old.policy.size - 1) // 3):
+            yield f"only {votes} of {old.policy.size} wanted the new policy"
         if new.policy.version <= old.policy.version:
             yield "the policy's version did not rise"
 
@@ -200,11 +200,10 @@ def _record_faults(record: EpochRecord, sites: Sites) -> Iterator[str]:
     n = len(record.members)
     if record.admin != NO_ADMIN:
         yield "the admin key still counts"
-    if record.members[: len(listed)] != listed or n != len(listed) + sites.policy.vacant:
+    if record.members != listed:
         yield "the members are not those of the policy"
     if len(set(keys)) < len(keys):
         yield "a key has two roles"
-    if 3 * len(listed) <= 2 * n:
-        yield "too many places are vacant"
-    if any(record.primary(view + 1) >= len(listed) for view in range(n)):
-        yield "a vacant place leads"
+    is_allowed = sites.policy.allow_veto or sites.policy.allow_dominant_site
+    if not is_allowed and any(3 * site.members >= n for site in sites.policy.sites):
+        yield "one site has a third of the members"

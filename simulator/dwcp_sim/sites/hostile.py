@@ -175,7 +175,7 @@ class HostileSite:
 
     def _approve_often(self) -> None:
         policy = self._takeover()
-        self._send(SitesOrder(policy, (self._approval(policy),) * policy.places, ()))
+        self._send(SitesOrder(policy, (self._approval(policy),) * policy.size, ()))
 
     def _forge_approvals(self) -> None:
         policy = self._takeover()

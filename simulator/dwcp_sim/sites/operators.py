@@ -128,13 +128,12 @@ class Operators:
                 self._want(encoded_settings=replace(policy.settings, modes=modes).encoded())
             case "evict" if self.suspect in policy.sites:
                 others = tuple(one for one in policy.sites if one != self.suspect)
-                self._want(sites=others, vacant=policy.vacant + self.suspect.members)
-            case "add-site" if policy.vacant or policy.places == 4:
-                # It fills the vacant places, or two of three new ones.
+                is_uneven = any(one.members > 1 for one in others)
+                self._want(sites=others, allow_veto=True, allow_dominant_site=is_uneven)
+            case "add-site":
                 name = f"s{len(self._manifests)}"
-                members = [self._new_member(name) for _ in range(policy.vacant or 2)]
-                self._manifests[name] = Manifest(members, is_learning=True)
-                self._want(sites=(*policy.sites, self._line(name)), vacant=int(not policy.vacant))
+                self._manifests[name] = Manifest([self._new_member(name)], is_learning=True)
+                self._want(sites=(*policy.sites, self._line(name)))
 
     def approve_once(self, action: SiteAction, current: Policy, clock_ms: int) -> list[SitesOrder]:
         """Approve a policy that is withdrawn at once, that too few sites want, or that is wrong."""
@@ -144,7 +143,7 @@ class Operators:
         policy = replace(current, version=version, encoded_settings=settings.encoded())
         match action:
             case "withdraw" | "approve-by-some":
-                while sum(site.members for site in approving) >= quorum(current.places):
+                while sum(site.members for site in approving) >= quorum(current.size):
                     approving.pop()
                 expires_ms = clock_ms + LAST_MS if action == "withdraw" else expires_ms
             case "approve-by-one":
@@ -157,7 +156,9 @@ class Operators:
                 typo = replace(policy.sites[0], key=bytes(range(32)))
                 policy = replace(policy, sites=(typo, *policy.sites[1:]))
             case "approve-too-few-members":
-                policy = replace(policy, vacant=policy.vacant + 6)
+                policy = replace(
+                    policy, sites=policy.sites[-3:], allow_veto=False, allow_dominant_site=False
+                )
             case _:
                 return []
         approvals = (self._approval(s, current, policy, expires_ms, genesis) for s in approving)

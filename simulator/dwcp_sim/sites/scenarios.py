@@ -13,7 +13,9 @@ from dwcp_sim.scenario import Fault, Install, Scenario, SiteAction, SiteChange, 
 from dwcp_sim.sites.hostile import ATTACKS, ORDERS_ONLY
 from dwcp_sim.sites.unfair import FAVOR
 
-OWNERS: Final = {4: ((0, 1, 2, 3),), 7: ((0, 0, 1, 1, 2, 2, 3), (0, 1, 2, 2, 3, 4, 5))}
+OWNERS: Final = {n: (tuple(range(n)),) for n in range(4, 7)} | {
+    n: (tuple(m // 2 for m in range(n)), (0, 1, 2, *range(2, n - 1))) for n in range(7, 14)
+}
 """The site of each member, by the number of members."""
 _OF_THE_ADMIN: Final = (plan.Refresh, plan.RotateAdminKey, plan.Replace, plan.Resize, plan.Switch)
 
@@ -23,7 +25,7 @@ def derive_sites(
 ) -> Scenario:
     """Like `scenario.derive`, but sites replace the admin, and one has all faulty members."""
     rng = Random(f"{seed}/sites")
-    drawn = rng.choice((4, 4, 4, 4, 7))
+    drawn = rng.choice((4, 4, 4, 4, 6, 7))
     base = plan.derive(seed, n or drawn, operations, protocol)
     owners = rng.choice(OWNERS[base.n])
     suspect = rng.choice((0, 1, rng.choice(owners)))  # these lead first

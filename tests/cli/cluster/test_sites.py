@@ -54,10 +54,9 @@ def test_mistakes_are_refused_before_anything_starts(sites: Sites) -> None:
     ):
         assert words in paris.refused("up", "-f", paris.manifest(policy=policy | fields))
     for spec, words in (
-        ({"policy": policy | {"sites": [paris.line | {"members": 4}, *lines]}}, "paris has 4 of 7"),
-        ({"policy": policy_of(four[:3])}, "has 3 places"),
-        ({"policy": policy | {"vacant": 1}}, "change `sites` or `vacant`"),
-        ({"policy": policy | {"vacent": 1}}, "did you mean vacant"),
+        ({"policy": policy | {"sites": [paris.line | {"members": 4}, *lines]}}, "paris (4 of 7"),
+        ({"policy": policy_of(four[:3])}, "set `allowVeto`"),
+        ({"policy": policy | {"alowVeto": True}}, "did you mean allowVeto"),
         ({"policy": policy, "mode": "Internet"}, "spec.mode cannot be set by one site"),
         ({"policy": policy, "storage": {"size": "256Mi"}}, "use 640Mi"),
     ):
@@ -84,7 +83,7 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_p
     member = psutil.Process(perth.pids()["ledger-perth-0"])
     member.suspend()
     try:
-        policy = policy_of([paris, ohio, tokyo], 2, vacant=1)
+        policy = policy_of([paris, ohio, tokyo], 2, allowVeto=True)
         for site in (paris, ohio):
             site.apply(policy=policy)
         words = "version 2: approved by ohio and paris, one more needed"
@@ -97,7 +96,7 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_p
         agree([tokyo], policy)
     finally:
         member.resume()
-    assert tokyo.condition("SitesIndependent")["reason"] == "VacantPlaces"
+    assert tokyo.condition("SitesIndependent")["reason"] == "SiteHasVeto"
     perth.wait("it knows", lambda: perth.status()["summary"] == "Evicted")
     assert "its site perth was evicted" in Local(tmp_path / "evicted").refused("get", "shared/a")
     assert "admin client export" in tokyo.refused("admin anchor")
@@ -105,23 +104,22 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_p
     tokyo.here("admin client export", "default", str(tmp_path / "client"))
     tokyo.wait("it is ready", lambda: tokyo.condition("Ready")["status"] == "True")
     for view in (tokyo, Local(tmp_path / "client")):
-        check_that_a_place_is_vacant(view)
+        check_that_three_sites_are_left(view)
     same_version = tokyo.manifest(policy=policy | {"keepHistory": "2h"})
     assert "its policy has no effect" in tokyo.here("up", "-f", same_version)
     check_that_an_old_backup_is_refused(tokyo, backup)
 
 
-def check_that_a_place_is_vacant(view: Local) -> None:
+def check_that_three_sites_are_left(view: Local) -> None:
     def is_shown() -> bool:
         status = view.status()
         shown = {(one["type"], one["status"]) for one in status["conditions"]}
-        assert status["members"][3]["role"] == "vacant"
         assert [site["name"] for site in status["sites"]] == ["ohio", "paris", "tokyo"]
-        is_healthy = status["summary"] == "Healthy (1 of 4 places vacant)"
+        is_healthy = status["summary"] == "Healthy"
         return is_healthy and {("Degraded", "False"), ("QuorumAtRisk", "True")} <= shown
 
     view.wait("no member is missing", is_shown)
-    assert "vacant" not in view.here("links")
+    assert "perth" not in view.here("links")
 
 
 def check_that_an_old_backup_is_refused(site: Site, old: Tree) -> None:
@@ -140,13 +138,13 @@ def check_that_an_old_backup_is_refused(site: Site, old: Tree) -> None:
 @pytest.mark.e2e
 def test_the_founding_waits_until_mistakes_are_corrected(sites: Sites) -> None:
     paris, ohio, _ = three = [sites.add(name) for name in NAMES[:3]]
-    policy = policy_of(three, vacant=1)
+    policy = policy_of(three, allowVeto=True)
     assert "ohio does not answer at" in paris.apply(policy=policy)
     ohio.apply(policy=policy | {"sites": [paris.line | {"key": "ab" * 32}, *policy["sites"][1:]]})
     ohio.wait("the key", lambda: "has another key" in ohio.problem_of("paris"))
     paris.wait("the difference", lambda: "key of paris abab" in paris.problem_of("ohio"))
     paris.spec["site"]["address"] = paris.line["address"] = free_address()
-    agree(three, policy_of(three, vacant=1))
+    agree(three, policy_of(three, allowVeto=True))
 
 
 @pytest.mark.slow

@@ -58,7 +58,7 @@ def seen_by(
 def test_a_bad_approval_does_not_spoil_an_eviction(
     talk: SitesConversation, lie: dict[str, Any]
 ) -> None:
-    policy = talk.policy(2, HONEST, vacant=1)
+    policy = talk.policy(2, HONEST, allow_veto=True)
     signed = (
         *talk.approved(policy).approvals,
         *talk.approved(policy, sites=["perth"], **lie).approvals,
@@ -109,8 +109,8 @@ def test_the_status_says_who_has_applied_a_policy(talk: SitesConversation) -> No
     assert "ohio has another policy with this version" in text
 
 
-def test_a_place_is_not_left_vacant_while_another_member_is_down(talk: SitesConversation) -> None:
-    notices = seen_by(talk, "paris", talk.policy(2, HONEST, vacant=1), {})
+def test_no_site_is_evicted_while_another_member_is_down(talk: SitesConversation) -> None:
+    notices = seen_by(talk, "paris", talk.policy(2, HONEST, allow_veto=True), {})
     names = [member.name for member in talk.record.members]
     assert notices.keeps_quorum(names[:3])
     assert not notices.keeps_quorum(names[1:])

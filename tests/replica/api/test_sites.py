@@ -1,4 +1,4 @@
-"""The client port of real members, after a policy with three sites and a vacant place."""
+"""The client port of real members, after a policy with three sites."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ async def grow(cluster: Tasks, *prefixes: Prefix) -> RawClient:
     raw = RawClient(record, clients_of("paris")[0])
 
     async def has_sites() -> bool:
-        return all(["vacant-0" in (await http.status(place))["members"] for place in places[:3]])
+        return all([len((await http.status(place))["members"]) == 3 for place in places[:3]])
 
     await http.eventually(has_sites, what="the policy")
     await raw.follow(http, places[0])
@@ -74,7 +74,7 @@ async def grow(cluster: Tasks, *prefixes: Prefix) -> RawClient:
 
 
 @pytest.mark.linux
-async def test_reads_need_no_vacant_place_and_other_sites_get_no_replays_or_metrics(
+async def test_reads_skip_the_log_and_other_sites_get_no_replays_or_metrics(
     tmp_path: Path,
 ) -> None:
     async with named(Tasks(tmp_path)) as cluster:
@@ -88,7 +88,6 @@ async def test_reads_need_no_vacant_place_and_other_sites_get_no_replays_or_metr
 
             await http.eventually(reads_fast, what="a read beside the log")
             assert list(client.connected.values()) == [True] * 3
-        assert "vacant-0" not in [peer["name"] for peer in (await http.status(place))["peers"]]
         assert isinstance(await http.post(place, raw.query(RangeRequest(b"k"))), Rejected)
         assert (await http.call("GET", f"{place.url}/metrics"))[0] == 200
         elsewhere = Connector(local_addr=("127.0.0.2", 0), ssl=False)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.records import EpochRecord, vacancy
+from dwcp.wire.records import EpochRecord
 from dwcp.wire.status import ModesView, NetworkView, PeerView, StatusView
 from dwcp_replica.diagnostics.links import delays_ms, links_tree
 from support.store.driver import GENESIS
@@ -15,7 +15,7 @@ from support.store.driver import GENESIS
 
 def reports_of(record: EpochRecord, rtt_us: int | None, *, silent: int | None = None) -> Any:
     """Reports of all members except `silent`. Links are equal; the first leads, at 9 ms/commit."""
-    names = [member.name for member in record.members if not member.is_vacant]
+    names = [member.name for member in record.members]
     reports = {}
     for number, name in enumerate(names):
         peers = tuple(PeerView(other, rtt_us=rtt_us) for other in names if other != name)
@@ -55,13 +55,6 @@ def test_a_member_that_calls_itself_the_leader_changes_no_prediction() -> None:
 def test_a_silent_members_links_are_known_from_their_other_end(number: int) -> None:
     matrix = delays_ms(GENESIS, reports_of(GENESIS, 2000, silent=number))
     assert matrix == [[0.0 if i == j else 1.0 for j in range(4)] for i in range(4)]
-
-
-def test_a_vacant_place_needs_no_link_and_is_no_leader() -> None:
-    record = replace(GENESIS, members=(*GENESIS.members[:3], vacancy(0)))
-    rows = links_tree(record, reports_of(record, 2000))["predictions"]
-    assert {row["leader"] for row in rows} == {"demo-0", "demo-1", "demo-2"}
-    assert rows[0]["predicted_ms"] == pytest.approx(9.0, abs=0.01)
 
 
 def test_unmeasured_links_give_no_prediction() -> None:

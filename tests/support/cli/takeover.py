@@ -97,7 +97,7 @@ async def misuse_the_store(hostile: Client, honest: Client) -> None:
 
 async def evict(honest: Sequence[AnySite], attacker: Attacker, witness: Client) -> float:
     """The seconds from three applies until a client has the record without the site."""
-    policy, began_s = policy_of(honest, 2, vacant=1), time.monotonic()
+    policy, began_s = policy_of(honest, 2, allowVeto=True), time.monotonic()
     applies = asyncio.gather(*(asyncio.to_thread(site.apply, policy=policy) for site in honest))
     accepted = 0
     while witness.record.has_client(KEYS[0].public_key) and time.monotonic() - began_s < 90:
@@ -144,7 +144,7 @@ async def attack(
             f"writes/s before the attack: {before:.0f}, during it: {during[0]:.0f}, after it took "
             f"the lead: {during[1]:.0f}; evicted in {took_s:.1f} s; load {os.getloadavg()[0]:.1f}"
         )
-        assert [m for m in paris.record.members if not m.is_vacant] == attacker.victims
+        assert list(paris.record.members) == attacker.victims
         await paris.put("paris/secret", "new")
         for attempt in (lambda: thief.get("paris/secret"), lambda: anext(watch)):
             with pytest.raises(errors.DWCPError):

@@ -86,7 +86,6 @@ from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of, member_o
 from support.mode_order import mode_order
 
 MODES = ModePolicy()
-VACANT = 999
 WALL_MS = 1_700_000_000_000
 
 
@@ -186,7 +185,7 @@ class Conversation:
         peers = self.replicas[me].peers
         if peers == self.genesis.members:
             return list(range(len(peers)))
-        return [VACANT if peer.is_vacant else self.named[peer.identity] for peer in peers]
+        return [self.named[peer.identity] for peer in peers]
 
     def place_of(self, member: int, other: int) -> int | None:
         """The number by which `member` knows another replica."""

@@ -512,7 +512,7 @@ def a_site_is_evicted(hear: Hear) -> None:
     talk = SitesConversation().grow()
     tap(talk, hear)
     talk.send(talk.own("ohio", 1, clients=()))
-    talk.send(talk.approved(talk.policy(2, HONEST, vacant=1)))
+    talk.send(talk.approved(talk.policy(2, HONEST, allow_veto=True)))
     assert (talk.record.epoch, talk.current.version) == (3, 2)
 
 

@@ -30,7 +30,7 @@ def clients_of(site: str) -> list[Ed25519Signer]:
 def policy_of(names: Sequence[str]) -> Policy:
     sites = tuple(Site(name, signer(name).public_key, f"{name}:1") for name in names)
     prefixes = (Prefix("k", 2**20, tuple(names)),)
-    return Policy(1, sites, prefixes, vacant=4 - len(names))
+    return Policy(1, sites, prefixes, allow_veto=len(names) == 3)
 
 
 def list_of(policy: Policy, site: str, member: SiteMember) -> SiteList:

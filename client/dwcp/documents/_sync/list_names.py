@@ -99,8 +99,7 @@ async def _round(
 ) -> DocumentList | None:
     """Ask each member once. Notes in `problems` who gave no valid page."""
     record, f, quorum = hooks.checker.records.current, hooks.checker.f, hooks.checker.quorum
-    filled = (member for member in record.members if not member.is_vacant)
-    members = [member for member in filled if via is None or member.name in via]
+    members = [member for member in record.members if via is None or member.name in via]
     problems.clear()
     problems |= {member.name: "does not answer" for member in members}
     pages: list[Names] = []

@@ -168,7 +168,7 @@ class Documents:
             chosen = self._via is None or peer.name in self._via
             if member in self._connections:
                 self._connections[member].url = peer.client
-            elif chosen and not peer.is_vacant:
+            elif chosen:
                 self._connections[member] = self._connection(member, peer)
 
     async def conflict_report(self, name: str) -> dict[str, Any]:

@@ -15,8 +15,8 @@ from typing import Final
 import msgspec
 
 from dwcp.wire.members.volume import QUOTA_BYTES_MAX
-from dwcp.wire.quorum import faults, quorum, size_problem
-from dwcp.wire.records import NO_ADMIN, EpochRecord, settings_problem
+from dwcp.wire.quorum import down_max, liars, quorum
+from dwcp.wire.records import NO_ADMIN, SITE_MEMBERS_MIN, EpochRecord, settings_problem
 from dwcp.wire.signing import ZERO_HASH, Verifier
 from dwcp.wire.sites import (
     SITES_MAX,
@@ -49,31 +49,37 @@ _HOST: Final = re.compile(rf"(?:{_LABEL}\.)*(?=[a-z]){_LABEL}")
 
 def policy_problem(policy: Policy) -> str | None:
     """Check a policy by itself."""
-    sites, n = policy.sites, policy.places
+    sites, n = policy.sites, policy.size
     names = {site.name for site in sites}
     if not len(sites) == len(names) == len({site.key for site in sites}):
         return "two sites share a name or a key: give each site its own"
-    if n > SITES_MAX or size_problem(n, "Byzantine"):
-        return f"the policy has {n} places, but needs 4, 7, 10 or 13: change `sites` or `vacant`"
-    if policy.vacant > faults(n):
-        return f"{policy.vacant} of {n} places are vacant, so there would be no quorum: add a site"
+    if not SITE_MEMBERS_MIN <= n <= SITES_MAX:
+        return f"the policy has {n} members, but needs {SITE_MEMBERS_MIN} to {SITES_MAX}"
     if wrong := next((site for site in sites if not is_address(site.address)), None):
         return f"the address of {wrong.name} is not HOST:PORT"
     if len(msgspec.msgpack.encode(policy)) > POLICY_BYTES_MAX:
         return f"the policy is larger than {POLICY_BYTES_MAX} bytes: use fewer or shorter prefixes"
     if not policy.allow_dominant_site and (problem := dominance(policy)):
-        return f"{problem}: give no site more than {faults(n)}, or set `allowDominantSite`"
+        return f"{problem}: give it fewer, add sites, or set `allowDominantSite`"
+    if not (policy.allow_veto or policy.allow_dominant_site) and (problem := veto(policy)):
+        return f"{problem}: add a site, or set `allowVeto`"
     return _prefixes_problem(policy, names)
 
 
 def dominance(policy: Policy) -> str | None:
-    """Name a site with more than f members."""
-    site, n = max(policy.sites, key=lambda site: site.members), policy.places
-    if site.members <= faults(n):
-        return None
-    return (
-        f"{site.name} has {site.members} of {n} members. It can stop the cluster and forge answers"
-    )
+    """Name a site with more members than may lie."""
+    return _above(policy, liars(policy.size, "Byzantine"), "forge answers")
+
+
+def veto(policy: Policy) -> str | None:
+    """Name a site without which there is no quorum."""
+    return _above(policy, down_max(policy.size, "Byzantine"), "stop the cluster and veto a policy")
+
+
+def _above(policy: Policy, members_max: int, power: str) -> str | None:
+    sites = [site for site in policy.sites if site.members > members_max]
+    who = " or ".join(f"{site.name} ({site.members} of {policy.size} members)" for site in sites)
+    return f"{who} alone can {power}" if sites else None
 
 
 def _prefixes_problem(policy: Policy, names: Collection[str]) -> str | None:
@@ -272,7 +278,7 @@ def approvals_problem(
 def approvals_missing(current: Policy, approving: Collection[str]) -> int:
     """How many members these sites lack for a quorum. A site counts once."""
     votes = sum(site.members for site in current.sites if site.name in approving)
-    return max(0, quorum(current.places) - votes)
+    return max(0, quorum(current.size) - votes)
 
 
 def lists_needed(sites: Sites | None, policy: Policy) -> list[str]:

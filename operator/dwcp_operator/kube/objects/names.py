@@ -106,7 +106,7 @@ class Subject:
         return site is not None and member.rpartition("-")[0] == f"{self.name}-{site.name}"
 
     def has_named(self, member: str) -> bool:
-        """False for the name of another site's member, or of a vacant place."""
+        """False for the name of another site's member."""
         return member.rpartition("-")[0] == self.name or self.is_exposed(member)
 
     # --- names -----------------------------------------------------------------------------

@@ -107,7 +107,6 @@ def barred_in(
         owners, next_owners = dict(before.owners()), dict(sites.owners())
         lying = {owners.get(record.members[m].identity) for m in (*record.barred, *proven)}
         barred |= {i for i, m in enumerate(members) if next_owners.get(m.identity) in lying}
-    barred |= {i for i, member in enumerate(members) if member.is_vacant}
     return tuple(sorted(barred)) if len(barred) < len(members) else ()
 
 

@@ -68,7 +68,7 @@ def switch_fault(membership: Membership, switch: Switch) -> str | None:
 def has_all_offers(record: EpochRecord, switch: VersionSwitch) -> bool:
     """True if there is an offer of each member, and none has expired."""
     # A quorum is not enough. The other members would have to stop, and use up the f faults.
-    members = [number for number, member in enumerate(record.members) if not member.is_vacant]
+    members = list(range(len(record.members)))
     is_current = all(offer.expires_ms >= switch.stamp_ms for offer in switch.offers)
     return is_current and [offer.member for offer in switch.offers] == members
 

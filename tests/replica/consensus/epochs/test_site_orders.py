@@ -49,10 +49,11 @@ def test_the_first_policy_needs_the_admin_key() -> None:
 
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
-def test_a_site_is_evicted_and_another_takes_the_vacant_place(protocol: Protocol) -> None:
+def test_a_site_is_evicted_and_another_takes_its_place(protocol: Protocol) -> None:
     talk = SitesConversation(protocol=protocol).grow()
-    talk.send(talk.approved(talk.policy(2, HONEST, vacant=1)))
-    assert (names(talk)[3], talk.record.barred) == ("vacant-0", (3,))
+    talk.send(talk.approved(talk.policy(2, HONEST, allow_veto=True)))
+    core = talk.replicas[0]._core
+    assert (core.n, core.f, core.q) == (3, 1, 3), "one of the three may still lie"
     talk.submit(0, "k", "kept")
     policy = talk.policy(3, (*HONEST, "lima"))
     talk.send(talk.approved(policy, talk.listed(policy, "lima", talk.join())), 3000)
@@ -61,7 +62,7 @@ def test_a_site_is_evicted_and_another_takes_the_vacant_place(protocol: Protocol
 
 
 def test_a_flood_and_a_new_epoch_do_not_cancel_an_eviction(talk: SitesConversation) -> None:
-    talk.send(talk.approved(talk.policy(2, HONEST, vacant=1)), 0)
+    talk.send(talk.approved(talk.policy(2, HONEST, allow_veto=True)), 0)
     for number in range(20):
         talk.send(churn(talk, number), 0)
     talk.alarm(1)
@@ -166,12 +167,12 @@ def test_a_new_policy_does_not_bring_back_a_revoked_client(talk: SitesConversati
     assert "newer one" in talk.problem(order)
 
 
-def test_a_vacant_place_does_not_lead_in_the_first_epoch(talk: SitesConversation) -> None:
-    policy = talk.policy(1, HONEST, vacant=1)
+def test_three_sites_can_found_a_cluster(talk: SitesConversation) -> None:
+    policy = talk.policy(1, HONEST, allow_veto=True)
     lists = [talk.listed(policy, site, number) for number, site in enumerate(HONEST)]
     genesis = founding_record("talk", policy, lists)
     assert {genesis.primary(view) for view in range(1, 9)} == {0, 1, 2}
-    assert check_genesis(SignedGenesis(genesis, bytes(64), (b"",) * 4), talk.verifier) is None
+    assert check_genesis(SignedGenesis(genesis, bytes(64), (b"",) * 3), talk.verifier) is None
 
 
 def test_a_client_that_becomes_a_member_gets_no_leader_replaced(talk: SitesConversation) -> None:
@@ -203,8 +204,8 @@ ATTACKS: list[tuple[str, Callable[[SitesConversation], SitesOrder]]] = [
     ("expired", lambda t: t.approved(t.policy(2), expires_ms=1)),
     ("sites: lima", lambda t: t.approved(t.policy(2, (*HONEST, "lima")))),
     ("sites: none", lambda t: t.approved(t.policy(2), t.listed(t.policy(2), "perth", t.join()))),
-    ("3 places", lambda t: t.approved(t.policy(2, HONEST))),
-    ("no quorum", lambda t: t.approved(t.policy(2, HONEST[:2], vacant=2))),
+    ("allowVeto", lambda t: t.approved(t.policy(2, HONEST))),
+    ("has 2 members", lambda t: t.approved(t.policy(2, HONEST[:2], allow_dominant_site=True))),
     ("overlap", lambda t: t.approved(t.policy(2, prefixes=(Prefix("a", 1), Prefix("ab", 1))))),
     ("own list", lambda t: SitesOrder(t.current, (), ())),
     ("own list", lambda t: SitesOrder(t.policy(2), (), (t.listed(t.policy(2), "perth", 3),))),
@@ -236,11 +237,34 @@ def test_an_invalid_order_is_refused_and_admits_no_learner(
     assert (talk.record.epoch, len(talk.replicas[0].peers)) == (1, 4)
 
 
-def test_a_dominant_site_must_be_allowed(talk: SitesConversation) -> None:
-    paris, ohio, tokyo, _ = talk.current.sites
-    policy = talk.policy(2, sites=(replace(paris, members=2), ohio, tokyo))
-    assert "paris has 2 of 4 members" in str(policy_problem(policy))
+@pytest.mark.parametrize(
+    ("counts", "needed"),
+    [
+        *(((1,) * n, None) for n in range(4, 14)),
+        ((2, 2, 2, 1), None),
+        ((1, 1, 1), "allowVeto"),
+        *((one, "allowDominantSite") for one in ((2, 1), (2, 1, 1), (2, 1, 1, 1), (2, 2, 2))),
+    ],
+)
+def test_a_policy_that_depends_on_one_site_must_say_so(
+    counts: tuple[int, ...], needed: str | None
+) -> None:
+    policy = SitesConversation().policy(2, (f"s{n}" for n in range(len(counts))), prefixes=())
+    sites = (replace(site, members=n) for site, n in zip(policy.sites, counts, strict=True))
+    problem = policy_problem(policy := replace(policy, sites=tuple(sites)))
+    assert needed in str(problem) if needed else problem is None
+    assert bool(policy_problem(replace(policy, allow_veto=True))) == (needed == "allowDominantSite")
     assert policy_problem(replace(policy, allow_dominant_site=True)) is None
+
+
+def test_a_fifth_site_has_no_veto(talk: SitesConversation) -> None:
+    policy, lima = talk.policy(2, (*SITES, "lima")), talk.join()
+    talk.send(talk.approved(policy, talk.listed(policy, "lima", lima)), 2000)
+    assert len(names(talk)) == 5
+    talk.down.add(lima)
+    talk.submit(0, "k", "kept")
+    talk.send(talk.approved(talk.policy(3), sites=SITES), 2000)
+    assert (len(names(talk)), talk.values(0)) == (4, [b"kept"])
 
 
 def test_only_plain_addresses_are_valid() -> None:
