@@ -152,7 +152,7 @@ def test_a_rolling_upgrade_loses_nothing(
     old.command = ["env", f"PYTHONPATH={previous}", *old.command]
     cluster.command = ["env", f"PYTHONPATH={newer}", *cluster.command]
     # At each checkpoint, members of both versions must agree on the digest of the state.
-    manifest.write_text(f"{QUICKSTART.read_text()}  mode: {mode}\n  checkpointInterval: 20\n")
+    manifest.write_text(f"{QUICKSTART.read_text()}  mode: {mode}\n")
     old.ok("up", "-f", str(manifest), "--detach", "--gateway", str(port))
     old.ok("put", "colour", "blue")
     old.ok("doc edit", "notes", "--append", "body=Hello")

@@ -163,7 +163,7 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     title: "A member is accused",
     next: "Too few members show a proof. Wait, or look under Evidence.",
   },
-  "ModeSettled False": {
+  "Progressing True SwitchingMode": {
     tone: "info",
     title: "The cluster is changing its protocol",
     next: "Nothing to do. This usually takes a few seconds.",

@@ -41,6 +41,9 @@ class Platform(Protocol):
     async def have_keys_changed(self) -> bool:
         """Whether keys or certificates have changed since `read`. No event tells of that."""
 
+    def as_stored(self, status: ClusterStatus) -> Mapping[str, object]:
+        """The part of a status that `write_status` keeps."""
+
     async def write_status(self, status: ClusterStatus) -> bool:
         """Store the status; False when the resource has changed since it was read."""
 
@@ -66,10 +69,12 @@ class Platform(Protocol):
         members: tuple[str, ...] | None,
         joining: tuple[str, ...],
         urls: Mapping[str, str] | None = None,
+        used: frozenset[str] | None = None,
     ) -> None:
         """Set the members of the newest epoch record (None if there is none), and those joining.
 
         `urls` are those of all members, also at other sites, as far as verified records have them.
+        `used` are the names of all present and former members, or None if records are missing.
         """
 
     def member(self, name: str) -> MemberObserved:

@@ -265,9 +265,9 @@ def _ready(pods: Sequence[dict[str, Any]]) -> int:
 def _is_settled(resource: dict[str, Any], members: int) -> bool:
     """The operator has seen the newest spec, and nothing is left to do."""
     status = resource["status"]
-    progressing = next(c for c in status["conditions"] if c["type"] == "Progressing")
+    progressing = any(c["type"] == "Progressing" for c in status["conditions"])
     seen = status["observedGeneration"] == resource["metadata"]["generation"]
-    settled: bool = seen and progressing["status"] == "False"
+    settled: bool = seen and not progressing
     return settled and status.get("ready") == f"{members}/{members}"
 
 

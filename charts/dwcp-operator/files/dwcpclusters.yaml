@@ -35,7 +35,7 @@ spec:
               trust:
                 description: 'Which faults the cluster tolerates. Byzantine: some members may lie, be
                   compromised or stop. Crash: members may only stop; a single lying member can destroy
-                  acknowledged writes.'
+                  acknowledged writes. Default: "Byzantine".'
                 type: string
                 default: Byzantine
                 enum:
@@ -44,14 +44,14 @@ spec:
               replicas:
                 description: 'Number of members. With trust Byzantine: 4 to 13. Of 4, 7, 10 or 13 members,
                   1, 2, 3 or 4 may lie or be down. On three zones, use 6: two may be down, but only one
-                  may lie. With trust Crash: 1, 3 or 5, of which 0, 1 or 2 may be down.'
+                  may lie. With trust Crash: 1, 3 or 5, of which 0, 1 or 2 may be down. Default: 4.'
                 type: integer
                 format: int32
                 default: 4
               mode:
                 description: 'The mode: Datacenter and Hybrid run Raft, and PBFT after failures; Internet
                   runs PBFT. Auto starts with Internet and follows the measured network. With trust Crash,
-                  Auto is Datacenter.'
+                  Auto is Datacenter. Default: "Auto".'
                 type: string
                 default: Auto
                 enum:
@@ -62,26 +62,25 @@ spec:
               modes:
                 description: The thresholds by which mode Auto chooses.
                 type: object
-                default: {}
                 properties:
                   roundTripLowMs:
-                    description: Use Datacenter if the round trip to a quorum is shorter than this, in
-                      milliseconds.
+                    description: 'Use Datacenter if the round trip to a quorum is shorter than this, in
+                      milliseconds. Default: 4.'
                     type: integer
                     default: 4
                     maximum: 3600000
                     minimum: 1
                   roundTripHighMs:
-                    description: Use Internet if the round trip to a quorum is longer than this, in milliseconds.
+                    description: 'Use Internet if the round trip to a quorum is longer than this, in milliseconds.
                       Between the two limits, use Hybrid. By default they are equal, and Auto never chooses
-                      Hybrid.
+                      Hybrid. Default: 4.'
                     type: integer
                     default: 4
                     maximum: 3600000
                     minimum: 1
                   bandwidthMbps:
-                    description: Use Internet if the bandwidth is lower than this, in megabits per second.
-                      0 ignores the bandwidth.
+                    description: 'Use Internet if the bandwidth is lower than this, in megabits per second.
+                      0 ignores the bandwidth. Default: 0.'
                     type: integer
                     default: 0
                     maximum: 10000000
@@ -121,10 +120,10 @@ spec:
                       type: string
                       maxLength: 4096
                   size:
-                    description: Size of each member's volume, which determines the default quota. You
+                    description: 'Size of each member''s volume, which determines the default quota. You
                       can increase it if the StorageClass allows that. If the increase is refused, you
                       can set the old size again. For local clusters, it is the disk space that each member
-                      may use.
+                      may use. Default: "1Gi".'
                     type: string
                     default: 1Gi
                     pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
@@ -138,9 +137,9 @@ spec:
                     maxLength: 63
                     minLength: 1
                   reclaim:
-                    description: What happens to the volumes when the resource is deleted. Retain keeps
+                    description: 'What happens to the volumes when the resource is deleted. Retain keeps
                       them, and a new resource with the same name adopts them. Delete removes them with
-                      all data.
+                      all data. Default: "Retain".'
                     type: string
                     default: Retain
                     enum:
@@ -178,7 +177,6 @@ spec:
               resources:
                 description: Compute resources of each member. Kubernetes only.
                 type: object
-                default: {}
                 properties:
                   requests:
                     description: 'Guaranteed resources, such as cpu: 500m and memory: 512Mi.'
@@ -203,7 +201,6 @@ spec:
               placement:
                 description: Where members run. Kubernetes only.
                 type: object
-                default: {}
                 properties:
                   zones:
                     description: The zones in which members may run, and over which they are spread. If
@@ -3817,23 +3814,23 @@ spec:
               upgrade:
                 description: How a change to the members' Pods is rolled out. Kubernetes only.
                 type: object
-                default: {}
                 properties:
                   rollback:
-                    description: If a member does not come back after an update, return all members to
-                      the last revision that worked. If false, the update stops there.
+                    description: 'If a member does not come back after an update, return all members to
+                      the last revision that worked. If false, the update stops there. Default: false.'
                     type: boolean
                     default: false
                   stepDeadline:
-                    description: 'How long an updated member may take until it votes again: 10s to 3600s.'
+                    description: 'How long an updated member may take until it votes again: 10s to 3600s.
+                      Default: "300s".'
                     type: string
                     default: 300s
                     pattern: ^[0-9]{1,6}(ms|s)$
                     maxLength: 8
                   settleTime:
-                    description: How long an updated member must be ready before the next one is updated,
-                      up to 600s. Use at least the time for which your cluster's DNS caches addresses,
-                      often 5 s or 30 s.
+                    description: 'How long an updated member must be ready before the next one is updated,
+                      up to 600s. Use at least the time for which your cluster''s DNS caches addresses,
+                      often 5 s or 30 s. Default: "10s".'
                     type: string
                     default: 10s
                     pattern: ^[0-9]{1,6}(ms|s)$
@@ -3845,7 +3842,8 @@ spec:
                     - start
                     properties:
                       days:
-                        description: Days on which the window opens.
+                        description: 'Days on which the window opens. Default: ["Mon", "Tue", "Wed", "Thu",
+                          "Fri", "Sat", "Sun"].'
                         type: array
                         default:
                         - Mon
@@ -3874,8 +3872,8 @@ spec:
                         pattern: ^([01][0-9]|2[0-3]):[0-5][0-9]$
                         maxLength: 5
                       durationMinutes:
-                        description: How long the window stays open. Members that are down are repaired
-                          at any time.
+                        description: 'How long the window stays open. Members that are down are repaired
+                          at any time. Default: 120.'
                         type: integer
                         default: 120
                         maximum: 1440
@@ -3883,19 +3881,19 @@ spec:
               monitoring:
                 description: Objects for Prometheus and Grafana. Kubernetes only.
                 type: object
-                default: {}
                 properties:
                   podMonitor:
-                    description: Create PodMonitors, so that the Prometheus operator scrapes the members
-                      and gateways.
+                    description: 'Create PodMonitors, so that the Prometheus operator scrapes the members
+                      and gateways. Default: false.'
                     type: boolean
                     default: false
                   rules:
-                    description: Create a PrometheusRule with alerts.
+                    description: 'Create a PrometheusRule with alerts. Default: false.'
                     type: boolean
                     default: false
                   dashboard:
-                    description: Create a ConfigMap with a dashboard for Grafana's sidecar.
+                    description: 'Create a ConfigMap with a dashboard for Grafana''s sidecar. Default:
+                      false.'
                     type: boolean
                     default: false
               tracing:
@@ -3911,8 +3909,8 @@ spec:
                     pattern: ^https?://[A-Za-z0-9._:\[\]-]+(/[A-Za-z0-9._~%/-]*)?$
                     maxLength: 512
                   samplePercent:
-                    description: Percentage of calls for which a gateway starts a trace. If a call is
-                      already part of a trace, the caller decides.
+                    description: 'Percentage of calls for which a gateway starts a trace. If a call is
+                      already part of a trace, the caller decides. Default: 1.'
                     type: integer
                     default: 1
                     maximum: 100
@@ -3921,33 +3919,24 @@ spec:
                 description: 'Replace a member that has not voted, or has lagged, for this long, if the
                   others have a quorum: 30s or more. 0s means never; use it before long maintenance. A
                   member that lost its volume, has a log that cannot be repaired, or is proven to lie,
-                  is replaced at once.'
+                  is replaced at once. Default: "1800s".'
                 type: string
-                default: 1800s
                 pattern: ^[0-9]{1,6}(ms|s)$
                 maxLength: 8
               hibernate:
-                description: Stop all members and keep their volumes. Set it to false to start them again.
-                  For local clusters, use `dwcp down`.
+                description: 'Stop all members and keep their volumes. Set it to false to start them again.
+                  For local clusters, use `dwcp down`. Default: false.'
                 type: boolean
-                default: false
-              checkpointInterval:
-                description: Number of log entries between two checkpoints.
-                type: integer
-                default: 100
-                maximum: 1000
-                minimum: 10
               requestTimeout:
                 description: 'How long a request may take before members replace the leader: 100ms to
                   60s. It must be longer than a request takes on your network. Overloaded members wait
-                  up to four times as long.'
+                  up to four times as long. Default: "2s".'
                 type: string
-                default: 2s
                 pattern: ^[0-9]{1,6}(ms|s)$
                 maxLength: 8
               clients:
-                description: Names of the clients that may connect. Each gets a key of its own. The first
-                  name cannot change.
+                description: 'Names of the clients that may connect. Each gets a key of its own. The first
+                  name cannot change. Default: ["default"].'
                 type: array
                 default:
                 - default
@@ -4081,7 +4070,8 @@ spec:
                       maxLength: 63
                       minLength: 1
                     admin:
-                      description: The client may compact, handle alarms, and change the rights of clients.
+                      description: 'The client may compact, handle alarms, and change the rights of clients.
+                        Default: false.'
                       type: boolean
                       default: false
                     read:
@@ -4133,14 +4123,14 @@ spec:
                         maxLength: 253
                         minLength: 1
                       kind:
-                        description: Issuer (in the cluster's namespace) or ClusterIssuer, or a kind of
-                          another API group.
+                        description: 'Issuer (in the cluster''s namespace) or ClusterIssuer, or a kind
+                          of another API group. Default: "Issuer".'
                         type: string
                         default: Issuer
                         maxLength: 63
                         minLength: 1
                       group:
-                        description: The issuer's API group.
+                        description: 'The issuer''s API group. Default: "cert-manager.io".'
                         type: string
                         default: cert-manager.io
                         maxLength: 253
@@ -4150,7 +4140,8 @@ spec:
                 type: object
                 properties:
                   replicas:
-                    description: Number of gateways. If one fails, its users fail over to another one.
+                    description: 'Number of gateways. If one fails, its users fail over to another one.
+                      Default: 2.'
                     type: integer
                     format: int32
                     default: 2
@@ -4164,9 +4155,9 @@ spec:
                     maxLength: 63
                     minLength: 1
                   anonymous:
-                    description: Allow users without a certificate. Only possible if the client may neither
+                    description: 'Allow users without a certificate. Only possible if the client may neither
                       write nor administer. Otherwise, users need a certificate that ca.crt has signed,
-                      such as the one in the Secret NAME-gateway-client.
+                      such as the one in the Secret NAME-gateway-client. Default: false.'
                     type: boolean
                     default: false
                   users:
@@ -4239,14 +4230,14 @@ spec:
                             maxLength: 253
                             minLength: 1
                           kind:
-                            description: Issuer (in the cluster's namespace) or ClusterIssuer, or a kind
-                              of another API group.
+                            description: 'Issuer (in the cluster''s namespace) or ClusterIssuer, or a
+                              kind of another API group. Default: "Issuer".'
                             type: string
                             default: Issuer
                             maxLength: 63
                             minLength: 1
                           group:
-                            description: The issuer's API group.
+                            description: 'The issuer''s API group. Default: "cert-manager.io".'
                             type: string
                             default: cert-manager.io
                             maxLength: 253
@@ -4286,7 +4277,8 @@ spec:
                           type: string
                           maxLength: 4096
                       type:
-                        description: NodePort and LoadBalancer let clients outside Kubernetes connect.
+                        description: 'NodePort and LoadBalancer let clients outside Kubernetes connect.
+                          Default: "ClusterIP".'
                         type: string
                         default: ClusterIP
                         enum:
@@ -4320,8 +4312,8 @@ spec:
                         maximum: 65535
                         minimum: 1
                       externalTrafficPolicy:
-                        description: With Local, gateways see the addresses of outside clients, but only
-                          nodes that run a gateway answer. No effect with ClusterIP.
+                        description: 'With Local, gateways see the addresses of outside clients, but only
+                          nodes that run a gateway answer. No effect with ClusterIP. Default: "Cluster".'
                         type: string
                         default: Cluster
                         enum:
@@ -6180,7 +6172,7 @@ spec:
                             pattern: ^https?://[!-#%-~]+$
                             maxLength: 512
                           region:
-                            description: Region of the bucket.
+                            description: 'Region of the bucket. Default: "us-east-1".'
                             type: string
                             default: us-east-1
                             pattern: ^[A-Za-z0-9_-]+$
@@ -6292,8 +6284,8 @@ spec:
                           type: string
                           maxLength: 4096
                       type:
-                        description: With NodePort, the ports of the site's address are the node ports.
-                          Use ClusterIP behind your own proxy, which must pass TLS through.
+                        description: 'With NodePort, the ports of the site''s address are the node ports.
+                          Use ClusterIP behind your own proxy, which must pass TLS through. Default: "LoadBalancer".'
                         type: string
                         default: LoadBalancer
                         enum:
@@ -6311,10 +6303,10 @@ spec:
                           pattern: ^(((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])/(3[0-2]|[12]?[0-9])|(([0-9a-fA-F]{1,4}:){7}([0-9a-fA-F]{1,4}|:)|([0-9a-fA-F]{1,4}:){1}((:[0-9a-fA-F]{1,4}){1,6}|:)|([0-9a-fA-F]{1,4}:){2}((:[0-9a-fA-F]{1,4}){1,5}|:)|([0-9a-fA-F]{1,4}:){3}((:[0-9a-fA-F]{1,4}){1,4}|:)|([0-9a-fA-F]{1,4}:){4}((:[0-9a-fA-F]{1,4}){1,3}|:)|([0-9a-fA-F]{1,4}:){5}((:[0-9a-fA-F]{1,4}){1,2}|:)|([0-9a-fA-F]{1,4}:){6}((:[0-9a-fA-F]{1,4}){1,1}|:)|:((:[0-9a-fA-F]{1,4}){1,7}|:))/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$
                           maxLength: 43
                       externalTrafficPolicy:
-                        description: With Local, members see the other sites' addresses, and limit each
-                          site separately. The site's address must then lead to the member's node. With
-                          Cluster, every node answers, but a hostile site can use up the others' share
-                          of new connections.
+                        description: 'With Local, members see the other sites'' addresses, and limit each
+                          site separately. The site''s address must then lead to the member''s node. With
+                          Cluster, every node answers, but a hostile site can use up the others'' share
+                          of new connections. Default: "Local".'
                         type: string
                         default: Local
                         enum:
@@ -6363,7 +6355,7 @@ spec:
                           - message: is not a host and the first of 20 ports, such as paris.example:7000
                             rule: self.matches(r'^(([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?[.])*[a-z]([a-z0-9-]{0,61}[a-z0-9])?|((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])|\[(([0-9a-f]{1,4}:){7}([0-9a-f]{1,4}|:)|([0-9a-f]{1,4}:){1}((:[0-9a-f]{1,4}){1,6}|:)|([0-9a-f]{1,4}:){2}((:[0-9a-f]{1,4}){1,5}|:)|([0-9a-f]{1,4}:){3}((:[0-9a-f]{1,4}){1,4}|:)|([0-9a-f]{1,4}:){4}((:[0-9a-f]{1,4}){1,3}|:)|([0-9a-f]{1,4}:){5}((:[0-9a-f]{1,4}){1,2}|:)|([0-9a-f]{1,4}:){6}((:[0-9a-f]{1,4}){1,1}|:)|:((:[0-9a-f]{1,4}){1,7}|:))\]):([1-9][0-9]{0,3}|([1-5][0-9]|6[0-4])[0-9]{3})$')
                         members:
-                          description: 'The number of its members. Absent: 1.'
+                          description: 'The number of its members. Absent: 1. Default: 1.'
                           type: integer
                           maximum: 9
                           minimum: 1
@@ -6398,15 +6390,15 @@ spec:
                             maxLength: 63
                             minLength: 1
                   allowVeto:
-                    description: Allow three sites with one member each. Any of them can then stop the
-                      cluster.
+                    description: 'Allow three sites with one member each. Any of them can then stop the
+                      cluster. Default: false.'
                     type: boolean
                   allowDominantSite:
-                    description: Allow a site to have more than f members. It can then stop the cluster
-                      and forge answers.
+                    description: 'Allow a site to have more than f members. It can then stop the cluster
+                      and forge answers. Default: false.'
                     type: boolean
                   mode:
-                    description: 'Like spec.mode. Absent: Auto.'
+                    description: 'Like spec.mode. Absent: Auto. Default: "Auto".'
                     type: string
                     enum:
                     - Auto
@@ -6414,12 +6406,12 @@ spec:
                     - Hybrid
                     - Internet
                   requestTimeout:
-                    description: 'Like spec.requestTimeout. Absent: 2s.'
+                    description: 'Like spec.requestTimeout. Absent: 2s. Default: "2s".'
                     type: string
                     pattern: ^[0-9]{1,6}(ms|s)$
                     maxLength: 8
                   keepHistory:
-                    description: 'How long old revisions are kept. Absent: 1h.'
+                    description: 'How long old revisions are kept. Absent: 1h. Default: "1h".'
                     type: string
                     pattern: ^[0-9]{1,6}[smh]$
                   founder:
@@ -6455,17 +6447,17 @@ spec:
               message: 'this value of spec.replicas is not possible with Crash trust: use 1, 3 or 5'
               fieldPath: .replicas
               reason: FieldValueInvalid
-            - rule: duration(self.requestTimeout) >= duration('100ms') && duration(self.requestTimeout)
-                <= duration('60000ms')
+            - rule: '!has(self.requestTimeout) || duration(self.requestTimeout) >= duration(''100ms'')
+                && duration(self.requestTimeout) <= duration(''60000ms'')'
               message: 'spec.requestTimeout is out of range: use 100ms to 60s'
               fieldPath: .requestTimeout
               reason: FieldValueInvalid
-            - rule: duration(self.upgrade.stepDeadline) >= duration('10000ms') && duration(self.upgrade.stepDeadline)
-                <= duration('3600000ms')
+            - rule: '!has(self.upgrade) || duration(self.upgrade.stepDeadline) >= duration(''10000ms'')
+                && duration(self.upgrade.stepDeadline) <= duration(''3600000ms'')'
               message: 'spec.upgrade.stepDeadline is out of range: use 10s to 3600s'
               fieldPath: .upgrade.stepDeadline
               reason: FieldValueInvalid
-            - rule: duration(self.upgrade.settleTime) <= duration('600000ms')
+            - rule: '!has(self.upgrade) || duration(self.upgrade.settleTime) <= duration(''600000ms'')'
               message: 'spec.upgrade.settleTime is out of range: use 0s to 600s'
               fieldPath: .upgrade.settleTime
               reason: FieldValueInvalid
@@ -6474,7 +6466,8 @@ spec:
               message: 'spec.gateway.watchProgressNotifyInterval is out of range: use 100ms or more'
               fieldPath: .gateway.watchProgressNotifyInterval
               reason: FieldValueInvalid
-            - rule: duration(self.replaceAfter) == duration('0s') || duration(self.replaceAfter) >= duration('30000ms')
+            - rule: '!has(self.replaceAfter) || duration(self.replaceAfter) == duration(''0s'') || duration(self.replaceAfter)
+                >= duration(''30000ms'')'
               message: 'spec.replaceAfter is out of range: use 30s or more, or 0s for never'
               fieldPath: .replaceAfter
               reason: FieldValueInvalid
@@ -6580,10 +6573,9 @@ spec:
             type: object
             properties:
               observedGeneration:
-                description: The last generation of the spec that the operator has acted on; -1 before
-                  it has.
+                description: 'The last generation of the spec that the operator has acted on; -1 before
+                  it has. Default: 0.'
                 type: integer
-                default: 0
               mode:
                 description: The current mode.
                 type: string
@@ -6595,89 +6587,16 @@ spec:
                 description: 'Why this mode is active, such as "Datacenter: 1.1 ms to a quorum, below
                   4 ms".'
                 type: string
-                default: ''
               summary:
                 description: The cluster's health in a few words, such as "Healthy" or "1 member down".
                 type: string
-                default: ''
-              modeChanges:
-                description: The last changes of the mode, the newest first.
-                type: array
-                default: []
-                items:
-                  description: A change of the active mode, for any reason.
-                  type: object
-                  required:
-                  - time
-                  - before
-                  - reason
-                  properties:
-                    time:
-                      description: When the operator noticed the change.
-                      type: string
-                      format: date-time
-                    before:
-                      description: The mode before the change.
-                      type: string
-                      enum:
-                      - Datacenter
-                      - Hybrid
-                      - Internet
-                    reason:
-                      description: The mode after the change, and why.
-                      type: string
-              lastSwitch:
-                description: The last change of the mode that the members decided, with the measurements
-                  that led to it.
-                type: object
-                required:
-                - before
-                - after
-                - index
-                - time
-                properties:
-                  before:
-                    description: The mode before the change.
-                    type: string
-                    enum:
-                    - Datacenter
-                    - Hybrid
-                    - Internet
-                  after:
-                    description: The mode after the change.
-                    type: string
-                    enum:
-                    - Datacenter
-                    - Hybrid
-                    - Internet
-                  index:
-                    description: The log entry at which the members decided.
-                    type: integer
-                  time:
-                    description: When the members decided.
-                    type: string
-                    format: date-time
-                  roundTripUs:
-                    description: 'Round trip to a quorum, in microseconds: the median of the members''
-                      measurements.'
-                    type: integer
-                  jitterUs:
-                    description: Jitter of the round trip, in microseconds.
-                    type: integer
-                  lossPpm:
-                    description: Retransmitted TCP segments per million.
-                    type: integer
-                  bandwidthKbps:
-                    description: Bandwidth to a quorum, in kilobits per second.
-                    type: integer
+              lastSeen:
+                description: When a member last answered the operator. It is updated at least once a minute.
+                type: string
+                format: date-time
               epoch:
                 description: The current epoch.
                 type: integer
-              epochReason:
-                description: 'Why the epoch before ended: switch (of the protocol, members or settings),
-                  evidence (to free its disk space), panic or equivocation. Empty if too few members know.'
-                type: string
-                maxLength: 64
               term:
                 description: The current term. It rises with each new leader, and starts again in each
                   epoch.
@@ -6686,25 +6605,18 @@ spec:
                 description: The member that leads now.
                 type: string
               ready:
-                description: Ready members out of all members, such as 4/4.
+                description: 'Ready members out of all members, such as 4/4. Default: "0/0".'
                 type: string
-                default: 0/0
               tolerates:
                 description: How many members may be down, and how many may lie. A liar also counts as
                   down.
                 type: string
-              readyReplicas:
-                description: Number of ready members.
-                type: integer
-                default: 0
               replicas:
-                description: Number of members that are running.
+                description: 'Number of members that are running. Default: 0.'
                 type: integer
-                default: 0
               selector:
                 description: Label selector of the members, for the scale subresource.
                 type: string
-                default: ''
               clusterId:
                 description: 'The cluster''s random id: 32 hex digits.'
                 type: string
@@ -6729,11 +6641,9 @@ spec:
                   siteId:
                     description: The id in the names and labels of this site's objects.
                     type: string
-                    default: ''
                   key:
                     description: This site's public key.
                     type: string
-                    default: ''
                     pattern: ^[0-9a-f]{64}$|^$
                   line:
                     description: This site's line for a policy.
@@ -6750,7 +6660,6 @@ spec:
                   changes:
                     description: What the pending policy would change.
                     type: array
-                    default: []
                     items:
                       type: string
               sites:
@@ -6776,17 +6685,14 @@ spec:
                     members:
                       description: The names of its members.
                       type: array
-                      default: []
                       items:
                         type: string
                     ready:
-                      description: How many of its members vote.
+                      description: 'How many of its members vote. Default: 0.'
                       type: integer
-                      default: 0
                     versions:
                       description: The versions of DWCP that its members report.
                       type: array
-                      default: []
                       items:
                         type: string
                     policyVersion:
@@ -6809,7 +6715,6 @@ spec:
                 description: 'The claims of former members, at most the newest 64. They cost money and
                   hold a copy of the data: delete them when the cluster is healthy.'
                 type: array
-                default: []
                 items:
                   type: string
               store:
@@ -6819,7 +6724,6 @@ spec:
                 - sizeBytes
                 - dataBytes
                 - quotaBytes
-                - full
                 properties:
                   sizeBytes:
                     description: The size of data and history. Compaction keeps it below the quota.
@@ -6831,9 +6735,6 @@ spec:
                   quotaBytes:
                     description: The quota that applies now.
                     type: integer
-                  full:
-                    description: Whether the alarm NOSPACE is raised.
-                    type: boolean
               upgrade:
                 description: The state of the last update.
                 type: object
@@ -6850,70 +6751,8 @@ spec:
                   stable:
                     description: The last revision that all members ran. A failed update returns to it.
                     type: object
-                    properties:
-                      image:
-                        description: 'Container image of the members. Absent: the operator''s own image.'
-                        type: string
-                        maxLength: 512
-                        minLength: 1
-                      resources:
-                        description: Compute resources of each member. Kubernetes only.
-                        type: object
-                        default: {}
-                        properties:
-                          requests:
-                            description: 'Guaranteed resources, such as cpu: 500m and memory: 512Mi.'
-                            type: object
-                            additionalProperties:
-                              pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i|[munkMGTPE]|[eE][+-]?[0-9]+)?$
-                              anyOf:
-                              - type: integer
-                              - type: string
-                              minimum: 0
-                              x-kubernetes-int-or-string: true
-                          limits:
-                            description: Maximum resources.
-                            type: object
-                            additionalProperties:
-                              pattern: ^[0-9]+(\.[0-9]+)?([KMGTPE]i|[munkMGTPE]|[eE][+-]?[0-9]+)?$
-                              anyOf:
-                              - type: integer
-                              - type: string
-                              minimum: 0
-                              x-kubernetes-int-or-string: true
-                      podTemplate:
-                        description: The members' template.
-                        type: object
-                        x-kubernetes-map-type: atomic
-                        x-kubernetes-preserve-unknown-fields: true
-                      logRetention:
-                        description: How much old log each member keeps for incremental backups.
-                        type: string
-                        pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
-                        maxLength: 8
-                      tracing:
-                        description: Where members send traces.
-                        type: object
-                        required:
-                        - endpoint
-                        properties:
-                          endpoint:
-                            description: Base URL of a collector that accepts OTLP over HTTP, such as
-                              http://collector:4318.
-                            type: string
-                            pattern: ^https?://[A-Za-z0-9._:\[\]-]+(/[A-Za-z0-9._~%/-]*)?$
-                            maxLength: 512
-                          samplePercent:
-                            description: Percentage of calls for which a gateway starts a trace. If a
-                              call is already part of a trace, the caller decides.
-                            type: integer
-                            default: 1
-                            maximum: 100
-                            minimum: 0
-                      restart:
-                        description: The value of the annotation dwcp.dev/restart.
-                        type: string
-                        maxLength: 253
+                    x-kubernetes-map-type: atomic
+                    x-kubernetes-preserve-unknown-fields: true
                   failed:
                     description: A revision that was abandoned because a member did not come back with
                       it. Change the resource to try again.
@@ -6923,31 +6762,19 @@ spec:
                 type: object
                 required:
                 - epoch
-                - record
                 - names
-                - used
                 properties:
                   epoch:
                     description: The number of the current epoch.
                     type: integer
-                  record:
-                    description: Hash of the epoch's record. Use it as an anchor to verify the members.
-                    type: string
-                    pattern: ^[0-9a-f]{64}$
                   names:
                     description: Names of the members, in the order of their numbers.
-                    type: array
-                    items:
-                      type: string
-                  used:
-                    description: The 64 newest names that members have had. No name is reused.
                     type: array
                     items:
                       type: string
                   joining:
                     description: Names of new members that are being added.
                     type: array
-                    default: []
                     items:
                       type: string
                   keys:
@@ -6967,7 +6794,6 @@ spec:
                       pending:
                         description: The members that still have such a key.
                         type: array
-                        default: []
                         items:
                           type: string
               adminKey:
@@ -6976,8 +6802,6 @@ spec:
                 required:
                 - publicKey
                 - epoch
-                - since
-                - held
                 properties:
                   publicKey:
                     description: 'The public key: 64 hex digits.'
@@ -6986,18 +6810,13 @@ spec:
                   epoch:
                     description: The first epoch of this key.
                     type: integer
-                  since:
-                    description: When the operator first saw this key in force.
-                    type: string
-                    format: date-time
                   held:
-                    description: Whether the operator has the private key.
+                    description: 'Whether the operator has the private key. Default: true.'
                     type: boolean
                   foreignChanges:
                     description: The last 8 epochs in which somebody else added or changed a member, a
                       client or this key.
                     type: array
-                    default: []
                     items:
                       description: A change that was ordered with the admin key, but not by the operator.
                       type: object
@@ -7015,7 +6834,6 @@ spec:
               access:
                 description: What clients may do according to the members, if spec.access is set.
                 type: array
-                default: []
                 items:
                   description: One client's rights, as stored in the cluster.
                   type: object
@@ -7055,18 +6873,15 @@ spec:
                     description: The gateways' port on the nodes, if the Service has one.
                     type: integer
                   replicas:
-                    description: Number of gateways.
+                    description: 'Number of gateways. Default: 0.'
                     type: integer
-                    default: 0
                   ready:
-                    description: Number of gateways that answer.
+                    description: 'Number of gateways that answer. Default: 0.'
                     type: integer
-                    default: 0
               certificates:
                 description: The certificates of the members and the gateways, unless the epoch records
                   pin them.
                 type: array
-                default: []
                 items:
                   description: When a certificate in one of the cluster's Secrets expires.
                   type: object
@@ -7094,26 +6909,19 @@ spec:
               members:
                 description: The members.
                 type: array
-                default: []
                 items:
                   description: The status of one member, based on its signed report.
                   type: object
                   required:
                   - name
-                  - id
-                  - role
-                  - endpoint
                   - ready
                   properties:
                     name:
                       description: The member's name. Names are never reused.
                       type: string
-                    id:
-                      description: The member's number in the epoch record.
-                      type: integer
                     role:
-                      description: The member's current role. The leader orders the writes, and the followers
-                        vote on them.
+                      description: 'The member''s current role. The leader orders the writes, and the
+                        followers vote on them. Default: "follower".'
                       type: string
                       enum:
                       - leader
@@ -7121,23 +6929,13 @@ spec:
                       - waiting
                       - stopped
                       - unknown
-                    mode:
-                      description: The mode that the member reports.
-                      type: string
-                      enum:
-                      - Datacenter
-                      - Hybrid
-                      - Internet
                     endpoint:
-                      description: Base URL of the member's client API.
+                      description: Base URL of the member's client API. On Kubernetes, only sites show
+                        it.
                       type: string
                     ready:
                       description: Whether the member votes in the current term, and is not proven to
                         have lied.
-                      type: boolean
-                    healthy:
-                      description: Whether the member reports that it has committed recently, or is idle
-                        and able to commit.
                       type: boolean
                     illness:
                       description: The reason that the member reports for being unhealthy.
@@ -7152,42 +6950,10 @@ spec:
                       description: 'How far the member''s wall clock is ahead of those of most members
                         (negative: behind). Empty if the difference is below 5 s.'
                       type: integer
-                    appliedIndex:
-                      description: The last log entry that the member has executed.
-                      type: integer
                     lag:
-                      description: Number of final log entries that the member lacks, as f+1 members report.
+                      description: 'Number of final log entries that the member lacks, as f+1 members
+                        report. Default: 0.'
                       type: integer
-                    term:
-                      description: The member's term.
-                      type: integer
-                    termReason:
-                      description: Why the leader changed when this term began, according to this member.
-                        Empty if the member has not seen the change.
-                      type: string
-                      maxLength: 64
-                    disk:
-                      description: The member's size on disk, and its free space.
-                      type: object
-                      required:
-                      - usedBytes
-                      - freeBytes
-                      - low
-                      properties:
-                        usedBytes:
-                          description: The size of all its files.
-                          type: integer
-                        freeBytes:
-                          description: The free space on the volume.
-                          type: integer
-                        low:
-                          description: Whether it is low on space. If too many members are, writes fail
-                            with NOSPACE.
-                          type: boolean
-                    lastSeen:
-                      description: When the member's last verified report arrived.
-                      type: string
-                      format: date-time
                     failingSince:
                       description: When the member stopped voting or began to lag while the others had
                         a quorum.
@@ -7199,16 +6965,13 @@ spec:
                     zone:
                       description: The zone of that node.
                       type: string
-                    revision:
-                      description: The revision of the member's Pod.
-                      type: string
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
                 - name
               conditions:
-                description: The conditions. Ready and Stalled sum up the others.
+                description: Ready, Available and Degraded, and other conditions while they have something
+                  to report.
                 type: array
-                default: []
                 items:
                   description: A Kubernetes condition that describes one aspect of the cluster's state.
                   type: object
@@ -7229,7 +6992,6 @@ spec:
                       - Degraded
                       - QuorumAtRisk
                       - ByzantineFault
-                      - ModeSettled
                       - ZonesSpread
                       - NodesSpread
                       - StoreFull

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import click
 
-from dwcp.wire.members.modes import describe_network
 from dwcp_cli.common.advice import completed
 from dwcp_cli.common.exit_codes import (
     EXIT_BAD_INPUT,
@@ -27,6 +26,7 @@ from dwcp_cli.common.exit_codes import (
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
 from dwcp_cli.common.options import ANY_DIRECTORY, Duration, data_option
 from dwcp_cli.common.output import OUTPUT, RESULT, cell_text, say, serialize, show, table
+from dwcp_operator.resource.problems import is_notable
 
 if TYPE_CHECKING:
     from dwcp.wire.sites import Policy
@@ -35,19 +35,8 @@ if TYPE_CHECKING:
 
 DEFAULT_MANIFEST: Final = Path(__file__).with_name("quickstart.yaml")
 _WATCH_INTERVAL_S: Final = 1.0
-_COLUMNS: Final = {
-    "NAME": "name",
-    "ID": "id",
-    "ROLE": "role",
-    "MODE": "mode",
-    "READY": "ready",
-    "HEALTHY": "healthy",
-    "APPLIED": "appliedIndex",
-    "LAG": "lag",
-    "PID": "pid",
-    "ENDPOINT": "endpoint",
-}
-"""The headings of the members' table, and the fields that they show."""
+_COLUMNS: Final = ("name", "role", "ready", "lag", "node", "zone", "disk", "pid", "endpoint")
+"""The fields in the members' table. One that no member has is left out."""
 
 
 class _PortOrOff(click.ParamType[int | None]):
@@ -477,7 +466,7 @@ def status(data_dir: Path, output: str, *, watch: bool) -> None:
     so if DIR is a client's directory, on any machine that reaches the members.
 
     The exit code is 1 unless the cluster is available, which means that a write would succeed.
-    A lost quorum can take 3 s to show.
+    A lost quorum can take 3 s to show. For all details, use `-o yaml`.
     """
     from dwcp_operator.diagnostics.status import status_reader
 
@@ -533,20 +522,18 @@ def _print_status(tree: Mapping[str, Any]) -> None:
         if skew_s := member.get("clockSkewSeconds"):
             way = "ahead of" if skew_s > 0 else "behind"
             click.echo(f"{member['name']}: its clock is {abs(skew_s)} s {way} those of the others")
-    if reasons := _describe_term_reasons(tree):
-        click.echo(f"why the leader last changed: {reasons}")
-    if disks := [_describe_disk(m["name"], m["disk"]) for m in tree["members"] if m.get("disk")]:
-        click.echo("\n".join(disks))
-    if store := tree.get("store"):
-        click.echo(_describe_store(store) + "\n")
-    if switch := tree.get("lastSwitch"):
-        click.echo(_describe_switch(switch) + "\n")
-    if (key := tree.get("adminKey")) and key["epoch"]:
-        since = f"since epoch {key['epoch']} ({key['since']})"
-        click.echo(f"admin key {key['publicKey'][:16]} {since}\n")
-    if tree.get("learners"):
-        click.echo(f"joining or leaving: {', '.join(tree['learners'])}\n")
-    rows = [(c["type"], c["status"], f"{c['reason']}: {c['message']}") for c in tree["conditions"]]
+    for label, text in (
+        ("health", tree.get("summary")),
+        ("tolerates", tree.get("tolerates")),
+        ("mode", tree.get("modeReason", "").replace(":", ",", 1)),
+        ("store", tree.get("store") and _describe_store(tree["store"])),
+        ("joining or leaving", ", ".join(tree.get("learners", ()))),
+        ("retained volumes", ", ".join(tree.get("retainedVolumes", ()))),
+    ):
+        if text:
+            click.echo(f"{label}: {cell_text(text)}")
+    notable = filter(is_notable, tree["conditions"])
+    rows = [(c["type"], c["status"], f"{c['reason']}: {c['message']}") for c in notable]
     click.echo(table(None, rows), nl=bool(rows))
     if tree.get("seenByClient"):
         click.echo("\nAs seen by a client. It cannot see processes, or changes that are pending.")
@@ -579,38 +566,19 @@ def _print_sites(policy: Mapping[str, Any] | None, sites: Sequence[Mapping[str, 
     click.echo("\n".join([sites_table(sites), "", *map(cell_text, lines), ""]))
 
 
-def _describe_term_reasons(tree: Mapping[str, Any]) -> str:
-    """Each reason with the members that give it, because they can differ, and one may lie."""
-    names: dict[str, list[str]] = {}
-    for member in tree["members"]:
-        if member.get("termReason") and member.get("term") == tree.get("term"):
-            names.setdefault(member["termReason"], []).append(member["name"])
-    return "; ".join(f"{reason} (from {', '.join(who)})" for reason, who in names.items())
-
-
-def _describe_disk(name: str, disk: Mapping[str, Any]) -> str:
-    used, free = (disk[f"{what}Bytes"] / 1024**2 for what in ("used", "free"))
-    low = " (low on space)" if disk["low"] else ""
-    return f"disk of {name}: {used:.1f} MiB used, {free:,.0f} MiB free{low}"
+def _describe_disk(disk: Mapping[str, Any]) -> str:
+    return f"{disk['usedBytes'] / 1024**2:.0f} MiB, {disk['freeBytes'] / 1024**3:.1f} GiB free"
 
 
 def _describe_store(store: Mapping[str, Any]) -> str:
     size, data, quota = (store[f"{name}Bytes"] / 1024**2 for name in ("size", "data", "quota"))
     return (
-        f"store: {data:.1f} MiB of data ({data / quota:.0%} of the quota of {quota:.0f} MiB), "
+        f"{data:.1f} MiB of data ({data / quota:.0%} of the quota of {quota:.0f} MiB), "
         f"{max(0, size - data):.1f} MiB of history"
     )
 
 
-def _describe_switch(last: Mapping[str, Any]) -> str:
-    numbers = ("roundTripUs", "jitterUs", "lossPpm", "bandwidthKbps")
-    network = describe_network(*(last.get(number) for number in numbers))
-    return (
-        f"mode decided last: {last['before']} to {last['after']} "
-        f"at index {last['index']}: {network}"
-    )
-
-
 def _members_table(members: Sequence[Mapping[str, Any]]) -> str:
-    columns = {k: v for k, v in _COLUMNS.items() if v != "pid" or any(m.get(v) for m in members)}
-    return table([*columns], ([member.get(key) for key in columns.values()] for member in members))
+    rows = [{**m, "disk": m.get("disk") and _describe_disk(m["disk"])} for m in members]
+    columns = [key for key in _COLUMNS if key == "ready" or any(row.get(key) for row in rows)]
+    return table(columns, ([row.get(key) for key in columns] for row in rows))

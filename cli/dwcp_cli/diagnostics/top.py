@@ -35,7 +35,7 @@ from dwcp_operator.diagnostics.status import is_clients_directory, status_reader
 REFRESH_S: Final = 1.0
 RATES_KEPT: Final = 120
 EVENTS_SHOWN: Final = 200
-COLUMNS: Final = ("member", "role", "ready", "healthy", "lag", "applied", "problem")
+COLUMNS: Final = ("member", "role", "ready", "lag", "problem")
 PROBLEMS: Final = (
     ("Available", "False"),
     ("Available", "Unknown"),
@@ -236,7 +236,7 @@ class Top(App[None]):
         table.clear()
         for member in status["members"]:
             problem = member.get("illness") or member.get("suspicion") or ""
-            cells = (member.get(key) for key in ("role", "ready", "healthy", "lag", "appliedIndex"))
+            cells = (member.get(key) for key in ("role", "ready", "lag"))
             table.add_row(member["name"], *map(cell_text, cells), Text(cell_text(problem)))
         sites, widget = status.get("sites") or (), self.query_one("#sites", Static)
         troubles = (cell_text(site["problem"]) for site in sites if site.get("problem"))

@@ -18,6 +18,7 @@ from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
 from dwcp_cli.plugin.kubectl import KubeError
 from dwcp_operator.cluster.changes import HandOver, Restart
 from dwcp_operator.diagnostics.status import resource_status
+from dwcp_operator.kube.objects.names import CLIENT_PORT
 
 
 @click.command()
@@ -55,9 +56,13 @@ class _Source:
 
     def status(self) -> dict[str, Any]:
         try:
-            return resource_status(self._cluster.read())
+            status = resource_status(self._cluster.read())
         except KubeError as error:
             return resource_status({**self._cluster.raw, "status": {"summary": str(error)}})
+        service = f"{self._cluster.name}-members.{self._cluster.namespace}.svc:{CLIENT_PORT}"
+        for member in status["members"]:
+            member.setdefault("endpoint", f"https://{member['name']}.{service}")
+        return status
 
     def reachable(self, endpoint: str) -> str:
         url = urlsplit(endpoint)

@@ -69,7 +69,7 @@ class AdminKey:
                 order = msgspec.msgpack.encode(admin_key_order(chain, admin, successor))
                 await post_to_all(self._observer.probes(), "/dwcp/v1/orders", order)
 
-    def status(self, now: str) -> AdminKeyStatus | None:
+    def status(self) -> AdminKeyStatus | None:
         """The key in force, and the changes that the operator did not order."""
         before, chain, keys = self._platform.state.status, self._chain(), self._stored()
         known = None if before is None else before.admin_key
@@ -84,11 +84,9 @@ class AdminKey:
                 due = old_keys(chain, members, old)
                 if what := ", ".join(self._foreign(old, new, due, has_keys=keys is not None)):
                     foreign.append(ForeignChange(epoch=new.epoch, what=what[:300]))
-        is_known = known is not None and known.epoch == record.admin_epoch
         return AdminKeyStatus(
             public_key=record.admin.hex(),
             epoch=record.admin_epoch,
-            since=known.since if known is not None and is_known else now,
             held=keys is not None and keys.find(record.admin) is not None,
             foreign_changes=tuple(foreign[-FOREIGN_CHANGES_MAX:]),
         )

@@ -69,7 +69,8 @@ class Resource:
     def is_settled(self) -> bool:
         """True if the operator is idle. Other sites, or Raft's cool-down, can take days."""
         doing, long_waits = self.condition("Progressing"), (WaitReason.SITES, Reason.SWITCHING_MODE)
-        return doing["status"] == "False" or doing["reason"] in long_waits
+        is_idle = doing["status"] != "True" and bool(self.status.get("conditions"))
+        return is_idle or doing["reason"] in long_waits
 
     @property
     def is_applied(self) -> bool:

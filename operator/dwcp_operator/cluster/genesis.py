@@ -138,7 +138,7 @@ class Genesis:
         record, status = self.chain.current, self._platform.state.status
         known = status.membership if status is not None else None
         used = {m.name for one in self.chain.records for m in one.members}
-        used |= set(known.used) if known is not None else set()
+        used |= set(known.names) if known is not None else set()
         # Members can withhold newer records. Planning from an older one would start or remove the
         # wrong replicas, so `is_current` blocks changes until we have caught up.
         if status is not None and known is not None and known.epoch > record.epoch:

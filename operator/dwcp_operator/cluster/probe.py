@@ -10,7 +10,6 @@ from __future__ import annotations
 import hashlib
 import hmac
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime
 from typing import Final
 
 import aiohttp
@@ -39,7 +38,7 @@ from dwcp.wire.records import (
 )
 from dwcp.wire.signing import Signer
 from dwcp.wire.status import StatusView, plain
-from dwcp_operator.plan.observation import EvidenceSeen, Report, SwitchSeen
+from dwcp_operator.plan.observation import EvidenceSeen, Report
 
 NEARBY_S_MAX: Final = 2.0
 """The timeout for the operator's own replicas, for which its rounds wait."""
@@ -160,12 +159,6 @@ def _is_mac_valid(token: bytes | None, shown: Identity) -> bool:
     return hmac.compare_digest(mac, shown.mac)
 
 
-def _view_reason(status: StatusView) -> str | None:
-    change = status.last_leader_change
-    is_current = change is not None and (change.epoch, change.view) == (status.epoch, status.view)
-    return change.reason if change is not None and is_current else None
-
-
 def _report(status: StatusView, now: str) -> Report | None:
     if status.epoch is None or status.view is None or status.primary is None:
         return None  # it holds the genesis, and has not replayed its log yet
@@ -197,12 +190,9 @@ def _report(status: StatusView, now: str) -> Report | None:
             for peer in status.peers[:64]
             if peer.suspicion is not None
         },
-        switch=_switch(status),
         store=status.store,
         refusing=frozenset(status.refusing),
         disk=status.disk,
-        epoch_reason=status.epoch_reason and status.epoch_reason[:64],
-        view_reason=_view_reason(status),
         round_trip_us=None if status.modes is None else status.modes.reach.rtt_us,
         clock_skew_ms=status.clock_skew_ms,
         clock_ms=status.clock_ms,
@@ -213,12 +203,3 @@ def _report(status: StatusView, now: str) -> Report | None:
             if peer.rtt_us is not None and 0 <= peer.rtt_us <= ROUND_TRIP_US_MAX
         },
     )
-
-
-def _switch(status: StatusView) -> SwitchSeen | None:
-    last = None if status.modes is None else status.modes.last_switch
-    if last is None:
-        return None
-    numbers = msgspec.structs.asdict(last.network)
-    at = datetime.fromtimestamp(last.at_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    return SwitchSeen(last.before, last.after, last.index, at, **numbers)

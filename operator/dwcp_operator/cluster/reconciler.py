@@ -272,7 +272,7 @@ class Reconciler:
             own = tuple(filter(self._genesis.owns, known.members))
             members = self._genesis.chain.current.members if self._genesis.chain else ()
             urls = dict.fromkeys(known.members, "") | {m.name: m.client for m in members}
-            self._platform.set_members(own, joining, urls)
+            self._platform.set_members(own, joining, urls, known.used if known.is_current else None)
         self._read_at, self._stale = began, False
         return True
 
@@ -395,18 +395,22 @@ class Reconciler:
             after = after.model_copy(
                 update={"summary": "Action failed" if trouble else "Repairing"}
             )
-        if before is not None and _without_progress(before) == _without_progress(after):
-            same = _progress(before) == _progress(after)
-            pause_s = self._progress_s * (LAST_SEEN_S / PROGRESS_S if same else 1)
-            if time.monotonic() - self._written_at < pause_s:
-                await self._report(self._warnings.due(before, time.monotonic()))
+        if before is None or self._is_write_due(before, after):
+            if not await self._platform.write_status(after):
+                self._stale = True  # the resource has changed: read it first
                 return
-        if not await self._platform.write_status(after):
-            self._stale = True  # the resource has changed: read it first
-            return
-        self._written_at = time.monotonic()
-        await self._report(transitions(before, after))
+            self._written_at = time.monotonic()
+            await self._report(transitions(before, after))
         await self._report(self._warnings.due(after, time.monotonic()))
+
+    def _is_write_due(self, before: ClusterStatus, after: ClusterStatus) -> bool:
+        """A change is written at once, and progress now and then. Only what is stored counts."""
+        age_s = time.monotonic() - self._written_at
+        old, new = _without_noise(before), _without_noise(after)
+        if age_s < self._progress_s:
+            old, new = _without_progress(old), _without_progress(new)
+        is_old = age_s >= self._progress_s * LAST_SEEN_S / PROGRESS_S
+        return is_old or self._platform.as_stored(old) != self._platform.as_stored(new)
 
     async def _report(self, events: Iterable[Transition]) -> None:
         for event in events:
@@ -431,7 +435,7 @@ class Reconciler:
         )
         update = {"storage_size": state.storage_size, "gateway": state.gateway}
         volumes = {"retained_volumes": newest_names([*state.retained.values()])}
-        admin_key, certificates = self._admin_key.status(now), state.certificates
+        admin_key, certificates = self._admin_key.status(), state.certificates
         keys = {"admin_key": admin_key, "certificates": certificate_status(certificates)}
         status = status.model_copy(update={**update, **keys, **volumes})
         if (chain := self._genesis.chain) is not None:
@@ -468,9 +472,7 @@ class Reconciler:
         change = wanted_change(seen.desired, seen.observed)
         status = MembershipStatus(
             epoch=known.epoch,
-            record=chain.current.hash().hex(),
             names=known.members,
-            used=newest_names(known.used),
             joining=change.joining if change is not None else (),
             keys=rotation(self._platform.state.cluster.rotation, remembered, known.epoch),
         )
@@ -521,32 +523,22 @@ def _is_long_wait(step: Step) -> bool:
     return isinstance(step, WaitFor) and step.reason in LONG_WAITS
 
 
-def _without_progress(status: ClusterStatus) -> ClusterStatus:
-    """A status without the members' progress."""
-    quiet = {
-        "applied_index": None,
-        "lag": None,
-        "last_seen": None,
-        "failing_since": None,
-        "illness": None,
-        "clock_skew_seconds": None,
-        "disk": None,
-    }
-    members = tuple(member.model_copy(update=quiet) for member in status.members)
-    sizes = {"size_bytes": 0, "data_bytes": 0}
-    store = None if status.store is None else status.store.model_copy(update=sizes)
+def _without_noise(status: ClusterStatus) -> ClusterStatus:
+    """A status without the figures that change even in an idle cluster."""
+    members = tuple(member.model_copy(update={"disk": None}) for member in status.members)
     sites = tuple(site.model_copy(update={"round_trips_us": {}}) for site in status.sites or ())
-    update = {"members": members, "mode_reason": "", "store": store, "sites": sites}
+    update = {"members": members, "mode_reason": "", "last_seen": None, "sites": sites}
     return status.model_copy(update=update)
 
 
-def _progress(status: ClusterStatus) -> tuple[object, ...]:
-    """Other programs change a disk's free space all the time, so that alone is no progress."""
-    used_mib = tuple(m.disk and m.disk.used_bytes // 1024**2 for m in status.members)
-    return used_mib, *(
-        (m.name, m.applied_index, m.lag, m.failing_since, m.clock_skew_seconds)
-        for m in status.members
+def _without_progress(status: ClusterStatus) -> ClusterStatus:
+    """A status without the members' progress."""
+    quiet = dict.fromkeys(
+        ("applied_index", "lag", "failing_since", "illness", "clock_skew_seconds")
     )
+    members = tuple(member.model_copy(update=quiet) for member in status.members)
+    store = status.store and status.store.model_copy(update={"size_bytes": 0, "data_bytes": 0})
+    return status.model_copy(update={"members": members, "store": store})
 
 
 def _with_trouble(

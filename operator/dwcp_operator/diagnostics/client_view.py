@@ -53,7 +53,7 @@ _KNOWN_CONDITIONS: Final = (
     "StoreFull",
     "LimitReached",
 )
-_UNKNOWN_FIELDS: Final = ("observedGeneration", "selector", "replicas", "access", "modeChanges")
+_UNKNOWN_FIELDS: Final = ("observedGeneration", "selector", "replicas", "access")
 
 
 class ClientView:

@@ -79,7 +79,7 @@ def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
 def resource_status(resource: dict[str, Any]) -> dict[str, Any]:
     """The status in a DWCPCluster that was read from Kubernetes, shaped like a local one."""
     status = resource.get("status", {})
-    members = [{"pid": None, "appliedIndex": None, **m} for m in status.get("members", [])]
+    members = [{"pid": None, "role": "follower", **m} for m in status.get("members", [])]
     tree = {
         "cluster": resource["metadata"]["name"],
         "namespace": resource["metadata"]["namespace"],
@@ -93,7 +93,7 @@ def resource_status(resource: dict[str, Any]) -> dict[str, Any]:
 
 def _unless_stale(tree: dict[str, Any]) -> dict[str, Any]:
     """The status. Its health is unknown if the operator has stopped updating it."""
-    last = max((m["lastSeen"] for m in tree["members"] if m.get("lastSeen")), default=None)
+    last = tree.get("lastSeen")
     if (
         last is None
         or abs(time.time() - datetime.fromisoformat(last).timestamp()) < KUBERNETES_AGE_S_MAX

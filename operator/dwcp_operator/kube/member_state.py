@@ -107,7 +107,7 @@ def is_discarded(snapshot: Snapshot, name: str, *, begun: bool) -> bool:
     known = snapshot.status.membership if snapshot.status else None
     if known is None and (begun or subject.adopted_id):
         return False
-    if known and name in (*subject.members, *known.names, *known.used):
+    if known and (subject.used is None or name in subject.used):
         return False
     cause, spec = snapshot.causes.get(name), claim["spec"]
     is_wrong = (

@@ -203,11 +203,15 @@ class KubePlatform:
         changed = await lost_secrets.have_changed(self._writer.api, self._current)
         return changed or await self._pull_secret.is_outdated(self._subject)
 
+    def as_stored(self, status: ClusterStatus) -> Mapping[str, object]:
+        """The status without details."""
+        return status.brief()
+
     async def write_status(self, status: ClusterStatus) -> bool:
         """Write the status back; False when the resource has changed or is gone."""
         snapshot = self._current
         try:
-            body = {**snapshot.raw, "status": status.manifest()}
+            body = {**snapshot.raw, "status": status.brief()}
             written = await self._writer.replace_status(body)
         except ApiError as error:
             if not (error.is_conflict or error.is_missing):
@@ -340,9 +344,10 @@ class KubePlatform:
         members: tuple[str, ...] | None,
         joining: tuple[str, ...],
         urls: Mapping[str, str] | None = None,
+        used: frozenset[str] | None = None,
     ) -> None:
         """Set the members from the newest epoch record; None before there is one."""
-        subject = replace(self._subject, present=members, joining=joining)
+        subject = replace(self._subject, present=members, joining=joining, used=used)
         self._remember(replace(self._current, subject=replace(subject, urls=urls or {})))
 
     def member(self, name: str) -> MemberObserved:

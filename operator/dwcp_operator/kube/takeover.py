@@ -107,7 +107,7 @@ async def wait(writer: Writer, events: Events, namespace: str, name: str, messag
     subject, before = subject_of(raw), raw.get("status") or {}
     was_waiting = before.get("summary") == SUMMARY
     since = before["conditions"][0]["lastTransitionTime"] if was_waiting else utc_now()
-    if (status := _waiting(subject, message, since).manifest()) != before:
+    if (status := _waiting(subject, message, since).brief()) != before:
         try:
             await writer.replace_status({**raw, "status": status})
         except ApiError as error:

@@ -152,6 +152,10 @@ class LocalPlatform:
         """False: keys are read from their files whenever they are used."""
         return False
 
+    def as_stored(self, status: ClusterStatus) -> Mapping[str, object]:
+        """The whole status."""
+        return status.manifest()
+
     async def write_status(self, status: ClusterStatus) -> bool:
         """Write status.json, with the other fields that `dwcp status` shows."""
         self.status, self.problem = status, ""
@@ -212,9 +216,10 @@ class LocalPlatform:
         members: tuple[str, ...] | None,
         joining: tuple[str, ...],
         urls: Mapping[str, str] | None = None,
+        used: frozenset[str] | None = None,
     ) -> None:
         """Set the members from the newest epoch record; None before there is one."""
-        del urls  # cluster.json has the addresses
+        del urls, used  # cluster.json has the addresses
         self._members, self._joining = members, joining
 
     def _everyone(self) -> tuple[str, ...]:

@@ -63,6 +63,5 @@ def forget_health(layout: Layout, file: ClusterFile) -> None:
     status = read_status(layout)
     if status is not None:
         members = tuple(m.model_copy(update={"ready": False}) for m in status.members)
-        update = {"members": members, "conditions": (), "ready_replicas": 0}
-        update |= {"observed_generation": 0}
+        update = {"members": members, "conditions": (), "observed_generation": 0}
         write_status(layout, file, status.model_copy(update=update), {})

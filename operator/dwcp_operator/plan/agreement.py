@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from dwcp.wire.quorum import agreed_highest, agreed_values, faulty_max, quorum
 from dwcp.wire.status import StoreView, agreed_store
-from dwcp_operator.plan.observation import Membership, Observed, Report, SwitchSeen
+from dwcp_operator.plan.observation import Membership, Observed, Report
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,7 +19,7 @@ class Agreement:
     member to a sentence: f+1 members hold evidence against it, or its own signed report
     differs from what f+1 others say of the same checkpoint. `claimed` are sentences of
     evidence that fewer than f+1 members show: a liar may have made them up. `suspected` maps a
-    member to what f+1 others suspect it of. `switch` is the latest change of the decided mode.
+    member to what f+1 others suspect it of.
     `round_trip_us`: the median of the members' round trips to a quorum.
     """
 
@@ -31,10 +31,8 @@ class Agreement:
     faulty: Mapping[str, str]
     claimed: tuple[str, ...]
     suspected: Mapping[str, str]
-    switch: SwitchSeen | None
     round_trip_us: int | None = None
     store: StoreView | None = None
-    epoch_reason: str | None = None
 
 
 def verified_reports(observed: Observed) -> dict[str, Report]:
@@ -54,13 +52,9 @@ def agreement(reports: Mapping[str, Report], n: int, trust: str) -> Agreement:
     modes = agreed_values((r.mode for r in active), f)
     newest = max(views, default=None)
     proven, claimed = _evidence(reports, f)
-    epoch = max(epochs, default=None)
-    reasons = (r.epoch_reason for r in reports.values() if r.epoch == epoch and r.epoch_reason)
     suspicions = (one for by, r in reports.items() for one in r.suspects.items() if one[0] != by)
-    switches = agreed_values((r.switch for r in reports.values() if r.switch is not None), f)
     return Agreement(
-        epoch=epoch,
-        epoch_reason=min(agreed_values(reasons, f), default=None),
+        epoch=max(epochs, default=None),
         view=newest[1] if newest else None,
         primary=newest[2] if newest else None,
         mode=max(modes, default=None),
@@ -68,7 +62,6 @@ def agreement(reports: Mapping[str, Report], n: int, trust: str) -> Agreement:
         faulty={**_state_mismatches(reports, f), **proven},
         claimed=claimed,
         suspected=dict(sorted(agreed_values(suspicions, f))),
-        switch=max(switches, key=lambda switch: switch.index, default=None),
         round_trip_us=_median((r.round_trip_us for r in reports.values()), quorum(n, trust)),
         store=agreed_store((r.store for r in reports.values()), f),
     )

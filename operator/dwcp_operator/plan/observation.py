@@ -189,24 +189,6 @@ class EvidenceSeen:
     index: int
 
 
-@dataclass(frozen=True, slots=True)
-class SwitchSeen:
-    """The latest decided change of the mode, as a member reports it.
-
-    `time` is the agreed time (RFC 3339). The other numbers are the measurements that led to the
-    change, or None if unknown. `loss` is a fraction.
-    """
-
-    before: str
-    after: str
-    index: int
-    time: str
-    rtt_us: int | None = None
-    jitter_us: int | None = None
-    loss: float | None = None
-    rate_bps: int | None = None
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
     """A member's status, signed together with a fresh nonce.
@@ -236,13 +218,10 @@ class Report:
     documents_behind: bool = False
     illness: str | None = None
     suspects: Mapping[str, str] = field(default_factory=dict)
-    switch: SwitchSeen | None = None
     round_trip_us: int | None = None
     store: StoreView | None = None
     clock_skew_ms: int | None = None
     disk: DiskView | None = None
-    epoch_reason: str | None = None
-    view_reason: str | None = None
     refusing: frozenset[str] = frozenset()
     version: str = ""
     round_trips_us: Mapping[str, int] = field(default_factory=dict)

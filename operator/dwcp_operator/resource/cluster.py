@@ -7,7 +7,7 @@ manifest and snake_case here. Unknown fields are refused.
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal, Self
+from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import (
     AfterValidator,
@@ -18,6 +18,7 @@ from pydantic import (
     field_validator,
     model_validator,
 )
+from pydantic.json_schema import SkipJsonSchema
 
 from dwcp.wire.members.volume import MIB, VOLUME_PER_QUOTA
 from dwcp.wire.quorum import size_problem
@@ -49,15 +50,17 @@ from dwcp_operator.resource.fields import (
     refuse,
 )
 from dwcp_operator.resource.metadata import ExtraMetadata
-from dwcp_operator.resource.modes import ModeChangeStatus, Modes, ModeSwitchStatus
+from dwcp_operator.resource.modes import Modes
 from dwcp_operator.resource.pods import (
     Monitoring,
     Placement,
     PodTemplate,
     Resources,
+    StoredTemplate,
     Tracing,
     Upgrade,
 )
+from dwcp_operator.resource.problems import is_notable
 from dwcp_operator.resource.sites import (
     SLOTS,
     OwnSite,
@@ -95,13 +98,13 @@ SHORT_NAMES: Final = ("dwcp",)
 CATEGORIES: Final = ("all",)
 API_VERSION: Final = f"{GROUP}/{VERSION}"
 
+Role = Literal["leader", "follower", "waiting", "stopped", "unknown"]
 ConditionType = Literal[
     "Available",
     "Progressing",
     "Degraded",
     "QuorumAtRisk",
     "ByzantineFault",
-    "ModeSettled",
     "ZonesSpread",
     "NodesSpread",
     "StoreFull",
@@ -119,7 +122,6 @@ _SHARED: Final = (
     "quota",
     "compaction",
     "requestTimeout",
-    "checkpointInterval",
     "documents",
 )
 """The fields that affect all members, so that no site can set them alone."""
@@ -245,10 +247,6 @@ class ClusterSpec(Model):
     hibernate: bool = False
     """Stop all members and keep their volumes. Set it to false to start them again. For local
     clusters, use `dwcp down`."""
-    checkpoint_interval: Annotated[
-        int, Field(ge=rules.CHECKPOINT_INTERVAL_MIN, le=rules.CHECKPOINT_INTERVAL_MAX)
-    ] = DEFAULTS.checkpoint_interval
-    """Number of log entries between two checkpoints."""
     request_timeout: Annotated[str, DURATION, checked(rules.request_timeout_problem)] = (
         f"{DEFAULTS.request_timeout_ms // 1000}s"
     )
@@ -304,7 +302,6 @@ class ClusterSpec(Model):
         """The settings for the epoch record, unless the cluster has a policy."""
         compaction = self.compaction or Compaction()
         return Settings(
-            checkpoint_interval=self.checkpoint_interval,
             request_timeout_ms=self.request_timeout_ms,
             modes=self.modes.policy(rules.first_mode(self.mode, self.trust)),
             quota_bytes=self.quota_bytes,
@@ -380,18 +377,12 @@ class MemberStatus(Model):
 
     name: str
     """The member's name. Names are never reused."""
-    id: int
-    """The member's number in the epoch record."""
-    role: Literal["leader", "follower", "waiting", "stopped", "unknown"]
+    role: Role = "follower"
     """The member's current role. The leader orders the writes, and the followers vote on them."""
-    mode: Literal["Datacenter", "Hybrid", "Internet"] | None = None
-    """The mode that the member reports."""
-    endpoint: str
-    """Base URL of the member's client API."""
+    endpoint: str = ""
+    """Base URL of the member's client API. On Kubernetes, only sites show it."""
     ready: bool
     """Whether the member votes in the current term, and is not proven to have lied."""
-    healthy: bool | None = None
-    """Whether the member reports that it has committed recently, or is idle and able to commit."""
     illness: Annotated[str, Field(max_length=300)] | None = None
     """The reason that the member reports for being unhealthy."""
     suspicion: Annotated[str, Field(max_length=64)] | None = None
@@ -400,26 +391,19 @@ class MemberStatus(Model):
     clock_skew_seconds: int | None = None
     """How far the member's wall clock is ahead of those of most members (negative: behind). Empty
     if the difference is below 5 s."""
-    applied_index: int | None = None
+    applied_index: SkipJsonSchema[int | None] = None
     """The last log entry that the member has executed."""
-    lag: int | None = None
+    lag: int | None = 0
     """Number of final log entries that the member lacks, as f+1 members report."""
-    term: int | None = None
-    """The member's term."""
-    term_reason: Annotated[str, Field(max_length=64)] | None = None
-    """Why the leader changed when this term began, according to this member. Empty if the member
-    has not seen the change."""
-    disk: DiskStatus | None = None
+    disk: SkipJsonSchema[DiskStatus | None] = None
     """The member's size on disk, and its free space."""
-    last_seen: Time | None = None
-    """When the member's last verified report arrived."""
     failing_since: Time | None = None
     """When the member stopped voting or began to lag while the others had a quorum."""
     node: str | None = None
     """The node on which the member runs, or last ran."""
     zone: str | None = None
     """The zone of that node."""
-    revision: str | None = None
+    revision: SkipJsonSchema[str | None] = None
     """The revision of the member's Pod."""
 
 
@@ -430,7 +414,7 @@ class UpgradeStatus(Model):
     """The revision that the spec asks for."""
     updated: int
     """Number of members that run this revision."""
-    stable: PodTemplate | None = None
+    stable: StoredTemplate | None = None
     """The last revision that all members ran. A failed update returns to it."""
     failed: str | None = None
     """A revision that was abandoned because a member did not come back with it. Change the resource
@@ -459,12 +443,8 @@ class MembershipStatus(Model):
 
     epoch: int
     """The number of the current epoch."""
-    record: Annotated[str, Field(pattern=rules.HASH_PATTERN)]
-    """Hash of the epoch's record. Use it as an anchor to verify the members."""
     names: Annotated[tuple[str, ...], Field(strict=False)]
     """Names of the members, in the order of their numbers."""
-    used: Annotated[tuple[str, ...], Field(strict=False)]
-    """The 64 newest names that members have had. No name is reused."""
     joining: Annotated[tuple[str, ...], Field(strict=False)] = ()
     """Names of new members that are being added."""
     keys: KeyRotationStatus | None = None
@@ -487,9 +467,7 @@ class AdminKeyStatus(Model):
     """The public key: 64 hex digits."""
     epoch: int
     """The first epoch of this key."""
-    since: Time
-    """When the operator first saw this key in force."""
-    held: bool
+    held: bool = True
     """Whether the operator has the private key."""
     foreign_changes: Annotated[tuple[ForeignChange, ...], Field(strict=False)] = ()
     """The last 8 epochs in which somebody else added or changed a member, a client or this key."""
@@ -507,16 +485,10 @@ class ClusterStatus(Model):
     """Why this mode is active, such as "Datacenter: 1.1 ms to a quorum, below 4 ms"."""
     summary: str = ""
     """The cluster's health in a few words, such as "Healthy" or "1 member down"."""
-    mode_changes: Annotated[tuple[ModeChangeStatus, ...], Field(strict=False)] = ()
-    """The last changes of the mode, the newest first."""
-    last_switch: ModeSwitchStatus | None = None
-    """The last change of the mode that the members decided, with the measurements that led to
-    it."""
+    last_seen: Time | None = None
+    """When a member last answered the operator. It is updated at least once a minute."""
     epoch: int | None = None
     """The current epoch."""
-    epoch_reason: Annotated[str, Field(max_length=64)] | None = None
-    """Why the epoch before ended: switch (of the protocol, members or settings), evidence (to free
-    its disk space), panic or equivocation. Empty if too few members know."""
     term: int | None = None
     """The current term. It rises with each new leader, and starts again in each epoch."""
     leader: str | None = None
@@ -525,8 +497,6 @@ class ClusterStatus(Model):
     """Ready members out of all members, such as 4/4."""
     tolerates: str | None = None
     """How many members may be down, and how many may lie. A liar also counts as down."""
-    ready_replicas: int = 0
-    """Number of ready members."""
     replicas: int = 0
     """Number of members that are running."""
     selector: str = ""
@@ -563,11 +533,38 @@ class ClusterStatus(Model):
     members: Annotated[tuple[MemberStatus, ...], Field(strict=False)] = ()
     """The members."""
     conditions: Annotated[tuple[Condition, ...], Field(strict=False)] = ()
-    """The conditions. Ready and Stalled sum up the others."""
+    """Ready, Available and Degraded, and other conditions while they have something to report."""
 
-    def manifest(self) -> dict[str, object]:
-        """The status as in the resource: camelCase, absent fields left out."""
+    @property
+    def ready_replicas(self) -> int:
+        """The number of ready members."""
+        return sum(member.ready for member in self.members)
+
+    def manifest(self) -> dict[str, Any]:
+        """The whole status: camelCase, absent fields left out."""
         return self.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+    def brief(self) -> dict[str, Any]:
+        """The status as Kubernetes stores it: what users act on, and what the operator reads back.
+
+        The reason of Degraded tells the next round whether members are missing on purpose.
+        """
+        details = {"applied_index", "disk", "revision", *([] if self.policy else ["endpoint"])}
+        tree = self.manifest() | self.model_dump(
+            mode="json",
+            by_alias=True,
+            exclude_none=True,
+            exclude_defaults=True,
+            include={"members", "membership", "admin_key", "upgrade"},
+            exclude={"members": {"__all__": details}},
+        )
+        tree["conditions"] = [
+            c
+            for c in tree["conditions"]
+            if is_notable(c)
+            or (c["type"] in ("Degraded", "Progressing") and c["reason"] != "Settled")
+        ]
+        return {name: value for name, value in tree.items() if value != []}
 
 
 class Metadata(BaseModel):

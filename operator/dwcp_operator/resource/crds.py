@@ -7,6 +7,7 @@ costs more than the API server allows.
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Iterator, Mapping
 from types import ModuleType
@@ -51,6 +52,12 @@ BACKUP_COLUMNS: Final = (
     ("File", "string", ".status.last.file", "The newest backup"),
 )
 
+FILLED_IN: Final = ("trust", "replicas", "mode", "storage", "clients")
+"""The fields of the spec that the API server fills in. CEL rules must test all others with has().
+
+The scale subresource needs `replicas`. A new operator's defaults must not change the others.
+"""
+
 _LIST_KEYS: Final = {
     "conditions": "type",
     "members": "name",
@@ -69,8 +76,28 @@ def definition() -> Schema:
         "labelSelectorPath": ".status.selector",
     }
     subresources = {"status": {}, "scale": scale}
-    version = _version(schema(), subresources, PRINTER_COLUMNS)
+    version = _version(_served(schema()), subresources, PRINTER_COLUMNS)
     return _definition(resources, list(resources.CATEGORIES), version)
+
+
+def _served(root: Schema) -> Schema:
+    """The schema without the defaults that would only lengthen `kubectl get -o yaml`."""
+    for name, field in root["properties"]["spec"]["properties"].items():
+        _describe_defaults(field, keeps=True)
+        if name not in FILLED_IN:
+            field.pop("default", None)
+    for field in root["properties"]["status"]["properties"].values():
+        _describe_defaults(field, keeps=False)
+    return root
+
+
+def _describe_defaults(node: Schema, *, keeps: bool) -> None:
+    """Name each default in its description, which is all that `kubectl explain` shows."""
+    default = node.get("default") if keeps else node.pop("default", None)
+    if default not in (None, "", [], {}) and "description" in node:
+        node["description"] += f" Default: {json.dumps(default)}."
+    for child in node.get("items", node).get("properties", {}).values():
+        _describe_defaults(child, keeps=keeps)
 
 
 def backup_definition() -> Schema:
@@ -137,17 +164,11 @@ def _version(
 def schema() -> Schema:
     """The structural schema of the resource."""
     root = _root(DWCPCluster)
-    _drop_defaults(root["properties"]["spec"]["properties"]["policy"])
+    # A policy stays as it was written, because sites have different versions of the CRD.
+    _describe_defaults(root["properties"]["spec"]["properties"]["policy"], keeps=False)
     root["properties"]["spec"]["x-kubernetes-validations"] = list(_spec_rules())
     root["x-kubernetes-validations"] = list(_root_rules())
     return root
-
-
-def _drop_defaults(node: Schema) -> None:
-    """A policy stays as it was written, because sites have different versions of the CRD."""
-    node.pop("default", None)
-    for child in node.get("items", node).get("properties", {}).values():
-        _drop_defaults(child)
 
 
 def backup_schema() -> Schema:
@@ -298,7 +319,8 @@ def _duration_rules() -> Iterator[Schema]:
         (".upgrade.settleTime", 0, rules.SETTLE_TIME_MS_MAX, "0s to 600s"),
     ):
         least = f"duration(self{field}) >= duration('{least_ms}ms') && " if least_ms else ""
-        rule = f"{least}duration(self{field}) <= duration('{most_ms}ms')"
+        absent = f"!has(self.{field.split('.')[1]})"
+        rule = f"{absent} || {least}duration(self{field}) <= duration('{most_ms}ms')"
         yield _rule(rule, f"spec{field} is out of range: use {use}", field)
     field = ".gateway.watchProgressNotifyInterval"
     yield _rule(
@@ -308,7 +330,7 @@ def _duration_rules() -> Iterator[Schema]:
         field,
     )
     yield _rule(
-        "duration(self.replaceAfter) == duration('0s') || "
+        "!has(self.replaceAfter) || duration(self.replaceAfter) == duration('0s') || "
         f"duration(self.replaceAfter) >= duration('{rules.REPLACE_AFTER_MS_MIN}ms')",
         "spec.replaceAfter is out of range: use 30s or more, or 0s for never",
         ".replaceAfter",

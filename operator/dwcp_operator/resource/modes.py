@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, cast
+from typing import Annotated, cast
 
 from pydantic import Field
 
-from dwcp.wire.members.modes import describe_network
 from dwcp.wire.records import DEFAULTS, Mode, ModePolicy
-from dwcp_operator.resource.fields import Model, Time
+from dwcp_operator.resource.fields import Model
 
 
 class Modes(Model):
@@ -34,42 +33,3 @@ class Modes(Model):
             rtt_high_us=max(self.round_trip_low_ms, self.round_trip_high_ms) * 1000,
             rate_bps=self.bandwidth_mbps * 1_000_000,
         )
-
-
-class ModeChangeStatus(Model):
-    """A change of the active mode, for any reason."""
-
-    time: Time
-    """When the operator noticed the change."""
-    before: Literal["Datacenter", "Hybrid", "Internet"]
-    """The mode before the change."""
-    reason: str
-    """The mode after the change, and why."""
-
-
-class ModeSwitchStatus(Model):
-    """One change of the mode that the members decided: f+1 of them say the same."""
-
-    before: Literal["Datacenter", "Hybrid", "Internet"]
-    """The mode before the change."""
-    after: Literal["Datacenter", "Hybrid", "Internet"]
-    """The mode after the change."""
-    index: int
-    """The log entry at which the members decided."""
-    time: Time
-    """When the members decided."""
-    round_trip_us: int | None = None
-    """Round trip to a quorum, in microseconds: the median of the members' measurements."""
-    jitter_us: int | None = None
-    """Jitter of the round trip, in microseconds."""
-    loss_ppm: int | None = None
-    """Retransmitted TCP segments per million."""
-    bandwidth_kbps: int | None = None
-    """Bandwidth to a quorum, in kilobits per second."""
-
-    def sentence(self) -> str:
-        """What happened, and the numbers that led to it."""
-        numbers = describe_network(
-            self.round_trip_us, self.jitter_us, self.loss_ppm, self.bandwidth_kbps
-        )
-        return f"{self.before} to {self.after} at index {self.index}: {numbers}"

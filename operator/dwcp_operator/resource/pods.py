@@ -157,7 +157,7 @@ class PodTemplate(Model):
     """Container image of the members. Absent: the operator's own image."""
     resources: Resources = Field(default_factory=Resources, json_schema_extra=EMPTY)
     """Compute resources of each member. Kubernetes only."""
-    pod_template: Annotated[PodOverrides, WithJsonSchema(_COPY)] | None = None
+    pod_template: PodOverrides | None = None
     """The members' template."""
     log_retention: Size | None = None
     """How much old log each member keeps for incremental backups."""
@@ -185,3 +185,6 @@ class PodTemplate(Model):
             "limits": self.resources.limits,
         }
         return hashlib.sha256(json.dumps(written, sort_keys=True).encode()).hexdigest()[:16]
+
+
+StoredTemplate = Annotated[PodTemplate, WithJsonSchema(_COPY)]

@@ -68,8 +68,6 @@ class StoreStatus(Model):
     """The size without the history. The store is full when this reaches 15/16 of the quota."""
     quota_bytes: int
     """The quota that applies now."""
-    full: bool
-    """Whether the alarm NOSPACE is raised."""
 
     def overflows(self, quota_bytes: int) -> bool:
         """True if the store would be full with this quota."""

@@ -13,15 +13,14 @@ from dwcp_operator.resource.cluster import (
     ClusterStatus,
     MembershipStatus,
     MemberStatus,
+    Role,
     UpgradeStatus,
 )
-from dwcp_operator.resource.modes import ModeChangeStatus
 from dwcp_operator.resource.store import DiskStatus, StoreStatus
 from dwcp_operator.status.conditions import Reason, Situation, conditions, summary, with_history
-from dwcp_operator.status.mode_reason import mode_reason, switch_status
+from dwcp_operator.status.mode_reason import mode_reason
 
 SELECTOR_LABEL = "dwcp.dev/cluster"
-MODE_CHANGES_MAX = 5
 _WITH_QUORUM = (
     Reason.REQUESTS_SUCCEED,
     Reason.REQUESTS_FAIL,
@@ -50,28 +49,22 @@ def cluster_status(
     """
     seen = with_history(seen, before.conditions if before else ())
     genesis, agreed = seen.observed.genesis, seen.agreed
-    reason = mode_reason(seen.desired.mode, agreed.mode, agreed.round_trip_us)
     members = tuple(
-        _member(seen, number, seen.observed.member(name)).model_copy(
-            update={"failing_since": (failing or {}).get(name)}
-        )
-        for number, name in enumerate(seen.desired.members)
+        _member(seen, seen.observed.member(name), (failing or {}).get(name))
+        for name in seen.desired.members
     )
     ready = sum(m.ready for m in members)
     return ClusterStatus(
         observed_generation=generation,
         mode=_mode(agreed.mode),
-        mode_reason=reason,
-        mode_changes=_mode_changes(before, _mode(agreed.mode), reason, now),
+        mode_reason=mode_reason(seen.desired.mode, agreed.mode, agreed.round_trip_us),
+        last_seen=max((m.report.seen_at for m in seen.observed.members if m.report), default=None),
         summary=summary(seen),
-        last_switch=None if agreed.switch is None else switch_status(agreed.switch),
         epoch=agreed.epoch,
-        epoch_reason=agreed.epoch_reason,
         term=agreed.view,
         leader=agreed.primary,
         ready=f"{ready}/{seen.n}",
         tolerates=f"{seen.down_max} down, {seen.liars} lying",
-        ready_replicas=ready,
         replicas=len([m for m in members if m.role != "stopped"]),
         selector=f"{SELECTOR_LABEL}={seen.desired.cluster}",
         cluster_id=cluster_id,
@@ -90,24 +83,11 @@ def _store(store: StoreView) -> StoreStatus:
         size_bytes=store.size_bytes,
         data_bytes=store.data_bytes,
         quota_bytes=store.quota_bytes,
-        full=store.full,
     )
 
 
 def _disk(disk: DiskView) -> DiskStatus:
     return DiskStatus(used_bytes=disk.used_bytes, free_bytes=disk.free_bytes, low=disk.is_low)
-
-
-def _mode_changes(
-    before: ClusterStatus | None, runs: Mode | None, reason: str, now: str
-) -> tuple[ModeChangeStatus, ...]:
-    """Earlier changes of the mode, and the one that is new since the last status."""
-    if before is None:
-        return ()
-    if runs is None or before.mode in (None, runs):
-        return before.mode_changes
-    new = ModeChangeStatus(time=now, before=before.mode, reason=reason)
-    return (new, *before.mode_changes)[:MODE_CHANGES_MAX]
 
 
 def _mode(mode: str | None) -> Mode | None:
@@ -140,38 +120,24 @@ def _skew_s(skew_ms: int | None) -> int | None:
     return round(max(-WALL_MS_MAX, min(skew_ms, WALL_MS_MAX)) / 1000)  # a liar can name any number
 
 
-def _member(seen: Situation, number: int, member: MemberObserved) -> MemberStatus:
-    report, revision = member.report, member.revision or None
+def _member(seen: Situation, member: MemberObserved, failing_since: str | None) -> MemberStatus:
+    report, agreed = member.report, seen.agreed
+    role: Role = "leader" if agreed.primary == member.name else "follower"
     if report is None:
-        return MemberStatus(
-            name=member.name,
-            id=number,
-            role="stopped" if not member.running else "unknown" if member.is_remote else "waiting",
-            endpoint=member.endpoint,
-            ready=False,
-            suspicion=seen.agreed.suspected.get(member.name),
-            node=member.node,
-            zone=member.zone,
-            revision=revision,
-        )
+        role = "stopped" if not member.running else "unknown" if member.is_remote else "waiting"
     return MemberStatus(
         name=member.name,
-        id=number,
-        role="leader" if seen.agreed.primary == member.name else "follower",
-        mode=_mode(report.mode),
+        role=role,
         endpoint=member.endpoint,
         ready=member.name in seen.good,
-        healthy=report.illness is None,
-        illness=report.illness,
-        clock_skew_seconds=_skew_s(report.clock_skew_ms),
-        suspicion=seen.agreed.suspected.get(member.name),
-        applied_index=report.applied_index,
-        lag=max(0, seen.agreed.final_index - report.applied_index),
-        term=report.view,
-        term_reason=report.view_reason,
-        disk=None if report.disk is None else _disk(report.disk),
-        last_seen=report.seen_at,
+        illness=report.illness if report else None,
+        clock_skew_seconds=_skew_s(report.clock_skew_ms) if report else None,
+        suspicion=agreed.suspected.get(member.name),
+        applied_index=report.applied_index if report else None,
+        lag=max(0, agreed.final_index - report.applied_index) if report else None,
+        disk=_disk(report.disk) if report and report.disk else None,
+        failing_since=failing_since,
         node=member.node,
         zone=member.zone,
-        revision=revision,
+        revision=member.revision or None,
     )

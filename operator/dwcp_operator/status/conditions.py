@@ -80,7 +80,6 @@ class Reason(StrEnum):
     NODES_SPREAD = "NoNodeHoldsTooMany"
     NODE_TOO_FULL = "NodeHoldsTooMany"
     NODES_UNKNOWN = "NodesUnknown"
-    MODE_AGREED = "ModeAgreed"
     SWITCHING_MODE = "SwitchingMode"
     NO_AGREEMENT = "NoAgreement"
     HAS_SPACE = "HasSpace"
@@ -298,7 +297,6 @@ def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
     yield "Degraded", _degraded(seen)
     yield "QuorumAtRisk", _quorum_at_risk(seen)
     yield "ByzantineFault", _byzantine_fault(seen)
-    yield "ModeSettled", _mode_settled(seen)
     yield "ZonesSpread", _spread(seen, "zone")
     yield "NodesSpread", _spread(seen, "node")
     yield "StoreFull", _store_full(seen)
@@ -379,9 +377,11 @@ def _progressing(seen: Situation) -> Verdict:
         return "True", *(_causes(seen) or (waits[0].reason, waiting(waits) + advice))
     if seen.steps:
         return "False", Reason.NEEDS_ATTENTION, "nothing can be done without help: see Degraded"
-    settled, reason, why = _mode_settled(seen)
-    if settled == "False":  # after a fail-over, the members return to Raft by themselves
-        return "True", reason, why
+    rule, runs = seen.desired.mode, seen.agreed.mode
+    # After a fail-over, the members return to Raft by themselves.
+    if runs and (seen.desired.settings or (rule.fixed or runs) != runs):
+        why = mode_reason(rule, runs, seen.agreed.round_trip_us, exact=False)  # few status updates
+        return "True", Reason.SWITCHING_MODE, why
     return "False", Reason.SETTLED, "the cluster matches the resource"
 
 
@@ -542,16 +542,6 @@ def _byzantine_fault(seen: Situation) -> Verdict:
             ),
         )
     return "False", Reason.NO_EVIDENCE, "no member is proven to lie"
-
-
-def _mode_settled(seen: Situation) -> Verdict:
-    rule, runs = seen.desired.mode, seen.agreed.mode
-    why = mode_reason(rule, runs, seen.agreed.round_trip_us, exact=False)  # few status updates
-    if runs is None:
-        return "Unknown", Reason.NO_AGREEMENT, why
-    if seen.desired.settings or (rule.fixed or runs) != runs:
-        return "False", Reason.SWITCHING_MODE, why
-    return "True", Reason.MODE_AGREED, why
 
 
 def _store_full(seen: Situation) -> Verdict:

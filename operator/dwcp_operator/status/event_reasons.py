@@ -53,8 +53,6 @@ class EventReason(StrEnum):
     GENESIS_ADOPTED = "GenesisAdopted"
     GENESIS_PUBLISHED = "GenesisPublished"
     LEADER_CHANGED = "LeaderChanged"
-    EPOCH_REFRESHED = "EpochRefreshed"
-    MODE_DECIDED = "ModeDecided"
     MODE_SWITCHED = "ModeSwitched"
     MEMBER_SUSPECTED = "MemberSuspected"
     AVAILABLE = "Available"

@@ -42,9 +42,7 @@ class FailureClock:
         self, status: ClusterStatus | None, now: str, monotonic_s: float
     ) -> ClusterStatus | None:
         """The status, with failure times that fit the wall time `now`."""
-        members = () if status is None else status.members
-        written = max((m.last_seen for m in members if m.last_seen is not None), default=None)
-        if status is None or written is None:
+        if status is None or (written := status.last_seen) is None:
             return status
         if self._written is None or self._written[0] != written:
             self._written = (written, monotonic_s)
@@ -55,7 +53,7 @@ class FailureClock:
             m.model_copy(
                 update={"failing_since": m.failing_since and _plus(m.failing_since, jump_s)}
             )
-            for m in members
+            for m in status.members
         )
         return status.model_copy(update={"members": moved})
 

@@ -1,9 +1,8 @@
-"""Why a mode runs, and the latest switch that the members decided, for the status."""
+"""Why a mode runs, for the status."""
 
 from __future__ import annotations
 
-from dwcp_operator.plan.observation import ModeRule, SwitchSeen
-from dwcp_operator.resource.modes import ModeSwitchStatus
+from dwcp_operator.plan.observation import ModeRule
 
 
 def mode_reason(
@@ -32,19 +31,3 @@ def _range(rule: ModeRule, round_trip_us: int) -> tuple[str, str]:
     if round_trip_us > rule.far_ms * 1000:
         return "Internet", f"above {rule.far_ms} ms"
     return "Hybrid", f"between {rule.near_ms} and {rule.far_ms} ms"
-
-
-def switch_status(seen: SwitchSeen) -> ModeSwitchStatus:
-    """The latest switch as f+1 members show it."""
-    return ModeSwitchStatus.model_validate(
-        {
-            "before": seen.before,
-            "after": seen.after,
-            "index": seen.index,
-            "time": seen.time,
-            "round_trip_us": seen.rtt_us,
-            "jitter_us": seen.jitter_us,
-            "loss_ppm": None if seen.loss is None else round(seen.loss * 1_000_000),
-            "bandwidth_kbps": None if seen.rate_bps is None else seen.rate_bps // 1000,
-        }
-    )

@@ -35,15 +35,12 @@ _CONDITIONS: dict[tuple[str, str], tuple[EventReason, EventKind]] = {
 def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
     """The events that users care about, in the order in which they are reported."""
     yield from _members(before, after)
-    known = None if before is None else (before.epoch, before.epoch_reason)
-    if after.epoch_reason == "evidence" and known != (after.epoch, after.epoch_reason):
-        note = f"epoch {after.epoch} began, so that the members can delete old evidence"
-        yield Transition(EventReason.EPOCH_REFRESHED, note)
     led = None if before is None else (before.term, before.leader)
     if after.term is not None and led != (after.term, after.leader):
         note = f"{after.leader} leads in epoch {after.epoch}, term {after.term}"
         yield Transition(EventReason.LEADER_CHANGED, note)
-    yield from _modes(before, after)
+    if before and before.mode and after.mode and before.mode != after.mode:
+        yield Transition(EventReason.MODE_SWITCHED, f"epoch {after.epoch} runs {after.mode_reason}")
     yield from _policy(before, after)
     yield from _upgrade(before, after)
     yield from _spread(before, after)
@@ -52,17 +49,6 @@ def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[
         transition = _condition(old.get(condition.type), condition)
         if transition is not None:
             yield transition
-
-
-def _modes(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
-    decided, known = after.last_switch, None if before is None else before.last_switch
-    if decided is not None and (known is None or known.index < decided.index):
-        yield Transition(EventReason.MODE_DECIDED, decided.sentence())
-    was = None if before is None else before.mode
-    if was is not None and after.mode is not None and was != after.mode:
-        yield Transition(
-            EventReason.MODE_SWITCHED, f"{after.mode} runs now, in epoch {after.epoch}"
-        )
 
 
 def _policy(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:

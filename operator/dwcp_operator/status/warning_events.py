@@ -32,7 +32,7 @@ class Warnings:
         self._reported: set[tuple[EventReason, str]] = set()
 
     def due(self, status: ClusterStatus, monotonic_s: float) -> list[Transition]:
-        """The warnings to post now. Call this in every round, with the stored status."""
+        """The warnings to post now. Call this in every round, with all conditions."""
         problems = {
             (reason, key): (note, wait_s) for reason, key, note, wait_s in _problems(status)
         }
@@ -57,8 +57,6 @@ def votes_needed(status: ClusterStatus, quorum: int) -> int:
 
 def _problems(status: ClusterStatus) -> Iterator[_Problem]:
     shown = {c.type: c for c in status.conditions}
-    if not {"Available", "Degraded", "QuorumAtRisk"} <= shown.keys():
-        return
     available, degraded, risk = shown["Available"], shown["Degraded"], shown["QuorumAtRisk"]
     is_planned = degraded.status == "False" and degraded.reason in PLANNED
     has_begun = available.reason not in _EXPECTED

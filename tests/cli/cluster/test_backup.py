@@ -54,7 +54,7 @@ def manifest(path: Path, **spec: Any) -> Path:
         "apiVersion": "dwcp.dev/v1alpha1",
         "kind": "DWCPCluster",
         "metadata": {"name": "small"},
-        "spec": {"checkpointInterval": 10, **spec},
+        "spec": spec,
     }
     path.write_text(json.dumps(tree))
     return path

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import time
 from collections.abc import Iterator
@@ -85,8 +86,8 @@ def test_pbft_is_chosen_and_writes_take_little_more_than_the_delays(sites: list[
         )
     assert "with PBFT" in sites[0].ok("links")
     # Every cluster starts with PBFT. It stays because of what the members have measured.
-    chosen = {site.condition("ModeSettled")["message"] for site in sites}
-    assert chosen == {"Internet: round trip to a quorum above 50 ms"}
+    for site in sites:
+        assert re.fullmatch("Internet: .* to a quorum, above 50 ms", site.status()["modeReason"])
     assert max(ratios) <= 1.2
 
 

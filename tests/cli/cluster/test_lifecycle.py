@@ -23,12 +23,7 @@ STATUS = {
     "epoch": 0,
     "term": 7,
     "leader": "demo-2",
-    "lastSwitch": {
-        "before": "Datacenter",
-        "after": "Internet",
-        "index": 70,
-        "roundTripUs": 120_000,
-    },
+    "modeReason": "Internet: set by spec.mode",
     "members": [{"name": "demo-0", "role": "follower"}],
     "conditions": [{"type": "Available", "status": "True", "reason": "Any", "message": "4 of 4"}],
 }
@@ -120,7 +115,7 @@ def test_status_shows_what_the_supervisor_saw_and_starts_fast(tmp_path: Path) ->
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
     assert "prod/demo  mode Internet  epoch 0  term 7  leader demo-2" in done.stdout
-    assert "Datacenter to Internet at index 70: round trip 120.00 ms" in done.stdout
+    assert "mode: Internet, set by spec.mode" in done.stdout
 
 
 def test_status_asks_the_members_if_the_supervisor_is_gone(tmp_path: Path) -> None:

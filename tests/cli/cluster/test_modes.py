@@ -31,7 +31,7 @@ def test_a_new_cluster_chooses_raft_on_a_local_network(cluster: Local) -> None:
     def chosen() -> bool:
         status = cluster.status()
         true = {c["type"] for c in status["conditions"] if c["status"] == "True"}
-        settled = status["mode"] == "Datacenter" and "ModeSettled" in true
+        settled = status["mode"] == "Datacenter" and "Progressing" not in true
         return settled and "below 4 ms" in status["modeReason"]
 
     began = time.monotonic()
@@ -63,7 +63,7 @@ def test_mode_and_settings_follow_the_manifest(cluster: Local, tmp_path: Path) -
     epoch = cluster.status()["epoch"]
     changed = tmp_path / "changed.yaml"
     changed.write_text(
-        f"{QUICKSTART.read_text()}  mode: Datacenter\n  checkpointInterval: 50\n"
+        f"{QUICKSTART.read_text()}  mode: Datacenter\n  requestTimeout: 3s\n"
         "  modes: {roundTripLowMs: 5}\n"
     )
     cluster.here("up", "-f", str(changed))

@@ -65,7 +65,6 @@ def test_overwrites_go_on_and_a_full_store_recovers(tmp_path: Path) -> None:
         wait_for("HasSpace")
         assert local.status()["store"]["quotaBytes"] == 4 * MIB
         local.here("put", "small", "works again")
-        assert "why the leader last changed: epoch" in local.here("status")
         lower = str(manifest(tmp_path / "m.yaml", "1Mi"))
         assert "too much for a quota of 1 MiB" in local.ok("up", "-f", lower, "--dry-run")
         assert "NoSpace: puts fail" in local.log()

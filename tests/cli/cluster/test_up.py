@@ -37,7 +37,7 @@ from support.speed import assert_fast
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
-MEMBER_KEYS = {"name", "id", "role", "mode", "endpoint", "pid", "appliedIndex", "ready"}
+MEMBER_KEYS = {"name", "role", "endpoint", "pid", "appliedIndex", "ready"}
 
 
 def alive(pid: int) -> bool:

@@ -32,7 +32,7 @@ STATUS = {
     "leader": None,
     "conditions": [{"type": "Degraded", "status": "True", "message": "not ready: demo-1"}],
     "members": [
-        {"name": "demo-0", "role": "leader", "ready": True, "healthy": True, "lag": 0},
+        {"name": "demo-0", "role": "leader", "ready": True, "lag": 0},
         {"name": "demo-1", "role": "unknown", "ready": False, "suspicion": "silent"},
     ],
 }
@@ -53,7 +53,7 @@ async def test_top_shows_members_events_and_problems(tmp_path: Path) -> None:
             assert words in summary
         table = app.query_one("#members", DataTable)
         row = [str(cell) for cell in table.get_row_at(1)]
-        assert row == ["demo-1", "unknown", "no", "-", "-", "-", "silent"]
+        assert row == ["demo-1", "unknown", "no", "-", "silent"]
         await pilot.pause()
         assert "demo-1 stopped" in "".join(map(str, app.query_one("#events", RichLog).lines))
         await pilot.press("r")
@@ -84,9 +84,8 @@ async def test_a_members_text_is_not_read_as_markup(tmp_path: Path) -> None:
 
 
 async def test_a_status_that_the_operator_no_longer_updates_is_not_healthy(tmp_path: Path) -> None:
-    members = [{"name": "demo-0", "lastSeen": "2020-01-01T00:00:00Z"}]
     conditions = [{"type": "Available", "status": "True", "message": ""}]
-    old = {"summary": "Healthy", "members": members, "conditions": conditions}
+    old = {"summary": "Healthy", "lastSeen": "2020-01-01T00:00:00Z", "conditions": conditions}
     status = resource_status({"metadata": {"name": "demo", "namespace": "shop"}, "status": old})
     (tmp_path / "supervisor.log").touch()
     app = Top(Showing(tmp_path, status))

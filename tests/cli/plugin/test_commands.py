@@ -121,19 +121,15 @@ def test_a_request_that_cannot_work_changes_nothing(
     assert message in result.stderr
 
 
-def test_status_shows_suspicions_and_the_last_mode_switch(kubernetes: Kubernetes) -> None:
-    member = {"name": "demo-0", "suspicion": "silent", "term": 7, "termReason": "timeout"}
-    switch = {"before": "Datacenter", "after": "Internet", "index": 70}
-    switch |= {"roundTripUs": 120_000, "ofANewerOperator": 1}
+def test_status_shows_suspicions(kubernetes: Kubernetes) -> None:
+    member = {"name": "demo-0", "suspicion": "silent", "ofANewerOperator": 1}
     known = {"mode": "Internet", "epoch": 0, "term": 7, "leader": "demo-2"}
-    raw = demo(**known, members=[member], lastSwitch=switch, conditions=[AVAILABLE])
+    raw = demo(**known, members=[member], conditions=[AVAILABLE])
     kubernetes.answers["get"] = [(0, raw)]
     result = kubernetes.run("status demo")
     assert result.exit_code == 0, result.output
     assert "shop/demo  mode Internet  epoch 0  term 7  leader demo-2" in result.stdout
     assert "demo-0: suspicion: silent" in result.stdout
-    assert "why the leader last changed: timeout (from demo-0)" in result.stdout
-    assert "Datacenter to Internet at index 70: round trip 120.00 ms" in result.stdout
     tree = json.loads(kubernetes.run("status demo -o json").stdout)
     assert (tree["cluster"], tree["term"], tree["members"][0]["pid"]) == ("demo", 7, None)
 

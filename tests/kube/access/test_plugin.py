@@ -44,7 +44,6 @@ def test_keys_status_and_logs(admin: User, cluster: Cluster) -> None:
     assert admin.run("del demo colour") == "1\n"
     status = json.loads(admin.run("status demo -o json"))
     assert (status["namespace"], status["ready"]) == (cluster.namespace, "4/4")
-    assert all(member["endpoint"].startswith("https://") for member in status["members"])
     assert "no DWCPCluster demo" in admin.run("-n default status demo", code=3)
     assert "elsewhere" in admin.run("status demo --context elsewhere", code=3)
     lines = admin.run("logs demo --tail 2").splitlines()

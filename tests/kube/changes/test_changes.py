@@ -57,7 +57,7 @@ def wait_rolled(cluster: Cluster, before: dict[str, str], timeout_s: float = 120
         same = [name for name in before if now.get(name) in (before[name], None)]
         if same or status["upgrade"]["updated"] != len(before):
             return f"other Pods of {', '.join(same)}"
-        return "" if conditions["Progressing"] == "False" else "the end of the change"
+        return "" if conditions.get("Progressing") != "True" else "the end of the change"
 
     cluster.sandbox.wait_until(missing, timeout_s)
     cluster.wait_all_ready()

@@ -92,7 +92,7 @@ def lacking(cluster: Cluster, mib: int) -> str:
         if holds != f"{mib}Mi" or claim["status"].get("conditions"):
             return f"{mib}Mi in {claim['metadata']['name']}, which holds {holds}"
     progressing = cluster.condition("Progressing")
-    return "" if progressing["status"] == "False" else f"the end of: {progressing['message']}"
+    return "" if progressing["status"] != "True" else f"the end of: {progressing['message']}"
 
 
 def inside(cluster: Cluster, member: str, program: str) -> str:

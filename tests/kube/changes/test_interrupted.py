@@ -117,7 +117,6 @@ def test_a_pod_stuck_in_terminating_does_not_block_scaling_down(
     )
     sandbox.kubectl(*stuck, '{"metadata":{"finalizers":null}}')
     cluster.wait_members(named(4), 60)
-    assert len(cluster.status()["membership"]["used"]) == 10
 
 
 def left(cluster: Cluster, stuck: str) -> str:

@@ -44,7 +44,7 @@ def test_a_cluster_scales_to_seven_and_back_under_load(cluster: Cluster) -> None
     assert load.result.lost == 0
     reliability.note("scaled from 7 to 4 members under load", load.result, f"{seconds:.0f} s")
     membership = cluster.status()["membership"]
-    assert (membership["epoch"], len(membership["used"])) == (2, 7)
+    assert membership["epoch"] == 2
 
 
 @pytest.mark.main_path
@@ -77,7 +77,7 @@ def test_every_member_gets_a_new_key_under_load(cluster: Cluster, sandbox: Sandb
         if old := keys(cluster) & before:
             return f"new keys of {len(old)} members"
         progressing = cluster.condition("Progressing")
-        return "" if progressing["status"] == "False" else f"the end of: {progressing['message']}"
+        return "" if progressing["status"] != "True" else f"the end of: {progressing['message']}"
 
     began = time.monotonic()
     with Load(cluster) as load:
@@ -111,4 +111,4 @@ def test_a_cluster_is_adopted_after_its_members_and_keys_have_changed(
     membership = adopted.status()["membership"]
     assert adopted.status()["clusterId"] == cluster_id
     assert membership["epoch"] == status["membership"]["epoch"]
-    assert len(membership["used"]) == 8
+    assert membership["names"] == names

@@ -63,7 +63,7 @@ def test_jitter_around_the_threshold_causes_at_most_one_switch(cluster: Cluster)
 
     def observe() -> str:
         status = cluster.status()
-        assert status["epoch"] <= epoch + 1, status["modeChanges"]
+        assert status["epoch"] <= epoch + 1, status["modeReason"]
         reported_ms.extend(map(float, re.findall(r"([\d.]+) ms to", status["modeReason"])))
         return "the end of the jitter" if time.monotonic() - began < JITTER_S else ""
 

@@ -102,7 +102,7 @@ def test_the_commands_of_the_guides_on_members_and_alerts_work(
         wait_members(cluster, 7)
     with Page("how-to/alerts.md", tmp_path, tools) as page:
         page.own["CLUSTER"] = cluster.name
-        assert "QuorumAtRisk" in page.run("kubectl get", "kubectl describe")
+        assert "Degraded" in page.run("kubectl get", "kubectl describe")
         assert "quickstart-0" in page.inline("kubectl get pods")
         assert "ByzantineFault" in page.inline("kubectl get dwcp CLUSTER")
 

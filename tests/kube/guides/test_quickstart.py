@@ -97,8 +97,8 @@ def test_all_conditions_are_of_this_generation(cluster: Cluster) -> None:
     conditions = {c["type"]: c for c in raw["status"]["conditions"]}
     assert {c["observedGeneration"] for c in conditions.values()} == {generation}
     nodes = {pod["spec"]["nodeName"] for pod in cluster.pods().values()}
-    spread = str(len(nodes) == len(raw["status"]["members"]))
-    wanted = HEALTHY | {"ZonesSpread": spread, "NodesSpread": spread}
+    is_spread = len(nodes) == len(raw["status"]["members"])
+    wanted = HEALTHY | ({} if is_spread else {"ZonesSpread": "False", "NodesSpread": "False"})
     assert {kind: c["status"] for kind, c in conditions.items()} == wanted
     assert "finalizers" not in raw["metadata"]
     assert not [a for a in raw["metadata"].get("annotations", {}) if "kopf" in a]

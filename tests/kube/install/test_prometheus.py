@@ -256,9 +256,9 @@ def server(cluster: Local, tmp_path: Path) -> Iterator[str]:
     targets = [
         {
             "targets": [urlsplit(member["endpoint"]).netloc],
-            "labels": {"namespace": "shop", "pod": f"demo-{member['id']}"},
+            "labels": {"namespace": "shop", "pod": f"demo-{number}"},
         }
-        for member in cluster.status()["members"]
+        for number, member in enumerate(cluster.status()["members"])
     ]
     config = {
         "global": {"scrape_interval": "1s"},

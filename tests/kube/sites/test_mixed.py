@@ -77,7 +77,7 @@ def test_every_site_serves_the_same_data(
     assert "from the host" in user.run("get ledger perth/a")
     assert host.line["address"] in user.run("status ledger")
     assert "not a member of this site" in user.run("replace ledger ledger-ohio-0", 1)
-    assert paris.condition("SitesIndependent")["status"] == "True"
+    assert paris.condition("SitesIndependent")["status"] == "absent"
     assert "ohio, paris, perth, tokyo" in dict(paris.history())["PolicyAgreed"]
     assert paris.answers("ledger-paris-0", "http", 7422, "metrics")
     assert not paris.answers("ledger-paris-0", "https", 7420, "metrics")

@@ -27,7 +27,7 @@ from dwcp.wire.records import (
     start_hash,
 )
 from dwcp_operator.cluster.probe import Probe
-from dwcp_operator.plan.observation import Report, SwitchSeen
+from dwcp_operator.plan.observation import Report
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
 SIGNERS = tuple(Ed25519Signer(bytes([i + 1]) * 32) for i in range(4))
@@ -151,21 +151,15 @@ async def test_a_forged_replayed_or_malformed_status_is_refused(
         await report(handler)
 
 
-async def test_health_suspicions_and_the_last_switch_are_read() -> None:
-    network = {"rttUs": 1200, "jitterUs": None, "loss": None, "rateBps": 10**9}
-    last = {"before": "Internet", "after": "Datacenter", "index": 9}
+async def test_health_and_suspicions_are_read() -> None:
     status = STATUS | {
         "illness": "\x7f\x1bw" * 1000,
         "peers": [{"name": "demo-0", "suspicion": "silent"}, {"name": "demo-2"}],
-        "modes": {"lastSwitch": last | {"atMs": 1_700_000_000_000, "network": network}},
     }
     report = await ask(
         status_handler(json.dumps(status).encode()), lambda p: p.report(GENESIS, "now")
     )
     assert (report.illness, report.suspects) == ("??w" * 100, {"demo-0": "silent"})
-    assert report.switch == SwitchSeen(
-        "Internet", "Datacenter", 9, "2023-11-14T22:13:20Z", 1200, rate_bps=10**9
-    )
 
 
 async def test_a_status_before_the_log_is_replayed_is_no_report() -> None:

@@ -77,11 +77,9 @@ class Stage:
     async def concerns(self, joining: tuple[str, ...] = ()) -> dict[str, str]:
         """Write the status, and return what it warns of."""
         admin = await self.operator()
-        self.status = admin.status(f"2030-01-01T00:00:{self.record.epoch:02}Z")
+        self.status = admin.status()
         names = tuple(member.name for member in self.record.members)
-        members = MembershipStatus(
-            epoch=self.record.epoch, record="0" * 64, names=names, used=names, joining=joining
-        )
+        members = MembershipStatus(epoch=self.record.epoch, names=names, joining=joining)
         members = members.model_copy(update={"keys": self.keys})
         written = ClusterStatus(admin_key=self.status, membership=members)
         assert await self.platform.write_status(written)
@@ -121,7 +119,7 @@ async def test_a_rotation_survives_a_restart_of_the_operator_after_each_step() -
         stage.begin_epoch()
         await stage.concerns()
         assert stage.status is not None
-        assert (stage.status.epoch, stage.status.since) == (2, "2030-01-01T00:00:02Z")
+        assert stage.status.epoch == 2
         assert stage.status.public_key == stage.stored()["admin.key"].public_key.hex()
 
 

@@ -344,7 +344,6 @@ async def test_the_status_shows_each_members_node_and_zone(index: int) -> None:
         await rounds(loop, 1)
         member = status_of(server)["members"][index]
         assert (member["node"], member["zone"]) == ("node-7", "east")
-        assert member["revision"] == status_of(server)["upgrade"]["revision"]
         assert UID.startswith(status_of(server)["clusterId"][:8])
 
 

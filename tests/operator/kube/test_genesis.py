@@ -39,7 +39,7 @@ from support.kube.subjects import resource, subject
 
 async def test_the_genesis_has_the_settings_of_the_resource() -> None:
     async with serving() as (server, api):
-        spec = {"requestTimeout": "700ms", "checkpointInterval": 50}
+        spec = {"requestTimeout": "700ms"}
         server.put("dwcpclusters", resource(clients=["app"], tls={}, **spec))
         platform = platform_of(api)
         await platform.read()
@@ -50,7 +50,6 @@ async def test_the_genesis_has_the_settings_of_the_resource() -> None:
         assert check_genesis(genesis.signed, Ed25519Verifier()) is None
         record = genesis.signed.record
         assert record.settings.request_timeout_ms == 700
-        assert record.settings.checkpoint_interval == 50
         assert [c.name for c in record.clients] == ["app"]
         assert record.members[2].peer == "demo-2.demo-members.shop.svc:7421"
         assert record.members[2].client == "https://demo-2.demo-members.shop.svc:7420"
@@ -171,7 +170,7 @@ async def test_an_adopted_cluster_has_the_members_of_its_last_epoch() -> None:
 async def old_keys(server: ApiServer, genesis: Genesis, epoch: int, asked: str = "1") -> set[str]:
     """The members whose keys must change, if rotation was requested before that epoch."""
     keys = KeyRotationStatus(asked=asked, epoch=epoch)
-    known = MembershipStatus(epoch=0, record="0" * 64, names=(), used=(), keys=keys)
+    known = MembershipStatus(epoch=0, names=(), keys=keys)
     body = server.objects["dwcpclusters", "shop", "demo"]
     server.put("dwcpclusters", {**body, "status": ClusterStatus(membership=known).manifest()})
     await genesis._platform.read()

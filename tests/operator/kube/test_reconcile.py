@@ -257,7 +257,7 @@ async def test_availability_is_unknown_while_the_resource_is_unreadable() -> Non
         put_resource(server)
         loop = reconciler(api, http)
         await rounds(loop, 2)
-        server.objects["dwcpclusters", "shop", "demo"]["spec"]["replicas"] = 5
+        server.objects["dwcpclusters", "shop", "demo"]["spec"]["replicas"] = 2
         await rounds(loop, 1)
         available = condition(server, "Available")
         assert (available["status"], available["reason"]) == ("Unknown", "ResourceUnreadable")
@@ -273,14 +273,14 @@ async def test_a_crash_is_shown_with_one_event_until_a_round_succeeds() -> None:
         assert (stalled["status"], stalled["message"]) == ("True", "a bug")
         assert [o.get("note") for o in server.objects.values()].count("a bug") == 1
         await rounds(reconciler(api, http), 1)
-        assert condition(server, "Stalled")["status"] == "False"
+        assert condition(server, "Stalled")["status"] == "absent"
 
 
 def test_only_a_new_value_of_the_annotation_rotates_keys() -> None:
     first = rotation("a", None, 0)
     assert first is not None
     assert first.epoch == 0, "the keys of a new cluster are new"
-    before = MembershipStatus(epoch=3, record="0" * 64, names=(), used=(), keys=first)
+    before = MembershipStatus(epoch=3, names=(), keys=first)
     assert rotation("a", before, 3) == first
     again = rotation("b", before, 3)
     assert again is not None

@@ -25,7 +25,7 @@ from support.kube.genesis_setup import IDENTITIES, SIGNERS, signed_by_all
 
 TEXT = (
     "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata: {name: demo%s}\n"
-    "spec: {clients: [%s], requestTimeout: 700ms, checkpointInterval: 50}\n"
+    "spec: {clients: [%s], requestTimeout: 700ms}\n"
 )
 MANIFEST = load_manifest(TEXT % ("", "app, batch"))
 

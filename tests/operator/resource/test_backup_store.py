@@ -56,6 +56,6 @@ def test_no_path_may_contain_a_null_character() -> None:
 
 def test_log_retention_restarts_members_with_the_option() -> None:
     without, retaining = subject().cluster.template, subject(logRetention="1Mi").cluster.template
-    assert without.arguments(0, 4) == []
-    assert retaining.arguments(0, 4) == ["--log-retention-bytes", "1048576"]
+    assert without.arguments() == []
+    assert retaining.arguments() == ["--log-retention-bytes", "1048576"]
     assert retaining.revision != without.revision

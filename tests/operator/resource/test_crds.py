@@ -125,3 +125,11 @@ def test_the_file_is_yaml_for_kubectl() -> None:
     loaded = yaml.load((ROOT / "crds" / "dwcpclusters.yaml").read_text(), yaml.CSafeLoader)
     assert loaded == crds.definition()
     assert loaded["metadata"]["name"] == "dwcpclusters.dwcp.dev"
+
+
+def test_kubectl_explain_names_the_defaults_that_are_not_filled_in() -> None:
+    (version,) = crds.definition()["spec"]["versions"]
+    spec = version["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"]
+    assert {name for name in spec if "default" in spec[name]} == {*crds.FILLED_IN}
+    assert spec["replaceAfter"]["description"].endswith('Default: "1800s".')
+    assert spec["hibernate"]["description"].endswith("Default: false.")

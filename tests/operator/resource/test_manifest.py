@@ -52,8 +52,8 @@ SPEC_PROBLEMS = {
     "resources: {requests: {cpu: 1.5}}": "spec.resources.requests.cpu=1.5 is not text: "
     "write it in quotes",
     "resources: {request: {}}": "spec.resources.request is not a field: did you mean requests?",
-    "checkpointInterval: 9": "spec.checkpointInterval=9 is too small: use 10 or more",
-    "checkpointInterval: 1001": "spec.checkpointInterval=1001 is too large: use 1000 or less",
+    "gateway: {replicas: 0}": "spec.gateway.replicas=0 is too small: use 1 or more",
+    "gateway: {replicas: 33}": "spec.gateway.replicas=33 is too large: use 32 or less",
     "requestTimeout: 2h": "spec.requestTimeout=2h is not a duration: "
     "write seconds or milliseconds, such as 2s or 500ms",
     "requestTimeout: 99ms": "spec.requestTimeout=99ms is out of range: use 100ms to 60s",
@@ -71,7 +71,7 @@ SPEC_PROBLEMS = {
     "storage, quota, compaction, image, resources, placement, podTemplate, "
     "jobPodTemplate, service, upgrade, monitoring, tracing, "
     "replaceAfter, hibernate, "
-    "checkpointInterval, requestTimeout, clients, documents, access, tls, gateway, "
+    "requestTimeout, clients, documents, access, tls, gateway, "
     "logRetention, bootstrap, site, policy",
     "access: [{client: nobody}]": f"spec.access {access.NO_CLIENT}",
     "access: [{client: default, read: [a]}]": f"spec.access {access.NO_ADMIN}",
@@ -80,7 +80,6 @@ SPEC_PROBLEMS = {
     "gateway: {users: {secretName: people, clients: [nobody]}}": f"spec.gateway.users "
     f"{access.NO_CLIENT}",
     "tls: {issuer: {name: ca}}": f"spec.tls {access.ISSUER_INCOMPLETE}",
-    "gateway: {replicas: 0}": "spec.gateway.replicas=0 is too small: use 1 or more",
     "bootstrap: {}": "spec.bootstrap.backup is missing: write it",
     "resources: {limits: {memory: 1Gb}}": "spec.resources.limits.memory=1Gb is not a quantity: "
     "write a number and its unit, such as 500m or 512Mi",
@@ -196,7 +195,6 @@ def test_an_empty_spec_gets_defaults_and_member_names(tmp_path: Path) -> None:
         "monitoring": {"podMonitor": False, "rules": False, "dashboard": False},
         "replaceAfter": "1800s",
         "hibernate": False,
-        "checkpointInterval": 100,
         "requestTimeout": "2s",
         "clients": ["default"],
     }

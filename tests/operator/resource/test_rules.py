@@ -8,7 +8,7 @@ from dwcp_operator.resource.cluster import ClusterSpec
 CHANGES = {
     "tls": ({"secretName": "mine"}, "running clients would refuse"),
     "trust": ("Crash", "it is part of the cluster's genesis; create a new cluster"),
-    "bootstrap": ({"backup": {}}, "it is read once, when the cluster is created"),
+    "bootstrap": ({"backup": {}}, "it is read once, when the cluster is founded"),
 }
 
 

@@ -21,7 +21,6 @@ from dwcp_operator.plan.observation import (
     RequestResult,
     Rolling,
     SiteRule,
-    SwitchSeen,
     Volume,
 )
 from dwcp_operator.plan.steps import (
@@ -95,7 +94,6 @@ def test_a_healthy_cluster_has_healthy_conditions() -> None:
         "Degraded": ("False", "AllMembersReady"),
         "QuorumAtRisk": ("False", "SpareMembers"),
         "ByzantineFault": ("False", "NoEvidence"),
-        "ModeSettled": ("True", "ModeAgreed"),
         "ZonesSpread": ("Unknown", "ZonesUnknown"),
         "NodesSpread": ("Unknown", "NodesUnknown"),
         "StoreFull": ("False", "HasSpace"),
@@ -207,7 +205,6 @@ def test_with_two_members_down_the_quorum_is_lost() -> None:
 def test_without_reports_the_cluster_is_unavailable_and_its_mode_unknown() -> None:
     verdict = verdicts(observed(None, None, None, None))
     assert verdict["Available"] == ("False", "QuorumLost")
-    assert verdict["ModeSettled"] == ("Unknown", "NoAgreement")
 
 
 def test_before_the_genesis_nothing_is_degraded() -> None:
@@ -440,73 +437,19 @@ def test_a_paused_cluster_still_reports_its_health() -> None:
     assert verdict["Available"][0] == "True"
 
 
-SWITCH = SwitchSeen("Internet", "Hybrid", 70, THEN, 25_300, 400, 0.001, 2_000_000_000)
-
-
 def status_of(*reports: Report | None) -> ClusterStatus:
     seen = situation(DESIRED, observed(*reports), ())
     return cluster_status(seen, generation=1, cluster_id=None, before=None, now=NOW)
-
-
-def test_a_switch_is_shown_only_if_f_plus_one_members_report_it() -> None:
-    lie = replace(SWITCH, index=900, after="Datacenter")
-    runs = report(mode="Hybrid", switch=SWITCH)
-    status = status_of(runs, runs, replace(runs, switch=lie), replace(runs, switch=None))
-    assert (status.mode, [m.role for m in status.members][:2]) == ("Hybrid", ["leader", "follower"])
-    assert status.last_switch is not None
-    assert status.last_switch.time == THEN
-    assert status.last_switch.sentence() == (
-        "Internet to Hybrid at index 70: round trip 25.30 ms, jitter 0.40 ms, "
-        "loss 0.10 %, bandwidth 2000.0 Mbps"
-    )
-    assert status_of(*[replace(runs, switch=lie)], *[report()] * 3).last_switch is None
-
-
-def test_a_switch_without_measurements_says_that_there_are_none() -> None:
-    bare = replace(SWITCH, rtt_us=None, jitter_us=None, loss=None, rate_bps=None)
-    status = status_of(*[report(switch=bare)] * 4)
-    assert status.last_switch is not None
-    assert status.last_switch.sentence().endswith("70: no network measurements")
 
 
 def test_a_suspicion_is_shown_only_if_f_plus_one_members_report_it() -> None:
     ill = report(illness="the disk is full")
     status = status_of(report(suspects={"demo-3": "silent", "demo-1": "lied"}), ill, report(), None)
     assert [m.suspicion for m in status.members] == [None] * 4
-    assert [(m.healthy, m.illness) for m in status.members] == [
-        (True, None),
-        (False, "the disk is full"),
-        (True, None),
-        (None, None),
-    ]
+    assert [m.illness for m in status.members] == [None, "the disk is full", None, None]
     says = report(suspects={"demo-3": "silent"})
     assert status_of(says, says, report(), None).members[3].suspicion == "silent"
     assert status_of(says, report(), report(), says).members[3].suspicion is None, "of itself"
-
-
-def test_the_last_changes_of_the_mode_are_remembered() -> None:
-    status = None
-    modes = ["Internet", "Internet", "Datacenter", None, "Datacenter", "Internet"]
-    for number, mode in enumerate(modes):
-        seen = situation(DESIRED, observed(*[report()] * 4), ())
-        seen = replace(seen, agreed=replace(seen.agreed, mode=mode))
-        status = cluster_status(
-            seen,
-            generation=1,
-            cluster_id=None,
-            before=status,
-            now=f"2026-01-0{number + 1}T00:00:00Z",
-        )
-    assert status is not None
-    assert [(c.time[:10], c.before) for c in status.mode_changes] == [
-        ("2026-01-06", "Datacenter"),
-        ("2026-01-03", "Internet"),
-    ]
-    for mode in ["Datacenter", "Internet"] * 3:
-        seen = replace(seen, agreed=replace(seen.agreed, mode=mode))
-        now = "2026-02-01T00:00:00Z"
-        status = cluster_status(seen, generation=1, cluster_id=None, before=status, now=now)
-    assert len(status.mode_changes) == 5
 
 
 @pytest.mark.parametrize(
@@ -530,22 +473,22 @@ def test_the_summary_names_the_worst_thing(
     desired = replace(DESIRED, **changes)  # type: ignore[arg-type]
     seen = situation(desired, observed(*reports), ())
     assert summary(seen) == words
-    settled = {c.type: c for c in conditions(seen, 1, (), NOW)}["ModeSettled"]
-    assert (settled.status == "False") is ("settings" in changes)
+    doing = {c.type: c for c in conditions(seen, 1, (), NOW)}["Progressing"]
+    assert (doing.status == "True") is ("settings" in changes)
 
 
 def test_a_cluster_that_failed_over_is_not_settled_until_its_mode_is_back() -> None:
     wanted = replace(DESIRED, mode=ModeRule(fixed="Datacenter"))
     computed: tuple[Condition, ...] = ()
-    for runs, progressing, settled in (
-        ("Internet", ("True", "SwitchingMode"), ("False", "SwitchingMode")),
-        ("Datacenter", ("False", "Settled"), ("True", "ModeAgreed")),
+    for runs, progressing in (
+        ("Internet", ("True", "SwitchingMode")),
+        ("Datacenter", ("False", "Settled")),
     ):
         computed = conditions(
             situation(wanted, observed(*[report(mode=runs)] * 4), ()), 3, computed, NOW
         )
         by_type = {c.type: (c.status, c.reason) for c in computed}
-        assert (by_type["Progressing"], by_type["ModeSettled"]) == (progressing, settled)
+        assert by_type["Progressing"] == progressing
 
 
 @pytest.mark.parametrize(

@@ -58,7 +58,6 @@ def status(lost_since: str | None = None, **since: str) -> ClusterStatus:
         members=tuple(
             MemberStatus(
                 name=name,
-                id=i,
                 role="follower",
                 endpoint="",
                 ready=True,
@@ -113,8 +112,7 @@ def test_a_jump_of_the_clock_does_not_change_how_long_a_member_has_failed(
     now: str, *, is_restart: bool
 ) -> None:
     before, clock = status(demo_3=THEN), FailureClock()
-    members = tuple(m.model_copy(update={"last_seen": LATER}) for m in before.members)
-    before = before.model_copy(update={"members": members})
+    before = before.model_copy(update={"last_seen": LATER})
     if not is_restart:
         assert clock.adjusted(before, LATER, 500.0) is before
     adjusted = clock.adjusted(before, now, 510.0)

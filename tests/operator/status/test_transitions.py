@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dwcp_operator.plan.observation import SwitchSeen
 from dwcp_operator.resource.cluster import ClusterStatus, Condition, MemberStatus
-from dwcp_operator.status.mode_reason import switch_status
 from dwcp_operator.status.transitions import transitions
 
 
@@ -22,7 +20,7 @@ def condition(kind: Any, status: Any) -> Condition:
 
 
 def status(term: int, available: str, *, ready: bool = True) -> ClusterStatus:
-    member = MemberStatus(name="demo-0", id=0, role="follower", endpoint="http://x", ready=ready)
+    member = MemberStatus(name="demo-0", role="follower", endpoint="http://x", ready=ready)
     return ClusterStatus(
         term=term,
         leader="demo-0",
@@ -53,21 +51,8 @@ def test_losing_and_regaining_a_leader_causes_events_in_order() -> None:
     assert reasons(up, up) == []
 
 
-def test_a_mode_switch_is_reported_once_with_its_measurements() -> None:
-    numbers = SwitchSeen("Internet", "Datacenter", 70, "2026-01-01T00:00:00Z", rtt_us=1200)
-    before = ClusterStatus(mode="Internet", epoch=0)
-    after = ClusterStatus(mode="Datacenter", epoch=1, last_switch=switch_status(numbers))
-    assert [(str(t.reason), t.note) for t in transitions(before, after)] == [
-        ("ModeDecided", "Internet to Datacenter at index 70: round trip 1.20 ms"),
-        ("ModeSwitched", "Datacenter runs now, in epoch 1"),
-    ]
+def test_a_mode_switch_is_reported_once_with_its_reason() -> None:
+    after = ClusterStatus(mode="Datacenter", epoch=1, mode_reason="Datacenter: set by spec.mode")
+    (event,) = transitions(ClusterStatus(mode="Internet", epoch=0), after)
+    assert (event.reason, event.note) == ("ModeSwitched", f"epoch 1 runs {after.mode_reason}")
     assert reasons(after, after) == []
-    fallen = after.model_copy(update={"mode": "Internet", "epoch": 2})
-    assert reasons(after, fallen) == ["ModeSwitched"], "a fail-over was not decided"
-
-
-def test_a_refresh_for_the_evidence_is_reported_once() -> None:
-    before = status(1, "True")
-    after = before.model_copy(update={"epoch": 1, "epoch_reason": "evidence"})
-    assert [event.reason for event in transitions(before, after)] == ["EpochRefreshed"]
-    assert not list(transitions(after, after))

@@ -23,18 +23,7 @@ SYSTEM = "dwcp-system"
 RELEASE = "dwcp-operator"
 VOLUMES = 24
 RESTRICTED = "pod-security.kubernetes.io/enforce=restricted"
-HEALTHY = {
-    "Available": "True",
-    "Progressing": "False",
-    "Degraded": "False",
-    "QuorumAtRisk": "False",
-    "ByzantineFault": "False",
-    "ModeSettled": "True",
-    "StoreFull": "False",
-    "LimitReached": "False",
-    "Ready": "True",
-    "Stalled": "False",
-}
+HEALTHY = {"Available": "True", "Degraded": "False", "Ready": "True"}
 
 
 @cache
@@ -120,7 +109,8 @@ def unhealthy(sandbox: Sandbox, namespace: str) -> Iterator[str]:
     """Describe each condition of the namespace's clusters that lacks its healthy value."""
     for cluster in sandbox.get("dwcpclusters", f"--namespace={namespace}")["items"]:
         conditions = {c["type"]: c for c in cluster.get("status", {}).get("conditions", [])}
-        for kind, healthy in HEALTHY.items():
+        for kind in {*HEALTHY, *conditions} - {"ZonesSpread", "NodesSpread", "SitesIndependent"}:
+            healthy = HEALTHY.get(kind, "False")
             if conditions.get(kind, {}).get("status") != healthy:
                 name = cluster["metadata"]["name"]
                 yield f"{kind}={healthy} of {name}, not {conditions.get(kind)}"
@@ -175,7 +165,7 @@ class Cluster:
         if not members or status.get("ready") != f"{n}/{n}":
             return f"members that vote: {status.get('ready')}"
         term = status.get("term")
-        if term is None or any(m.get("term") != term or m.get("lag") for m in members):
+        if term is None or any(m.get("lag") for m in members):
             return f"members in term {term} without lag"
         return ""
 
@@ -196,8 +186,8 @@ class Cluster:
             status = self.status()
             now = [m["name"] for m in status.get("members", [])]
             if now != names:
-                progress = next(c for c in status["conditions"] if c["type"] == "Progressing")
-                return f"members {names}; they are {now}: {progress['message']}"
+                progress = self.condition("Progressing")
+                return f"members {names}; they are {now}: {progress.get('message')}"
             if status.get("ready") != f"{len(names)}/{len(names)}":
                 return f"all ready, not {status.get('ready')}"
             left = set(self.pods()) - set(names)
@@ -284,8 +274,11 @@ class Cluster:
             status = raw.get("status", {})
             if status.get("observedGeneration") != raw["metadata"]["generation"]:
                 return "a status for the newest spec"
-            (settled,) = (c for c in status["conditions"] if c["type"] == "ModeSettled")
-            done = status.get("mode") == mode and settled["status"] == "True"
+            reasons = {c["reason"] for c in status["conditions"]}
+            done = status.get("mode") == mode and not reasons & {
+                "SwitchingMode",
+                "ChangingSettings",
+            }
             return "" if done else f"mode {mode}; {status.get('modeReason')}"
 
         self.sandbox.wait_until(missing, timeout_s)

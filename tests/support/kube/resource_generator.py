@@ -33,7 +33,6 @@ GOOD: dict[str, list[Any]] = {
     "replaceAfter": ["0s", "30s", "1800s"],
     "start": ["02:00", "23:59"],
     "size": ["1Gi", "500M"],
-    "checkpointInterval": [10, 1000],
     "clients": [["app"], ["a", "b"]],
     "access": [[], [{"client": "nobody"}], [{"client": "default", "admin": True}]],
     "gateway": [{}, {"replicas": 1, "tls": {"secretName": "given"}}, {"anonymous": True}],

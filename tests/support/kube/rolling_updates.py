@@ -96,9 +96,9 @@ def update(cluster: Cluster, number: int) -> None:
         status = cluster.status()
         conditions = {c["type"]: c for c in status["conditions"]}
         updated = status["upgrade"]["updated"]
-        if conditions["Progressing"]["observedGeneration"] < generation or updated != MEMBERS:
+        if status["observedGeneration"] < generation or updated != MEMBERS:
             return f"members that are updated: {updated}"
-        if conditions["Progressing"]["status"] != "False":
+        if "Progressing" in conditions:
             return "the end of the update"
         return cluster.lacking()
 

@@ -23,7 +23,7 @@ def status_of(server: ApiServer) -> Object:
 
 def condition(server: ApiServer, kind: str) -> Object:
     conditions: list[Object] = status_of(server)["conditions"]
-    return next(c for c in conditions if c["type"] == kind)
+    return next((c for c in conditions if c["type"] == kind), {"status": "absent"})
 
 
 def lease_lost_after(writes: int) -> Callable[[], None]:

@@ -45,16 +45,3 @@ class HandOverRequest(Struct, frozen=True, array_like=True, tag="hand_over"):
 
 class HandOverResponse(Struct, frozen=True, array_like=True, tag="hand_over"):
     """The request was accepted. The leader hands over only if the member can lead at once."""
-
-
-def describe_network(
-    rtt_us: int | None, jitter_us: int | None, loss_ppm: int | None, bandwidth_kbps: int | None
-) -> str:
-    """Write the known numbers of a network in words."""
-    known = (
-        None if rtt_us is None else f"round trip {rtt_us / 1000:.2f} ms",
-        None if jitter_us is None else f"jitter {jitter_us / 1000:.2f} ms",
-        None if loss_ppm is None else f"loss {loss_ppm / 10_000:.2f} %",
-        None if bandwidth_kbps is None else f"bandwidth {bandwidth_kbps / 1000:.1f} Mbps",
-    )
-    return ", ".join(filter(None, known)) or "no network measurements"

@@ -54,6 +54,8 @@ class Subject:
     next_members: tuple[str, ...] = ()
     urls: Mapping[str, str] = field(default_factory=dict)
     refusal: str | None = None
+    used: frozenset[str] | None = None
+    """The names in all epoch records, or None if some records are missing."""
 
     @property
     def name(self) -> str:

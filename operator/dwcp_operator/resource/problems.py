@@ -1,0 +1,17 @@
+"""Which conditions are worth showing. `dwcp status` uses this, so it imports no models."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+_GOOD_IF_TRUE: Final = ("ZonesSpread", "NodesSpread", "SitesIndependent")
+_WARNINGS: Final = ("NearlyFull", "DiskLow", "EvidenceClaimed", "NotChecked")
+"""Reasons that need attention, whatever the condition's status is."""
+
+
+def is_notable(condition: Mapping[str, str]) -> bool:
+    """True for Ready, for Available, and for a condition that reports a problem or a change."""
+    kind, status = condition["type"], condition["status"]
+    is_abnormal = status == ("False" if kind in _GOOD_IF_TRUE else "True")
+    return kind in ("Ready", "Available") or is_abnormal or condition["reason"] in _WARNINGS

@@ -1,0 +1,78 @@
+"""What a real kube-apiserver makes of the CRD: defaults, rules, subresources and descriptions."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from dwcp_operator.resource import crds
+from dwcp_operator.resource.cluster import ClusterStatus, MemberStatus, UpgradeStatus
+from dwcp_operator.resource.pods import PodTemplate
+from support.gateway.apiserver import Api, serving
+from support.gateway.etcd import etcd_server
+from support.kube.product import ROOT
+from support.sandbox.binaries import ensure
+from support.sandbox.layout import default_cache
+
+pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
+
+DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+CLUSTERS = "/apis/dwcp.dev/v1alpha1/namespaces/default/dwcpclusters"
+QUICKSTART = yaml.safe_load((ROOT / "examples" / "quickstart.yaml").read_text())
+SITE = {"name": "paris", "address": "paris.example:7000"}
+POLICY = {
+    "version": 1,
+    "sites": [{"name": f"s{n}", "address": f"s{n}:1", "key": str(n) * 64} for n in range(4)],
+    "prefixes": [{"prefix": "a/", "quota": "1Mi"}],
+}
+PROBLEMS: list[tuple[dict[str, Any], str | None]] = [
+    ({}, None),
+    ({"trust": "Crash", "replicas": 3}, None),
+    ({"upgrade": {"rollback": True}, "gateway": {}, "access": [], "modes": {}}, None),
+    ({"site": SITE, "policy": POLICY}, None),
+    ({"replicas": 3}, "spec.replicas"),
+    ({"requestTimeout": "61s"}, "use 100ms to 60s"),
+    ({"replaceAfter": "5s"}, "use 30s or more"),
+    ({"upgrade": {"stepDeadline": "9s"}}, "use 10s to 3600s"),
+    ({"quota": "257Mi"}, "does not fit the volume"),
+]
+
+
+async def refusal(api: Api, method: str, path: str, body: object = None) -> str | None:
+    async with api.http.request(method, f"{path}?dryRun=All", json=body) as answer:
+        return None if answer.ok else await answer.text()
+
+
+async def test_the_api_server_adds_little_to_the_quickstart(tmp_path: Path) -> None:
+    binary, path = ensure(default_cache()) / "kube-apiserver", f"{CLUSTERS}/quickstart"
+    async with etcd_server(tmp_path) as etcd, serving(binary, tmp_path, etcd.url) as api:
+        await api.call("POST", DEFINITIONS, crds.definition())
+        async with asyncio.timeout(60):
+            while await refusal(api, "GET", CLUSTERS):  # noqa: ASYNC110 it can only be polled
+                await asyncio.sleep(0.2)
+        for spec, problem in PROBLEMS:
+            text = await refusal(api, "POST", CLUSTERS, QUICKSTART | {"spec": spec})
+            assert text is None if problem is None else problem in str(text), text
+
+        await api.call("POST", CLUSTERS, QUICKSTART)
+        raw = await api.call("GET", path)
+        assert len(yaml.safe_dump(raw["spec"]).splitlines()) == 8
+        assert raw["status"] == {"observedGeneration": -1}, "kstatus must not take it for ready"
+        scale = await api.call("GET", f"{path}/scale")
+        await api.call("PUT", f"{path}/scale", scale | {"spec": {"replicas": 7}})
+
+        status = ClusterStatus(
+            genesis_hash="0" * 64,
+            members=(MemberStatus(name="quickstart-0", ready=True, applied_index=7),),
+            upgrade=UpgradeStatus(revision="a", updated=0, stable=PodTemplate(image="dwcp:1")),
+        ).brief()
+        raw = await api.call("GET", path)
+        raw = await api.call("PUT", f"{path}/status", raw | {"status": status})
+        assert (raw["spec"]["replicas"], raw["status"]) == (7, status)
+        assert await refusal(api, "PUT", path, raw | {"spec": {"hibernate": True}}) is None
+        smaller = raw | {"spec": {"storage": {"size": "500Mi"}}}
+        assert "cannot shrink" in str(await refusal(api, "PUT", path, smaller))
