@@ -178,6 +178,8 @@ def open_layout(path: Path) -> tuple[Layout, ClusterFile, DWCPCluster]:
         ) from None
     if cluster.format < STATE_FORMAT:
         raise NotADataDirectoryError(f"{path}: {OLDER_FORMAT}")
+    if cluster.format > STATE_FORMAT:
+        raise NotADataDirectoryError(f"a newer version of DWCP created {path}: use that version")
     return layout, cluster, load_manifest(layout.manifest)
 
 
