@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final, Literal
 
+from dwcp._session.operation_queue import Limits
 from dwcp.wire.quorum import down_max
 from dwcp.wire.quorum import liars as liars_of
 from dwcp.wire.records import ModePolicy, Protocol, Trust
@@ -35,6 +36,7 @@ GOALS_SHARE: Final = 0.15
 REAL_EVERY: Final = 20
 """One seed in 20 uses real Ed25519 signatures and encoded messages."""
 
+READ_MS: Final = Limits().read_ms
 NO_DETECTION: Final = ModePolicy()
 CLIENTS: Final = 3
 SIZES: Final = (
@@ -338,6 +340,7 @@ class Scenario:
     real: bool
     clients: int = CLIENTS
     timeout_ms: int = 500
+    read_ms: int = READ_MS
     fast_reads: bool = False
     """Linearizable reads ask all members first, instead of using the log."""
     protocol: Protocol = "pbft"

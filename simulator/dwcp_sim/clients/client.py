@@ -64,7 +64,9 @@ class SimClient:
         self.lies: list[Lie] = []
         fast = scenario.fast_reads or genesis.trust == "Crash"
         seed = random.randbytes(SEED_BYTES) if fast else None
-        self.session = SessionCore(genesis, *keys, Limits(retry_ms=RETRY_MS), seed)
+        self.session = SessionCore(
+            genesis, *keys, Limits(retry_ms=RETRY_MS, read_ms=scenario.read_ms), seed
+        )
         self.workload = Workload(
             name,
             random,

@@ -109,6 +109,7 @@ def _calls(n: int, client: str, one_way_ms: OneWay, *, fast_reads: bool) -> list
         machines=(Machine(sync_ms=0),) * n,
         clients=1,
         timeout_ms=60_000,
+        read_ms=60_000,  # real clients wait until the deadline of their call
         fast_reads=fast_reads,
     )
     simulation = Simulation(scenario)
