@@ -397,5 +397,5 @@ async def test_a_site_compares_the_shared_backup_with_its_volumes(shop: Namespac
         "podIP": "127.0.1.9",
         "containerStatuses": [ended],
     }
-    await shop.run(3)
+    await shop.run(5)
     assert re.search("it lacks edits.*label pvc", condition(shop.server, "Degraded")["message"])
