@@ -323,7 +323,9 @@ class Reconciler:
     @property
     def _request_timeout_ms(self) -> int:
         standing, spec = self._genesis.standing, self._platform.state.cluster.spec
-        return (standing.agreed if standing and standing.agreed else spec).request_timeout_ms
+        return (
+            standing.agreed.settings if standing and standing.agreed else spec
+        ).request_timeout_ms
 
     def _wanted(self, target: Rollout) -> Desired:
         cluster, chain = self._platform.state.cluster, self._genesis.chain
