@@ -113,13 +113,22 @@ def recovered(
     `quorum` honest members make a statement, and the liars show whatever they like: any signed log
     and any prepared certificate.
     """
+    # `recover` does not count, so equal statements are as good as one.
+    truths = set(map(frozenset, combinations(honest, quorum)))
+    return frozenset().union(*(with_lies(truth, logs, certified, bounds) for truth in truths))
+
+
+@lru_cache(maxsize=100_000)
+def with_lies(
+    truth: frozenset[Statement], logs: tuple[Log, ...], certified: tuple[Log, ...], bounds: Bounds
+) -> Recovered:
+    """The same for one choice of honest statements."""
     lies = [Statement(log, prepared) for log, prepared in product(logs, (EMPTY, *certified))]
     outcomes: set[tuple[Log, frozenset[Log]]] = set()
-    for truth in set(combinations(honest, quorum)):
-        for lied in combinations_with_replacement(lies, bounds.liars):
-            shown = (*truth, *lied)
-            named = frozenset(log for statement in shown for log in statement)
-            outcomes.update((start, named) for start in recover(shown, bounds.off))
+    for lied in combinations_with_replacement(lies, bounds.liars):
+        shown = (*truth, *lied)
+        named = frozenset(log for statement in shown for log in statement)
+        outcomes.update((start, named) for start in recover(shown, bounds.off))
     return frozenset(outcomes)
 
 
