@@ -38,7 +38,7 @@ def test_everything_works_without_one_zone(
         backup = cluster.dwcp("backup create", "--to", str(tmp_path))
         assert backup.returncode == 0, backup.stderr
         assert "may be missing" not in backup.stdout + backup.stderr
-        cluster.ok("admin force-mode", next_mode)
+        cluster.ok("mode", next_mode)
         cluster.ok("admin replace", zone[0])
         assert zone[0] not in cluster.names()
         assert cluster.status()["mode"] == next_mode

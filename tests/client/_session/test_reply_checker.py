@@ -410,3 +410,14 @@ def test_a_repeated_reply_reveals_a_new_epoch() -> None:
     collected.add(1, members.reply(1, REQUEST))
     collected.add(1, members.reply(1, REQUEST, epoch=1))
     assert checker.wants_records
+
+
+@pytest.mark.parametrize(("reasons", "reason"), [("aaa", "a"), ("abcd", MIXED)])
+def test_a_rejection_needs_more_than_one_zone_but_not_all_three(reasons: str, reason: str) -> None:
+    members = Members(6)
+    collected = collector(members)
+    for member, one in enumerate(reasons):
+        assert collected.rejection is None
+        reject(collected, members, member, one)
+    assert collected.rejection is not None
+    assert collected.rejection.reason == reason

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import msgspec
 import pytest
 
@@ -89,3 +91,14 @@ def test_the_outbox_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     box.add(edited())
     with pytest.raises(OutboxFull, match="wait for receipts"):
         box.add(edited("other"))
+
+
+@pytest.mark.parametrize(
+    ("n", "trust", "needed"),
+    [(5, "Byzantine", 2), (6, "Byzantine", 3), (3, "Crash", 2), (5, "Crash", 3)],
+)
+def test_a_safe_operation_outlives_all_that_may_be_down(n: int, trust: str, needed: int) -> None:
+    box, operation = Outbox("notes", replace(voters(n), trust=trust), Ed25519Verifier()), edited()
+    box.add(operation)
+    made_safe = [box.receive(receipt(operation, member)) for member in range(n)]
+    assert made_safe.index(True) + 1 == needed

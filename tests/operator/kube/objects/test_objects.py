@@ -85,3 +85,11 @@ def test_keys_are_retained_with_the_volumes_and_tokens_are_not() -> None:
     deleted = secrets.admin(subject(storage={"reclaim": "Delete"}), b"k" * 32)["metadata"]
     assert deleted["ownerReferences"][0]["uid"] == UID
     assert secrets.token(subject(), "demo-0", "t")["metadata"]["ownerReferences"]
+
+
+@pytest.mark.parametrize(
+    ("n", "trust", "least"), [(5, "Crash", 3), (5, "Byzantine", 4), (6, "Byzantine", 4)]
+)
+def test_the_budget_depends_on_the_trust(n: int, trust: str, least: int) -> None:
+    budget = disruption.disruption_budget(subject(replicas=n, trust=trust), 0)
+    assert budget["spec"]["minAvailable"] == least

@@ -69,7 +69,7 @@ def test_after_a_rotation_only_the_new_admin_key_counts(protocol: Protocol) -> N
     assert chain.anchor_fault(sign_anchor(talk.genesis, chain.current, NEW)) is None
 
 
-def test_members_can_join_after_a_thiefs_order_has_named_a_thousand() -> None:
+def test_members_can_join_after_a_thiefs_orders_have_named_a_thousand() -> None:
     talk = started()
     chain, members = chain_of(talk), talk.genesis.members
     strangers = tuple(
@@ -77,15 +77,14 @@ def test_members_can_join_after_a_thiefs_order_has_named_a_thousand() -> None:
         for n in range(ORDERED_MAX)
     )
     talk.named |= {one.identity: talk.n + 100 + n for n, one in enumerate(strangers)}
-    unsigned = AdminSwitch(0, "pbft", strangers, bytes(64))
-    sig = talk.admin.sign(unsigned.signing_bytes(scope_of(talk.genesis, talk.genesis)))
     new = talk.member(talk.join())
 
     def is_admitted(admin: HashSigner) -> bool:
         talk._act(0, Order(order(chain_of(talk), (*members[:3], new), admin), learn=True))
         return new in talk.replicas[0].peers
 
-    talk._act(0, Order(replace(unsigned, sig=sig), learn=True))
+    for first in range(0, ORDERED_MAX, 8):
+        talk._act(0, Order(order(chain, strangers[first : first + 8], talk.admin), learn=True))
     assert not is_admitted(talk.admin)
     talk._act(1, Order(admin_key_order(chain, talk.admin, NEW)))
     talk.wait(1500)

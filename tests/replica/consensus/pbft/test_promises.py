@@ -249,7 +249,8 @@ def test_view_changes_repeat_until_a_primary_works(n: int) -> None:
 @pytest.mark.parametrize("n", [10, 13])
 def test_the_timeout_doubles_with_each_failed_view_change(n: int) -> None:
     talk = Conversation(n, timeout_ms=TIMEOUT_MS)
-    # These primaries send heartbeats, but hear nothing. Silent ones would be skipped.
+    talk.crash(0)
+    # The next primaries send heartbeats, but hear nothing. Silent ones would be skipped.
     talk.cut = {(other, member) for member in range(faults(n)) for other in range(n)}
     ask_all(talk, "a", "1")
     began_ms: list[int] = []
