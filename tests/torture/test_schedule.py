@@ -10,7 +10,7 @@ import pytest
 
 from dwcp_torture.schedule import Fault, Schedule, Scope, Tally
 
-MEMBERS = [f"m-{number}" for number in range(7)]
+MEMBERS = [f"m-{number}" for number in range(6)]
 
 
 class FakeCluster:
@@ -28,7 +28,7 @@ class FakeCluster:
     def faults(self) -> Sequence[Fault]:
         def kind(name: str, weight: int, scope: Scope, *, ends_process: bool = False) -> Fault:
             async def inject(member: str, dice: Random) -> None:
-                assert ("killed", member) not in self.turn, "it is not there any more"
+                assert ("damaged", member) not in self.turn, "it is not there any more"
                 self.injected.append((name, member))
                 self.turn.append((name, member))
                 self.broken.append(member or name)
@@ -36,10 +36,10 @@ class FakeCluster:
                 self.check()
                 self.broken.remove(member or name)
 
-            return Fault(name, weight, scope, inject, ends_process)
+            return Fault(name, weight, scope, inject, ends_process, corrupts=name == "damaged")
 
         return [
-            kind("killed", 5, Scope.MEMBER, ends_process=True),
+            kind("damaged", 5, Scope.MEMBER, ends_process=True),
             kind("frozen", 5, Scope.MEMBER),
             kind("all killed", 2, Scope.ALL),
             kind("switched", 3, Scope.NOBODY),
@@ -48,6 +48,7 @@ class FakeCluster:
     def check(self) -> None:
         members = [name for name in self.broken if name in MEMBERS]
         assert len(members) == len(set(members)) <= self.tolerated
+        assert sum(name == "damaged" for name, _ in self.turn) <= 1, "f is 1"
         assert self.broken.count("switched") <= 1
         assert "all killed" not in self.broken or len(self.broken) == 1
 
@@ -88,7 +89,7 @@ async def test_a_seed_repeats_its_faults_and_draws_each_kind_early() -> None:
 
 def test_a_pause_is_attributed_to_the_faults_that_overlap_it() -> None:
     tally = Tally()
-    early = tally.begin("killed", "m-0")
+    early = tally.begin("damaged", "m-0")
     early.ended_s = early.began_s = early.began_s - 60
     tally.begin("frozen", "m-1")
     killed = tally.begin("all killed", "")

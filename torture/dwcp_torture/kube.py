@@ -15,7 +15,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
-from dwcp.wire.quorum import liars, quorum
+from dwcp.wire.quorum import SIZES, liars, quorum
 from dwcp_operator.resource.cluster import DWCPCluster
 from dwcp_torture.schedule import Fault, Scope, TortureError
 
@@ -174,8 +174,8 @@ class KubeCluster:
 
     async def _scale(self, _name: str, _dice: Random) -> None:
         replicas = self._wanted.spec.replicas
-        more = replicas + (3 if self._switches else 2)
-        for count in (more, replicas):
+        others = [n for n in SIZES[self._wanted.spec.trust] if 0 < abs(n - replicas) <= 3]
+        for count in (max(others), replicas):
             await self._patch({"replicas": count})
             await self._until_settled(count)
 

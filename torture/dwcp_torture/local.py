@@ -76,8 +76,12 @@ class LocalCluster:
             Fault("full disk", 3, Scope.MEMBER, self._fill_disk),
             Fault("clock jumped", 2, Scope.MEMBER, self._jump_clock),
             Fault("all clocks jumped", 2, Scope.NOBODY, self._jump_clock),
-            Fault("damaged log", 2, Scope.MEMBER, self._damage_log, ends_process=True),
-            Fault("damaged data", 1, Scope.MEMBER, self._damage_data, ends_process=True),
+            Fault(
+                "damaged log", 2, Scope.MEMBER, self._damage_log, ends_process=True, corrupts=True
+            ),
+            Fault(
+                "damaged data", 1, Scope.MEMBER, self._damage_data, ends_process=True, corrupts=True
+            ),
             Fault("compacted", 1, Scope.ALL, partial(data_faults.overflow_history, self._layout)),
             Fault("full store", 1, Scope.ALL, partial(data_faults.fill_store, self._layout)),
             Fault(
@@ -91,7 +95,9 @@ class LocalCluster:
             return always
         return [
             *always,
-            Fault("lying, then replaced", 1, Scope.MEMBER, self._lie, ends_process=True),
+            Fault(
+                "lying, then replaced", 1, Scope.MEMBER, self._lie, ends_process=True, corrupts=True
+            ),
             Fault("protocol switched", 4, Scope.NOBODY, self._switch),
         ]
 

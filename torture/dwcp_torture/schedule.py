@@ -16,6 +16,8 @@ from enum import Enum
 from random import Random
 from typing import Final, Protocol
 
+from dwcp.wire.quorum import faults
+
 HEAL_S_MAX: Final = 120.0
 """After a fault all members must vote again within this time."""
 IN_A_ROW_MAX: Final = 3
@@ -38,7 +40,8 @@ class Fault:
     """A kind of fault. `inject` breaks its target, and then restores it.
 
     `weight` says how often it is drawn, compared with the others. After a fault that has
-    `ends_process`, nothing else happens to the same member in that turn.
+    `ends_process`, nothing else happens to the same member in that turn. A fault that `corrupts`
+    can make its member lie or forget, so it counts towards f.
     """
 
     name: str
@@ -46,6 +49,7 @@ class Fault:
     scope: Scope
     inject: Callable[[str, Random], Awaitable[None]]
     ends_process: bool = False
+    corrupts: bool = False
 
 
 class TargetCluster(Protocol):
@@ -161,10 +165,11 @@ class Schedule:
             rows.append([])
             for _ in range(self._dice.randint(1, IN_A_ROW_MAX)):
                 fault = self._next()
-                if fault.scope is Scope.ALL:
-                    if not any(rows):
+                is_beyond_f = fault.corrupts and len(rows) - 1 > faults(len(members))
+                if fault.scope is Scope.ALL or is_beyond_f:
+                    if fault.scope is Scope.ALL and not any(rows):
                         return [[(fault, "")]]
-                    self._deck.append(fault)  # alone, in the next turn
+                    self._deck.append(fault)  # it comes first in the next turn
                     return rows
                 if fault.scope is Scope.NOBODY:
                     rows[0].append((fault, ""))
