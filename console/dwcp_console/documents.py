@@ -184,7 +184,7 @@ class Documents:
         self._open.pop(client, None)
 
     async def open(self, backend: Backend, name: str, *, write: bool = False) -> OpenDocument:
-        """Open a document, and sync it with f+1 members. Raises errors.DWCPError.
+        """Open a document, and sync it with d+1 members. Raises errors.DWCPError.
 
         The members check what the client may do. Users of etcd's API need the same rights to the
         key documents/NAME.
@@ -274,7 +274,7 @@ class OpenDocument:
             self.windows -= 1
 
     async def edit(self, edit: Splice | Assign | Make | Remove) -> int:
-        """Apply an edit, and return its version once f+1 members have stored it."""
+        """Apply an edit, and return its version once d+1 members have stored it."""
         try:
             with self.doc.edit() as transaction:
                 self._apply(transaction, edit)

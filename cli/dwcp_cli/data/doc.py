@@ -30,7 +30,7 @@ from dwcp_cli.data.keys import until_the_reader_leaves
 EXIT_LOCAL: Final = 6
 EPILOG: Final = (
     "Exit codes: 0 done; 1 refused, or no such document; 2 wrong usage; 3 no cluster in DIR; "
-    "6 kept here, and not yet confirmed by f+1 members: it is sent again by the next command."
+    "6 kept here, and not yet confirmed by enough members: it is sent again by the next command."
 )
 MAY_BE_SAVED: Final = (
     "If the edit was saved, the next command sends it: read the document before you edit again."
@@ -48,7 +48,7 @@ options: Final = stacked(
     click.option(
         "--via", multiple=True, metavar="MEMBER", help="Talk only to this member. Can be repeated."
     ),
-    timeout_option(15.0, "How long to wait for f+1 members.", min_s=0.0),
+    timeout_option(15.0, "How long to wait for enough members.", min_s=0.0),
 )
 
 
@@ -89,7 +89,7 @@ def list_(
 def get(
     name: str, *, offline: bool, data_dir: Path, timeout_s: float, via: tuple[str, ...]
 ) -> None:
-    """Print document NAME, as f+1 members show it."""
+    """Print document NAME, as enough members show it."""
 
     async def run(client: Client) -> None:
         if not offline:
@@ -129,7 +129,7 @@ def edit(
 ) -> None:
     """Edit document NAME. All edits of one command are one signed operation.
 
-    PATH is keys joined by "/". Prints "safe" when f+1 members hold it durably, or "local".
+    PATH is keys joined by "/". Prints "safe" when enough members hold it durably, or "local".
     """
     steps = _edits(edits)
     if not steps and not clear:

@@ -79,7 +79,7 @@ _T = TypeVar("_T")
 _ANSWERS: Final = (Reply, Committed)
 VOTES_PER_MEMBER_MAX: Final = 4
 MIXED: Final = "mixed"
-"""The reason given for a rejection if no f+1 members agree on one."""
+"""The reason given for a rejection if no d+1 members agree on one."""
 
 
 class Answer(Struct, frozen=True):

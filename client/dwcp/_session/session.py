@@ -1,8 +1,8 @@
 """A client session: operations in, signed envelopes out; replies in, verified answers out.
 
     submit ──> waiting ──fold──> in flight ──f+1 matching──> Answered
-                  │                  ├──f+1 rejected, never executed──> Declined
-                  │                  └──f+1 rejected otherwise──> Unknown, session given up
+                  │                  ├──d+1 rejected, never executed──> Declined
+                  │                  └──d+1 rejected otherwise──> Unknown, session given up
                   └──cancel──> gone, never sent
 
 An envelope is (session, sequence, acked, operations), signed once. It is repeated byte for byte
@@ -617,7 +617,7 @@ class SessionCore:
         self._out.outcomes.extend(ended(group, outcome) for group in item.groups)
 
     def _on_refusal(self, item: InFlight, member: int, now_ms: int) -> None:
-        """Wait only if f+1 members are busy. If the leader alone refuses, ask the others once."""
+        """Wait only if d+1 members are busy. If the leader alone refuses, ask the others once."""
         collector = item.collector
         item.was_busy |= collector.busy
         if (busy_ms := collector.busy_ms) is not None:

@@ -58,7 +58,7 @@ class Doc:
 
     @property
     def status(self) -> Literal["local", "safe"]:
-        """`"safe"` if f+1 members have stored every edit of this client, otherwise `"local"`."""
+        """`"safe"` if enough members have stored every edit of this client, otherwise `"local"`."""
         return "local" if self._owner.outbox(self.name).unsafe() else "safe"
 
     def view(self) -> Value:
@@ -246,7 +246,7 @@ class Doc:
         return await self._owner.conflict_report(self.name)
 
     async def synced(self, timeout_ms: int = 15_000) -> None:
-        """Wait until f+1 members have the same version as this client.
+        """Wait until enough members have the same version as this client.
 
         At least one of them is honest. An edit that only other members have may still be missing.
 
@@ -267,7 +267,7 @@ class Doc:
         await self._until(self._is_synced, timeout_ms, "members show the same version")
 
     async def safe(self, timeout_ms: int = 15_000) -> None:
-        """Wait until f+1 members have signed that they stored every edit of this client.
+        """Wait until enough members have signed that they stored every edit of this client.
 
         Args:
             timeout_ms: How long to wait, in milliseconds.

@@ -137,7 +137,7 @@ class Rejected(Struct, frozen=True, array_like=True, tag="rejected"):
     """The replica will never accept this envelope.
 
     `reason` is a fixed word for programs and `message` explains it to people. A single replica
-    could lie, so a client gives up only if f+1 replicas reject the envelope. If the replica could
+    could lie, so a client gives up only if d+1 replicas reject the envelope. If the replica could
     not decode the envelope, `request` is zero, and clients ignore the answer.
     """
 

@@ -2,7 +2,7 @@
 
 | epochs.md | here |
 |---|---|
-| PANIC | `Panic`. f+1 of them are a trigger: `Panics` |
+| PANIC | `Panic`. d+1 of them are a trigger: `Panics` |
 | SWITCH entry | `switch.Switch` in a batch. With its certificate it is a trigger: `SwitchProof` |
 | SEAL | `Seal`: what a replica holds when it ends the epoch, including the trigger |
 | the slot's pre-prepare, NEW-VIEW | `SlotProposal`. Above view 0 it has a quorum of `SlotChange` |
@@ -60,7 +60,7 @@ class Panic(Struct, frozen=True, array_like=True, tag="panic"):
 
 
 class Panics(Struct, frozen=True, array_like=True, tag="panics"):
-    """PANICs of f+1 members."""
+    """PANICs of d+1 members."""
 
     panics: Annotated[tuple[Panic, ...], Meta(max_length=VOTES_MAX)]
 

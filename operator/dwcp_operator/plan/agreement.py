@@ -1,4 +1,4 @@
-"""The values on which f+1 verified reports agree. At least one of those members is honest."""
+"""The values on which d+1 verified reports agree. At least one of those members is honest."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from dwcp_operator.plan.observation import Membership, Observed, Report
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    """The values that at least one honest member reports. None if fewer than f+1 agree.
+    """The values that at least one honest member reports. None if fewer than d+1 agree.
 
     `final_index` is a log index that some honest member knows to be final. `faulty` maps a
-    member to a sentence: f+1 members hold evidence against it, or its own signed report
-    differs from what f+1 others say of the same checkpoint. `claimed` are sentences of
-    evidence that fewer than f+1 members show: a liar may have made them up. `suspected` maps a
-    member to what f+1 others suspect it of.
+    member to a sentence: d+1 members hold evidence against it, or its own signed report
+    differs from what d+1 others say of the same checkpoint. `claimed` are sentences of
+    evidence that fewer than d+1 members show: a liar may have made them up. `suspected` maps a
+    member to what d+1 others suspect it of.
     `round_trip_us`: the median of the members' round trips to a quorum.
     """
 
@@ -42,7 +42,7 @@ def verified_reports(observed: Observed) -> dict[str, Report]:
 
 def agreement(reports: Mapping[str, Report], n: int, trust: str) -> Agreement:
     """The values on which more of these reports agree than n members may have faults."""
-    # Up to f members can sign the same lie. Believing fewer than f+1 would let them get an honest
+    # Up to f members can sign the same lie. Believing fewer than d+1 would let them get an honest
     # member replaced. The members of a zone that is cut off also agree: on old values, and that
     # all others are silent. So f stands for all that may lie or be down here.
     f = faulty_max(n, trust)
@@ -80,13 +80,13 @@ def _median(values: Iterable[int | None], needed: int) -> int | None:
 
 
 def _evidence(reports: Mapping[str, Report], f: int) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Describe the evidence: proven if f+1 other members report it, or else only claimed."""
+    """Describe the evidence: proven if d+1 other members report it, or else only claimed."""
     witnesses: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     place: dict[tuple[str, str], str] = {}
     for witness, report in sorted(reports.items()):
         for seen in report.evidence:
             key = (seen.member, seen.kind)
-            # Count each witness once, or one liar could repeat a claim f+1 times.
+            # Count each witness once, or one liar could repeat a claim d+1 times.
             if witness not in (*witnesses[key], seen.member):
                 witnesses[key].append(witness)
             place.setdefault(key, f"term {seen.view}, index {seen.index}")
@@ -102,7 +102,7 @@ def _evidence(reports: Mapping[str, Report], f: int) -> tuple[dict[str, str], tu
 
 
 def _state_mismatches(reports: Mapping[str, Report], f: int) -> dict[str, str]:
-    """Members whose signed state digest differs from f+1 others' at the same checkpoint."""
+    """Members whose signed state digest differs from d+1 others' at the same checkpoint."""
     states = {
         name: (r.stable_checkpoint, r.stable_state)
         for name, r in reports.items()

@@ -66,7 +66,7 @@ async def freeze_and_use(cluster: Local, pids: list[int]) -> None:
         async with client.watch("leased", start_revision=1) as watch:
             await anext(watch)
             await anext(watch)  # the lease has expired
-        assert (await client.get("leased")).value is None
+        assert await client.get("leased") is None
 
         doc = client.doc("notes")
         with doc.edit() as edit:

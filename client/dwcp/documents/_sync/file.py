@@ -4,7 +4,7 @@ SQLite in WAL mode with synchronous=FULL syncs every commit, and after a crash a
 exactly what was committed. Rows carry a CRC-32, which SQLite does not have: a damaged row is left
 out and counted, operations that depend on it wait, and anti-entropy fetches both again.
 
-`waiting` is a client's outbox: operations that f+1 members have not confirmed yet. A lock file
+`waiting` is a client's outbox: operations that d+1 members have not confirmed yet. A lock file
 allows only one process at a time: with two copies of a document, one key would sign conflicting
 edits.
 
@@ -196,7 +196,7 @@ class DocumentFile:
             db.execute("INSERT OR REPLACE INTO ages VALUES (?, ?, ?)", row)
 
     def safe(self, hashes: Iterable[bytes]) -> None:
-        """Remove operations from the outbox, because f+1 members have stored them."""
+        """Remove operations from the outbox, because d+1 members have stored them."""
         with self._transaction() as db:
             db.executemany("DELETE FROM waiting WHERE hash = ?", [(h,) for h in hashes])
 

@@ -190,7 +190,7 @@ class Operation(Struct, frozen=True, array_like=True, tag="operation"):
 class Receipt(Struct, frozen=True, array_like=True, tag="receipt"):
     """A member's signed statement that it has stored an operation durably.
 
-    Receipts of f+1 members include one from an honest member.
+    Receipts of d+1 members include one from an honest member.
     """
 
     document: DocumentName

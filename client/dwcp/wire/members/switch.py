@@ -46,7 +46,7 @@ class SwitchRequest(Struct, frozen=True, array_like=True, tag="switch-request"):
 
 
 class RequestedSwitch(Struct, frozen=True, array_like=True, tag="requested-switch"):
-    """Requests of f+1 members for the same protocol.
+    """Requests of d+1 members for the same protocol.
 
     At least one of them is honest, so its cool-down was over.
     """

@@ -2,7 +2,7 @@
 
     serving in e --trigger--> sealed e --q SEALs, the slot--> record e+1 decided --> serving in e+1
 
-1. A trigger ends the epoch: a committed SWITCH, f+1 PANICs, or a proof that a leader equivocated
+1. A trigger ends the epoch: a committed SWITCH, d+1 PANICs, or a proof that a leader equivocated
    (`triggers`).
 2. Each replica writes its SEAL to disk and sends it. The SEAL shows the replica's log, and the
    replica signs nothing more in this log (`seals`).

@@ -54,7 +54,7 @@ def committed_switch(core: Core) -> SwitchProof | None:
         logged = core.log.at(index)
         if logged is None or logged.switch is None:
             continue
-        # A SWITCH needs f+1 requests or the admin's signature for this epoch. Otherwise a lying
+        # A SWITCH needs d+1 requests or the admin's signature for this epoch. Otherwise a lying
         # leader could choose the protocol, or bring back former members (epochs.md, Switching, step
         # 1).
         if triggers.switch_fault(core.membership, logged.switch) is not None:
@@ -96,17 +96,17 @@ def panic(core: Core) -> None:
 
 
 def on_panic(core: Core, sender: int, message: Panic) -> None:
-    """Count a PANIC. f+1 of them end the epoch."""
+    """Count a PANIC. d+1 of them end the epoch."""
     # PANICs are bound to their epoch and signed. Otherwise a liar could replay those of an old
-    # failure, or send f+1 of them in other members' names.
+    # failure, or send d+1 of them in other members' names.
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
     signed = message.signing_bytes(core.membership.scope)
     if not core.membership.signed(message.member, signed, message.sig):
         return core.out.refuse(sender, message, "signature")
     core.ending.add_panic(message)
-    # f+1 PANICs include an honest member's, so liars alone cannot end an epoch. More cannot be
-    # required, because f members may stay silent (epochs.md, Liveness).
+    # d+1 PANICs include an honest member's, so liars alone cannot end an epoch. More cannot be
+    # required, because d members may stay silent (epochs.md, Liveness).
     if len(core.ending.panics) >= triggers.needed_to_end(core.membership) and not core.phase.sealed:
         members = sorted(core.ending.panics)[: triggers.needed_to_end(core.membership)]
         seals.seal_epoch(core, Panics(tuple(core.ending.panics[m] for m in members)))
@@ -191,13 +191,13 @@ def on_order(core: Core, sender: int, message: AdminSwitch) -> None:
 
 
 def requested(core: Core) -> RequestedSwitch | None:
-    """Combine requests for the same protocol into a SWITCH, if f+1 members have asked for it."""
+    """Combine requests for the same protocol into a SWITCH, if d+1 members have asked for it."""
     if not core.ending.requests:
         return None
     needed = triggers.needed_to_end(core.membership)
     for protocol in sorted({r.protocol for r in core.ending.requests.values()}):
         asking = [r for _, r in sorted(core.ending.requests.items()) if r.protocol == protocol]
-        # One of f+1 members is honest and has waited for its cool-down. Liars alone therefore
+        # One of d+1 members is honest and has waited for its cool-down. Liars alone therefore
         # cannot return to Raft right after they made it fail (epochs.md, Liveness).
         if len(asking) >= needed:
             return RequestedSwitch(asking[0].protocol, tuple(asking[:needed]))

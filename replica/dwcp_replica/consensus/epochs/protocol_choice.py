@@ -4,7 +4,7 @@ A fixed `spec.mode` names the protocol. With `mode: Auto`, the measured network 
 (modes/decide.py). The measurements are in the store, so they reach the engine as a `Preference`.
 
 If PBFT takes over although Raft should run, that is a fail-over. Each member then waits for its
-cool-down before it asks for Raft again. A SWITCH needs the requests of f+1 members, so the
+cool-down before it asks for Raft again. A SWITCH needs the requests of d+1 members, so the
 cool-down of at least one honest member is always respected.
 """
 

@@ -8,7 +8,7 @@ it with their own (rules/proposals.py). Readings stay close together by four rul
    idle cluster writes an entry in time (store/lease_voter.py). A longer outage does not count.
 2. It moves forward to a reading that f+1 other members have reached. One of them is honest, and a
    delayed reading is only too low. So the clock never passes that of the fastest honest member.
-3. It moves back if f+1 other members stay behind for a while, which corrects a clock that runs
+3. It moves back if d+1 other members stay behind for a while, which corrects a clock that runs
    fast. The wait lets rule 2 act first, or a liar could make two members swap readings forever.
 4. It is at most `INHERITED_MS` behind the last final entry. It does not follow entries more
    closely, because a lying leader could then use the tolerance again with every entry or view.

@@ -241,7 +241,7 @@ class MemberDocuments:
 
     def _receipt(self, document: str, operation: bytes) -> Receipt | None:
         """A signed receipt; None if the operation is not durable, or this is not a member."""
-        # A client stops resending an edit once it has f+1 receipts. A receipt for an operation that
+        # A client stops resending an edit once it has d+1 receipts. A receipt for an operation that
         # a crash can lose would break that promise.
         is_durable = operation not in self._pending and operation in self.store.find(document).graph
         if self._me is None or not is_durable:
