@@ -64,7 +64,6 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "admin client list": ["-o yaml"],
     "admin client revoke": ["web"],
     "admin client rotate-key": ["web"],
-    "admin refresh": [""],
     "admin remove": ["quickstart-4 quickstart-5 quickstart-6"],
     "admin replace": ["quickstart-1"],
     "admin rotate-admin-key": [""],

@@ -1,4 +1,4 @@
-"""`dwcp admin`: orders with the admin key, and the chain of epochs."""
+"""`dwcp admin`: changes of members, clients and keys, and the chain of epochs."""
 
 from __future__ import annotations
 
@@ -12,13 +12,11 @@ from dwcp.wire.epoch_chain import STOLEN_KEYS, sign_anchor
 from dwcp.wire.records import NO_ADMIN, EpochRecord
 from dwcp_cli.cluster import clients, members
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on_admin_errors, fail
-from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted
-from dwcp_cli.common.options import EXISTING_FILE, data_option, timeout_option
+from dwcp_cli.common.options import EXISTING_FILE, data_option
 from dwcp_cli.common.output import JSON_RESULT, RESULT, row_text, show, warn
-from dwcp_cli.common.progress import progress
 from dwcp_operator.admin.anchor import check_anchor
 from dwcp_operator.admin.directory import admin_key_of, load_genesis
-from dwcp_operator.admin.epochs import newest_chain, refresh_epoch
+from dwcp_operator.admin.epochs import newest_chain
 
 _SITES_ADVICE = (
     "Get the current records from your own site with `dwcp admin client export`: clients and "
@@ -40,21 +38,6 @@ for _command in (
     clients.client,
 ):
     admin.add_command(_command)
-
-
-@admin.command()
-@_data
-@timeout_option(30.0, "How long to wait for the next epoch.")
-@RESULT
-def refresh(data_dir: Path, timeout_s: float) -> None:
-    """Start a new epoch with the same members and protocol."""
-    with (
-        exit_on_admin_errors(),
-        if_interrupted(CHANGE_CONTINUES),
-        progress("waiting for the next epoch", timeout_s, at_most=True),
-    ):
-        record = asyncio.run(refresh_epoch(data_dir, timeout_s, warn))
-    show(_row(record), f"epoch {record.epoch} has begun")
 
 
 @admin.command()

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final, get_args
 import click
 
 from dwcp.wire.records import EpochRecord, Mode
-from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on
+from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted
-from dwcp_cli.common.options import EXISTING_FILE, data_option, timeout_option
+from dwcp_cli.common.options import data_option, timeout_option
 from dwcp_cli.common.output import RESULT, say, show
 
 if TYPE_CHECKING:
@@ -83,32 +83,16 @@ def rotate_admin_key(data_dir: Path, timeout_s: float) -> None:
 
 
 @click.command()
-@click.option("--replicas", type=click.IntRange(min=1), help="The new number of members.")
 @click.option(
-    "-f",
-    "--file",
-    "file",
-    type=EXISTING_FILE,
-    help="Take the number from spec.replicas of this manifest.",
+    "--replicas", required=True, type=click.IntRange(min=1), help="The new number of members."
 )
 @DATA
 @TIMEOUT
 @RESULT
-def scale(replicas: int | None, file: Path | None, data_dir: Path, timeout_s: float) -> None:
+def scale(replicas: int, data_dir: Path, timeout_s: float) -> None:
     """Change the number of members: 4 to 13 (with spec.trust Crash: 1, 3 or 5)."""
     from dwcp_operator.cluster.changes import Scale
-    from dwcp_operator.resource.manifest import ManifestError, load_manifest
 
-    if file is not None:
-        with exit_on(EXIT_BAD_INPUT, ManifestError):
-            wanted = load_manifest(file).spec.replicas
-        if replicas not in (None, wanted):
-            raise click.UsageError(
-                f"{file} has spec.replicas {wanted}, but you gave --replicas {replicas}"
-            )
-        replicas = wanted
-    if replicas is None:
-        raise click.UsageError("give --replicas N, or -f FILE with spec.replicas")
     _make(data_dir, Scale(replicas), timeout_s)
 
 

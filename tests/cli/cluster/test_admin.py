@@ -1,4 +1,4 @@
-"""`dwcp admin` starts epochs, and `dwcp admin verify-chain` verifies their records."""
+"""`dwcp mode` starts epochs, and `dwcp admin verify-chain` verifies their records."""
 
 from __future__ import annotations
 
@@ -14,20 +14,17 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 def test_orders_start_epochs_that_verify_chain_shows(shared: Local, tmp_path: Path) -> None:
     epoch = shared.status()["epoch"]
-    assert shared.here("admin refresh") == f"epoch {epoch + 1} has begun\n"
     assert "Mode Datacenter: set by spec.mode" in shared.here("mode", "datacenter")
     assert "Mode Internet: set by spec.mode" in shared.here("mode", "Internet")
     anchor = tmp_path / "anchor.json"
     anchor.write_text(shared.here("admin anchor"))
     rows = json.loads(shared.here("admin verify-chain", "--anchor", str(anchor), "-o", "json"))
-    assert [row["protocol"] for row in rows[epoch + 1 :]] == ["pbft", "raft", "pbft"]
+    assert [row["protocol"] for row in rows[epoch + 1 :]] == ["raft", "pbft"]
     anchor.write_text(json.dumps({**json.loads(anchor.read_text()), "epoch": epoch}))
     assert "not the admin's" in shared.refused("admin verify-chain", "--anchor", str(anchor))
-    shared.wait("the supervisor sees it", lambda: shared.status()["epoch"] == epoch + 3)
+    shared.wait("the supervisor sees it", lambda: shared.status()["epoch"] == epoch + 2)
 
 
-@pytest.mark.parametrize(
-    "command", ["admin refresh", "admin anchor", "admin verify-chain", "links"]
-)
+@pytest.mark.parametrize("command", ["mode Auto", "admin anchor", "admin verify-chain", "links"])
 def test_without_a_cluster_the_exit_code_is_3(cluster: Local, command: str) -> None:
     assert "create one with `dwcp up --create --data" in cluster.refused(command, code=3)

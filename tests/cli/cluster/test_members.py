@@ -12,14 +12,17 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
+import msgspec
 import psutil
 import pytest
 
 from dwcp import Client
+from dwcp._net.http import http_session
+from dwcp._net.tls import pinned
 from dwcp.wire.members.switch import AdminSwitch
-from dwcp.wire.records import ClientIdentity
+from dwcp.wire.records import ClientIdentity, scope_of
 from dwcp_operator.admin.directory import load_admin_key, load_genesis
-from dwcp_operator.admin.epochs import order_epoch
+from dwcp_operator.cluster.probe import Probe, post_to_all
 from support.cli.local import MANIFEST, Local
 from support.cli.steady import REST_S
 
@@ -130,11 +133,16 @@ def test_a_leaked_admin_key_is_noticed_and_rotated(cluster: Local, tmp_path: Pat
     thief.here("backup create", "--to", str(stolen))
     genesis, key = load_genesis(stolen).record, load_admin_key(stolen)
 
-    def add_client(order: AdminSwitch) -> AdminSwitch:
+    async def add_client() -> None:
         clients = (*genesis.clients, ClientIdentity("spy", key.public_key))
-        return AdminSwitch(order.epoch, order.protocol, order.members, order.sig, clients=clients)
+        order = AdminSwitch(0, genesis.protocol, genesis.members, bytes(64), clients=clients)
+        sig = key.sign(order.signing_bytes(scope_of(genesis, genesis)))
+        body = msgspec.msgpack.encode(msgspec.structs.replace(order, sig=sig))
+        async with http_session() as http:
+            probes = [Probe.of(http, member, pinned) for member in genesis.members]
+            await post_to_all(probes, "/dwcp/v1/orders", body)
 
-    asyncio.run(order_epoch(genesis, key, 30, add_client))
+    asyncio.run(add_client())
     cluster.wait("a warning", lambda: "client spy" in cluster.condition("Degraded")["message"])
     with loaded(cluster):
         rotated = json.loads(cluster.here("admin rotate-admin-key", "-o", "json"))
@@ -144,7 +152,7 @@ def test_a_leaked_admin_key_is_noticed_and_rotated(cluster: Local, tmp_path: Pat
     assert rotated.items() <= cluster.status()["adminKey"].items()
     assert "spy" not in cluster.here("admin client list")
 
-    assert "not the one in force" in thief.refused("admin refresh")
+    assert "not the one in force" in thief.refused("admin anchor")
     assert "get a new anchor" in cluster.refused("admin verify-chain", "--anchor", str(anchor))
     refusal = thief.refused("backup create", "--to", str(stolen), "--timeout", "1", code=4)
     assert "not signed by this cluster's admin" in refusal

@@ -162,7 +162,7 @@ def test_a_site_manages_its_own_members_and_clients(sites: Sites, tmp_path: Path
     assert "ledger-paris-1" in paris.here("admin rotate-key", "ledger-paris-0")
     assert "its own site" in paris.refused("admin replace", "ledger-ohio-0")
     for command in (
-        "admin refresh",
+        "mode Internet",
         "admin anchor",
         "admin rotate-admin-key",
         "scale --replicas 7",
@@ -246,7 +246,7 @@ async def test_a_cluster_grows_to_four_sites(sites: Sites, tell: Callable[[str],
         agree(four, policy_of(four, founder="paris"))
         assert "hello" in four[1].here("get", "shared/a")
         assert sorted(name.split("-")[1] for name in paris.names()) == sorted(NAMES)
-        assert "no admin key" in paris.refused("admin refresh")
+        assert "no admin key" in paris.refused("admin rotate-admin-key")
 
     tell(f"a cluster grows to four sites: {await under_load(paris, grow)}")
 

@@ -20,7 +20,7 @@ from dwcp._net.tls import fingerprint, pinned
 from dwcp._net.websocket import WebSocket
 from dwcp.client import Client
 from dwcp.wire.records import SignedGenesis
-from dwcp_operator.admin.epochs import order_epoch
+from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_operator.admin.errors import NoAnswerError
 from dwcp_replica.__main__ import main
 from dwcp_replica.node.config import EXIT_REFUSED
@@ -93,19 +93,10 @@ async def test_clients_and_the_admin_trust_the_users_certificate_authority(tmp_p
         cluster.client.save(tmp_path / "client.key")
         async with Client.from_directory(tmp_path) as client:  # ca.crt is in the same directory
             await client.put("k", "v")
-        # the admin uses TLS too, although its order is signed anyway
-        order = partial(
-            order_epoch,
-            genesis.record,
-            cluster.operator.admin,
-            15.0,
-            lambda same: same,
-            (),
-        )
-        record = await order(trust_in(tmp_path))
-        assert record.epoch == 1
+        fetch = partial(fetch_chain, cluster.http.session, genesis.record, ())
+        assert (await fetch(trust_in(tmp_path))).current.epoch == 0
         with pytest.raises(NoAnswerError):
-            await order(pinned)
+            await fetch(pinned)
         (tmp_path / "ca.crt").unlink()
         async with Client.from_directory(tmp_path) as client:
             await until(lambda: client._driver.refused.get("certificate"), what="refused")
