@@ -34,6 +34,7 @@ import psutil
 from dwcp import Client, DWCPError
 from dwcp_operator.admin.epochs import refresh_epoch
 from dwcp_operator.local import control, ports
+from dwcp_operator.local.gateway import request_port
 from dwcp_operator.local.layout import Layout, open_layout, prepare
 from dwcp_operator.local.processes import find_members
 from dwcp_operator.resource.manifest import load_manifest
@@ -273,9 +274,8 @@ def cluster(root: Path, gateway_port: int) -> Iterator[Layout]:
     with ExitStack() as stack:
         for member in open_layout(layout.root)[1].members:
             stack.enter_context(volume(layout.volume(member.name)))
-        supervisor = control.start_detached(
-            layout, lock, allow_strategies=False, gateway_port=gateway_port
-        )
+        request_port(layout, gateway_port)
+        supervisor = control.start_detached(layout, lock, allow_strategies=False)
         lock.release()
         stack.callback(control.down, layout)
         control.wait_available(layout, supervisor, 60)

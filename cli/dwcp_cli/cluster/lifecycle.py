@@ -166,7 +166,6 @@ def up(
                 on_available=lambda status: _print_up(layout, status),
                 timeout_s=timeout_s,
                 allow_strategies=allow_test_strategies,
-                gateway_port=gateway_port,
             )
         )
     except LocalError as error:
@@ -366,9 +365,7 @@ def _detach(
     from dwcp_operator.local.control import down, start_detached, wait_available, waits_for_sites
     from dwcp_operator.local.errors import LocalError
 
-    supervisor = start_detached(
-        layout, lock, allow_strategies=allow_strategies, gateway_port=gateway_port
-    )
+    supervisor = start_detached(layout, lock, allow_strategies=allow_strategies)
     lock.release()
     try:
         status = wait_available(layout, supervisor, timeout_s, partial(click.echo, err=True))

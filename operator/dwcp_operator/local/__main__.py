@@ -30,7 +30,6 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m dwcp_operator.local")
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--lock-fd", type=int, required=True)
-    parser.add_argument("--gateway-port", type=int)
     parser.add_argument("--allow-test-strategies", action="store_true")
     options = parser.parse_args()
     collect_rarely(5_000)
@@ -42,7 +41,6 @@ def main() -> int:
                 layout,
                 emit=_log,
                 allow_strategies=options.allow_test_strategies,
-                gateway_port=options.gateway_port,
             ).run()
         )
     except LocalError as error:

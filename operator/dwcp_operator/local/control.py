@@ -228,7 +228,6 @@ async def run_here(
     on_available: Callable[[ClusterStatus], None],
     timeout_s: float,
     allow_strategies: bool,
-    gateway_port: int | None = None,
 ) -> None:
     """Supervise in this process until a signal.
 
@@ -254,7 +253,6 @@ async def run_here(
         emit=log,
         on_status=on_status,
         allow_strategies=allow_strategies,
-        gateway_port=gateway_port,
     )
     run = asyncio.create_task(supervisor.run())
     waits = asyncio.create_task(available.wait())
@@ -285,7 +283,6 @@ def start_detached(
     lock: Lock,
     *,
     allow_strategies: bool,
-    gateway_port: int | None = None,
     variables: Mapping[str, str] | None = None,
 ) -> subprocess.Popen[bytes]:
     """Start a supervisor in the background, in a session of its own; it inherits the lock."""
@@ -295,8 +292,6 @@ def start_detached(
         *("--data", str(layout.root)),
         *("--lock-fd", str(lock.fileno())),
     ]
-    if gateway_port is not None:
-        command += ["--gateway-port", str(gateway_port)]
     if allow_strategies:
         command.append("--allow-test-strategies")
     with layout.supervisor_log.open("ab") as out:

@@ -35,11 +35,11 @@ EXPOSE: Final = "DWCP_GATEWAY_EXPOSE"
 
 
 class LocalGateway:
-    """Keeps a gateway running on a port; None runs none. `emit` gets a line per event."""
+    """Keeps a gateway running on the port of `request_port`. `emit` gets a line per event."""
 
-    def __init__(self, layout: Layout, port: int | None, emit: Callable[[str], None]) -> None:
+    def __init__(self, layout: Layout, emit: Callable[[str], None]) -> None:
         self._layout = layout
-        self._port = port
+        self._port: int | None = None
         self._emit = emit
         self._process: MemberProcess | None = None
         self._attempts = 0

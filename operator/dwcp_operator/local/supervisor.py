@@ -52,14 +52,13 @@ class Supervisor:
         emit: Callable[[str], None],
         on_status: Callable[[ClusterStatus], None] = lambda _: None,
         allow_strategies: bool = False,
-        gateway_port: int | None = None,
     ) -> None:
         self._layout = layout
         self._emit = emit
         self._on_status = on_status
         self._failed_rounds = 0
         self._ours = file_of(psutil.Process())
-        self._gateway = LocalGateway(layout, gateway_port, emit)
+        self._gateway = LocalGateway(layout, emit)
         self._processes = MemberProcesses(layout, emit)
         forget_health(layout, open_layout(layout.root)[1])  # before the platform reads the status
         self._platform = LocalPlatform(

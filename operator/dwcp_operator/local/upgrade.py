@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 from functools import partial
-from itertools import pairwise
 from typing import Final
 
 import psutil
@@ -86,13 +85,10 @@ def _take_lock(layout: Layout, deadline: float) -> Lock:
 
 
 def _replace_supervisor(layout: Layout, old: psutil.Process, deadline: float) -> None:
-    port = dict(pairwise(old.cmdline())).get("--gateway-port")
     kill(old)  # on SIGTERM, it would stop all members
     control.wait_gone([old], deadline)
     lock = _take_lock(layout, deadline)  # free once the last of its threads has ended
-    new = control.start_detached(
-        layout, lock, allow_strategies=False, gateway_port=int(port) if port else None
-    )
+    new = control.start_detached(layout, lock, allow_strategies=False)
     lock.release()
     while find_supervisor(read_supervisor(layout)) is None:
         if new.poll() is not None or time.monotonic() > deadline:
