@@ -5,17 +5,21 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from dwcp.wire.members.switch import AdminSwitch
-from dwcp.wire.records import EpochRecord, ModePolicy, scope_of
+from dwcp.wire.records import EpochRecord, ModePolicy, Protocol, scope_of
 from dwcp.wire.signing import Signer
 
 
 def mode_order(
-    genesis: EpochRecord, record: EpochRecord, admin: Signer, modes: ModePolicy
+    genesis: EpochRecord,
+    record: EpochRecord,
+    admin: Signer,
+    modes: ModePolicy,
+    protocol: Protocol | None = None,
 ) -> AdminSwitch:
-    """The signed order for an epoch with these `modes`, and the protocol of their first mode."""
+    """The signed order for an epoch with these `modes`, by default in their first mode."""
     order = AdminSwitch(
         record.epoch,
-        "pbft" if modes.first == "Internet" else "raft",
+        protocol or ("pbft" if modes.first == "Internet" else "raft"),
         record.members,
         bytes(64),
         encoded_settings=replace(record.settings, modes=modes).encoded(),

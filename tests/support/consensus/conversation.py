@@ -251,10 +251,10 @@ class Conversation:
         self._act(to, Order(order))
         return order
 
-    def set_mode(self, mode: Mode, to: int = 0) -> None:
-        """Give one replica the order that the operator signs for a fixed spec.mode."""
-        record = self.replicas[to].status().record
-        self._act(to, Order(mode_order(self.genesis, record, self.admin, ModePolicy(first=mode))))
+    def set_mode(self, mode: Mode, protocol: Protocol | None = None) -> None:
+        """Give the first replica the admin's order for a fixed spec.mode."""
+        record, modes = self.replicas[0].status().record, ModePolicy(first=mode)
+        self._act(0, Order(mode_order(self.genesis, record, self.admin, modes, protocol)))
 
     def deliver(self) -> None:
         """Deliver messages in order, and those they cause, until none is left."""

@@ -73,6 +73,10 @@ class ProtocolChoice:
     def enter(self, core: Core, before: EpochRecord) -> None:
         """Start the epoch that follows `before`."""
         self._count_change(failover=False)
+        # An order of sites keeps the protocol, so the members have to ask for that of the new mode.
+        # People chose it, and must not wait for a cool-down.
+        if core.record.settings.modes != before.settings.modes:
+            self.cooldown = Cooldown()
         runs = core.record.protocol
         if runs != before.protocol:
             self._changed_ms = core.now_ms

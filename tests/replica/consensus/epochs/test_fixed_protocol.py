@@ -117,3 +117,13 @@ def test_a_restart_restores_the_cool_down_from_the_epoch_records() -> None:
     choice.resume(chain, 1000)
     assert choice.cooldown == Cooldown(1000, 2)
     assert not choice.cooldown.allows(1000 + FIRST_MS)
+
+
+def test_a_new_mode_waits_for_no_cool_down_if_its_order_keeps_the_protocol() -> None:
+    """Orders of sites always keep it."""
+    talk = Conversation(protocol="pbft")
+    talk.set_mode("Datacenter")
+    talk.wait(300)
+    talk.set_mode("Internet", "raft")
+    talk.wait(1000)
+    assert agreed_protocol(talk) == (3, "pbft")
