@@ -94,7 +94,7 @@ async def test_the_mode_follows_the_network_and_loses_nothing(tmp_path: Path) ->
                 ):
                     links.delay_s = one_way_s
                     status = await settled(http, places, mode)
-                    seen.append(status["modes"]["lastSwitch"])
+                    seen.append(status["modes"])
                     before = load.acknowledged
                     await http.eventually(
                         lambda before=before: _grows(load, before), what=f"writes in {mode}"
@@ -102,8 +102,7 @@ async def test_the_mode_follows_the_network_and_loses_nothing(tmp_path: Path) ->
                 running.cancel()
                 await asyncio.wait([running])
                 await load.check()
-        assert [s["after"] for s in seen] == ["Datacenter", "Hybrid", "Internet", "Datacenter"]
-        assert all(s["before"] != s["after"] for s in seen)
+        assert [s["decided"] for s in seen] == ["Datacenter", "Hybrid", "Internet", "Datacenter"]
         rtts_ms = [s["network"]["rttUs"] / 1000 for s in seen]
         assert rtts_ms[0] < 18 < rtts_ms[1] < 50 < rtts_ms[2], "the numbers that led to it"
 

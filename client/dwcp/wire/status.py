@@ -11,7 +11,6 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct, structs
 
-from dwcp.wire.envelope import WallTime
 from dwcp.wire.quorum import agreed_highest
 from dwcp.wire.records import Mode, Protocol
 from dwcp.wire.signing import Count
@@ -97,19 +96,6 @@ class NetworkView(Struct, frozen=True, rename="camel"):
     rate_bps: int | None = None
 
 
-class SwitchView(Struct, frozen=True, rename="camel"):
-    """The latest change of the decided mode, and the measurements that led to it.
-
-    `index` is its log index, and `at_ms` the leader's wall clock in Unix milliseconds.
-    """
-
-    before: Mode
-    after: Mode
-    index: int
-    at_ms: WallTime
-    network: NetworkView
-
-
 class LeaderChange(Struct, frozen=True, rename="camel"):
     """A new term, view or epoch, with the names of the leaders. `at_ms` is Unix time."""
 
@@ -127,8 +113,7 @@ class ModesView(Struct, frozen=True, rename="camel"):
     - `fixed`: the settings name the mode, so the measurements don't change it
     - `network`: the median of the members' reports
     - `reach`: this member's own links to a quorum
-    - `asked`: the mode that fits the network since `asked_since_ms`, while the dwell time or the
-      cool-down has not passed
+    - `asked`: the mode that fits the network, until the dwell time and the cool-down have passed
     - `reports`: the number of members whose reports are stored
     - `commit_ms`: the median time of recent entries from proposal to final. Only the leader has it.
     """
@@ -136,12 +121,10 @@ class ModesView(Struct, frozen=True, rename="camel"):
     decided: str = "Internet"
     fixed: bool = False
     asked: str | None = None
-    asked_since_ms: int = 0
     switches: int = 0
     reports: int = 0
     network: NetworkView = NetworkView()
     reach: NetworkView = NetworkView()
-    last_switch: SwitchView | None = None
     commit_ms: float | None = None
 
 

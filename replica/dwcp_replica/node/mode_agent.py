@@ -12,10 +12,9 @@ import logging
 import operator
 import time
 from collections.abc import Callable
+from dataclasses import asdict
 from functools import partial
 from typing import Final
-
-import msgspec
 
 from dwcp.wire.records import EpochRecord, ModePolicy
 from dwcp.wire.signing import Signer, Verifier
@@ -70,7 +69,6 @@ class ModeAgent:
         mesh.on_link_message = self.links.take
         self._mode = self.mode
         metrics.mode = self._mode.value
-        self._switches = store.modes.state.switches
         self._seen: tuple[object, ...] = ()
         self._turns = HandOverTimer(PLACE_ROUNDS * self._policy.measure_ms, _now_ms())
         self._reporter = NetworkReporter(genesis.hash(), signer)
@@ -200,21 +198,12 @@ class ModeAgent:
         seen = modes, modes.state, self._store.record, self._engine.record
         if len(self._seen) == len(seen) and all(map(operator.is_, seen, self._seen)):
             return False
-        changed = self.mode is not self._mode or modes.state.switches != self._switches
+        changed = self.mode is not self._mode
         if not changed:  # after a change, the waiting task checks again
             self._seen = seen
         return changed
 
     def _log_change(self) -> None:
-        state = self._store.modes.state
-        # The count can also fall: a member that lost the end of its log fetches an older state.
-        logged, self._switches = self._switches, state.switches
-        if state.switches > logged and state.last is not None:
-            last = state.last
-            numbers = msgspec.structs.asdict(last.network)
-            del numbers["stamp_ms"]
-            extra = {"from": last.before, "to": last.after, **numbers}
-            _log.info("mode-decided", extra={"index": last.index, **extra})
         before, self._mode = self._mode, self.mode
         if before is not self._mode:
             status, decided = self._engine.status, self._store.modes.mode
@@ -223,7 +212,7 @@ class ModeAgent:
             self._metrics.mode_switches.labels(node, before, self._mode).inc()
             if fell_back(decided, self._mode):
                 self._metrics.failovers.inc()
-            extra = {"from": before, "to": self._mode, "decided": decided}
+            extra = {"from": before, "to": self._mode, "decided": decided, **asdict(self.network)}
             _log.info("mode-switched", extra={"epoch": status.epoch, **extra})
 
 

@@ -19,7 +19,6 @@ from dwcp.wire.status import (
     PeerView,
     Phase,
     StatusView,
-    SwitchView,
 )
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import EvidenceFound
@@ -29,7 +28,6 @@ from dwcp_replica.net.roster import Roster
 from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.node.health import Contact, suspicion
 from dwcp_replica.node.running_replica import RunningReplica
-from dwcp_replica.store.modes import network_of
 
 VERSION: Final = version("dwcp")
 MODE_OF: Final = {"pbft": "Internet", "raft": "Datacenter"}
@@ -220,25 +218,14 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
 
 def _modes(running: RunningReplica) -> ModesView:
     state, agent = running.store.modes.state, running.modes
-    last = state.last
     return ModesView(
         decided=running.store.modes.mode.value,
         fixed=not running.engine.record.settings.modes.detect,
         asked=None if state.asked is None else state.asked.value,
-        asked_since_ms=state.asked_since_ms,
         switches=state.switches,
         reports=len(state.reports),
         network=_network(agent.network),
         reach=_network(agent.reach),
-        last_switch=None
-        if last is None
-        else SwitchView(
-            last.before.value,
-            last.after.value,
-            last.index,
-            last.at_ms,
-            _network(network_of(last.network)),
-        ),
         commit_ms=running.engine.commit_ms if _leads(running) else None,
     )
 

@@ -63,7 +63,7 @@ class MemberOperations:
         return None if failure is None else Refusal(RefusalReason.SEQUENCE_REUSED, failure)
 
     def take(
-        self, envelope: Envelope, body: EnvelopeBody, record: EpochRecord, index: int, now_ms: int
+        self, envelope: Envelope, body: EnvelopeBody, record: EpochRecord, now_ms: int
     ) -> NetworkReported | FrontierVoted | LeaseVoted | FailureReported | DiskReported | Failure:
         """Execute an operation that passed `check`. Raises OverruledError."""
         operation = body.operations[0]
@@ -76,4 +76,4 @@ class MemberOperations:
         if isinstance(operation, DiskReport):
             head = self._keys.keys.head
             return self._keys.disks.take(envelope.client, operation, record, now_ms, head)
-        return self._modes.take(envelope, body, index, now_ms)
+        return self._modes.take(envelope, body, now_ms)

@@ -65,19 +65,6 @@ class TimedReport(Struct, frozen=True, array_like=True):
     report: NetworkReport
 
 
-class Switched(Struct, frozen=True, array_like=True):
-    """The latest decision for another mode, with its log index and the leader's wall clock.
-
-    `network` is the median that led to the decision.
-    """
-
-    before: Mode
-    after: Mode
-    index: int
-    at_ms: int
-    network: NetworkReport
-
-
 class WantedLeader(Struct, frozen=True, array_like=True):
     """The key of the member that should lead, and the agreed time of that request."""
 
@@ -93,7 +80,6 @@ class ModeState(Struct, frozen=True, array_like=True):
     asked_since_ms: int = 0
     switched_ms: int | None = None
     switches: int = 0
-    last: Switched | None = None
     reports: tuple[TimedReport, ...] = ()
     wanted_leader: WantedLeader | None = None
 
@@ -120,8 +106,6 @@ class ModeTable:
     """
 
     def __init__(self, genesis: EpochRecord, records: Records) -> None:
-        self.wall_ms = 0
-        """The wall clock in the current entry, to tell people when the mode changed."""
         self._records = records
         self._record = genesis
         data = records.get(MODES)
@@ -241,7 +225,7 @@ class ModeTable:
         return next((timed for timed in self.state.reports if timed.member == identity), None)
 
     def take(
-        self, envelope: Envelope, body: EnvelopeBody, index: int, now_ms: int
+        self, envelope: Envelope, body: EnvelopeBody, now_ms: int
     ) -> NetworkReported | Failure:
         """Execute a report that passed `check`, and decide again."""
         report = body.operations[0]
@@ -259,7 +243,7 @@ class ModeTable:
         kept[envelope.client] = TimedReport(envelope.client, now_ms, report)
         reports = tuple(kept[member] for member in sorted(kept))
         self.state = msgspec.structs.replace(self.state, reports=reports)
-        self._decide(index, now_ms)
+        self._decide(now_ms)
         return NetworkReported()
 
     # --- deciding -------------------------------------------------------------------------------
@@ -286,7 +270,7 @@ class ModeTable:
         self.state = msgspec.structs.replace(self.state, wanted_leader=wanted)
         return HandOverResponse()
 
-    def _decide(self, index: int, now_ms: int) -> None:
+    def _decide(self, now_ms: int) -> None:
         if not self._policy.detect:
             return
         state, network = self.state, self.network(now_ms)
@@ -294,6 +278,5 @@ class ModeTable:
         decision, due = consider(decision, network, now_ms, self._policy)
         if due is not None:
             decision = switched(decision, due, now_ms)
-            last = Switched(state.mode, due, index, self.wall_ms, report_of(network, now_ms))
-            state = msgspec.structs.replace(state, switches=state.switches + 1, last=last)
+            state = msgspec.structs.replace(state, switches=state.switches + 1)
         self.state = msgspec.structs.replace(state, **asdict(decision))

@@ -245,7 +245,7 @@ class Store:
         keys, sessions = self._keys, self._sessions
         # A leader must not turn the time back: expired nonces would be accepted again.
         now_ms = self.stamp_ms = max(self.stamp_ms, self.start_ms + batch.stamp_ms)
-        self.wall_ms = self.modes.wall_ms = batch.wall_ms
+        self.wall_ms = batch.wall_ms
         keys.begin_entry(now_ms)
         self._place, self._known_failures = 0, self.failed.take_known_failures(index)
         advance = partial(keys.advance, now_ms, is_idle=not batch.envelopes)
@@ -485,9 +485,7 @@ class Store:
         if (refusal := self.check(envelope, body)) is not None:
             return self._refuse(envelope.client, body, request, refusal.failure)
         if not self._keys.access.knows(envelope.client):
-            result = self.members.take(
-                envelope, body, self.record, self.applied_index, self.stamp_ms
-            )
+            result = self.members.take(envelope, body, self.record, self.stamp_ms)
             return self._outcome(envelope.client, body, request, encode_results((result,)))
         verdict = self._judge(envelope.client, body, request)
         match verdict:

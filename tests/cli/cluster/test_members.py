@@ -139,7 +139,7 @@ def test_a_leaked_admin_key_is_noticed_and_rotated(cluster: Local, tmp_path: Pat
         sig = key.sign(order.signing_bytes(scope_of(genesis, genesis)))
         body = msgspec.msgpack.encode(msgspec.structs.replace(order, sig=sig))
         async with http_session() as http:
-            probes = [Probe.of(http, member, pinned) for member in genesis.members]
+            probes = {one.name: Probe.of(http, one, pinned) for one in genesis.members}
             await post_to_all(probes, "/dwcp/v1/orders", body)
 
     asyncio.run(add_client())

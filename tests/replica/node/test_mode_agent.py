@@ -55,22 +55,11 @@ async def test_all_members_decide_the_same_mode_from_their_reports(tmp_path: Pat
         await http.eventually(
             all_say_datacenter, what="four reports, and Datacenter decided by all"
         )
-        switches = [m["lastSwitch"] for m in statuses]
-        assert switches[0]["before"] == "Internet"
-        assert 0 < switches[0]["network"]["rttUs"] < 1_000_000
-        assert switches.count(switches[0]) == 4, "one decision, in the same place of the log"
+        assert 0 < statuses[0]["network"]["rttUs"] < 1_000_000
         assert {m["switches"] for m in statuses} == {1}
 
-        # A member that lost the end of its log fetches a state from before the decision.
         running = cluster.running[places[3].name].running
         assert running is not None
-        modes = running.store.modes
-        now = modes.state
-        modes.state = msgspec.structs.replace(now, switches=0, last=None)
-        running.modes._log_change()
-        assert not running.modes._has_changed(), "or the member logs this change without end"
-        modes.state = now
-
         turns: list[str] = []
         asyncio.get_running_loop().call_soon(turns.append, "another task")
         await running.engine.watch(lambda: True)

@@ -40,10 +40,6 @@ def test_the_members_reports_change_the_mode_after_the_dwell_time() -> None:
     assert log.mode == "Internet", "a switch waits for its dwell"
     log.round([1, 1, 1, 1])
     assert log.mode == "Datacenter"
-    last = log.store.modes.state.last
-    assert last is not None
-    assert (last.before, last.after) == ("Internet", "Datacenter")
-    assert (last.network.rtt_us, last.network.rate_bps) == (1000, 10 * GBPS)
     for _ in range(6):
         log.round([120, 120, 120, 120])
     assert log.mode == "Internet"

@@ -37,9 +37,8 @@ def test_modes_settle_under_load_despite_f_false_reports(n: int, seed: int) -> N
         simulation.move(rtt_ms)
         assert simulation.settle(mode), f"{mode} at {rtt_ms} ms, where {lies} lie"
         assert {host.store.modes.state.switches for host in simulation.hosts} == {turn}
-        last = simulation.hosts[0].store.modes.state.last
-        assert last is not None
-        assert (last.after, last.network.rtt_us) == (mode, rtt_ms * 1000)
+        store = simulation.hosts[0].store
+        assert store.modes.network(store.stamp_ms).rtt_us == rtt_ms * 1000
     simulation.stop_measuring()
     report = simulation.finish()
     assert report.epochs == 4, "Raft, and PBFT, and Raft again"
