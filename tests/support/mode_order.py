@@ -19,7 +19,7 @@ def mode_order(
     """The signed order for an epoch with these `modes`, by default in their first mode."""
     order = AdminSwitch(
         record.epoch,
-        protocol or ("pbft" if modes.first == "Internet" else "raft"),
+        protocol or modes.protocol,
         record.members,
         bytes(64),
         encoded_settings=replace(record.settings, modes=modes).encoded(),

@@ -97,6 +97,16 @@ class ModePolicy(Struct, frozen=True, array_like=True):
     measure_ms: Annotated[int, Meta(ge=50, le=3_600_000)] = 10_000
     probe_bytes: Annotated[int, Meta(ge=0, le=4_194_304)] = 1_048_576
 
+    @property
+    def fixed(self) -> Mode | None:
+        """The mode that the spec names, or None if the network decides."""
+        return None if self.detect else self.first
+
+    @property
+    def protocol(self) -> Protocol:
+        """The protocol of the mode `first`."""
+        return "pbft" if self.first == "Internet" else "raft"
+
 
 class Settings(Struct, frozen=True):
     """What all members must share. The resource and a policy take their defaults from here.

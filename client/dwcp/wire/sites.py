@@ -283,7 +283,7 @@ def founding_record(cluster: str, policy: Policy, lists: Sequence[SiteList]) -> 
         cluster=cluster,
         namespace=NAMESPACE,
         epoch=0,
-        protocol="pbft" if policy.settings.modes.first == "Internet" else "raft",
+        protocol=policy.settings.modes.protocol,
         trust="Byzantine",
         start_index=0,
         start_hash=start_hash(cluster_id),

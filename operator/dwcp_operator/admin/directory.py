@@ -53,8 +53,6 @@ def load_admin_key(data_dir: Path, record: EpochRecord | None = None) -> Ed25519
 
 def admin_key_of(data_dir: Path, record: EpochRecord) -> Ed25519Signer:
     """Load the admin key that `record` names. Raises AdminError if the directory lacks it."""
-    if record.has_sites:
-        raise AdminError("this cluster has sites and no admin key: change spec.policy")
     key = load_admin_key(data_dir, record)
     if key.public_key != record.admin:
         raise AdminError(

@@ -36,7 +36,6 @@ from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.plan.observation import GenesisHeld, Membership
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.platform import Platform
-from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import ClusterStatus, MembershipStatus
 
 TOKEN_BYTES: Final = 32
@@ -204,7 +203,7 @@ class Genesis:
             cluster=cluster.metadata.name,
             namespace=cluster.metadata.namespace,
             epoch=0,
-            protocol=rules.PROTOCOL_OF[rules.first_mode(spec.mode, spec.trust)],
+            protocol=spec.settings.modes.protocol,
             trust=spec.trust,
             members=tuple(members),
             clients=tuple(ClientIdentity(c, keys[c].signer.public_key) for c in spec.clients),

@@ -34,7 +34,6 @@ from dwcp_operator.plan.observation import (
     Desired,
     GenesisHeld,
     MemberObserved,
-    ModeRule,
     Observed,
     Report,
     RequestResult,
@@ -134,14 +133,11 @@ def situation_of(
         )
         for member in record.members
     )
-    policy = record.settings.modes
-    rule = ModeRule(
-        fixed=None if policy.detect else policy.first,
-        near_ms=policy.rtt_low_us // 1000,
-        far_ms=policy.rtt_high_us // 1000,
-    )
     desired = Desired(
-        record.cluster, tuple(member.name for member in members), trust=record.trust, mode=rule
+        record.cluster,
+        tuple(member.name for member in members),
+        trust=record.trust,
+        mode=record.settings.modes,
     )
     held = GenesisHeld(genesis.hash(), {}, frozenset(), published=True)
     return situation(desired, Observed(genesis=held, members=members, request=request), ())

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from dwcp.wire.records import ModePolicy
 from dwcp.wire.status import DiskView, StoreView
 
 
@@ -80,19 +81,6 @@ class Rolling:
 
 
 @dataclass(frozen=True, slots=True)
-class ModeRule:
-    """What decides the mode.
-
-    `fixed` is the mode that spec.mode names. It is None for Auto, which chooses by the round trip
-    to a quorum: Datacenter below `near_ms`, Internet above `far_ms`, Hybrid between them.
-    """
-
-    fixed: str | None = None
-    near_ms: int = 0
-    far_ms: int = 0
-
-
-@dataclass(frozen=True, slots=True)
 class SiteRule:
     """The site for which the planner acts, and the URLs that its members can have.
 
@@ -141,7 +129,7 @@ class Desired:
     storage_class: str | None = None
     removals: frozenset[str] = frozenset()
     settings: tuple[str, ...] = ()
-    mode: ModeRule = ModeRule()
+    mode: ModePolicy = ModePolicy(detect=True)  # noqa: RUF009 - it is frozen
     hand_over: str | None = None
     has_zones: bool = False
     site: SiteRule | None = None

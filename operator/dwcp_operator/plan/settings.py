@@ -15,7 +15,7 @@ import msgspec
 from dwcp.wire.members.volume import MIB, documents_file_bytes
 from dwcp.wire.records import EpochRecord, Origin, Protocol, Settings, decode_settings
 from dwcp_operator.plan.growth import has_grown
-from dwcp_operator.plan.observation import Desired, MemberObserved, ModeRule
+from dwcp_operator.plan.observation import Desired, MemberObserved
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.store import quota_bytes as largest_quota
@@ -72,17 +72,7 @@ def protocol_for(record: EpochRecord, wanted: Settings) -> Protocol:
     policy = wanted.modes
     if policy.detect or policy == record.settings.modes:
         return record.protocol
-    return rules.PROTOCOL_OF[policy.first]
-
-
-def mode_rule(record: EpochRecord, spec: ClusterSpec) -> ModeRule:
-    """What decides the mode of a cluster with this record and this resource."""
-    policy = (record.settings if record.has_sites or spec.policy else spec.settings).modes
-    return ModeRule(
-        fixed=None if policy.detect else policy.first,
-        near_ms=policy.rtt_low_us // 1000,
-        far_ms=policy.rtt_high_us // 1000,
-    )
+    return policy.protocol
 
 
 def setting_changes(before: Settings, after: Settings) -> Iterator[str]:
@@ -117,4 +107,6 @@ def with_settings(
         return desired
     wanted = settings_of(spec, record, members)
     due = () if desired.has_policy else tuple(setting_changes(record.settings, wanted))
-    return replace(desired, settings=due, mode=mode_rule(record, spec))
+    return replace(
+        desired, settings=due, mode=(record.settings if record.has_sites else wanted).modes
+    )

@@ -303,7 +303,7 @@ class ClusterSpec(Model):
         compaction = self.compaction or Compaction()
         return Settings(
             request_timeout_ms=self.request_timeout_ms,
-            modes=self.modes.policy(rules.first_mode(self.mode, self.trust)),
+            modes=self.modes.policy(self.mode, self.trust),
             quota_bytes=self.quota_bytes,
             keep_ms=compaction.keep_ms,
             keep_revisions=compaction.revisions or 0,

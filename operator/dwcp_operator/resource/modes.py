@@ -24,8 +24,9 @@ class Modes(Model):
     """Use Internet if the bandwidth is lower than this, in megabits per second. 0 ignores the
     bandwidth."""
 
-    def policy(self, mode: str) -> ModePolicy:
-        """The policy for the genesis of a cluster with this spec.mode."""
+    def policy(self, mode: str, trust: str = "Byzantine") -> ModePolicy:
+        """The members' policy for this spec.mode. Under Crash trust, Auto means Datacenter."""
+        mode = "Datacenter" if (mode, trust) == ("Auto", "Crash") else mode
         return ModePolicy(
             detect=mode == "Auto",
             first="Internet" if mode == "Auto" else cast("Mode", mode),  # the safest one

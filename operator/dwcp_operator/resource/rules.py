@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from fractions import Fraction
 from functools import lru_cache
-from typing import Final, Literal
+from typing import Final
 
 NAME_LENGTH_MAX: Final = 50
 """Leaves room in a DNS label for a member's number and a Service's suffix."""
@@ -58,19 +58,6 @@ _UNITS: Final = {
     **{letter: 1000**power for power, letter in enumerate("MGTPE", 2)},
     **{f"{letter}i": 1024**power for power, letter in enumerate("KMGTPE", 1)},
 }
-
-PROTOCOL_OF: Final[Mapping[str, Literal["pbft", "raft"]]] = {
-    "Auto": "pbft",
-    "Datacenter": "raft",
-    "Hybrid": "raft",
-    "Internet": "pbft",
-}
-"""The protocol of a new cluster, by its mode."""
-
-
-def first_mode(mode: str, trust: str) -> str:
-    """The initial mode of a cluster. Under Crash trust, Auto means Datacenter."""
-    return "Datacenter" if (mode, trust) == ("Auto", "Crash") else mode
 
 
 def parse_duration_ms(text: str) -> int | None:

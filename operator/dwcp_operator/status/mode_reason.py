@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dwcp_operator.plan.observation import ModeRule
+from dwcp.wire.records import ModePolicy
 
 
 def mode_reason(
-    rule: ModeRule, runs: str | None, round_trip_us: int | None, *, exact: bool = True
+    rule: ModePolicy, runs: str | None, round_trip_us: int | None, *, exact: bool = True
 ) -> str:
     """Why this mode runs, in one sentence; with the measured figure if `exact`."""
     if runs is None:
@@ -21,13 +21,15 @@ def mode_reason(
     mode, where = _range(rule, round_trip_us)
     measured = f"{round_trip_us / 1000:.1f} ms to a quorum," if exact else "round trip to a quorum"
     follows = "" if mode == runs else f"; switches to {mode} if this lasts"
+    if follows and rule.rate_bps and mode != "Internet":
+        follows += f" and the bandwidth exceeds {rule.rate_bps // 10**6} Mbit/s"
     return f"{runs}: {measured} {where}{follows}"
 
 
-def _range(rule: ModeRule, round_trip_us: int) -> tuple[str, str]:
+def _range(rule: ModePolicy, round_trip_us: int) -> tuple[str, str]:
     """The mode for this round trip, and the threshold that says so."""
-    if round_trip_us < rule.near_ms * 1000:
-        return "Datacenter", f"below {rule.near_ms} ms"
-    if round_trip_us > rule.far_ms * 1000:
-        return "Internet", f"above {rule.far_ms} ms"
-    return "Hybrid", f"between {rule.near_ms} and {rule.far_ms} ms"
+    if round_trip_us < rule.rtt_low_us:
+        return "Datacenter", f"below {rule.rtt_low_us // 1000} ms"
+    if round_trip_us > rule.rtt_high_us:
+        return "Internet", f"above {rule.rtt_high_us // 1000} ms"
+    return "Hybrid", f"between {rule.rtt_low_us // 1000} and {rule.rtt_high_us // 1000} ms"

@@ -6,7 +6,7 @@ import pytest
 
 from dwcp.wire.records import ModePolicy
 from dwcp_operator.resource.manifest import load_manifest
-from dwcp_operator.resource.rules import PROTOCOL_OF, forbidden_changes
+from dwcp_operator.resource.rules import forbidden_changes
 
 MANIFEST = """
 apiVersion: dwcp.dev/v1alpha1
@@ -37,7 +37,7 @@ def test_only_auto_follows_the_network_and_begins_in_internet(mode: str) -> None
     converted = policy(mode)
     assert converted.detect is (mode == "Auto")
     assert converted.first == ("Internet" if mode == "Auto" else mode)
-    assert PROTOCOL_OF[mode] == ("pbft" if converted.first == "Internet" else "raft")
+    assert converted.protocol == ("pbft" if mode in ("Auto", "Internet") else "raft")
 
 
 def test_a_high_threshold_below_the_low_one_is_raised_to_it() -> None:

@@ -6,6 +6,7 @@ from typing import get_args
 
 import pytest
 
+from dwcp.wire.records import ModePolicy
 from dwcp.wire.status import DiskView, StoreView
 from dwcp_operator.plan.agreement import agreement
 from dwcp_operator.plan.observation import (
@@ -14,7 +15,6 @@ from dwcp_operator.plan.observation import (
     EvidenceSeen,
     GenesisHeld,
     MemberObserved,
-    ModeRule,
     NodeState,
     Observed,
     Report,
@@ -461,7 +461,7 @@ def test_a_suspicion_is_shown_only_if_f_plus_one_members_report_it() -> None:
         ([report()] * 4, {"paused": True}, "Paused"),
         (
             [report()] * 4,
-            {"mode": ModeRule(fixed="Datacenter"), "settings": ("mode Datacenter",)},
+            {"mode": ModePolicy(first="Datacenter"), "settings": ("mode Datacenter",)},
             "Switching to Datacenter",
         ),
         ([report()] * 4, {"settings": ("request timeout 5000 ms",)}, "Changing settings"),
@@ -478,7 +478,7 @@ def test_the_summary_names_the_worst_thing(
 
 
 def test_a_cluster_that_failed_over_is_not_settled_until_its_mode_is_back() -> None:
-    wanted = replace(DESIRED, mode=ModeRule(fixed="Datacenter"))
+    wanted = replace(DESIRED, mode=ModePolicy(first="Datacenter"))
     computed: tuple[Condition, ...] = ()
     for runs, progressing in (
         ("Internet", ("True", "SwitchingMode")),

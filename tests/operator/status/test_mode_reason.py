@@ -2,10 +2,10 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp_operator.plan.observation import ModeRule
+from dwcp.wire.records import ModePolicy
 from dwcp_operator.status.mode_reason import mode_reason
 
-AUTO = ModeRule(near_ms=10, far_ms=50)
+AUTO = ModePolicy(detect=True, rtt_low_us=10_000, rtt_high_us=50_000)
 
 
 @pytest.mark.parametrize(
@@ -21,9 +21,9 @@ AUTO = ModeRule(near_ms=10, far_ms=50)
         ),
         (AUTO, "Internet", None, "Internet: the round trip to a quorum is unknown"),
         (AUTO, None, 1100, "Unknown: too few members report the same mode"),
-        (ModeRule(fixed="Datacenter"), "Datacenter", 80_000, "Datacenter: set by spec.mode"),
+        (ModePolicy(first="Datacenter"), "Datacenter", 80_000, "Datacenter: set by spec.mode"),
         (
-            ModeRule(fixed="Datacenter"),
+            ModePolicy(first="Datacenter"),
             "Internet",
             80_000,
             "Internet: Datacenter is set by spec.mode and takes over as soon as the members agree",
@@ -31,6 +31,11 @@ AUTO = ModeRule(near_ms=10, far_ms=50)
     ],
 )
 def test_the_mode_reason_names_the_rule_and_the_measurement(
-    rule: ModeRule, runs: str | None, round_trip_us: int | None, reason: str
+    rule: ModePolicy, runs: str | None, round_trip_us: int | None, reason: str
 ) -> None:
     assert mode_reason(rule, runs, round_trip_us) == reason
+
+
+def test_no_switch_is_promised_that_the_bandwidth_may_prevent() -> None:
+    reason = mode_reason(ModePolicy(detect=True, rate_bps=10**9), "Internet", 1100)
+    assert reason.endswith("if this lasts and the bandwidth exceeds 1000 Mbit/s")

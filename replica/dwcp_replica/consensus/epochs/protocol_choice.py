@@ -18,7 +18,6 @@ from dwcp.wire.records import EpochRecord, Protocol
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs import epoch_switch
 from dwcp_replica.consensus.epochs.cooldown import Cooldown
-from dwcp_replica.consensus.modes.decide import PROTOCOL_OF, Mode
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +38,7 @@ def fixed_protocol(genesis: EpochRecord, record: EpochRecord) -> Protocol | None
         return None
     if policy == genesis.settings.modes:
         return genesis.protocol
-    return PROTOCOL_OF[Mode(policy.first)]
+    return policy.protocol
 
 
 def _is_failover(started: Protocol, wanted: Protocol | None) -> bool:
