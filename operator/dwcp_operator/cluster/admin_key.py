@@ -25,6 +25,7 @@ from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.probe import post_to_all
 from dwcp_operator.cluster_state import AdminKeys
 from dwcp_operator.errors import StoreError
+from dwcp_operator.plan.observation import Volume
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import AdminKeyStatus, ForeignChange
 from dwcp_operator.status.concerns import Concern
@@ -104,9 +105,16 @@ class AdminKey:
             if client not in old.clients and client not in self._own:
                 yield f"client {client.name}"
         for member in new.members:
-            is_joining = old.member_named(member.name) is None and member.name in self._own
+            is_joining = self._is_own_learner(member.name, old.epoch)
             if not (member in old.members or is_joining or _is_rekeyed(member, old, due)):
                 yield f"member {member.name}"
+
+    def _is_own_learner(self, name: str, epoch: int) -> bool:
+        """The status may have dropped a learner while its order was under way. Its volume stays."""
+        records = self._genesis.chain.records if self._genesis.chain else ()
+        is_new = all(one.member_named(name) is None for one in records if one.epoch <= epoch)
+        has_volume = self._platform.member(name).volume is Volume.PRESENT
+        return is_new and (name in self._own or has_volume)
 
     def _remember_own(self, keys: AdminKeys | None, joining: tuple[str, ...]) -> None:
         signers = () if keys is None else (keys.key, keys.successor)

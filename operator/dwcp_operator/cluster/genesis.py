@@ -132,10 +132,14 @@ class Genesis:
 
         None before there is a genesis.
         """
-        if self.chain is None:
-            return None
-        record, status = self.chain.current, self._platform.state.status
+        status = self._platform.state.status
         known = status.membership if status is not None else None
+        if self.chain is None:
+            if known is None or self._site is not None:
+                return None
+            # Our copy of the genesis is lost. The first members may be long gone, so ask these.
+            return Membership(known.epoch, known.names, frozenset(known.names), is_current=False)
+        record = self.chain.current
         used = {m.name for one in self.chain.records for m in one.members}
         used |= set(known.names) if known is not None else set()
         # Members can withhold newer records. Planning from an older one would start or remove the

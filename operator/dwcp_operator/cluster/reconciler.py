@@ -333,7 +333,8 @@ class Reconciler:
         members = None if known is None else known.members
         asked = desired(cluster, target, time.time_ns() // 1_000_000, members)
         state = self._platform.state
-        asked = replace(asked, adopt=state.is_adopted, restore=asked.restore or state.is_recovered)
+        adopt = state.is_adopted or (chain is None and known is not None)
+        asked = replace(asked, adopt=adopt, restore=asked.restore or state.is_recovered)
         if (standing := self._genesis.standing) is not None:
             asked = standing.desired(asked)
         wanted = with_settings(asked, record, cluster.spec, self._observer.replicas())
@@ -441,7 +442,8 @@ class Reconciler:
         keys = {"admin_key": admin_key, "certificates": certificate_status(certificates)}
         status = status.model_copy(update={**update, **keys, **volumes})
         if (chain := self._genesis.chain) is not None:
-            ids = {"cluster_id": chain.genesis.cluster_id.hex()}
+            first = chain.genesis  # it may be newer than the observation
+            ids = {"cluster_id": first.cluster_id.hex(), "genesis_hash": first.hash().hex()}
             status = status.model_copy(update={**ids, "cluster_version": chain.current.version})
         if self._site.notices is not None:
             notices = self._site.notices

@@ -93,31 +93,33 @@ def termination_message(pod: Mapping[str, Any], container: str) -> str:
     return ""
 
 
-def is_discarded(snapshot: Snapshot, name: str, *, begun: bool) -> bool:
+def is_discarded(snapshot: Snapshot, name: str) -> bool:
     """True if this replica's claim is blank, and is not needed or must be created again.
 
     A claim's class and node cannot change, and its size may not. A claim that could still work
     stays, since a PersistentVolume that somebody made by hand can be bound only once.
     """
-    subject, wanted = snapshot.subject, snapshot.subject.cluster.spec.storage
+    subject = snapshot.subject
     claim = snapshot.find(CLAIM, subject.claim(name))
     if claim is None or (generation := blank_generation(claim)) is None:
         return False
     # The annotation can come back with a restored claim, so the records have a veto.
-    known = snapshot.status.membership if snapshot.status else None
-    if known is None and (begun or subject.adopted_id):
+    is_founded = subject.present is not None or subject.adopted_id is not None
+    is_founded = is_founded or bool(snapshot.status and snapshot.status.membership)
+    if is_founded and (subject.used is None or name in subject.used):
         return False
-    if known and (subject.used is None or name in subject.used):
-        return False
-    cause, spec = snapshot.causes.get(name), claim["spec"]
-    is_wrong = (
-        wanted.storage_class_name not in (None, spec.get("storageClassName"))
-        or _storage(spec["resources"]["requests"]) != size_bytes(wanted.size)
+    # Only once for each edit: the next claim may fare no better.
+    is_outdated = generation != str(snapshot.generation) and _is_wrong(snapshot, name, claim)
+    return is_outdated or name not in subject.everyone or is_terminating(claim)
+
+
+def _is_wrong(snapshot: Snapshot, name: str, claim: Mapping[str, Any]) -> bool:
+    cause, wanted = snapshot.causes.get(name), snapshot.subject.cluster.spec.storage
+    return (
+        wanted.storage_class_name not in (None, claim["spec"].get("storageClassName"))
+        or _storage(claim["spec"]["resources"]["requests"]) != size_bytes(wanted.size)
         or (cause is not None and cause.reason in _ABOUT_THE_CLAIM)
     )
-    # Only once for each edit: the next claim may fare no better.
-    is_outdated = is_wrong and generation != str(snapshot.generation)
-    return is_outdated or name not in subject.everyone or is_terminating(claim)
 
 
 def member_state(snapshot: Snapshot, name: str, ages: Ages, *, begun: bool) -> MemberObserved:
@@ -126,7 +128,7 @@ def member_state(snapshot: Snapshot, name: str, ages: Ages, *, begun: bool) -> M
     A Pod or volume that is still terminating is reported as a process that has just ended. The
     planner then waits instead of starting a second Pod.
     """
-    if is_discarded(snapshot, name, begun=begun):
+    if is_discarded(snapshot, name):
         return MemberObserved(name=name, volume=Volume.PRESENT, attempts=1)
     pod = snapshot.find(POD, name)
     claim = snapshot.find(CLAIM, snapshot.subject.claim(name))

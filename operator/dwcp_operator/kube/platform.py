@@ -67,6 +67,7 @@ from dwcp_operator.kube.placement.places import Places
 from dwcp_operator.kube.pull_secret import PullSecret
 from dwcp_operator.kube.snapshot import Snapshot, is_ours, read
 from dwcp_operator.kube.writer import TakenError, Writer
+from dwcp_operator.plan.change import never_joined
 from dwcp_operator.plan.observation import MemberObserved, Volume
 from dwcp_operator.plan.placement import Place
 from dwcp_operator.plan.steps import WaitFor, WaitReason
@@ -129,6 +130,8 @@ class KubePlatform:
         self._ages = Ages()
         self._nodes, self._places = nodes or Nodes(), Places()
         self._new_claims: set[str] = set()
+        self._named: set[str] = set()
+        """The replicas that may have a token. We may not list Secrets."""
         self._records: tuple[bytes, bytes | None] | None = None
         """The verified genesis and epochs that we last published. They repair the ConfigMap."""
         self._refusals: tuple[str, ...] = ()
@@ -280,8 +283,12 @@ class KubePlatform:
             yield from self._used_tokens()
         for member, member_pod in lost_secrets.lost_tokens(snapshot):
             yield f"token of {member}", self._renew_token(member, member_pod, begun=seen.begun)
+        for member in self._named - {*subject.everyone, *snapshot.orphans}:
+            yield f"token of {member}", self._delete_secret(subject.token_secret(member))
+        self._named = {*subject.everyone, *snapshot.orphans}
+        abandoned = never_joined(seen.observed)
         for member in (*subject.everyone, *snapshot.retained):
-            if is_discarded(snapshot, member, begun=self.state.genesis is not None):
+            if member in abandoned or is_discarded(snapshot, member):
                 yield f"volume of {member}", self._discard(member)
         yield "restarts", self._report_restarts()
 
@@ -388,10 +395,10 @@ class KubePlatform:
             await self._patch(claim, {"metadata": {"annotations": {storage.BLANK: None}}})
 
     async def _discard(self, name: str) -> None:
-        """Delete a blank claim. It goes last, so that the next operator can finish the job."""
-        claim = self._current.objects[CLAIM.kind, self._subject.claim(name)]
+        """Delete a claim. It goes last, so that the next operator can finish the job."""
+        claim = self._current.find(CLAIM, self._subject.claim(name))
         await self.stop_member(name)
-        if not is_terminating(claim):
+        if claim is not None and not is_terminating(claim):
             await self._writer.delete(claim)
             await self.report(EventReason.VOLUME_DELETED, f"deleted the unused volume of {name}")
 

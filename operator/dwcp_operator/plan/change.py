@@ -82,6 +82,19 @@ def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]
     return (*waiting, *islice((n for n in names if n not in taken), need - len(waiting)))
 
 
+def never_joined(observed: Observed) -> list[str]:
+    """The abandoned learners whose volumes can be deleted, although they have copied data.
+
+    An order that names one of them is valid until its epoch ends. Names rise, so a member with a
+    higher number shows that the epoch has ended.
+    """
+    known = observed.membership
+    if known is None or not known.is_current:
+        return []
+    newest = max(((len(m.name), m.name) for m in observed.own(known.members)), default=(0, ""))
+    return [n for n in observed.retained if n not in known.used and (len(n), n) < newest]
+
+
 def _is_given_up(desired: Desired, member: MemberObserved) -> bool:
     """Whether a learner has not answered for too long. Its node may be gone too."""
     is_late = 0 < desired.replace_after_ms <= member.failing_for_ms

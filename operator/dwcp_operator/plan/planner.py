@@ -58,12 +58,15 @@ def plan(desired: Desired, observed: Observed) -> tuple[Step, ...]:
     if observed.genesis is not None:
         planned.extend(_distribute_genesis(observed.genesis, members))
     elif desired.site is None:  # sites get their genesis from each other: see cluster/site.py
-        planned.extend(_begin(desired, observed.source, members))
+        planned.extend(_begin(desired, observed, members))
     elif unknown := tuple(m.name for m in members if m.identity is None):
         planned.append(WaitFor(WaitReason.IDENTITY, unknown))
     changing = tuple(change(desired, observed))
     # one change at a time: members are not restarted while others take their places
     rolling = () if any(map(is_under_way, changing)) else tuple(roll(desired, observed))
+    # A change may need the votes of those whom an earlier revision keeps from starting.
+    stuck = (m for m in members if m.cause and m.report is None and is_outdated(desired, m))
+    rolling = tuple(dict.fromkeys((*rolling, *(steps.RollMember(m.name) for m in stuck))))
     idle = all(isinstance(s, WaitFor) and s.reason is WaitReason.WINDOW for s in rolling)
     keys = tuple(rekey(desired, observed)) if idle and not any(map(is_under_way, changing)) else ()
     if desired.settings and is_begun(observed.genesis):
@@ -122,7 +125,9 @@ def _lacks_state(member: MemberObserved) -> bool:
     return member.running and member.report is None and member.unready_for_ms >= SERVE_AGAIN_MS
 
 
-def _begin(desired: Desired, source: Source, members: tuple[MemberObserved, ...]) -> Iterator[Step]:
+def _begin(
+    desired: Desired, observed: Observed, members: tuple[MemberObserved, ...]
+) -> Iterator[Step]:
     """No genesis is stored: adopt the one that members hold, or create it."""
     holders = [m for m in members if m.genesis is not None]
     hashes = {m.genesis.hash for m in holders if m.genesis is not None}
@@ -134,9 +139,9 @@ def _begin(desired: Desired, source: Source, members: tuple[MemberObserved, ...]
     elif unknown := tuple(m.name for m in members if not m.running or m.identity is None):
         # Any of them may hold a genesis that was made before: none is made until all are seen.
         yield WaitFor(WaitReason.IDENTITY, unknown)
-    elif desired.adopt:
-        yield WaitFor(WaitReason.ADOPTED_VOLUME, tuple(m.name for m in members))
-    elif desired.restore and source is not Source.SERVING:
+    elif desired.adopt or observed.retained:  # these may have a genesis, too
+        yield WaitFor(WaitReason.ADOPTED_VOLUME, observed.retained or desired.members)
+    elif desired.restore and observed.source is not Source.SERVING:
         yield WaitFor(WaitReason.BACKUP, ())
     elif not any(is_outdated(desired, m) for m in members):  # their successors may never start
         yield steps.CreateGenesis()

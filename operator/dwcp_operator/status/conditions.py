@@ -20,7 +20,7 @@ from dwcp_operator.plan.agreement import (
     good_members,
     verified_reports,
 )
-from dwcp_operator.plan.observation import Desired, MemberObserved, NodeState, Observed
+from dwcp_operator.plan.observation import Desired, MemberObserved, NodeState, Observed, Volume
 from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
 from dwcp_operator.resource.cluster import Condition, ConditionType
 from dwcp_operator.resource.sites import HOW_TO
@@ -439,8 +439,18 @@ def _is_silent(seen: Situation, joining: MemberObserved) -> bool:
     return joining.failing_for_ms >= seen.desired.rolling.deadline_ms
 
 
+def _is_lost(member: MemberObserved) -> bool:
+    return not member.is_remote and (member.volume is Volume.ABSENT or member.cause is not None)
+
+
 def _fault(seen: Situation) -> tuple[StrEnum, str] | None:
     """A fault that the planner or the members report."""
+    is_signing = seen.observed.genesis is not None and not seen.begun and not seen.desired.adopt
+    if is_signing and (lost := [m.name for m in seen.observed.members if _is_lost(m)]):
+        return Reason.VOLUME_LOST, (
+            f"the founding needs {lost[0]}. If its volume is lost for good, delete this cluster, "
+            "which has no data yet, and create it again"
+        )
     if troubles := [trouble for step in seen.steps if (trouble := _trouble(step))]:
         return troubles[0][0], grouped(seen.desired.cluster, (text for _, text in troubles))
     for member in seen.observed.members:
@@ -495,7 +505,7 @@ def _trouble(step: Step) -> tuple[Reason, str] | None:
         case steps.ReportRollFailed(member, revision):
             return Reason.ROLL_FAILED, (
                 f"{member} did not come back with revision {revision} in time, and no other member "
-                "is taken down for it: its log says why. Change the spec back or fix it; "
+                "is taken down for it: its log says why. Correct the spec, or replace the member; "
                 "spec.upgrade.rollback rolls back automatically"
             )
         case steps.ReportStopped(member, code):

@@ -28,7 +28,7 @@ _ACTIVITIES: Final[dict[type[Step], str]] = {
     steps.ChangeKey: "changing the key of {0}",
 }
 _WAITS: Final[dict[WaitReason, str]] = {
-    WaitReason.ADOPTED_VOLUME: "{0} to show the adopted volume",
+    WaitReason.ADOPTED_VOLUME: "the volumes of {0}. If the cluster has run, restore its genesis",
     WaitReason.BACK_OFF: "a moment before {0} is started again",
     WaitReason.IDENTITY: "{0} to show its identity",
     WaitReason.START: "{0} to start or to answer",
@@ -36,7 +36,7 @@ _WAITS: Final[dict[WaitReason, str]] = {
     WaitReason.ROLLED: "{0} to be back",
     WaitReason.QUORUM: "a quorum without {0}",
     WaitReason.WINDOW: "the maintenance window, to restart {0}",
-    WaitReason.GROWTH: "the volumes of {0} to grow",
+    WaitReason.GROWTH: "the volumes of {0} to grow to spec.storage.size",
     WaitReason.BACKUP: "the backup to be served",
     WaitReason.LEARNERS: "{0} to copy the state",
     WaitReason.SETTLED: "the new epoch to be settled",

@@ -256,6 +256,7 @@ async def test_another_operator_finishes_a_change_that_was_interrupted_at_any_wr
         async with serving() as (server, api), aiohttp.ClientSession() as http:
             change(server, image="dwcp:1")
             await rounds(reconciler(api, http), 3)
+            use_claims(server)
             change(server, image="dwcp:2", storage={"size": "2Gi"}, monitoring={"dashboard": True})
             doomed = reconciler(api, http, lease_lost_after(writes_left))
             with pytest.raises(LeaseLostError):

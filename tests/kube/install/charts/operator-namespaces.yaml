@@ -77,7 +77,7 @@ rules:
   - apiGroups: [""]
     resources: [pods/eviction]
     verbs: [create]
-  # The operator deletes only claims that never held data.
+  # The operator deletes only the claims of replicas that never joined.
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
     verbs: [get, list, watch, create, patch, delete]
@@ -152,7 +152,7 @@ rules:
   - apiGroups: [""]
     resources: [pods/eviction]
     verbs: [create]
-  # The operator deletes only claims that never held data.
+  # The operator deletes only the claims of replicas that never joined.
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
     verbs: [get, list, watch, create, patch, delete]
