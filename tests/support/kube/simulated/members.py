@@ -1,0 +1,214 @@
+"""A model of the replicas in the simulated Pods. They sign their answers, but run no consensus.
+
+An order takes effect at the second tick with a quorum, so the operator can change its mind between.
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any
+from urllib.parse import urlsplit
+
+import msgspec
+from msgspec.structs import replace
+
+from dwcp.errors import DWCPError
+from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.epoch_chain import RecordChain, successor
+from dwcp.wire.epochs import CertifiedRecord, Records, VoteSig, slot_signing_bytes
+from dwcp.wire.members.switch import AdminSwitch, Switch
+from dwcp.wire.quorum import quorum
+from dwcp.wire.records import (
+    Identity,
+    Origin,
+    SignedGenesis,
+    decode_genesis,
+    genesis_signing_bytes,
+    is_complete,
+    scope_of,
+)
+from dwcp.wire.status import StatusView
+from dwcp_operator.kube.objects.secrets import data_of
+from support.kube.apiserver import Object
+from support.kube.simulated.platform import Kubernetes
+
+ORIGIN = Origin(b"g" * 32, 0, bytes(32), 1, bytes(32), bytes(32), 1, 0, 0, 0)
+Answer = tuple[int, bytes, dict[str, str]]
+
+
+@dataclass
+class Disk:
+    """A replica's volume. `claim` is the UID of its claim."""
+
+    name: str
+    claim: str
+    key: Ed25519Signer = field(default_factory=Ed25519Signer.generate)
+    genesis: SignedGenesis | None = None
+    has_data: bool = False
+    is_broken: bool = False
+
+
+class Members:
+    """Takes the place of the operator's HTTP session, and of its clients."""
+
+    def __init__(self, kube: Kubernetes) -> None:
+        self._kube = kube
+        self.disks: dict[str, Disk] = {}
+        self.genesis: SignedGenesis | None = None
+        self.chain: RecordChain | None = None
+        self.bugs: list[Exception] = []
+        """The operator survives any exception in a request, so the test must ask for them."""
+        self._running: dict[str, Disk] = {}
+        self._announced: set[bytes] = set()
+        self._order: AdminSwitch | None = None
+        self._proposed: AdminSwitch | None = None
+
+    @property
+    def current(self) -> list[Disk]:
+        """The members' volumes, whether or not they still exist."""
+        by_key = {disk.key.public_key: disk for disk in self.disks.values()}
+        return [by_key[m.identity] for m in self.chain.current.members] if self.chain else []
+
+    @property
+    def voters(self) -> list[Disk]:
+        return [d for d in self.current if d.has_data and self._running.get(d.name) is d]
+
+    def is_quorum(self, disks: list[Disk]) -> bool:
+        record = self.chain.current if self.chain else None
+        return record is not None and len(disks) >= quorum(len(record.members), record.trust)
+
+    def tick(self) -> None:
+        pods, self._running = self._kube.all("pods"), {}
+        for name, pod in pods.items():
+            if self._kube.runs(pod) and (claim := self._kube.claim_of(pod)):
+                if (uid := claim["metadata"]["uid"]) not in self.disks:
+                    self.disks[uid] = Disk(name, uid)
+                if not self.disks[uid].is_broken:
+                    self._running[name] = self.disks[uid]
+        if self.is_quorum(self.voters):
+            for disk in self._running.values():
+                disk.has_data |= bool(disk.genesis) and disk.key.public_key in self._announced
+            if self._proposed:
+                self._decide(self._proposed)
+            self._proposed = self._order
+        ready = {disk.name for disk in self.voters}
+        for name, pod in pods.items():
+            self._kube.set_condition("pods", pod, "Ready", holds=name in ready)
+
+    def _decide(self, order: AdminSwitch) -> None:
+        assert self.chain is not None
+        before = self.chain.current
+        changes = {
+            name: getattr(order, name, None) for name in ("members", "clients", "encoded_settings")
+        }
+        record = successor(before, **{name: new for name, new in changes.items() if new})
+        scope = scope_of(self.chain.genesis, before)
+        signed = slot_signing_bytes(scope, "slot-commit", before.epoch, 1, record.hash())
+        votes = tuple(VoteSig(self.current.index(d), d.key.sign(signed)) for d in self.voters)
+        self.chain.add(CertifiedRecord(record, 1, votes))
+        self._order, self._announced = None, set()
+
+    # --- as a client -----------------------------------------------------------------------------
+
+    def connect(self, *_args: Any, **_options: Any) -> Any:
+        return nullcontext(self)
+
+    async def store_status(self, **_options: Any) -> None:
+        if not self.is_quorum(self.voters):
+            raise DWCPError("no quorum")
+
+    # --- as an HTTP session ----------------------------------------------------------------------
+
+    async def request(self, method: str, url: str, data: bytes, **_options: Any) -> Any:
+        parts = urlsplit(url)
+        pods = {pod["metadata"]["uid"]: pod for pod in self._kube.all("pods").values()}
+        pod, what = pods.get(parts.hostname), parts.path.rpartition("/")[2]
+        if not pod or not self._kube.runs(pod):
+            raise ConnectionRefusedError
+        if what != "origin" and pod["metadata"]["name"] not in self._running:
+            raise ConnectionRefusedError
+        try:
+            code, body, headers = self._answer(pod, f"{method} {what}", parts.query, data)
+        except Exception as error:
+            self.bugs.append(error)
+            raise
+        pieces = [b"", body]
+
+        async def readany() -> bytes:
+            return pieces.pop()
+
+        content = SimpleNamespace(readany=readany)
+        return nullcontext(SimpleNamespace(status=code, headers=headers, content=content))
+
+    def _answer(self, pod: Object, what: str, query: str, data: bytes) -> Answer:
+        if what == "GET origin":
+            return 200, msgspec.msgpack.encode(ORIGIN), {}
+        disk, value = self._running[pod["metadata"]["name"]], query.partition("=")[2]
+        chain = self.chain if disk.genesis and is_complete(disk.genesis) else None
+        answer: object = None
+        match what:
+            case "GET identity":
+                return 200, msgspec.json.encode(self._identity(pod, disk)), {}
+            case "GET status":
+                return self._status(chain, disk, bytes.fromhex(value)) if chain else (200, b"", {})
+            case "PUT genesis":
+                answer = self._sign(pod, disk, decode_genesis(data))
+            case "PUT join":
+                disk.genesis = self.genesis
+            case "GET genesis" if chain:
+                answer = disk.genesis
+            case "GET epochs" if chain:
+                answer = Records(chain.after(int(value), 256))
+            case "POST learners" | "POST orders" if chain:
+                order = msgspec.msgpack.decode(data, type=Switch)
+                if order.epoch != chain.current.epoch:
+                    return 409, b"the order is for another epoch", {}
+                self._announced |= {member.identity for member in order.members}
+                self._order = order if what == "POST orders" else self._order
+            case _:
+                return 404, b"{}", {}
+        return 200, msgspec.msgpack.encode(answer), {}
+
+    def _identity(self, pod: Object, disk: Disk) -> Identity:
+        names = [v["secret"]["secretName"] for v in pod["spec"]["volumes"] if v["name"] == "token"]
+        secret = self._kube.all("secrets").get("".join(names))
+        token, key = data_of(secret)["token"] if secret else b"", disk.key.public_key
+        claim = Identity(disk.name, key, key, b"", b"").claim()
+        return Identity(
+            disk.name, key, key, disk.key.sign(claim), hmac.digest(token, claim, "sha256")
+        )
+
+    def _sign(self, pod: Object, disk: Disk, given: SignedGenesis) -> SignedGenesis:
+        own = disk.key.sign(genesis_signing_bytes(given.record))
+        places = zip(given.record.members, given.member_sigs, strict=True)
+        sigs = tuple(own if m.identity == disk.key.public_key else sig for m, sig in places)
+        disk.genesis = replace(given, member_sigs=sigs)
+        self.chain = self.chain or RecordChain(given.record, Ed25519Verifier())
+        assert self.chain.genesis == given.record, "a second genesis"
+        assert bool(given.origin) == ("--restore" in pod["spec"]["containers"][0]["args"])
+        if is_complete(disk.genesis):
+            self.genesis, disk.has_data = disk.genesis, True
+        return disk.genesis
+
+    def _status(self, chain: RecordChain, disk: Disk, nonce: bytes) -> Answer:
+        voters, index = self.voters, 1000 * disk.has_data
+        status = StatusView(
+            name=disk.name,
+            id=chain.current.member_named(disk.name),
+            mode="Datacenter" if chain.current.protocol == "raft" else "Internet",
+            epoch=chain.current.epoch,
+            view=1,
+            primary=(voters or [disk])[0].name,
+            active=self.is_quorum(voters),
+            settled=self.is_quorum(voters),
+            ready=disk in voters,
+            final_index=index,
+            applied_index=index,
+        )
+        body = msgspec.json.encode(status)
+        signed = scope_of(chain.genesis, chain.genesis).signing_bytes("status", nonce + body)
+        return 200, body, {"DWCP-Signature": base64.b64encode(disk.key.sign(signed)).decode()}
