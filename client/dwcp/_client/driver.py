@@ -387,7 +387,7 @@ class Driver:
     @property
     def needed(self) -> int:
         """The number of equal replies needed for a request that goes through the log."""
-        return self._core.needed
+        return self._core.checker.needed
 
     @property
     def reads(self) -> Mapping[str, int]:

@@ -184,11 +184,6 @@ class SessionCore:
         return agreed_highest(named, self.checker.f, 0)
 
     @property
-    def needed(self) -> int:
-        """The number of equal replies needed for a request that goes through the log."""
-        return self.checker.needed
-
-    @property
     def session(self) -> int | None:
         """The number of the open session, if there is one."""
         return self._session

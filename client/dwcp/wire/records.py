@@ -75,6 +75,11 @@ class ClientIdentity(Struct, frozen=True, array_like=True):
     key: PublicKey
 
 
+def protocol_of(mode: str) -> Protocol:
+    """The protocol that runs in this mode."""
+    return "pbft" if mode == "Internet" else "raft"
+
+
 class ModePolicy(Struct, frozen=True, array_like=True):
     """How the members choose the cluster's mode. Every member must use the same values.
 
@@ -105,7 +110,7 @@ class ModePolicy(Struct, frozen=True, array_like=True):
     @property
     def protocol(self) -> Protocol:
         """The protocol of the mode `first`."""
-        return "pbft" if self.first == "Internet" else "raft"
+        return protocol_of(self.first)
 
 
 class Settings(Struct, frozen=True):

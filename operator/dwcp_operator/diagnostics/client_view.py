@@ -133,12 +133,8 @@ def situation_of(
         )
         for member in record.members
     )
-    desired = Desired(
-        record.cluster,
-        tuple(member.name for member in members),
-        trust=record.trust,
-        mode=record.settings.modes,
-    )
+    names = tuple(member.name for member in members)
+    desired = Desired(record.cluster, names, trust=record.trust, mode=record.settings.modes)
     held = GenesisHeld(genesis.hash(), {}, frozenset(), published=True)
     return situation(desired, Observed(genesis=held, members=members, request=request), ())
 

@@ -9,6 +9,8 @@ from enum import StrEnum
 from dwcp.wire.records import ModePolicy
 from dwcp.wire.status import DiskView, StoreView
 
+_AUTO = ModePolicy(detect=True)
+
 
 class Volume(StrEnum):
     """The observed state of a member's volume."""
@@ -129,7 +131,7 @@ class Desired:
     storage_class: str | None = None
     removals: frozenset[str] = frozenset()
     settings: tuple[str, ...] = ()
-    mode: ModePolicy = ModePolicy(detect=True)  # noqa: RUF009 - it is frozen
+    mode: ModePolicy = _AUTO
     hand_over: str | None = None
     has_zones: bool = False
     site: SiteRule | None = None

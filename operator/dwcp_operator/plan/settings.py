@@ -13,7 +13,13 @@ from typing import Any
 import msgspec
 
 from dwcp.wire.members.volume import MIB, documents_file_bytes
-from dwcp.wire.records import EpochRecord, Origin, Protocol, Settings, decode_settings
+from dwcp.wire.records import (
+    EpochRecord,
+    Origin,
+    Protocol,
+    Settings,
+    decode_settings,
+)
 from dwcp_operator.plan.growth import has_grown
 from dwcp_operator.plan.observation import Desired, MemberObserved
 from dwcp_operator.resource import rules

@@ -283,11 +283,6 @@ class ClusterSpec(Model):
     """What the sites agree on. A site approves a policy by applying it."""
 
     @property
-    def request_timeout_ms(self) -> int:
-        """The request timeout in milliseconds."""
-        return rules.duration_ms(self.request_timeout)
-
-    @property
     def replace_after_ms(self) -> int:
         """Milliseconds after which a failing member is replaced; 0 for never."""
         return rules.duration_ms(self.replace_after)
@@ -302,7 +297,7 @@ class ClusterSpec(Model):
         """The settings for the epoch record, unless the cluster has a policy."""
         compaction = self.compaction or Compaction()
         return Settings(
-            request_timeout_ms=self.request_timeout_ms,
+            request_timeout_ms=rules.duration_ms(self.request_timeout),
             modes=self.modes.policy(self.mode, self.trust),
             quota_bytes=self.quota_bytes,
             keep_ms=compaction.keep_ms,

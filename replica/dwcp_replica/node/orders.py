@@ -28,7 +28,6 @@ _MESSAGES: Final = {
     "switch-admin": "a new admin key must be unused, and both the current key and the new one "
     "must sign the change for the epoch after {epoch}",
     "switch-settings": "the settings are not valid in this cluster version: update all members",
-    "switch-protocol": "no replica can run {protocol} in the next epoch yet",
 }
 
 
@@ -41,12 +40,7 @@ def order_fault(records: Sequence[EpochRecord], order: AdminSwitch) -> Refusal |
     # connect.
     membership = Membership(record, scope_of(genesis, record), Ed25519Verifier())
     if (reason := switch_fault(membership, order)) is not None:
-        values = {
-            "order": order.epoch,
-            "epoch": record.epoch,
-            "n": len(order.members),
-            "protocol": order.protocol,
-        }
+        values = {"order": order.epoch, "epoch": record.epoch, "n": len(order.members)}
         template = _MESSAGES.get(reason, "the order does not fit epoch {epoch}")
         return reason, template.format(**values)
     for member in order.members:

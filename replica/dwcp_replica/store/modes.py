@@ -31,14 +31,12 @@ from dwcp.wire.members.modes import (
     NetworkReported,
 )
 from dwcp.wire.operations import Failure, MemberOperation
-from dwcp.wire.records import EpochRecord, ModePolicy
+from dwcp.wire.records import EpochRecord, ModePolicy, protocol_of
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.consensus.modes.decide import (
-    PROTOCOL_OF,
     Decision,
     Mode,
     consider,
-    switched,
 )
 from dwcp_replica.consensus.modes.reach import Reach, median
 from dwcp_replica.consensus.state.cluster_clock import BEHIND_MS, INHERITED_MS
@@ -142,7 +140,7 @@ class ModeTable:
             return None
         # Until an entry of the epoch is executed, use the decision at its start.
         at_start = self._at_start if self._record.epoch == record.epoch else self.mode
-        preference = Preference(PROTOCOL_OF[self.mode], PROTOCOL_OF[at_start])
+        preference = Preference(protocol_of(self.mode), protocol_of(at_start))
         return None if preference.protocol == record.protocol else preference
 
     def restore(self, state: ModeState) -> None:
@@ -162,8 +160,7 @@ class ModeTable:
         """Write the record. Nothing is stored as long as nobody has reported or chosen anything."""
         if self.state == self._first and self._saved is None:
             return
-        fields = msgspec.structs.astuple(self.state)
-        data = encode(fields if self.state.wanted_leader else fields[:-1])  # keeps older digests
+        data = encode(self.state)
         if data != self._saved:
             self._records.set(MODES, data)
             self._saved = data
@@ -277,6 +274,5 @@ class ModeTable:
         decision = Decision(state.mode, state.asked, state.asked_since_ms, state.switched_ms)
         decision, due = consider(decision, network, now_ms, self._policy)
         if due is not None:
-            decision = switched(decision, due, now_ms)
             state = msgspec.structs.replace(state, switches=state.switches + 1)
         self.state = msgspec.structs.replace(state, **asdict(decision))

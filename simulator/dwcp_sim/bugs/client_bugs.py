@@ -91,9 +91,8 @@ HUNG_AT_AN_EPOCH: Final = Setting(
 )
 
 LOSSY: Final = Setting(
-    n=4, operations=40, liars={}, network=Link(1, 20, 0.2), fast_reads=True, watching=False
+    n=4, operations=40, liars={}, network=Link(1, 20, 0.2), fast_reads=False, watching=False
 )
-"""Here, reads through the log need three of four answers, so they are repeated more often."""
 
 COMPACTING: Final = Setting(n=4, operations=60, liars={}, watching=True)
 FALSE_PAGES: Final = Setting(n=4, liars={1: "mixed-reads"}, fast_reads=True, bulk=True)

@@ -13,9 +13,9 @@ from functools import partial
 from random import Random
 from typing import Final
 
-from dwcp.wire.records import ModePolicy, Protocol
+from dwcp.wire.records import ModePolicy, Protocol, protocol_of
 from dwcp_replica.consensus.effects import Submit
-from dwcp_replica.consensus.modes.decide import PROTOCOL_OF, Mode
+from dwcp_replica.consensus.modes.decide import Mode
 from dwcp_replica.consensus.modes.reach import Link as Measured
 from dwcp_replica.consensus.modes.reach import Reach, reach
 from dwcp_replica.store.network_reporter import NetworkReporter
@@ -104,7 +104,7 @@ class ModeSimulation(Simulation):
     def runs(self, mode: Mode) -> bool:
         """True if all members have decided on this mode and run its protocol."""
         return all(
-            host.store.modes.state.mode is mode and self._protocol(host) == PROTOCOL_OF[mode]
+            host.store.modes.state.mode is mode and self._protocol(host) == protocol_of(mode)
             for host in self.hosts
         )
 

@@ -45,7 +45,7 @@ def test_a_new_data_directory_is_private_and_has_ports_and_an_id(tmp_path: Path)
     assert [m.name for m in cluster.members] == ["demo-0", "demo-1", "demo-2", "demo-3"]
     assert len({p for m in cluster.members for p in (m.client_port, m.peer_port)}) == 8
     assert len(bytes.fromhex(cluster.cluster_id)) == 16
-    assert applied.spec.request_timeout_ms == 500
+    assert applied.spec.settings.request_timeout_ms == 500
     assert layout.root.stat().st_mode & 0o077 == 0, "keys will lie there"
 
 

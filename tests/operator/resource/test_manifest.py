@@ -177,7 +177,7 @@ def test_an_empty_spec_gets_defaults_and_member_names(tmp_path: Path) -> None:
     path.write_text(HEAD + "spec: {}\n")
     cluster = load_manifest(path)
     assert cluster.member_names == ("demo-0", "demo-1", "demo-2", "demo-3")
-    assert cluster.spec.request_timeout_ms == 2000
+    assert cluster.spec.settings.request_timeout_ms == 2000
     assert cluster.metadata.namespace == "default"
     assert cluster.spec.manifest() == {
         "replicas": 4,
@@ -205,7 +205,7 @@ def test_metadata_that_kubernetes_adds_is_accepted() -> None:
         HEAD + "  labels: {app: x}\n  uid: abc\n  generation: 3\nspec: {requestTimeout: 500ms}\n"
     )
     assert cluster.metadata.generation == 3
-    assert cluster.spec.request_timeout_ms == 500
+    assert cluster.spec.settings.request_timeout_ms == 500
 
 
 def test_the_quickstart_is_valid() -> None:

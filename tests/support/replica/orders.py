@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.members.admin_orders import _signed
+from dwcp.wire.members.admin_orders import signed_order
 from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.records import ClientIdentity
 from dwcp.wire.signing import Signer
@@ -13,12 +13,5 @@ from dwcp.wire.signing import Signer
 
 def clients_order(chain: RecordChain, clients: Mapping[str, bytes], admin: Signer) -> AdminSwitch:
     """Sign an order that sets the clients (keys by name)."""
-    record = chain.current
-    unsigned = AdminSwitch(
-        record.epoch,
-        record.protocol,
-        record.members,
-        bytes(64),
-        clients=tuple(ClientIdentity(name, key) for name, key in clients.items()),
-    )
-    return _signed(chain, unsigned, admin)
+    listed = tuple(ClientIdentity(name, key) for name, key in clients.items())
+    return signed_order(chain, admin, clients=listed)

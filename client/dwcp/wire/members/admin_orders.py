@@ -6,6 +6,7 @@ Pure: no clock, no randomness, no I/O. docs/how-to/members.md describes the chan
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import msgspec
 
@@ -26,9 +27,7 @@ from dwcp.wire.signing import Signer
 
 def order(chain: RecordChain, members: Sequence[Member], admin: Signer) -> AdminSwitch:
     """Sign an order that sets the members of the epoch after the current record."""
-    record = chain.current
-    unsigned = AdminSwitch(record.epoch, record.protocol, tuple(members), bytes(64))
-    return _signed(chain, unsigned, admin)
+    return signed_order(chain, admin, members=tuple(members))
 
 
 def settings_order(
@@ -39,16 +38,9 @@ def settings_order(
     protocol: Protocol,
 ) -> AdminSwitch:
     """Sign an order that sets the clients, the settings and the protocol of the next epoch."""
-    record = chain.current
-    unsigned = AdminSwitch(
-        record.epoch,
-        protocol,
-        record.members,
-        bytes(64),
-        clients=tuple(ClientIdentity(name, key) for name, key in clients.items()),
-        encoded_settings=settings.encoded(record.version),
-    )
-    return _signed(chain, unsigned, admin)
+    listed = tuple(ClientIdentity(name, key) for name, key in clients.items())
+    encoded = settings.encoded(chain.current.version)
+    return signed_order(chain, admin, protocol=protocol, clients=listed, encoded_settings=encoded)
 
 
 def admin_change(
@@ -62,16 +54,15 @@ def admin_change(
 
 def admin_key_order(chain: RecordChain, admin: Signer, successor: Signer) -> AdminSwitch:
     """Sign an order that replaces the admin key, and changes nothing else."""
-    record = chain.current
-    change = admin_change(chain.genesis, record, admin, successor)
-    unsigned = AdminSwitch(
-        record.epoch, record.protocol, record.members, bytes(64), admin_change=change
-    )
-    return _signed(chain, unsigned, admin)
+    change = admin_change(chain.genesis, chain.current, admin, successor)
+    return signed_order(chain, admin, admin_change=change)
 
 
-def _signed(chain: RecordChain, unsigned: AdminSwitch, admin: Signer) -> AdminSwitch:
+def signed_order(chain: RecordChain, admin: Signer, **changes: Any) -> AdminSwitch:
+    """Sign an order that keeps everything but these fields of AdminSwitch."""
     record = chain.current
+    unchanged = AdminSwitch(record.epoch, record.protocol, record.members, bytes(64))
+    unsigned = msgspec.structs.replace(unchanged, **changes)
     sig = admin.sign(unsigned.signing_bytes(scope_of(chain.genesis, record)))
     return msgspec.structs.replace(unsigned, sig=sig)
 

@@ -145,7 +145,6 @@ def request(core: Core, protocol: str, *, frees_evidence: bool = False) -> None:
 
     A mute replica may do this too, because the request says nothing about a log.
     """
-    assert protocol in triggers.PROTOCOLS, f"no driver for {protocol}"
     unsigned = SwitchRequest(core.record.epoch, protocol, core.me, bytes(64), frees_evidence)  # type: ignore[arg-type]
     sig = core.signer.sign(unsigned.signing_bytes(core.membership.scope))
     mine = SwitchRequest(core.record.epoch, unsigned.protocol, core.me, sig, frees_evidence)

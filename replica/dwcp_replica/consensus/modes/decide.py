@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final
 
-from dwcp.wire.records import ModePolicy, Protocol
+from dwcp.wire.records import ModePolicy, Protocol, protocol_of
 from dwcp_replica.consensus.modes.reach import Reach
 
 
@@ -27,23 +27,16 @@ class Mode(StrEnum):
     INTERNET = "Internet"
 
 
-PROTOCOL_OF: Final[dict[Mode, Protocol]] = {
-    Mode.DATACENTER: "raft",
-    Mode.HYBRID: "raft",
-    Mode.INTERNET: "pbft",
-}
-
-
 def mode_in_force(decided: Mode, protocol: Protocol) -> Mode:
     """The mode that is running. After a fail-over, this is not the decided one."""
-    if PROTOCOL_OF[decided] == protocol:
+    if protocol_of(decided) == protocol:
         return decided
     return Mode.INTERNET if protocol == "pbft" else Mode.DATACENTER
 
 
 def fell_back(decided: Mode, runs: Mode) -> bool:
     """True if PBFT runs although the decided mode needs Raft."""
-    return runs is Mode.INTERNET and PROTOCOL_OF[decided] == "raft"
+    return runs is Mode.INTERNET and protocol_of(decided) == "raft"
 
 
 FIRST_DWELL_MS: Final = 12_000
@@ -108,10 +101,7 @@ class Decision:
 def consider(
     decision: Decision, network: Reach, now_ms: int, rules: ModePolicy
 ) -> tuple[Decision, Mode | None]:
-    """Process the current reports. Returns the new decision, and the mode to switch to, if any.
-
-    After a switch, the caller must call `switched`.
-    """
+    """Process the current reports. Returns the new decision, and its mode if that changed."""
     wanted = settle(decision.mode, network, rules)
     if wanted is decision.mode:
         return replace(decision, asked=None), None
@@ -123,10 +113,5 @@ def consider(
     dwell_ms = min(rules.dwell_ms, FIRST_DWELL_MS) if first else rules.dwell_ms
     is_cooled_down = first or now_ms - (decision.switched_ms or 0) >= rules.cooldown_ms
     if is_cooled_down and now_ms - decision.asked_since_ms >= dwell_ms:
-        return decision, wanted
+        return replace(decision, mode=wanted, asked=None, switched_ms=now_ms), wanted
     return decision, None
-
-
-def switched(decision: Decision, mode: Mode, now_ms: int) -> Decision:
-    """Record that a switch to `mode` has taken place."""
-    return replace(decision, mode=mode, asked=None, switched_ms=now_ms)

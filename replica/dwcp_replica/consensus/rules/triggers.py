@@ -7,7 +7,6 @@ admin's order, PANICs count from d+1 members on, and two signatures of a leader 
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import Final
 
 import msgspec
 
@@ -27,9 +26,6 @@ from dwcp.wire.records import NO_ADMIN, EpochRecord, Member, Trust, settings_pro
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules import evidence
 
-PROTOCOLS: Final = frozenset({"pbft", "raft"})
-"""The protocols that this engine supports."""
-
 
 def needed_to_end(membership: Membership) -> int:
     """The number of members that must agree to end an epoch.
@@ -44,8 +40,6 @@ def switch_fault(membership: Membership, switch: Switch) -> str | None:
 
     Returns None if it may be acknowledged, otherwise a word that names the fault.
     """
-    if switch.protocol not in PROTOCOLS:
-        return "switch-protocol"
     if isinstance(switch, AdminSwitch):
         return _order_fault(membership, switch)
     if isinstance(switch, RequestedSwitch):

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.members.admin_orders import _signed, settings_order
+from dwcp.wire.members.admin_orders import settings_order, signed_order
 from dwcp.wire.members.peer import Forward
 from dwcp.wire.records import ModePolicy, Protocol
 from dwcp.wire.signing import digest
@@ -130,7 +130,6 @@ def test_an_order_with_an_unknown_setting_is_refused() -> None:
     talk = Conversation()
     chain = RecordChain(talk.genesis, talk.verifier)
     later = msgspec.msgpack.decode(talk.genesis.encoded_settings) | {"unknown": 1}
-    order = clients_order(chain, {"web": key("web").public_key}, talk.admin)
-    order = msgspec.structs.replace(order, encoded_settings=msgspec.msgpack.encode(later))
+    order = signed_order(chain, talk.admin, encoded_settings=msgspec.msgpack.encode(later))
     membership = talk.replicas[0]._core.membership
-    assert switch_fault(membership, _signed(chain, order, talk.admin)) == "switch-settings"
+    assert switch_fault(membership, order) == "switch-settings"

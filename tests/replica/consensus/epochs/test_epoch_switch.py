@@ -361,7 +361,6 @@ BAD_SWITCHES: dict[str, Callable[[Conversation], object]] = {
     "switch-signature": lambda t: order(t, t.client),
     "switch-count": lambda t: order(t, members=t.genesis.members[:3]),
     "switch-members": lambda t: order(t, members=(t.genesis.members[0],) * 4),
-    "switch-protocol": lambda t: msgspec.structs.replace(requests(t, [1, 2]), protocol="other"),
 }
 
 

@@ -13,7 +13,6 @@ from dwcp_replica.consensus.modes.decide import (
     classify,
     consider,
     settle,
-    switched,
 )
 from dwcp_replica.consensus.modes.reach import Reach, median
 
@@ -89,7 +88,6 @@ def test_a_switch_waits_for_the_dwell_and_then_for_the_cool_down() -> None:
     assert switch is None
     decision, switch = consider(decision, network(1), 21_000, RULES)
     assert switch is Mode.DATACENTER
-    decision = switched(decision, Mode.DATACENTER, 21_000)
     decision, _ = consider(decision, network(120), 22_000, RULES)
     decision, switch = consider(decision, network(120), 50_999, RULES)
     assert switch is None, "the cool-down is not over"
@@ -118,5 +116,4 @@ def test_noise_at_a_threshold_does_not_make_the_mode_flap(threshold_ms: int, see
         decision, switch = consider(decision, median(reports, 4), now_ms, RULES)
         if switch is not None:
             switches += 1
-            decision = switched(decision, switch, now_ms)
     assert switches <= 1, f"seed {seed}: {switches} switches in an hour at {threshold_ms} ms"
