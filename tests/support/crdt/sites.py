@@ -44,7 +44,7 @@ def with_sites(
         Prefix("documents/paris/", 1024, ("paris",)),
     )
     sites = tuple(Site(name, signer(name).public_key, f"{name}:1") for name in names)
-    policy = Policy(epoch + 1, sites, prefixes, 4 - len(names), founder="perth")
+    policy = Policy(epoch + 1, sites, prefixes, founder="perth")
     lists = tuple(
         SiteList(
             site=name,
