@@ -116,7 +116,7 @@ class Gateway(Model):
     """Users with passwords or certificates of their own. Absent: all users act as the gateways'
     client."""
     watch_progress_notify_interval: (
-        Annotated[str, DURATION, checked(rules.progress_notify_problem)] | None
+        Annotated[str, DURATION, checked(rules.PROGRESS_NOTIFY.problem)] | None
     ) = None
     """How often an idle watch that asked for progress notifications gets one, at least 100ms. A
     change restarts the gateways. Absent: 600s, as in etcd."""

@@ -31,7 +31,7 @@ class BackupSpec(BackupStore):
 
     cluster: Label
     """Name of the DWCPCluster, in the same namespace."""
-    every: Annotated[str, DURATION, checked(rules.backup_period_problem)] | None = None
+    every: Annotated[str, DURATION, checked(rules.BACKUP_PERIOD.problem)] | None = None
     """Time between two backups, such as 3600s. Absent: one backup only."""
     incremental: Annotated[int, Field(ge=0, le=9000)] = 0
     """Number of incremental backups between two full ones. They archive the log, so that you can
@@ -56,7 +56,7 @@ class BackupSpec(BackupStore):
     @property
     def every_ms(self) -> int | None:
         """The period in milliseconds."""
-        return None if self.every is None else rules.parse_duration_ms(self.every)
+        return None if self.every is None else rules.duration_ms(self.every)
 
 
 class BackupCondition(Model):

@@ -240,14 +240,14 @@ class ClusterSpec(Model):
     tracing: Tracing | None = None
     """Send OpenTelemetry traces from members and gateways. Absent: off. A change restarts members
     one at a time."""
-    replace_after: Annotated[str, DURATION, checked(rules.replace_after_problem)] = "1800s"
+    replace_after: Annotated[str, DURATION, checked(rules.REPLACE_AFTER.problem)] = "1800s"
     """Replace a member that has not voted, or has lagged, for this long, if the others have a
     quorum: 30s or more. 0s means never; use it before long maintenance. A member that lost its
     volume, has a log that cannot be repaired, or is proven to lie, is replaced at once."""
     hibernate: bool = False
     """Stop all members and keep their volumes. Set it to false to start them again. For local
     clusters, use `dwcp down`."""
-    request_timeout: Annotated[str, DURATION, checked(rules.request_timeout_problem)] = (
+    request_timeout: Annotated[str, DURATION, checked(rules.REQUEST_TIMEOUT.problem)] = (
         f"{DEFAULTS.request_timeout_ms // 1000}s"
     )
     """How long a request may take before members replace the leader: 100ms to 60s. It must be

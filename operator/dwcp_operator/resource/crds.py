@@ -174,12 +174,10 @@ def schema() -> Schema:
 def backup_schema() -> Schema:
     """The structural schema of a backup."""
     root = _root(DWCPBackup)
-    period = f"duration(self.every) >= duration('{rules.BACKUP_PERIOD_MS_MIN}ms')"
-    short = "spec.every is not a valid time between backups: use 60s or more"
     same = f"self.cluster == oldSelf.cluster && {_unchanged(('claim',))}"
     fixed = "spec.cluster and spec.claim cannot be changed: create another DWCPBackup"
     root["properties"]["spec"]["x-kubernetes-validations"] = [
-        _rule(f"!has(self.every) || {period}", short, ".every"),
+        _duration_rule("every", rules.BACKUP_PERIOD),
         _rule("has(self.claim) != has(self.s3)", f"spec {backup_store.ONE_STORE}"),
         _rule(same, fixed, reason="FieldValueForbidden"),
     ]
@@ -295,46 +293,23 @@ def _spec_rules() -> Iterator[Schema]:
     for trust, sizes in SIZES.items():
         rule = f"self.trust != '{trust}' || self.replicas in {list(sizes)}"
         yield _rule(rule, f"this value of spec.replicas {size_problem(0, trust)}", ".replicas")
-    yield from _duration_rules()
+    yield _duration_rule("requestTimeout", rules.REQUEST_TIMEOUT)
+    yield _duration_rule("upgrade.stepDeadline", rules.STEP_DEADLINE)
+    yield _duration_rule("upgrade.settleTime", rules.SETTLE_TIME)
+    yield _duration_rule("gateway.watchProgressNotifyInterval", rules.PROGRESS_NOTIFY)
+    yield _duration_rule("replaceAfter", rules.REPLACE_AFTER)
     yield from _store_rules()
     yield from _bootstrap_rules()
     yield from _access_rules()
     yield from _site_rules()
 
 
-def _duration_rules() -> Iterator[Schema]:
-    for field, least_ms, most_ms, use in (
-        (
-            ".requestTimeout",
-            rules.REQUEST_TIMEOUT_MS_MIN,
-            rules.REQUEST_TIMEOUT_MS_MAX,
-            "100ms to 60s",
-        ),
-        (
-            ".upgrade.stepDeadline",
-            rules.STEP_DEADLINE_MS_MIN,
-            rules.STEP_DEADLINE_MS_MAX,
-            "10s to 3600s",
-        ),
-        (".upgrade.settleTime", 0, rules.SETTLE_TIME_MS_MAX, "0s to 600s"),
-    ):
-        least = f"duration(self{field}) >= duration('{least_ms}ms') && " if least_ms else ""
-        absent = f"!has(self.{field.split('.')[1]})"
-        rule = f"{absent} || {least}duration(self{field}) <= duration('{most_ms}ms')"
-        yield _rule(rule, f"spec{field} is out of range: use {use}", field)
-    field = ".gateway.watchProgressNotifyInterval"
-    yield _rule(
-        f"!has(self.gateway) || !has(self{field}) || "
-        f"duration(self{field}) >= duration('{rules.PROGRESS_NOTIFY_MS_MIN}ms')",
-        f"spec{field} is out of range: use 100ms or more",
-        field,
-    )
-    yield _rule(
-        "!has(self.replaceAfter) || duration(self.replaceAfter) == duration('0s') || "
-        f"duration(self.replaceAfter) >= duration('{rules.REPLACE_AFTER_MS_MIN}ms')",
-        "spec.replaceAfter is out of range: use 30s or more, or 0s for never",
-        ".replaceAfter",
-    )
+def _duration_rule(field: str, valid: rules.Durations) -> Schema:
+    value = f"duration(self.{field})"
+    rule = f"!{_has('self', tuple(field.split('.')))} || {value} >= duration('{valid.least}')"
+    rule += f" && {value} <= duration('{valid.most}')" if valid.most else ""
+    rule += f" || {value} == duration('0s')" if valid.allows_never else ""
+    return _rule(rule, f"spec.{field} {valid.out_of_range}", f".{field}")
 
 
 def _store_rules() -> Iterator[Schema]:

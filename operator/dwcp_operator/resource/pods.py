@@ -93,9 +93,9 @@ class Upgrade(Model):
     rollback: bool = False
     """If a member does not come back after an update, return all members to the last revision that
     worked. If false, the update stops there."""
-    step_deadline: Annotated[str, DURATION, checked(rules.step_deadline_problem)] = "300s"
+    step_deadline: Annotated[str, DURATION, checked(rules.STEP_DEADLINE.problem)] = "300s"
     """How long an updated member may take until it votes again: 10s to 3600s."""
-    settle_time: Annotated[str, DURATION, checked(rules.settle_time_problem)] = "10s"
+    settle_time: Annotated[str, DURATION, checked(rules.SETTLE_TIME.problem)] = "10s"
     """How long an updated member must be ready before the next one is updated, up to 600s. Use at
     least the time for which your cluster's DNS caches addresses, often 5 s or 30 s."""
     window: Window | None = None

@@ -16,14 +16,6 @@ from typing import Final
 
 NAME_LENGTH_MAX: Final = 50
 """Leaves room in a DNS label for a member's number and a Service's suffix."""
-REQUEST_TIMEOUT_MS_MIN: Final = 100
-REQUEST_TIMEOUT_MS_MAX: Final = 60_000
-SETTLE_TIME_MS_MAX: Final = 600_000
-BACKUP_PERIOD_MS_MIN: Final = 60_000
-REPLACE_AFTER_MS_MIN: Final = 30_000
-STEP_DEADLINE_MS_MIN: Final = 10_000
-STEP_DEADLINE_MS_MAX: Final = 3_600_000
-PROGRESS_NOTIFY_MS_MIN: Final = 100
 
 NAME_PATTERN: Final = "^[a-z]([a-z0-9-]*[a-z0-9])?$"
 LABEL_PATTERN: Final = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"
@@ -60,30 +52,39 @@ _UNITS: Final = {
 }
 
 
-def parse_duration_ms(text: str) -> int | None:
-    """Milliseconds of a duration such as 2s or 500ms; None when it is not one."""
-    if re.fullmatch(DURATION_PATTERN, text) is None:
-        return None
-    if text.endswith("ms"):
-        return int(text[:-2])
-    return int(text[:-1]) * 1000
-
-
 def duration_ms(text: str) -> int:
     """Milliseconds of a duration that was validated."""
-    found_ms = parse_duration_ms(text)
-    assert found_ms is not None, f"validated duration: {text}"
-    return found_ms
+    return int(text[:-2]) if text.endswith("ms") else int(text[:-1]) * 1000
 
 
-def request_timeout_problem(text: str) -> str | None:
-    """Why this request timeout is invalid, or None."""
-    duration_ms = parse_duration_ms(text)
-    if duration_ms is None:
-        return "is not a duration: write seconds or milliseconds, such as 2s or 500ms"
-    if not REQUEST_TIMEOUT_MS_MIN <= duration_ms <= REQUEST_TIMEOUT_MS_MAX:
-        return "is out of range: use 100ms to 60s"
-    return None
+@dataclass(frozen=True, slots=True)
+class Durations:
+    """The durations that a field accepts. With `allows_never`, 0s is one of them."""
+
+    least: str
+    most: str | None = None
+    allows_never: bool = False
+
+    @property
+    def out_of_range(self) -> str:
+        """The error message for any other duration."""
+        use = f"{self.least} to {self.most}" if self.most else f"{self.least} or more"
+        return f"is out of range: use {use}{', or 0s for never' if self.allows_never else ''}"
+
+    def problem(self, text: str) -> str | None:
+        """Why this value is invalid, or None."""
+        if re.fullmatch(DURATION_PATTERN, text) is None:
+            return "is not a duration: write seconds or milliseconds, such as 2s or 500ms"
+        fits = duration_ms(self.least) <= duration_ms(text) <= duration_ms(self.most or text)
+        return None if fits or (self.allows_never and not duration_ms(text)) else self.out_of_range
+
+
+REQUEST_TIMEOUT: Final = Durations("100ms", "60s")
+STEP_DEADLINE: Final = Durations("10s", "3600s")
+SETTLE_TIME: Final = Durations("0s", "600s")
+PROGRESS_NOTIFY: Final = Durations("100ms")
+REPLACE_AFTER: Final = Durations("30s", allows_never=True)
+BACKUP_PERIOD: Final = Durations("60s")
 
 
 def age_problem(text: str) -> str | None:
@@ -105,42 +106,6 @@ def size_problem(text: str) -> str | None:
     return None
 
 
-def step_deadline_problem(text: str) -> str | None:
-    """Why this deadline of a rolling change's step is invalid, or None."""
-    duration_ms = parse_duration_ms(text)
-    if duration_ms is None:
-        return "is not a duration: write seconds, such as 300s"
-    if not STEP_DEADLINE_MS_MIN <= duration_ms <= STEP_DEADLINE_MS_MAX:
-        return "is out of range: use 10s to 3600s"
-    return None
-
-
-def settle_time_problem(text: str) -> str | None:
-    """Why this pause between a rolling change's steps is invalid, or None."""
-    duration_ms = parse_duration_ms(text)
-    if duration_ms is None:
-        return "is not a duration: write seconds, such as 10s"
-    return None if duration_ms <= SETTLE_TIME_MS_MAX else "is out of range: use 0s to 600s"
-
-
-def progress_notify_problem(text: str) -> str | None:
-    """Why this interval of progress notifications is invalid, or None."""
-    duration_ms = parse_duration_ms(text)
-    if duration_ms is None:
-        return "is not a duration: write seconds or milliseconds, such as 5s or 500ms"
-    return None if duration_ms >= PROGRESS_NOTIFY_MS_MIN else "is out of range: use 100ms or more"
-
-
-def replace_after_problem(text: str) -> str | None:
-    """Why a failing member cannot be replaced after this time, or None."""
-    duration_ms = parse_duration_ms(text)
-    if duration_ms is None:
-        return "is not a duration: write seconds, such as 1800s, or 0s for never"
-    if 0 < duration_ms < REPLACE_AFTER_MS_MIN:
-        return "is out of range: use 30s or more, or 0s for never"
-    return None
-
-
 def url_problem(text: str) -> str | None:
     """Why this is not a base URL. A login is refused, because the status repeats the URL."""
     if re.fullmatch(URL_PATTERN, text):
@@ -152,14 +117,6 @@ def time_problem(text: str) -> str | None:
     """Why this time of day is invalid, or None."""
     if re.fullmatch(TIME_PATTERN, text) is None:
         return "is not a time of day: write hours and minutes in UTC, such as 02:00"
-    return None
-
-
-def backup_period_problem(text: str) -> str | None:
-    """Why this time between backups is invalid, or None."""
-    duration_ms = parse_duration_ms(text)
-    if duration_ms is None or duration_ms < BACKUP_PERIOD_MS_MIN:
-        return "is not a valid time between backups: use 60s or more"
     return None
 
 

@@ -156,7 +156,7 @@ class SharedPolicy(Model):
     """Allow a site to have more than f members. It can then stop the cluster and forge answers."""
     mode: Literal["Auto", "Datacenter", "Hybrid", "Internet"] = "Auto"
     """Like spec.mode. Absent: Auto."""
-    request_timeout: Annotated[str, DURATION, checked(rules.request_timeout_problem)] = (
+    request_timeout: Annotated[str, DURATION, checked(rules.REQUEST_TIMEOUT.problem)] = (
         f"{DEFAULTS.request_timeout_ms // 1000}s"
     )
     """Like spec.requestTimeout. Absent: 2s."""

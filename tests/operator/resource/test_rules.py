@@ -87,9 +87,9 @@ def test_all_clients_but_the_first_may_change() -> None:
 
 @pytest.mark.parametrize("text", ["0s", "30s", "999999s"])
 def test_a_failing_member_is_replaced_after_half_a_minute_or_more_or_never(text: str) -> None:
-    assert rules.replace_after_problem(text) is None
-    assert "use 30s or more" in (rules.replace_after_problem("29s") or "")
-    assert "is not a duration" in (rules.replace_after_problem("soon") or "")
+    assert rules.REPLACE_AFTER.problem(text) is None
+    assert "use 30s or more" in (rules.REPLACE_AFTER.problem("29s") or "")
+    assert "is not a duration" in (rules.REPLACE_AFTER.problem("soon") or "")
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,8 @@ def test_a_failing_member_is_replaced_after_half_a_minute_or_more_or_never(text:
     [("2s", 2000), ("500ms", 500), ("0s", 0), ("1.5s", None), ("", None), ("-1s", None)],
 )
 def test_durations_are_parsed_to_milliseconds(text: str, duration_ms: int | None) -> None:
-    assert rules.parse_duration_ms(text) == duration_ms
+    is_valid = rules.Durations("0s").problem(text) is None
+    assert (rules.duration_ms(text) if is_valid else None) == duration_ms
 
 
 def test_tls_can_be_turned_on() -> None:

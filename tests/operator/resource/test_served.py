@@ -1,4 +1,4 @@
-"""What a real kube-apiserver makes of the CRD: defaults, rules, subresources and descriptions."""
+"""What a real kube-apiserver makes of the CRD: defaults, rules and subresources."""
 
 from __future__ import annotations
 
@@ -34,6 +34,7 @@ PROBLEMS: list[tuple[dict[str, Any], str | None]] = [
     ({"trust": "Crash", "replicas": 3}, None),
     ({"upgrade": {"rollback": True}, "gateway": {}, "access": [], "modes": {}}, None),
     ({"site": SITE, "policy": POLICY}, None),
+    ({"replaceAfter": "0s", "requestTimeout": "60s"}, None),
     ({"replicas": 3}, "spec.replicas"),
     ({"requestTimeout": "61s"}, "use 100ms to 60s"),
     ({"replaceAfter": "5s"}, "use 30s or more"),
@@ -50,7 +51,8 @@ async def refusal(api: Api, method: str, path: str, body: object = None) -> str 
 async def test_the_api_server_adds_little_to_the_quickstart(tmp_path: Path) -> None:
     binary, path = ensure(default_cache()) / "kube-apiserver", f"{CLUSTERS}/quickstart"
     async with etcd_server(tmp_path) as etcd, serving(binary, tmp_path, etcd.url) as api:
-        await api.call("POST", DEFINITIONS, crds.definition())
+        for definition in (crds.definition(), crds.backup_definition()):
+            await api.call("POST", DEFINITIONS, definition)
         async with asyncio.timeout(60):
             while await refusal(api, "GET", CLUSTERS):  # noqa: ASYNC110 it can only be polled
                 await asyncio.sleep(0.2)
