@@ -6448,26 +6448,27 @@ spec:
               fieldPath: .replicas
               reason: FieldValueInvalid
             - rule: '!has(self.requestTimeout) || duration(self.requestTimeout) >= duration(''100ms'')
-                && duration(self.requestTimeout) <= duration(''60000ms'')'
+                && duration(self.requestTimeout) <= duration(''60s'')'
               message: 'spec.requestTimeout is out of range: use 100ms to 60s'
               fieldPath: .requestTimeout
               reason: FieldValueInvalid
-            - rule: '!has(self.upgrade) || duration(self.upgrade.stepDeadline) >= duration(''10000ms'')
-                && duration(self.upgrade.stepDeadline) <= duration(''3600000ms'')'
+            - rule: '!(has(self.upgrade) && has(self.upgrade.stepDeadline)) || duration(self.upgrade.stepDeadline)
+                >= duration(''10s'') && duration(self.upgrade.stepDeadline) <= duration(''3600s'')'
               message: 'spec.upgrade.stepDeadline is out of range: use 10s to 3600s'
               fieldPath: .upgrade.stepDeadline
               reason: FieldValueInvalid
-            - rule: '!has(self.upgrade) || duration(self.upgrade.settleTime) <= duration(''600000ms'')'
+            - rule: '!(has(self.upgrade) && has(self.upgrade.settleTime)) || duration(self.upgrade.settleTime)
+                >= duration(''0s'') && duration(self.upgrade.settleTime) <= duration(''600s'')'
               message: 'spec.upgrade.settleTime is out of range: use 0s to 600s'
               fieldPath: .upgrade.settleTime
               reason: FieldValueInvalid
-            - rule: '!has(self.gateway) || !has(self.gateway.watchProgressNotifyInterval) || duration(self.gateway.watchProgressNotifyInterval)
+            - rule: '!(has(self.gateway) && has(self.gateway.watchProgressNotifyInterval)) || duration(self.gateway.watchProgressNotifyInterval)
                 >= duration(''100ms'')'
               message: 'spec.gateway.watchProgressNotifyInterval is out of range: use 100ms or more'
               fieldPath: .gateway.watchProgressNotifyInterval
               reason: FieldValueInvalid
-            - rule: '!has(self.replaceAfter) || duration(self.replaceAfter) == duration(''0s'') || duration(self.replaceAfter)
-                >= duration(''30000ms'')'
+            - rule: '!has(self.replaceAfter) || duration(self.replaceAfter) >= duration(''30s'') || duration(self.replaceAfter)
+                == duration(''0s'')'
               message: 'spec.replaceAfter is out of range: use 30s or more, or 0s for never'
               fieldPath: .replaceAfter
               reason: FieldValueInvalid
@@ -6840,7 +6841,6 @@ spec:
                   required:
                   - client
                   - rights
-                  - index
                   properties:
                     client:
                       description: The client's name.
@@ -6849,9 +6849,6 @@ spec:
                       description: The client's rights in words, such as "everything" or "read and write
                         web/*".
                       type: string
-                    index:
-                      description: The log entry at which these rights took effect.
-                      type: integer
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
                 - client

@@ -142,8 +142,8 @@ spec:
                 type: boolean
                 default: false
             x-kubernetes-validations:
-            - rule: '!has(self.every) || duration(self.every) >= duration(''60000ms'')'
-              message: 'spec.every is not a valid time between backups: use 60s or more'
+            - rule: '!has(self.every) || duration(self.every) >= duration(''60s'')'
+              message: 'spec.every is out of range: use 60s or more'
               fieldPath: .every
               reason: FieldValueInvalid
             - rule: has(self.claim) != has(self.s3)

@@ -564,7 +564,7 @@ def _print_sites(policy: Mapping[str, Any] | None, sites: Sequence[Mapping[str, 
 
 
 def _describe_disk(disk: Mapping[str, Any]) -> str:
-    return f"{disk['usedBytes'] / 1024**2:.0f} MiB, {disk['freeBytes'] / 1024**3:.1f} GiB free"
+    return f"{disk['usedBytes'] / 1024**2:.1f} MiB used, {disk['freeBytes'] / 1024**3:.1f} GiB free"
 
 
 def _describe_store(store: Mapping[str, Any]) -> str:

@@ -186,15 +186,13 @@ class Clients:
 
     async def _set_rights(self, *, votes: bool) -> None:
         """Read the rights from the log if a check is due, and apply the differences."""
-        spec, before = self._platform.state.cluster.spec, self._platform.state.status
+        spec = self._platform.state.cluster.spec
         if spec.access is None or spec.policy is not None or not (votes and self._genesis.is_admin):
             return
         wanted = wanted_rights(spec.clients, spec.access)
         roster = roster_of(self._chain.current, self._keys())
         if not self._rights.is_due(wanted, roster):
             return
-        if self._rights.status is None and before is not None:
-            self._rights.status = before.access
         for step in await self._rights.apply(wanted, roster, self.connect):
             note = f"client {step.client} may now: {describe_rights(step.access)}"
             await self._platform.report(EventReason.ACCESS_CHANGED, note)

@@ -43,13 +43,12 @@ from dwcp_operator.plan.steps import Action, Step, WaitFor, WaitReason
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import (
     ClusterStatus,
-    Condition,
     KeyRotationStatus,
     MembershipStatus,
 )
 from dwcp_operator.status.cluster_status import cluster_status, has_quorum, is_available
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.conditions import WORKING, Reason, Situation, situation
+from dwcp_operator.status.conditions import WORKING, Reason, Situation, condition, situation
 from dwcp_operator.status.confirmation import QuorumLossFilter
 from dwcp_operator.status.event_reasons import EventReason
 from dwcp_operator.status.failures import FailureClock, failing_since, observed_at, with_failing
@@ -553,22 +552,9 @@ def _with_trouble(
 ) -> ClusterStatus:
     """Add these problems to the condition Degraded."""
     old = next((c for c in before.conditions if c.type == "Degraded"), None) if before else None
-    since = old.last_transition_time if old and old.status == "True" else utc_now()
-    shown = tuple(
-        _troubled(c, trouble, reason, since) if c.type == "Degraded" else c
-        for c in after.conditions
-    )
-    return after.model_copy(update={"conditions": shown})
-
-
-def _troubled(condition: Condition, trouble: str, reason: str, since: str) -> Condition:
-    if condition.status == "True":
-        message = f"{condition.message}; {trouble}"
-        return condition.model_copy(update={"message": message[:4096]})
-    update = {
-        "status": "True",
-        "reason": str(reason),
-        "message": trouble[:4096],
-        "last_transition_time": since,
-    }
-    return condition.model_copy(update=update)
+    shown = {c.type: c for c in after.conditions}
+    if (known := shown["Degraded"]).status == "True":
+        reason, trouble, old = known.reason, f"{known.message}; {trouble}", known
+    generation = after.observed_generation
+    shown["Degraded"] = condition("Degraded", ("True", reason, trouble), generation, old, utc_now())
+    return after.model_copy(update={"conditions": tuple(shown.values())})

@@ -81,17 +81,6 @@ def _keys(grant: Grant) -> str:
     return f"[{key}, {end})" if grant.range_end else key
 
 
-def with_first_indexes(
-    before: Sequence[AccessStatus], seen: Sequence[AccessStatus]
-) -> tuple[AccessStatus, ...]:
-    """The observed rights. Unchanged rights keep their earlier log index."""
-    old = {one.client: one for one in before}
-    return tuple(
-        old[one.client] if one.client in old and old[one.client].rights == one.rights else one
-        for one in seen
-    )
-
-
 @dataclass(frozen=True, slots=True)
 class Roster:
     """The clients' public keys by name, and which of them are in the current epoch.
@@ -165,16 +154,14 @@ class RightsReconciler:
             if not isinstance(result, AccessGetResponse):
                 raise BrokenAnswer(f"what {name} may do is unknown: {result!r:.100}")
             held[name] = result.access
-        index = answer.header.index
-        seen = [_status(name, held[name], index) for name in sorted(wanted)]
-        statuses = {one.client: one for one in with_first_indexes(self.status or (), seen)}
         steps = plan_access(wanted, held, roster.present)
         for step in steps:
             worker = await connections.get(step.by)
-            done = await worker.set_access(keys[step.client], step.access, timeout_ms=TIMEOUT_MS)
-            statuses[step.client] = _status(step.client, step.access, done.index)
+            await worker.set_access(keys[step.client], step.access, timeout_ms=TIMEOUT_MS)
+            held[step.client] = step.access
         self._seen = (wanted, roster, self._now_s())
-        self.status = tuple(statuses.values())
+        words = {name: describe_rights(held[name]) for name in sorted(wanted)}
+        self.status = tuple(AccessStatus(client=name, rights=words[name]) for name in words)
         return steps
 
 
@@ -190,7 +177,3 @@ class _Connections:
         if name not in self._clients:
             self._clients[name] = await self._stack.enter_async_context(self._open(name))
         return self._clients[name]
-
-
-def _status(name: str, access: Access | None, index: int) -> AccessStatus:
-    return AccessStatus(client=name, rights=describe_rights(access), index=index)

@@ -44,14 +44,7 @@ from dwcp_operator.status.sites import site_status
 
 CHECK_EVERY_S: Final = 10.0
 """How long a request that got through counts. Each one opens a session and adds log entries."""
-_KNOWN_CONDITIONS: Final = (
-    "Available",
-    "Degraded",
-    "QuorumAtRisk",
-    "ByzantineFault",
-    "StoreFull",
-    "LimitReached",
-)
+_UNKNOWN_CONDITIONS: Final = ("Progressing", "ZonesSpread", "NodesSpread")
 _UNKNOWN_FIELDS: Final = ("observedGeneration", "selector", "replicas", "access")
 
 
@@ -184,7 +177,7 @@ def status_of(
             {key: getattr(one, key) for key in ("type", "status", "reason", "message")}
             | doubts.get(one.type, {})
             for one in status.conditions
-            if one.type in _KNOWN_CONDITIONS
+            if one.type not in _UNKNOWN_CONDITIONS
         ],
     }
 

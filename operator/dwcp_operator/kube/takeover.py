@@ -28,9 +28,9 @@ from dwcp_operator.kube.retained import (
 )
 from dwcp_operator.kube.snapshot import Snapshot, subject_of
 from dwcp_operator.kube.writer import Writer
-from dwcp_operator.resource.cluster import ClusterStatus, Condition
+from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.status.event_reasons import EventReason
-from dwcp_operator.status.readiness import Readiness
+from dwcp_operator.status.readiness import unusable
 
 SUMMARY: Final = "Waiting for a decision"
 _WITH_KEYS: Final = (POD.kind, SECRET.kind, DEPLOYMENT.kind)
@@ -132,24 +132,12 @@ async def wait(writer: Writer, events: Events, namespace: str, name: str, messag
 def _waiting(subject: Subject, message: str, since: str) -> ClusterStatus:
     """It replaces a restored status, which would describe members that do not run."""
     generation = subject.cluster.metadata.generation
-    conditions = tuple(
-        Condition(
-            type=kind,
-            status="True" if kind == "Degraded" else "False",
-            reason=str(EventReason.RETAINED_VOLUMES),
-            message=message[:4096] if kind == "Degraded" else "see the condition Degraded",
-            observed_generation=generation,
-            last_transition_time=since,
-        )
-        for kind in ("Available", "Progressing", "Degraded")
-    )
-    status = ClusterStatus(
+    return ClusterStatus(
         observed_generation=generation,
         summary=SUMMARY,
         cluster_id=subject.adopted_id,
-        conditions=conditions,
+        conditions=unusable((), EventReason.RETAINED_VOLUMES, message, generation, since),
     )
-    return Readiness().added(None, status, now=since, monotonic_s=0, deadline_s=0)
 
 
 def _owner_patch(subject: Subject, resource: Object) -> Object:

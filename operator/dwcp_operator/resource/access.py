@@ -177,8 +177,6 @@ class AccessStatus(Model):
     """The client's name."""
     rights: str
     """The client's rights in words, such as "everything" or "read and write web/*"."""
-    index: int
-    """The log entry at which these rights took effect."""
 
 
 class CertificateStatus(Model):

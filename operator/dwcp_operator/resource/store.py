@@ -81,8 +81,6 @@ class DiskStatus(Model):
     """The size of all its files."""
     free_bytes: int
     """The free space on the volume."""
-    low: bool
-    """Whether it is low on space. If too many members are, writes fail with NOSPACE."""
 
 
 def quota_problem(quota: str | None, volume: str, log_retention: str | None) -> str | None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Literal
+from typing import get_args
 
 from dwcp.wire.envelope import WALL_MS_MAX
+from dwcp.wire.records import Mode
 from dwcp.wire.status import CLOCK_SKEW_S, DiskView, StoreView
 from dwcp_operator.plan.observation import MemberObserved
 from dwcp_operator.resource.access import AccessStatus
@@ -28,7 +29,6 @@ _WITH_QUORUM = (
     Reason.STORE_FULL,
     Reason.NOT_CHECKED,
 )
-Mode = Literal["Datacenter", "Hybrid", "Internet"]
 
 
 def cluster_status(
@@ -87,15 +87,11 @@ def _store(store: StoreView) -> StoreStatus:
 
 
 def _disk(disk: DiskView) -> DiskStatus:
-    return DiskStatus(used_bytes=disk.used_bytes, free_bytes=disk.free_bytes, low=disk.is_low)
+    return DiskStatus(used_bytes=disk.used_bytes, free_bytes=disk.free_bytes)
 
 
 def _mode(mode: str | None) -> Mode | None:
-    match mode:
-        case "Datacenter" | "Hybrid" | "Internet":
-            return mode
-        case _:
-            return None
+    return next((one for one in get_args(Mode) if one == mode), None)
 
 
 def available_reason(status: ClusterStatus | None) -> str | None:

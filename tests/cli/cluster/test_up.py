@@ -71,6 +71,10 @@ def test_status_shows_every_member(shared: Local) -> None:
     assert {row.index("https://") for row in rows} == {headings.index("ENDPOINT")}
 
 
+def test_a_healthy_status_is_short(shared: Local) -> None:
+    shared.wait("14 lines", lambda: len(shared.here("status").splitlines()) <= 14)
+
+
 def test_used_tokens_are_removed(shared: Local) -> None:
     shared.wait("no tokens", lambda: not any((shared.root / "tokens").iterdir()))
 

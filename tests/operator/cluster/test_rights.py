@@ -17,9 +17,8 @@ from dwcp_operator.cluster.rights import (
     describe_rights,
     rights_of,
     wanted_rights,
-    with_first_indexes,
 )
-from dwcp_operator.resource.access import AccessStatus, ClientAccess
+from dwcp_operator.resource.access import ClientAccess
 from support.kube.subjects import subject
 
 
@@ -88,19 +87,6 @@ async def test_rights_are_not_read_before_any_client_has_joined() -> None:
     assert reconciler.has_applied({"app": None})
     there = Roster(new.keys, frozenset({"app"}))
     assert reconciler.is_due({"app": None}, there), "it has come: the log is asked"
-
-
-def test_unchanged_rights_keep_their_log_index_in_the_status() -> None:
-    def status(rights: str, index: int) -> AccessStatus:
-        return AccessStatus(client="app", rights=rights, index=index)
-
-    assert with_first_indexes((), (status("nothing", 7),)) == (status("nothing", 7),)
-    assert with_first_indexes((status("nothing", 7),), (status("nothing", 90),)) == (
-        status("nothing", 7),
-    )
-    assert with_first_indexes((status("nothing", 7),), (status("read a*", 91),)) == (
-        status("read a*", 91),
-    )
 
 
 def test_the_first_client_with_admin_rights_is_the_administrator() -> None:

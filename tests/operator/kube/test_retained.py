@@ -112,8 +112,8 @@ class Namespace:
 
     def assert_waiting(self, why: str) -> None:
         assert why in condition(self.server, "Degraded")["message"]
-        for kind in ("Available", "Ready"):
-            assert condition(self.server, kind)["status"] == "False"
+        for kind, status in (("Available", "Unknown"), ("Ready", "False")):
+            assert condition(self.server, kind)["status"] == status
         (event,) = (one for place, one in self.server.objects.items() if place[0] == "events")
         assert (event["type"], event["reason"]) == ("Warning", "RetainedVolumes")
         assert not [w for w in self.server.writes if re.match("(POST|PATCH) (?!.*events)", w)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -278,5 +277,5 @@ async def test_a_stranger_cannot_make_a_member_wait_for_a_large_frame(
         url = f"{shared_cluster.places[0].url}/dwcp/v1/{path}"
         async with shared_cluster.http.session.ws_connect(url) as ws:
             await ws.receive_bytes(timeout=20)
-            os.write(ws.get_extra_info("socket").fileno(), header + bytes(512))
+            ws._writer.transport.write(header + bytes(512))
             assert (await ws.receive(timeout=20)).extra == "hello-oversize", path

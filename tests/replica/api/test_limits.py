@@ -200,9 +200,10 @@ async def test_unfinished_requests_of_a_client_share_one_limit(
     monkeypatch.setattr(connection_limit, "CLIENT_UNREAD_BYTES_MAX", 250_000)
     cluster, frame = shared_cluster, Frame(Opcode.BINARY, bytes(100_000)).serialize(mask=True)
     url = f"{cluster.places[0].url}/dwcp/v1/connect"
+    certificate = cluster.genesis.record.members[0].certificate
     async with AsyncExitStack() as held:
         for _ in range(3):
-            socket = await held.enter_async_context(dial(url, bytes(32), 1000, 600, 20))
+            socket = await held.enter_async_context(dial(url, certificate, 1000, 600, 20))
             held.callback(socket.abort)
             hello = msgspec.msgpack.decode(await socket.receive_hello(20), type=ServerHello)
             proof = client_hello(cluster.genesis.record.hash(), cluster.client, hello)
