@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -12,7 +14,17 @@ from aiohttp.test_utils import TestServer
 from dwcp._net.http import http_session
 from dwcp._net.tls import pinned
 from dwcp_operator.backups import download
-from support.client.members import Members
+from support.client.members import Members, server_tls
+
+
+@asynccontextmanager
+async def members_at(app: web.Application, prefix: str = "") -> AsyncIterator[Members]:
+    """Four members on one server. Their paths begin with the prefix and their number."""
+    server, (tls, certificate) = TestServer(app), server_tls(0)
+    await server.start_server(ssl=tls)
+    async with server:
+        urls = [str(server.make_url(f"{prefix}/{n}")) for n in range(4)]
+        yield Members(urls=urls, certificates=(certificate,) * 4)
 
 
 async def serve(request: web.Request) -> web.StreamResponse:
@@ -31,8 +43,7 @@ async def test_only_the_last_f_members_have_a_time_limit(
     monkeypatch.setattr(download, "STRAGGLERS_S", 0.01)
     app = web.Application()
     app.router.add_get("/{member}/dwcp/v1/backup/witness", serve)
-    async with TestServer(app) as server, http_session() as http, asyncio.timeout(30):
-        cluster = Members(urls=[str(server.make_url(f"/{n}")) for n in range(4)])
+    async with members_at(app) as cluster, http_session() as http, asyncio.timeout(30):
         members = list(cluster.genesis.members)
         permit = download.make_permit(cluster.genesis, cluster.client)
         files = await download.download_witnesses(http, members, permit, tmp_path, pinned, 1)
@@ -45,8 +56,8 @@ async def test_an_endless_backup_ends_at_twice_the_quota(
     monkeypatch.setattr(download, "EXTRA_BYTES_MAX", 0)
     app = web.Application()
     app.router.add_get("/{member}/dwcp/v1/backup", serve)
-    async with TestServer(app) as server, http_session() as http, asyncio.timeout(30):
-        liar = Members(urls=[str(server.make_url(f"/{n}")) for n in range(4)]).genesis.members[0]
+    async with members_at(app) as cluster, http_session() as http, asyncio.timeout(30):
+        liar = cluster.genesis.members[0]
         with pytest.raises(download.NotTakenError, match="longer than 4000 bytes"):
             await download.download(http, liar, b"", tmp_path / "file", pinned, quota_bytes=2000)
 
@@ -57,7 +68,7 @@ async def test_downloads_end_even_if_no_member_finishes(
     monkeypatch.setattr(download, "ALL_S_MAX", 0.05)
     app = web.Application()
     app.router.add_get("/{member}/{copy}/dwcp/v1/backup/documents", serve)
-    async with TestServer(app) as server, http_session() as http, asyncio.timeout(30):
-        record = Members(urls=[str(server.make_url(f"/0/{n}")) for n in range(4)]).genesis
+    async with members_at(app, "/0") as cluster, http_session() as http, asyncio.timeout(30):
+        record = cluster.genesis
         with pytest.raises(download.NotTakenError, match="did not finish"):
             await download.download_documents(http, record, b"", tmp_path, pinned)
