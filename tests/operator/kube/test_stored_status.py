@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 import yaml
+
 from support.kube.simulated.world import World
 
 
