@@ -322,9 +322,8 @@ class Reconciler:
     @property
     def _request_timeout_ms(self) -> int:
         standing, spec = self._genesis.standing, self._platform.state.cluster.spec
-        return (
-            standing.agreed.settings if standing and standing.agreed else spec
-        ).request_timeout_ms
+        source = standing.agreed if standing and standing.agreed else spec
+        return source.settings.request_timeout_ms
 
     def _wanted(self, target: Rollout) -> Desired:
         cluster, chain = self._platform.state.cluster, self._genesis.chain
