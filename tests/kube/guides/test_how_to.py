@@ -104,7 +104,7 @@ def test_the_commands_of_the_guides_on_members_and_alerts_work(
         page.own["CLUSTER"] = cluster.name
         assert "Degraded" in page.run("kubectl get", "kubectl describe")
         assert "quickstart-0" in page.inline("kubectl get pods")
-        assert "ByzantineFault" in page.inline("kubectl get dwcp CLUSTER")
+        assert "Available" in page.inline("kubectl get dwcp CLUSTER")
 
 
 def test_the_commands_of_the_plugin_guide_work(
