@@ -310,6 +310,19 @@ def test_no_edit_of_a_fixed_field_slips_in_during_the_founding() -> None:
             world.converge()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["volume", "node", "node swap"])
+def test_a_fault_at_any_moment_of_the_founding_is_repaired_or_named(fault: str) -> None:
+    for count in range(3, 9):
+        cluster = Cluster()
+        cluster.create("abcd", [], count)
+        try:
+            cluster.fail(fault, 0, 0)
+            cluster.wait()
+        finally:
+            cluster.teardown()
+
+
 def test_only_the_claims_of_former_members_stay_and_are_listed() -> None:
     with closing(World()) as world:
         world.converge()

@@ -15,7 +15,7 @@ from dwcp_operator.kube.api import CLAIM, POD
 from dwcp_operator.kube.objects.pod import SPEC_HASH, has_first_secrets
 from dwcp_operator.kube.objects.storage import blank_generation
 from dwcp_operator.kube.snapshot import Snapshot
-from dwcp_operator.plan.observation import CauseReason, MemberObserved, Volume
+from dwcp_operator.plan.observation import CauseReason, MemberObserved, NodeState, Volume
 from dwcp_operator.resource.rules import size_bytes
 from dwcp_runtime.addresses import join_address
 
@@ -93,7 +93,7 @@ def termination_message(pod: Mapping[str, Any], container: str) -> str:
     return ""
 
 
-def is_discarded(snapshot: Snapshot, name: str) -> bool:
+def is_discarded(snapshot: Snapshot, name: str, node: NodeState | None = None) -> bool:
     """True if this replica's claim is blank, and is not needed or must be created again.
 
     A claim's class and node cannot change, and its size may not. A claim that could still work
@@ -108,8 +108,9 @@ def is_discarded(snapshot: Snapshot, name: str) -> bool:
     is_founded = is_founded or bool(snapshot.status and snapshot.status.membership)
     if is_founded and (subject.used is None or name in subject.used):
         return False
-    # Only once for each edit: the next claim may fare no better.
-    is_outdated = generation != str(snapshot.generation) and _is_wrong(snapshot, name, claim)
+    # Only once for each edit or lost node: the next claim may fare no better.
+    is_due = generation != str(snapshot.generation) or node in (NodeState.GONE, NodeState.CORDONED)
+    is_outdated = is_due and _is_wrong(snapshot, name, claim)
     return is_outdated or name not in subject.everyone or is_terminating(claim)
 
 

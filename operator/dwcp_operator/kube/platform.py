@@ -65,7 +65,7 @@ from dwcp_operator.kube.optional_objects import OptionalObjects, has_optional_ob
 from dwcp_operator.kube.placement.nodes import Nodes
 from dwcp_operator.kube.placement.places import Places
 from dwcp_operator.kube.pull_secret import PullSecret
-from dwcp_operator.kube.snapshot import Snapshot, is_ours, read
+from dwcp_operator.kube.snapshot import Snapshot, is_ours, is_recovered, read, storage_size
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.change import never_joined
 from dwcp_operator.plan.observation import MemberObserved, Volume
@@ -73,7 +73,6 @@ from dwcp_operator.plan.placement import Place
 from dwcp_operator.plan.steps import WaitFor, WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus, Condition
 from dwcp_operator.resource.pods import PodTemplate
-from dwcp_operator.resource.rules import amount
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventKind, EventReason
@@ -162,9 +161,9 @@ class KubePlatform:
             orphans=snapshot.orphans,
             retained=snapshot.retained,
             is_adopted=snapshot.subject.adopted_id is not None,
-            is_recovered=_is_recovered(snapshot),
+            is_recovered=is_recovered(snapshot),
             concerns=snapshot.concerns,
-            storage_size=_storage_size(snapshot),
+            storage_size=storage_size(snapshot),
             gateway=gateway_status(snapshot),
             certificates=credentials.certificates(snapshot, time.time()),
             refusals=self._refusals,
@@ -288,7 +287,8 @@ class KubePlatform:
         self._named = {*subject.everyone, *snapshot.orphans}
         abandoned = never_joined(seen.observed)
         for member in (*subject.everyone, *snapshot.retained):
-            if member in abandoned or is_discarded(snapshot, member):
+            node = self.member(member).node_state if member in subject.everyone else None
+            if member in abandoned or is_discarded(snapshot, member, node):
                 yield f"volume of {member}", self._discard(member)
         yield "restarts", self._report_restarts()
 
@@ -693,22 +693,3 @@ class KubePlatform:
     async def drop_backup(self) -> None:
         """Delete the Pods. The Service has no endpoints then, and is deleted with the resource."""
         await recovery.stop(self._writer, self._current)
-
-
-def _is_recovered(snapshot: Snapshot) -> bool:
-    """True for a recovered cluster, until it has begun and the user deletes the old volumes."""
-    subject = snapshot.subject
-    has_genesis = snapshot.find(CONFIG_MAP, subject.genesis_map) is not None
-    is_served = snapshot.find(POD, subject.restore_name) is not None
-    is_needed = bool(snapshot.sources) or is_served or not has_genesis
-    return subject.recovered_from is not None and is_needed
-
-
-def _storage_size(snapshot: Snapshot) -> str | None:
-    """The largest size that was requested for a member's volume, as far as it has grown."""
-    claims = (snapshot.find(CLAIM, snapshot.subject.claim(m)) for m in snapshot.subject.members)
-    sizes = []
-    for claim in filter(None, claims):
-        both = (claim["spec"]["resources"]["requests"], claim.get("status", {}).get("capacity"))
-        sizes.append(min((one["storage"] for one in both if one), key=amount))
-    return max(sizes, key=amount, default=None)

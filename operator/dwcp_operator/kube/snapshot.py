@@ -43,6 +43,7 @@ from dwcp_operator.plan.observation import Cause
 from dwcp_operator.resource.access import Tls
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.resource.manifest import first_problem
+from dwcp_operator.resource.rules import amount
 from dwcp_operator.resource.sites import UNDER_POLICY
 from dwcp_operator.status.concerns import Concern
 
@@ -305,3 +306,22 @@ def is_ours(
     name, cluster_id = (retained.label(resource, one) for one in (CLUSTER_LABEL, CLUSTER_ID_LABEL))
     is_labelled = name in (subject.name, None) and cluster_id == subject.cluster_id
     return is_labelled or resource["metadata"]["uid"] in known
+
+
+def is_recovered(snapshot: Snapshot) -> bool:
+    """True for a recovered cluster, until it has begun and the user deletes the old volumes."""
+    subject = snapshot.subject
+    has_genesis = snapshot.find(CONFIG_MAP, subject.genesis_map) is not None
+    is_served = snapshot.find(POD, subject.restore_name) is not None
+    is_needed = bool(snapshot.sources) or is_served or not has_genesis
+    return subject.recovered_from is not None and is_needed
+
+
+def storage_size(snapshot: Snapshot) -> str | None:
+    """The largest size that was requested for a member's volume, as far as it has grown."""
+    claims = (snapshot.find(CLAIM, snapshot.subject.claim(m)) for m in snapshot.subject.members)
+    sizes = []
+    for claim in filter(None, claims):
+        both = (claim["spec"]["resources"]["requests"], claim.get("status", {}).get("capacity"))
+        sizes.append(min((one["storage"] for one in both if one), key=amount))
+    return max(sizes, key=amount, default=None)

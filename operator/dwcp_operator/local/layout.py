@@ -423,7 +423,7 @@ def replace_manifest(layout: Layout, wanted: DWCPCluster) -> int:
 
 def _check_change(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> None:
     if refused := _fixed_changes(layout, before, wanted):
-        advice = f"this change needs a new start: run `dwcp down {layout.flag}`, then `dwcp up`"
+        advice = f"this change needs a new start: run `dwcp down {layout.flag}` first"
         raise RefusedChangeError("\n".join(refused) if _is_founded(layout) else advice)
 
 

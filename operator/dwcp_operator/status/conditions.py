@@ -475,13 +475,14 @@ def _degraded_during_bootstrap(seen: Situation) -> Verdict:
     """Name a member that never started, because it blocks the genesis."""
     deadline_ms = seen.desired.rolling.deadline_ms
     late = [
-        m.name
+        _with_node(m)
         for m in seen.observed.members
-        if m.running and m.identity is None and m.unready_for_ms >= deadline_ms
+        if m.identity is None
+        and (m.unready_for_ms >= deadline_ms or m.node_state is NodeState.NOT_READY)
     ]
     if late:
-        what = f"{', '.join(late)} did not come up within {deadline_ms // 1000} s"
-        message = f"{what}, and a new cluster needs all members: check the Pod and its log"
+        what = f"{', '.join(late)} did not come up"
+        message = f"{what}, and a new cluster needs all members: check the Pod and its node"
         return "True", Reason.MEMBERS_NOT_READY, message
     return "False", Reason.BOOTSTRAPPING, "the cluster is being created"
 

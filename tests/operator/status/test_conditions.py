@@ -221,7 +221,7 @@ def test_a_member_that_never_comes_up_is_named() -> None:
     computed = conditions(situation(DESIRED, late, ()), 3, (), NOW)
     (degraded,) = [c for c in computed if c.type == "Degraded"]
     assert (degraded.status, degraded.reason) == ("True", "MembersNotReady")
-    assert degraded.message.startswith("demo-2 did not come up within 300 s")
+    assert degraded.message.startswith("demo-2 did not come up")
     waiting = replace(slow, identity=b"k")
     waits = replace(starting, members=(*starting.members[:2], waiting, starting.members[3]))
     assert verdicts(waits)["Degraded"] == ("False", "Bootstrapping"), "it waits for the others"

@@ -16,6 +16,7 @@ from dwcp.wire.quorum import down_max
 from dwcp_operator.cluster import clients
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.kube.process.elector import LeaseLostError
+from dwcp_operator.kube.retained import records_in
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.status.failures import JUMP_S
@@ -247,10 +248,12 @@ class World:
         claims = {c["metadata"]["uid"] for c in self.kube.all(CLAIMS).values() if not is_deleted(c)}
         intact = [
             disk
-            for disk in self.members.current
+            for disk in self.members.current or self.members.disks.values()
             if disk.claim in claims and not disk.is_broken
             if any(self.kube.ties[disk.claim].items() <= labels.items() for labels in nodes)
         ]
         if self.members.genesis is None:
-            return intact != self.members.current
+            kept = self.kube.all("configmaps").get(subject().genesis_map)
+            keys = {m.identity for record in records_in(kept) or () for m in record.members}
+            return not keys <= {disk.key.public_key for disk in intact}
         return not self.members.is_quorum(intact)
