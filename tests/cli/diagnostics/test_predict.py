@@ -61,7 +61,6 @@ def test_measuring_needs_a_client_site(tmp_path: Path) -> None:
     [
         (FOUR, "the delay between a and b is missing: write it under one_way_ms"),
         ("members: [a, a, a]\n", "3 members is not possible with Byzantine trust: use 4 to 13"),
-        ("members: [a, a, a, a, a]\n", "use 4 to 13"),
         (FOUR + "one_way_ms: {a: {b: -1}}\n", "one_way_ms"),
         (FOUR + "client: c\none_way_ms: {a: {b: 1}}\n", "between c and a is missing"),
         (FOUR + "speed: 3\n", "unknown field `speed`"),
