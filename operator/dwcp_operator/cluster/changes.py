@@ -48,6 +48,7 @@ class Resource:
         self.status: Tree = raw.get("status", {})
         self.membership: Tree = self.status.get("membership", {})
         self.members: list[str] = self.membership.get("names", [])
+        self.down = {one["name"] for one in self.status.get("members", ()) if not one.get("ready")}
         self.leader: str = self.status.get("leader", "")
         self.term = f"{self.status.get('epoch')}/{self.status.get('term')}"
 
@@ -76,6 +77,10 @@ class Resource:
     def is_applied(self) -> bool:
         """Like `is_settled`, but the members also run the mode of the spec."""
         return self.is_settled and self.condition("Progressing")["reason"] != Reason.SWITCHING_MODE
+
+    def has_settled_since(self, before: Resource) -> bool:
+        """Like `is_settled`, but members that were already down, as in a lost zone, may stay so."""
+        return self.is_settled or (bool(self.down) and self.down <= before.down)
 
     def condition(self, kind: str) -> dict[str, str]:
         """A condition. Its fields are empty if the status doesn't have it."""
@@ -126,10 +131,10 @@ class Scale(Change):
         """Set spec.replicas."""
         return {"spec": {"replicas": self.replicas}}
 
-    def is_done(self, _before: Resource, now: Resource) -> bool:
+    def is_done(self, before: Resource, now: Resource) -> bool:
         """True when the cluster has that many members."""
         _check_still(now, "replicas", self.replicas)
-        return len(now.members) == self.replicas and now.is_settled
+        return len(now.members) == self.replicas and now.has_settled_since(before)
 
 
 @dataclass(frozen=True)
@@ -176,12 +181,12 @@ class Replace(Change):
         """Add the names to those that are leaving."""
         return annotation(REMOVE_MEMBERS_ANNOTATION, ",".join(sorted({*now.leaving, *self.names})))
 
-    def is_done(self, _before: Resource, now: Resource) -> bool:
+    def is_done(self, before: Resource, now: Resource) -> bool:
         """True when they have left."""
         staying = set(self.names).intersection(now.members)
         if dropped := staying - now.leaving:
             raise ChangeError(f"somebody has withdrawn the removal of {min(dropped)}: try again")
-        return bool(now.members) and not staying and now.is_settled
+        return bool(now.members) and not staying and now.has_settled_since(before)
 
 
 class Remove(Replace):
@@ -216,9 +221,9 @@ class RotateKey(Change):
         """Name the member in the annotation."""
         return annotation(ROTATE_KEYS_ANNOTATION, f"{self.name}@{secrets.token_hex(8)}")
 
-    def is_done(self, _before: Resource, now: Resource) -> bool:
+    def is_done(self, before: Resource, now: Resource) -> bool:
         """True when the current epoch has the new key."""
-        return not _is_rotating(now) and now.is_settled
+        return not _is_rotating(now) and now.has_settled_since(before)
 
 
 class Restart(Change):
@@ -262,7 +267,7 @@ class HandOver(Change):
 
     def is_done(self, before: Resource, now: Resource) -> bool:
         """True when another member leads."""
-        is_over = bool(now.leader) and now.term != before.term and now.is_settled
+        is_over = bool(now.leader) and now.term != before.term and now.has_settled_since(before)
         if is_over and now.leader == before.leader:
             raise ChangeError(f"{now.leader} leads the new term, too: try again")
         return is_over
