@@ -143,7 +143,7 @@ fuzz: setup-dev ## send extreme operations for 30 minutes (FUZZ_SECONDS), and co
 sim: setup ## run the simulator with new seeds for a minute
 	@$(BIN)/dwcp sim campaign --seconds 60
 
-model: ## search the switching protocol for mistakes, about two minutes (docs/design/epochs.md)
+model: ## search the switching protocol for mistakes, about four minutes (docs/design/epochs.md)
 	@PYTHONPATH=simulator $(PYTHON) -m dwcp_model
 
 bench: setup-dev ## measure all marks of speed, about half an hour; writes benchmarks/results and the pages

@@ -22,10 +22,20 @@ CHECKS: tuple[Model[Any], ...] = (
     Epoch(Bounds(terms=3, entries=1)),
     Epoch(Bounds(pbft=True)),
     Epoch(Bounds(terms=3, entries=1, pbft=True)),
+    *(
+        Epoch(Bounds(members, faulty(members), terms, entries, pbft))
+        for members in (5, 6, 9)
+        for terms, entries, pbft in ((1, 2, False), (2, 1, False), (2, 1, True))
+    ),
     Slot(views=3),
+    Slot(members=5, views=2),
+    Slot(members=6, views=2),
+    Slot(members=9, views=1),
     Record(),
     HandOver("ABCD", "BCDE", "CDEF"),
     HandOver("ABCD", "ABCDEFG", "DEFG"),
+    HandOver("ABCDE", "ABCDEF", "CDEF"),
+    HandOver("ABCDEF", "ABCDEFGHI", "DEFGHI"),
     Approvals(),
     Lists(),
     Eviction(),
@@ -46,7 +56,7 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m dwcp_model",
         description="Search all states of the switching protocol (docs/design/epochs.md) within "
-        "small bounds. Without options: all checks, about two minutes.",
+        "small bounds. Without options: all checks, about four minutes.",
     )
     parser.add_argument(
         "--list", action="store_true", help="list the rules, and what breaks without each"

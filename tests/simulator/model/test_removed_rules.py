@@ -24,6 +24,7 @@ SMALL: list[Model[Any]] = [
     Epoch(Bounds(entries=1)),
     Epoch(Bounds(entries=1, liars=0)),
     Epoch(Bounds(entries=1, pbft=True)),
+    Epoch(Bounds(members=6, terms=1, entries=1)),
     Slot(views=2),
     Record(entries=1),
     HandOver("ABCD", "EFGH", "ABCD"),
