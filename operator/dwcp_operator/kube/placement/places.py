@@ -129,7 +129,7 @@ class Places:
         """The Pod, restricted to the place. Without one, it stays in spec.placement's zones."""
         pod, zone = deepcopy(pod), place.zone if place else member.zone
         spec = pod["spec"]
-        if zone in self._zones:
+        if zone and zone in self._zones:
             spec["nodeSelector"] = {**spec.get("nodeSelector", {}), **self._zones[zone]}
         elif place:
             _require(spec, "matchExpressions", [[_is(ZONE_LABEL, zone)]])
