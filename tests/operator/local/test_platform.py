@@ -180,6 +180,9 @@ async def test_a_joining_replica_gets_ports_and_a_removed_one_loses_ports_and_ke
     assert platform.state.orphans == ()
     assert not key.exists()
     assert len(open_layout(layout.root)[1].members) == 4
+    platform.set_members(tuple(SIGNERS), ("demo-4",))
+    await platform.ensure_volume("demo-4")
+    assert not any(key.parent.iterdir()), "the next learner with this name starts empty"
 
 
 async def test_only_the_last_former_members_keep_their_directories(layout: Layout) -> None:
