@@ -253,7 +253,10 @@ async def test_a_cluster_grows_to_four_sites(sites: Sites, tell: Callable[[str],
 
 @pytest.mark.e2e
 def test_sites_recover_from_a_lost_quorum(sites: Sites, tmp_path: Path) -> None:
-    old = sites.found()
+    prefixes = [
+        {"prefix": p, "quota": "8Mi", "write": ["paris"]} for p in ("shared/", "documents/")
+    ]
+    old = sites.found(prefixes=prefixes)
     old[3].here("down")
     old[0].here("put", "shared/a", "hello")
     old[0].here("doc edit", "contract", "--set", "price=100")
@@ -278,7 +281,8 @@ def test_sites_recover_from_a_lost_quorum(sites: Sites, tmp_path: Path) -> None:
     origin = yaml.safe_load(new[0].create_key()["origin"])["origin"]
     wrong = new[1].manifest(policy=policy_of(new, origin=origin | {"hash": "ab" * 32}))
     assert "does not match this backup" in new[1].refused("up", "-f", wrong)
-    agree(new, policy_of(new, origin=origin))
+    policy = policy_of(new, origin=origin)
+    agree(new, policy | {"prefixes": [*policy["prefixes"], prefixes[1]]})
     assert "hello" in new[2].here("get", "shared/a")
     assert "100" in new[2].here("doc get", "contract")
     new[3].here("put", "oslo/a", "b")
