@@ -259,7 +259,7 @@ def test_a_new_cluster_ignores_the_backup_of_an_interrupted_start(tmp_path: Path
     for path in left:
         path.touch()
     make(tmp_path, manifest())
-    assert not any(path.exists() for path in left)
+    assert [path.exists() for path in left] == [True, False], "the backup may be the only copy"
 
 
 def test_a_recovered_cluster_keeps_the_clients_that_commands_added(tmp_path: Path) -> None:
