@@ -115,8 +115,8 @@ def sim(
 
 
 def _size(replicas: str | None, *, sites: bool) -> int | None:
-    if sites and replicas not in (None, "4", "7"):
-        raise click.UsageError("with --sites, --replicas must be 4 or 7")
+    if sites and replicas in ("1", "3"):
+        raise click.UsageError("with --sites, --replicas must be at least 4")
     return int(replicas) if replicas else None
 
 
