@@ -25,7 +25,7 @@ def derive_sites(
 ) -> Scenario:
     """Like `scenario.derive`, but sites replace the admin, and one has all faulty members."""
     rng = Random(f"{seed}/sites")
-    drawn = rng.choice((4, 4, 4, 4, 6, 7))
+    drawn = rng.choice((4, 4, 4, 4, 5, 6, 7))
     base = plan.derive(seed, n or drawn, operations, protocol)
     owners = rng.choice(OWNERS[base.n])
     suspect = rng.choice((0, 1, rng.choice(owners)))  # these lead first

@@ -13,6 +13,7 @@ from dwcp.wire.members.notices import Notice
 from dwcp.wire.records import Settings
 from dwcp.wire.sites import Policy, SiteList, SitesOrder, sites_of
 from dwcp_operator.plan.agreement import has_settled
+from dwcp_operator.plan.departures import DepartureReason, leaving
 from dwcp_operator.plan.notices import Heard, Notices
 from dwcp_operator.plan.observation import (
     Desired,
@@ -197,3 +198,17 @@ def test_a_client_that_waits_delays_neither_a_revocation_nor_a_repair() -> None:
 
     assert step().clients == clients[1:10]
     assert step().members == wanted.members
+
+
+@pytest.mark.parametrize(("url", "has_moved"), [("https://old:1", False), ("https://new:1", True)])
+def test_a_site_moves_although_its_old_address_is_gone(url: str, has_moved: bool) -> None:
+    *others, own = names = tuple(f"demo-{site}-0" for site in SITES)
+    report = healthy_report(primary=names[0])
+    members = (
+        *(MemberObserved(name=n, is_remote=True, running=True, report=report) for n in others),
+        MemberObserved(name=own, volume=Volume.PRESENT, endpoint="https://old:1"),
+    )
+    genesis = GenesisHeld(b"g", dict.fromkeys(names, b"k"), frozenset(names), published=True)
+    desired = Desired("demo", names, count=1, site=SiteRule("perth", (url,)))
+    reasons = leaving(desired, Observed(genesis=genesis, members=members), names)
+    assert reasons == ({own: DepartureReason.MISPLACED} if has_moved else {})

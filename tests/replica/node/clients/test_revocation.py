@@ -13,6 +13,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import Rejected
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.records import EpochRecord
+from dwcp_replica.api.documents import _FrameSource, _PermissionsChangedError
 from support.replica.harness import Http, Place, RawClient, Tasks
 from support.replica.membership import reach
 from support.replica.orders import clients_order
@@ -93,3 +94,22 @@ async def test_a_revoked_client_can_neither_write_nor_read(tmp_path: Path) -> No
         await reach(http, places, 1)
         answer = await http.post(places[0], raw.put(b"k", b"3"))
         assert isinstance(answer, Rejected)
+
+
+async def test_a_connection_for_documents_ends_if_its_rights_change_or_are_unknown(
+    tmp_path: Path,
+) -> None:
+    async with Tasks(tmp_path) as cluster:
+        raw, key = await cluster.bootstrap(), cluster.client.public_key
+        running = cluster.running["test-0"].running
+        frames = _FrameSource(running.documents, key, running.documents.join(key, lambda: None))
+        running.store.begin_transfer((100, bytes(32)))
+        try:
+            with pytest.raises(_PermissionsChangedError):
+                frames()
+        finally:
+            running.store.storage.set_target(None)
+        frames()
+        await name_clients(cluster, raw, {"other": Ed25519Signer.generate().public_key})
+        with pytest.raises(_PermissionsChangedError):
+            frames()
