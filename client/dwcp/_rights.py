@@ -78,7 +78,7 @@ def _lease_needs(operation: Operation) -> Iterator[str]:
         case (
             PutRequest(lease=lease) | LeaseKeepAliveRequest(id=lease) | LeaseRevokeRequest(id=lease)
         ) if lease:
-            yield f"to write all keys that the owner of lease {lease} may write"
+            yield f"to write the keys of lease {lease}, and all keys that its owner may write"
         case TxnRequest():
             for part in (*operation.success, *operation.failure):
                 yield from _lease_needs(part)
