@@ -6,6 +6,7 @@ import secrets
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from support.sandbox import binaries, record, teardown
@@ -132,6 +133,8 @@ def _start(sandbox: Sandbox, wanted: record.Record, images: Sequence[Path]) -> N
                 runtime.result()
     for n in nodes:
         node.start_kubelet(layout, n, sandbox.programs, sandbox.processes)
+        # All kubelets replace the same socket for device plugins, and fail if two do so at once.
+        wait_until(partial(_nodes_missing, sandbox, [n]), timeout_s=READY_TIMEOUT_S)
     with step("volumes and cluster DNS objects"):
         sandbox.apply(storage.manifest(nodes, wanted.volumes))
         sandbox.apply(dns.manifest(min(DNS_REPLICAS_MAX, wanted.nodes), layout.primary))
