@@ -89,6 +89,10 @@ rules:
   - apiGroups: [events.k8s.io]
     resources: [events]
     verbs: [create]
+  # To spread members, and to notice that a member's node is cordoned or gone.
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [list]
 ---
 # Source: dwcp-operator/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1
