@@ -24,7 +24,7 @@ from dwcp_operator.backups.documents import union
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified, keep_newest
 from dwcp_replica.node.machines import load_machine
-from dwcp_replica.node.stopped_member import backup_of, documents_of, volumes_in
+from dwcp_replica.node.stopped_member import backup_of, documents_of, has_key, volumes_in
 from dwcp_replica.store.backup.documents import Holding, document_parts, holdings_of, witness_of
 from dwcp_runtime.files import replacing
 
@@ -83,6 +83,9 @@ class Volumes:
 
     def _read_all(self, genesis: EpochRecord, draft: Path) -> Iterator[tuple[str, Verified]]:
         for volume in volumes_in(self.path):
+            if not has_key(volume):
+                self.warn(f"{volume} is not used: it has no key, as is usual for a former member")
+                continue
             try:
                 with replacing(draft) as out:
                     verified = self._read(volume, genesis, out)
@@ -131,7 +134,7 @@ class Volumes:
         return document_parts(witnesses, for_all)
 
     def _read_documents(self, rules: Rules) -> Iterator[tuple[list[Holding], Signer]]:
-        for volume in volumes_in(self.path):
+        for volume in filter(has_key, volumes_in(self.path)):
             try:
                 yield documents_of(volume, rules)
             except Exception as error:  # noqa: BLE001 - a liar's volume must not block the others

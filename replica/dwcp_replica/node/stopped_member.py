@@ -6,6 +6,7 @@ for example to cut off a damaged end of the log. So this module starts from a co
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Generator
 from contextlib import ExitStack, closing
@@ -50,6 +51,11 @@ def volumes_in(path: Path) -> list[Path]:
     if (path / MEMBER).exists():
         return [path]
     return sorted(file.parent for file in path.glob(f"*/{MEMBER}"))
+
+
+def has_key(volume: Path) -> bool:
+    """False if the volume's key is lost, or was erased when its member was removed."""
+    return os.path.lexists(volume / KEY)
 
 
 def documents_of(volume: Path, rules: Rules) -> tuple[list[Holding], Signer]:

@@ -102,6 +102,15 @@ def test_damaged_volumes_do_not_hide_a_good_one(stopped: Stopped, tmp_path: Path
     ]
 
 
+def test_a_former_members_volume_causes_one_warning(stopped: Stopped, tmp_path: Path) -> None:
+    folder = Path(shutil.copytree(stopped[0], tmp_path / "members"))
+    former = volumes_in(folder)[3]
+    (former / "identity.key").unlink()
+    warnings: list[str] = []
+    assert take(folder, stopped[1], tmp_path / "backup", warn=warnings.append).revision == PUTS + 1
+    assert warnings == [f"{former} is not used: it has no key, as is usual for a former member"]
+
+
 def test_volumes_and_plain_backups_show_the_keys(stopped: Stopped, tmp_path: Path) -> None:
     """The security model warns of this. Change the page if it is no longer true."""
     take(*stopped, tmp_path / "backup")
