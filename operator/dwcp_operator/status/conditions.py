@@ -1,6 +1,6 @@
 """The conditions of a cluster.
 
-What one member says about itself may be a lie, so conditions are based on f+1 verified reports that
+What one member says about itself may be a lie, so conditions are based on d+1 verified reports that
 agree. A condition keeps its transition time while its status stays the same.
 """
 
@@ -526,8 +526,7 @@ def _quorum_at_risk(seen: Situation) -> Verdict:
     if spare < 0 and seen.planned is Reason.STARTING_MEMBERS:
         return "Unknown", seen.planned, "the members are starting"
     if spare < 0:
-        missing = "1 more member" if spare == -1 else f"{-spare} more members"
-        return "True", Reason.QUORUM_LOST, f"{missing} must vote before writes resume"
+        return "True", Reason.QUORUM_LOST, f"{_votes(seen)}, and writes need {seen.quorum}"
     if spare == 0:
         return (
             "True",
@@ -599,7 +598,9 @@ def _spread(seen: Situation, what: Literal["zone", "node"]) -> Verdict:
     full = [f"{place} holds {n}" for place, n in sorted(counts.items()) if n > bound]
     if full:
         message = f"{', '.join(full)} of {seen.n} members, but only {bound} may be down"
-        advice = f"make room in more {what}s (docs/how-to/kubernetes.md#placement)"
+        # Most regions have no fourth zone.
+        sizes = ", or use 6, 9 or 12 members" if len(counts) == 3 and 3 * bound < seen.n else ""
+        advice = f"make room in more {what}s{sizes} (docs/how-to/kubernetes.md#placement)"
         return "False", too_full, f"{message}. Losing that {what} stops writes: {advice}"
     unknown = [name for name, place in places.items() if place is None]
     if unknown:

@@ -301,7 +301,7 @@ class RunningReplica:
             return f"executing its log again: {self.store.applied_index} of {self.replay_upto}"
         needed = quorum(len(self.record.members), self.record.trust) - 1
         if (reached := self.mesh.reached) < needed:
-            return f"connected to {reached} other members; a quorum needs {needed}"
+            return f"connected to {reached} other members; a quorum needs {needed} others"
         return "the disk is full" if self.engine.disk_full else None
 
     def _may_read(self, reads: Sequence[Read]) -> bool:

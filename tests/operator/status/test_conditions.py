@@ -106,7 +106,9 @@ def test_a_lost_node_is_named_and_the_survivors_are_not_blamed() -> None:
     lost = (replace(m, node="a", node_state=NodeState.NOT_READY) for m in before.members[:2])
     seen = situation(DESIRED, replace(before, members=(*lost, *before.members[2:])), ())
     assert summary(seen) == "No quorum: 2 of 4 members are reachable"
-    assert {c.type: c.message for c in conditions(seen, 3, (), NOW)}["Degraded"] == (
+    messages = {c.type: c.message for c in conditions(seen, 3, (), NOW)}
+    assert messages["QuorumAtRisk"] == "2 of 4 members are reachable, and writes need 3"
+    assert messages["Degraded"] == (
         "unreachable: demo-0 (node a is not ready), demo-1 (node a is not ready); "
         "running, but not voting now: demo-2, demo-3"
     )
@@ -368,6 +370,13 @@ def test_a_zone_with_more_than_f_members_is_reported(
     zones: tuple[str | None, ...], verdict: tuple[str, str]
 ) -> None:
     assert verdicts(zoned(*zones))["ZonesSpread"] == verdict
+
+
+@pytest.mark.parametrize(("zones", "helps"), [("abca", True), ("abab", False)])
+def test_six_members_are_suggested_only_for_three_zones(zones: str, helps: bool) -> None:
+    seen = situation(DESIRED, zoned(*zones), ())
+    messages = {c.type: c.message for c in conditions(seen, 3, (), NOW)}
+    assert ("use 6, 9 or 12 members" in messages["ZonesSpread"]) is helps
 
 
 @pytest.mark.parametrize(

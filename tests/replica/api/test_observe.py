@@ -240,7 +240,7 @@ async def test_a_member_that_reaches_no_quorum_is_not_ready(tmp_path: Path) -> N
         async def says() -> bool:
             status = await http.status(first)
             return (
-                status["reason"] == "connected to 1 other members; a quorum needs 2"
+                status["reason"] == "connected to 1 other members; a quorum needs 2 others"
                 and not status["ready"]
                 and await http.metric(first, "dwcp_ready") == 0
             )
