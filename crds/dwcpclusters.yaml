@@ -6570,7 +6570,7 @@ spec:
               reason: FieldValueInvalid
           status:
             description: The observed state of the cluster. A member's report about itself may be false,
-              so epoch, term, leader and mode are shown only when f+1 verified reports agree.
+              so epoch, term, leader and mode are shown only if more members report them than may be down.
             type: object
             properties:
               observedGeneration:
@@ -6939,8 +6939,8 @@ spec:
                       type: string
                       maxLength: 300
                     suspicion:
-                      description: 'What f+1 other members report about the member: lied, unheard, silent,
-                        mute, old-epoch or lagging.'
+                      description: 'What enough other members report about the member: lied, unheard,
+                        silent, mute, old-epoch or lagging.'
                       type: string
                       maxLength: 64
                     clockSkewSeconds:
@@ -6948,7 +6948,7 @@ spec:
                         (negative: behind). Empty if the difference is below 5 s.'
                       type: integer
                     lag:
-                      description: 'Number of final log entries that the member lacks, as f+1 members
+                      description: 'Number of final log entries that the member lacks, as enough members
                         report. Default: 0.'
                       type: integer
                     failingSince:

@@ -24,7 +24,7 @@ def block(language: str) -> str:
 
 @pytest.mark.lint
 def test_the_manifest_is_valid() -> None:
-    assert load_manifest(block("yaml")).spec.replicas == 7
+    assert load_manifest(block("yaml")).spec.replicas == 6
 
 
 @pytest.mark.lint

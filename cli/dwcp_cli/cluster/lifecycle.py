@@ -458,7 +458,7 @@ def _open_layout(data_dir: Path) -> Layout:
 def status(data_dir: Path, output: str, *, watch: bool) -> None:
     """Show the cluster and every member.
 
-    Term, leader and mode are shown if f+1 members' signed reports agree on them. The supervisor
+    Term, leader and mode are shown if more members report them than may be down. The supervisor
     asks the members all the time. If it doesn't run, this command asks them itself. It also does
     so if DIR is a client's directory, on any machine that reaches the members.
 

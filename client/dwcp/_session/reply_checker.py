@@ -15,8 +15,8 @@ record with fewer members, or one whose keys were stolen later.
             another signed reply of the same member. See `contradict`.
     busy    signed; says nothing about the request's outcome.
     rejected
-            signed; one is not enough. The request is given up when f+1 give the same
-            reason, so that an honest one is among them, or when n-f reject for any reasons.
+            signed; one is not enough. The request is given up when d+1 give the same
+            reason, so that an honest one is among them, or when a quorum rejects it.
             Without signatures, an attacker between client and replicas could end requests.
 
 Under Crash trust nobody lies: one reply counts, if it comes with the certificate by which a

@@ -1,6 +1,6 @@
 """A cluster's status for someone who has only a client's directory.
 
-The members sign their reports, and the operator's rules decide what f+1 of them agree on. A client
+The members sign their reports, and the operator's rules decide what d+1 of them agree on. A client
 sees no processes and no manifest, and cannot tell a stopped member from a broken link to it. The
 status leaves out what depends on those, or calls it unknown.
 """

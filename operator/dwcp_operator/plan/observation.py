@@ -171,7 +171,7 @@ class Membership:
 
 @dataclass(frozen=True, slots=True)
 class EvidenceSeen:
-    """Evidence that one member reports against another. It counts once f+1 report it."""
+    """Evidence that one member reports against another. It counts once d+1 report it."""
 
     member: str
     kind: str

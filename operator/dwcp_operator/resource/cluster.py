@@ -381,7 +381,7 @@ class MemberStatus(Model):
     illness: Annotated[str, Field(max_length=300)] | None = None
     """The reason that the member reports for being unhealthy."""
     suspicion: Annotated[str, Field(max_length=64)] | None = None
-    """What f+1 other members report about the member: lied, unheard, silent, mute, old-epoch or
+    """What enough other members report about the member: lied, unheard, silent, mute, old-epoch or
     lagging."""
     clock_skew_seconds: int | None = None
     """How far the member's wall clock is ahead of those of most members (negative: behind). Empty
@@ -389,7 +389,7 @@ class MemberStatus(Model):
     applied_index: SkipJsonSchema[int | None] = None
     """The last log entry that the member has executed."""
     lag: int | None = 0
-    """Number of final log entries that the member lacks, as f+1 members report."""
+    """Number of final log entries that the member lacks, as enough members report."""
     disk: SkipJsonSchema[DiskStatus | None] = None
     """The member's size on disk, and its free space."""
     failing_since: Time | None = None
@@ -470,7 +470,7 @@ class AdminKeyStatus(Model):
 
 class ClusterStatus(Model):
     """The observed state of the cluster. A member's report about itself may be false, so epoch,
-    term, leader and mode are shown only when f+1 verified reports agree."""
+    term, leader and mode are shown only if more members report them than may be down."""
 
     observed_generation: int = 0
     """The last generation of the spec that the operator has acted on; -1 before it has."""

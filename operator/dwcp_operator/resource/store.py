@@ -60,7 +60,7 @@ class Compaction(Model):
 
 
 class StoreStatus(Model):
-    """The size of the store and its quota, as f+1 members report them."""
+    """The size of the store and its quota, as enough members report them."""
 
     size_bytes: int
     """The size of data and history. Compaction keeps it below the quota."""

@@ -68,7 +68,7 @@ def _problems(status: ClusterStatus) -> Iterator[_Problem]:
             yield EventReason.MEMBER_NOT_READY, note, note, patience_s
         for why in sorted({member.suspicion for member in status.members if member.suspicion}):
             names = listed([member.name for member in status.members if member.suspicion == why])
-            note = f"{names}: suspected by f+1 members: {why}"
+            note = f"{names}: suspected by other members: {why}"
             yield EventReason.MEMBER_SUSPECTED, note, note, SUSPICION_S
         if risk.status == "True" and len(status.members) > 1:  # one member never has a spare
             yield EventReason.QUORUM_AT_RISK, "", f"{risk.reason}: {risk.message}", patience_s
