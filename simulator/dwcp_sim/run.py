@@ -249,6 +249,7 @@ class Simulation:
             self._rng(f"client {number}"),
         )
         client.connect(self.all_hosts)
+        client.may_open_late = self.scenario.evicting
         if self.scenario.evicting and number < self.scenario.clients:
             client.share_key()
         if self.scenario.watching:

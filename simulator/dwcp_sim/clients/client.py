@@ -92,6 +92,8 @@ class SimClient:
         self._questions = RecordRequests(self.session.checker)
         self._revision = 0
         self._shares_key = False
+        self.may_open_late = False
+        """Whether sessions are evicted. Then members refuse older openings, of any client."""
 
     def connect(self, hosts: Sequence[Host]) -> None:
         """Connect to all members and start."""
@@ -239,6 +241,8 @@ class SimClient:
                 self._revision = max(self._revision, outcome.revision)
             else:  # sessions are protected only briefly here, so a slow request can outlive its own
                 is_late = self._shares_key and isinstance(outcome, Unknown | Declined)
+                if self.may_open_late and isinstance(outcome, Declined):
+                    is_late |= "no session could be opened: the request names" in outcome.message
                 assert is_late, f"{self.name}: {outcome}"
                 if self._left == 0:
                     self._left = 1  # the last operation must be answered
