@@ -47,7 +47,7 @@ class DepartureReason(StrEnum):
     STORAGE_CLASS = "its volume is of another StorageClass"
     MISPLACED = "it is not at the address in spec.site"
     OLD_KEY = "a new key was requested"
-    STRANDED = "its node is cordoned or gone, and it cannot run on another"
+    STRANDED = "its node is cordoned, gone or no longer allowed, and it cannot run on another"
     CROWDED = "the members can be spread better"
     FEWER = "the cluster is scaling down"
 
@@ -123,7 +123,10 @@ def is_stranded(desired: Desired, member: MemberObserved) -> bool:
     """
     is_pending = member.cause is not None and member.cause.reason is CauseReason.UNSCHEDULABLE
     is_late = desired.replace_after_ms > 0 and member.failing_for_ms >= STRANDED_MS
-    return is_pending and is_late and member.node_state in (NodeState.CORDONED, NodeState.GONE)
+    is_drained = member.node_state in (NodeState.CORDONED, NodeState.GONE)
+    # Without a new template, the cause may be a taint that passes, as after a reboot.
+    is_excluded = member.node_state is NodeState.EXCLUDED and not desired.rolling.settled
+    return is_pending and is_late and (is_drained or is_excluded)
 
 
 def _has_failed(desired: Desired, member: MemberObserved) -> bool:

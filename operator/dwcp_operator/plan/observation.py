@@ -34,6 +34,8 @@ class NodeState(StrEnum):
     NOT_READY = "not ready"
     CORDONED = "cordoned"
     GONE = "gone"
+    EXCLUDED = "not allowed by spec.podTemplate"
+    """Only if another node is allowed. A template that allows none is probably a mistake."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -173,3 +173,16 @@ def test_only_a_drained_or_removed_node_loses_its_member_early(changes: Any, lea
     assert (change and change.leaving) == ({"demo-1": DepartureReason.STRANDED} if leaves else None)
     world.wanted["replace_after_ms"] = 0
     assert world.change() is None
+
+
+@pytest.mark.parametrize("settled", [True, False])
+def test_a_member_leaves_a_node_that_a_new_template_excludes(settled: bool) -> None:
+    world = World("e1", "a1 b1 c1 d1", rolling=Rolling(settled=settled))
+    world.members = [replace(m, node_state=NodeState.EXCLUDED) for m in world.members]
+    world.members[1] = replace(
+        world.members[1], report=None, cause=PENDING, failing_for_ms=STRANDED_MS
+    )
+    change = world.change()
+    assert (change and change.leaving) == (
+        None if settled else {"demo-1": DepartureReason.STRANDED}
+    )

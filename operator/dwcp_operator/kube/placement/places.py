@@ -79,8 +79,7 @@ class Places:
     def _suitable(self, snapshot: Snapshot) -> list[Node]:
         if is_local(snapshot.subject):
             return []  # its members belong on one node
-        template, known = snapshot.subject.cluster.spec.pod_template, self._nodes
-        spec = (template.spec if template else None) or {}
+        spec, known = _template(snapshot), self._nodes
         nodes = [Node(name, self._zone(n.labels)) for name, n in known.items() if n.suits(spec)]
         for zone, labels in self._zones.items():
             # We may not list its nodes, or an autoscaler has yet to create the first.
@@ -112,6 +111,8 @@ class Places:
         state: NodeState | None
         if node := self._nodes.get(name or ""):
             zone, state = self._zone(node.labels), node.state
+            if state is NodeState.READY and not node.suits(_template(snapshot)):
+                state = NodeState.EXCLUDED if any(n.name for n in self._retries) else state
         else:
             labels = {**pod["metadata"].get("labels", {}), **pod["spec"].get("nodeSelector", {})}
             earlier = last.zone if name and name == last.name else None
@@ -142,6 +143,11 @@ class Places:
             others = [_is("metadata.name", name) | {"operator": "NotIn"} for name in place.avoided]
             _require(spec, "matchFields", [others])
         return pod
+
+
+def _template(snapshot: Snapshot) -> Object:
+    template = snapshot.subject.cluster.spec.pod_template
+    return (template.spec if template else None) or {}
 
 
 def _place_of(pod: Object) -> Place | None:

@@ -111,3 +111,17 @@ async def test_a_place_counts_as_refused_if_its_pod_is(monkeypatch: pytest.Monke
 def test_only_nodes_that_the_template_allows_are_tried(spec: Object, suits: bool) -> None:
     taint = {"key": "team", "value": "db", "effect": "NoSchedule"}
     assert KubeNode({"disk": "ssd"}, [taint], NodeState.READY).suits(spec) == suits
+
+
+@pytest.mark.parametrize(("zone", "is_excluded"), [("a", False), ("b", True), ("typo", False)])
+async def test_a_node_is_excluded_only_if_another_is_allowed(zone: str, is_excluded: bool) -> None:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        add_nodes(server)
+        server.put("dwcpclusters", resource())
+        await rounds(reconciler(api, http), 3)
+        pod(server, 0)["spec"]["nodeName"] = "a1"
+        spec = server.objects["dwcpclusters", "shop", "demo"]["spec"]
+        spec["podTemplate"] = {"spec": {"nodeSelector": {ZONE_LABEL: zone}}}
+        platform = platform_of(api)
+        await platform.read()
+        assert (platform.member("demo-0").node_state is NodeState.EXCLUDED) == is_excluded
