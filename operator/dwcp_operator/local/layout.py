@@ -441,7 +441,9 @@ def _fixed_changes(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> 
                 f"{asked}: name another directory with --data"
             )
     _check_site(layout, before.spec, wanted.spec)
-    return rules.forbidden_changes(before.spec.manifest(), wanted.spec.manifest())
+    # A directory has no size. Here, storage.size only sets the quota, which may be lowered.
+    new = wanted.spec.manifest()
+    return rules.forbidden_changes(before.spec.manifest() | {"storage": new["storage"]}, new)
 
 
 def _without_applied(cluster: DWCPCluster) -> dict[str, str]:

@@ -266,3 +266,9 @@ def test_a_recovered_cluster_keeps_the_clients_that_commands_added(tmp_path: Pat
     old = changed_by_commands(tmp_path / "old", "{}", f"{{{WEB}}}")
     make(tmp_path / "new", load_manifest(old.manifest))
     assert preview(Layout(tmp_path / "new"), manifest()).changes == []
+
+
+def test_a_size_that_was_too_large_can_be_taken_back(tmp_path: Path) -> None:
+    make(tmp_path, manifest("{storage: {size: 2Ti}}"))
+    apply(Layout(tmp_path), manifest("{storage: {size: 2Gi}}"))
+    assert open_layout(tmp_path)[2].spec.quota_bytes == 512 * 2**20
