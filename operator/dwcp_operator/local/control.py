@@ -345,6 +345,12 @@ def wait_gateway(layout: Layout, port: int) -> bool:
     return False
 
 
+def wait_next_gateway(layout: Layout, old: psutil.Process, port: int, timeout_s: float) -> None:
+    """Wait until a gateway has ended, and its successor answers. Raises StartFailedError."""
+    if not (wait_gone([old], time.monotonic() + timeout_s) and wait_gateway(layout, port)):
+        raise StartFailedError(f"the gateway did not restart: see {layout.supervisor_log}")
+
+
 def _with_logs(layout: Layout, what: str, *, supervisor: bool) -> str:
     lines = [f"{what}; the last lines of the logs:"]
     if supervisor:

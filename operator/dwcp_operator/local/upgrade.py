@@ -53,9 +53,7 @@ def restart(layout: Layout, timeout_s: float, emit: Emit) -> Resource:
         emit("upgrading the gateway")
         port = port_of(gateway)
         terminate(gateway)  # the supervisor starts it again
-        stopped = control.wait_gone([gateway], time.monotonic() + timeout_s)
-        if not (stopped and control.wait_gateway(layout, port)):
-            raise StartFailedError(f"the gateway did not restart: see {layout.supervisor_log}")
+        control.wait_next_gateway(layout, gateway, port, timeout_s)
     return now
 
 
