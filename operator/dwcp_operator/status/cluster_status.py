@@ -120,7 +120,8 @@ def _member(seen: Situation, member: MemberObserved, failing_since: str | None) 
     report, agreed = member.report, seen.agreed
     role: Role = "leader" if agreed.primary == member.name else "follower"
     if report is None:
-        role = "stopped" if not member.running else "unknown" if member.is_remote else "waiting"
+        awaits_genesis = not (seen.begun or member.is_remote)
+        role = "stopped" if not member.running else "waiting" if awaits_genesis else "unknown"
     return MemberStatus(
         name=member.name,
         role=role,

@@ -32,6 +32,6 @@ def grouped(cluster: str, messages: Iterable[str]) -> str:
         else:
             rest = re.sub(rf"^{_MEMBER}:? |^(\w+) {_MEMBER}(: )", r"\1\2", common)
             names = sorted(by_member, key=lambda name: (len(name), name))
-            example = "for example, " if _MEMBER in rest else ""
-            parts.append(f"{listed(names)}: {example}{rest.replace(_MEMBER, names[0])}")
+            example = f"{by_member[names[0]]} (the same for {listed(names[1:])})"
+            parts.append(example if _MEMBER in rest else f"{listed(names)}: {rest}")
     return "; ".join(parts)

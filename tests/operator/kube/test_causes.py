@@ -80,9 +80,8 @@ async def test_a_pod_waits_for_its_volume_and_then_the_status_says_why_there_is_
             server.objects["pods", "shop", name]["status"] = unscheduled("unbound claims")
         await rounds(loop, 1)
         assert condition(server, "Progressing")["message"] == (
-            f"demo-0, demo-1, demo-2 and demo-3: for example, "
-            f"the claim demo-0-{UID[:8]} gets no volume "
-            "(full): check the StorageClass fast"
+            f"demo-0: the claim demo-0-{UID[:8]} gets no volume "
+            "(full): check the StorageClass fast (the same for demo-1, demo-2 and demo-3)"
         )
         assert condition(server, "Ready")["reason"] == "VolumeUnbound"
 

@@ -541,3 +541,11 @@ def test_votes_alone_do_not_make_a_cluster_available(
     available = conditions(seen, 3, (), NOW)[0]
     assert (available.type, available.status, available.reason) == ("Available", "False", reason)
     assert summary(seen) == words
+
+
+def test_the_role_of_a_frozen_member_is_unknown() -> None:
+    healthy = observed(report(), report(), report(), report())
+    members = (*healthy.members[:3], replace(healthy.members[3], report=None))
+    seen = situation(DESIRED, replace(healthy, members=members), ())
+    status = cluster_status(seen, generation=2, cluster_id="ab" * 16, before=None, now=NOW)
+    assert status.members[3].role == "unknown"

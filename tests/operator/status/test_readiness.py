@@ -208,7 +208,7 @@ def test_a_new_generation_is_ready_only_when_it_is_applied() -> None:
 def test_messages_that_differ_only_in_their_member_are_grouped() -> None:
     refused = [f'StartMember c-{i}: pods "c-{i}" is forbidden' for i in (10, 1, 2)]
     assert grouped("c", [*refused, "c-1 is mute", "Service: taken", "Service: taken"]) == (
-        'c-1, c-2 and c-10: for example, StartMember: pods "c-1" is forbidden; '
+        'StartMember c-1: pods "c-1" is forbidden (the same for c-2 and c-10); '
         "c-1 is mute; Service: taken"
     )
 
