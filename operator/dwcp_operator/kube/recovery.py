@@ -7,6 +7,7 @@ a confirmed write, so only the user can leave one out.
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 
 from dwcp_operator.errors import ActionError
@@ -50,6 +51,16 @@ async def serve(writer: Writer, snapshot: Snapshot, settings: PodSettings) -> No
     if all(urls):
         genesis = records[0].hash().hex() if records else None
         await writer.create_pod(backup.restore_pod(subject, settings, urls, genesis))
+
+
+async def follow_readers(writer: Writer, snapshot: Snapshot, server_pod: Object) -> None:
+    """Delete a restore Pod that waits for a reader at an old address. Raises ApiError."""
+    subject = snapshot.subject
+    asked = set(re.findall(r"(https://[^/]+)/backup#", str(server_pod["spec"]["containers"])))
+    if asked and not container_status(server_pod, backup.CONTAINER).get("ready"):
+        pods = await writer.api.list(POD, subject.namespace, {backup.READER_LABEL: subject.name})
+        if asked - {pod_url(pod, SERVE_PORT) for pod in pods if not has_ended(pod)}:
+            await writer.delete(server_pod)
 
 
 async def stop(writer: Writer, snapshot: Snapshot) -> None:

@@ -50,6 +50,8 @@ def actions(writer: Writer, snapshot: Snapshot) -> Iterator[tuple[str, Awaitable
     server_pod = snapshot.find(POD, subject.restore_name)
     if server_pod is not None and _is_outdated(subject, server_pod):
         yield "revision of the restore", writer.delete(server_pod)
+    elif server_pod is not None and not is_terminating(server_pod):
+        yield "readers of the restore", recovery.follow_readers(writer, snapshot, server_pod)
     for body in (backup.restore_policy(subject), backup.restore_service(subject)):
         yield f"{body['kind']} of the restore", writer.ensure(snapshot, body)
 

@@ -373,6 +373,9 @@ async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(shop: 
     start_readers(shop)
     await shop.run(1)
     assert served(shop)[:6] == [*map(url_of, LAST), "--genesis", genesis_hash]
+    shop.get("pods", f"demo-0-{TAG}-aaaaaaaa-read")["status"]["podIP"] = "127.0.1.99"
+    await shop.run(3)
+    assert "127.0.1.99" in served(shop)[0], "the restore Pod follows a reader's new address"
     platform = platform_of(shop.api)
     await platform.read()
     await platform.drop_backup()
