@@ -12,7 +12,7 @@ from typing import Any, Final, Literal
 
 from msgspec import Struct, structs
 
-from dwcp.wire.quorum import agreed_highest, agreed_values, faulty_max, liars, quorum
+from dwcp.wire.quorum import agreed_highest, agreed_values, down_max, faulty_max, liars, quorum
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.status import DiskView, LeaderChangeReason, StatusView, StoreView, agreed_store
 
@@ -109,6 +109,7 @@ class Overview(Struct, frozen=True, rename="camel", kw_only=True):
     trust: str
     protocol: str
     quorum: int
+    tolerates: str
     agreed: Agreed
     members: tuple[MemberRow, ...]
     links: tuple[LinkRow, ...]
@@ -123,12 +124,14 @@ def overview(record: EpochRecord, observations: Mapping[str, Observation]) -> Ov
         _row(member, one, agreed, suspected.get(member.name))
         for member, one in zip(record.members, observed, strict=True)
     )
+    n = len(record.members)
     return Overview(
         cluster=record.cluster,
         namespace=record.namespace,
         trust=record.trust,
         protocol=record.protocol,
-        quorum=quorum(len(record.members), record.trust),
+        quorum=quorum(n, record.trust),
+        tolerates=f"{down_max(n, record.trust)} down, {liars(n, record.trust)} lying",
         agreed=agreed,
         members=rows,
         links=tuple(_links(rows, reports)),

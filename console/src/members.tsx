@@ -41,7 +41,7 @@ const uptime = (report: OwnReport | null, nowMs: number) => duration(nowMs - Dat
 
 export function Members({ seen, nowMs }: { seen: Overview; nowMs: number }) {
   return (
-    <Panel title="Members" class="members" aside={<span>{seen.trust} trust, quorum {seen.quorum} of {seen.members.length}</span>}>
+    <Panel title="Members" class="members" aside={<span>{seen.trust} trust, quorum {seen.quorum} of {seen.members.length}, tolerates {seen.tolerates}</span>}>
       <Scroll label="Members">
         <table>
           <thead>

@@ -50,6 +50,7 @@ export interface Overview {
   trust: string;
   protocol: "raft" | "pbft";
   quorum: number;
+  tolerates: string;
   agreed: {
     epoch: number | null;
     term: number | null;

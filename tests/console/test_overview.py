@@ -65,3 +65,7 @@ def test_a_member_that_is_down_has_no_links() -> None:
     shown = overview_of(*(report(name) for name in NAMES[1:]))
     assert [member.state for member in shown.members] == ["down", "voting", "voting", "voting"]
     assert [(link.a, link.b) for link in shown.links if not link.up] == [(0, 1), (0, 2), (0, 3)]
+
+
+def test_the_overview_says_which_faults_the_cluster_tolerates() -> None:
+    assert overview_of().tolerates == "1 down, 1 lying"
