@@ -88,17 +88,17 @@ class OperatorMetrics:
                 ("renew_by", "When the renewal of such a certificate is overdue"),
             )
         )
-        self.votes = Gauge(
-            "dwcp_operator_votes",
-            "The members of a cluster that vote, including those at other sites",
-            ["cluster_namespace", "cluster_name"],
-            registry=self._registry,
-        )
-        self.votes_needed = Gauge(
-            "dwcp_operator_votes_needed",
-            "A cluster's quorum, or 0 while it is being started or hibernates",
-            ["cluster_namespace", "cluster_name"],
-            registry=self._registry,
+        labels = ["cluster_namespace", "cluster_name"]
+        self.votes, self.votes_needed, self.spread = (
+            Gauge(f"dwcp_operator_{name}", about, labels, registry=self._registry)
+            for name, about in (
+                ("votes", "The members of a cluster that vote, including those at other sites"),
+                (
+                    "votes_needed",
+                    "A cluster's quorum, or 0 while it is being started or hibernates",
+                ),
+                ("spread", "How many of the conditions ZonesSpread and NodesSpread are True"),
+            )
         )
 
     def replace_certificates(

@@ -48,7 +48,14 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_operator.status.cluster_status import cluster_status, has_quorum, is_available
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.conditions import WORKING, Reason, Situation, condition, situation
+from dwcp_operator.status.conditions import (
+    WORKING,
+    Reason,
+    Situation,
+    condition,
+    situation,
+    spread_level,
+)
 from dwcp_operator.status.confirmation import QuorumLossFilter
 from dwcp_operator.status.event_reasons import EventReason
 from dwcp_operator.status.failures import FailureClock, failing_since, observed_at, with_failing
@@ -141,6 +148,7 @@ class Reconciler:
         if self._labels is not None:
             self._metrics.votes_needed.remove(*self._labels)
             self._metrics.votes.remove(*self._labels)
+            self._metrics.spread.remove(*self._labels)
             self._labels = None
         await self._disconnect()
 
@@ -233,6 +241,7 @@ class Reconciler:
             self._labels = (state.cluster.metadata.namespace, state.cluster.metadata.name)
             self._metrics.votes_needed.labels(*self._labels).set(votes_needed(stored, seen.quorum))
             self._metrics.votes.labels(*self._labels).set(stored.ready_replicas)
+            self._metrics.spread.labels(*self._labels).set(spread_level(seen))
         return self._delay_s(seen.steps)
 
     async def _warn_of_read_only(self, policy: Policy) -> None:

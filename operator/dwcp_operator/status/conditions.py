@@ -589,6 +589,11 @@ _SPREAD_REASONS: Final = {
 }
 
 
+def spread_level(seen: Situation) -> int:
+    """How many of ZonesSpread and NodesSpread are True. The stored status omits those."""
+    return [_spread(seen, "zone")[0], _spread(seen, "node")[0]].count("True")
+
+
 def _spread(seen: Situation, what: Literal["zone", "node"]) -> Verdict:
     """Whether the cluster survives the loss of any one zone, or node."""
     spread, too_full, not_known = _SPREAD_REASONS[what]

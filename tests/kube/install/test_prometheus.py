@@ -299,3 +299,20 @@ def has_data(server: str, query: str) -> bool:
             return bool(json.load(answer)["data"]["result"])
     except OSError:
         return False
+
+
+@pytest.mark.parametrize(
+    ("values", "firing"), [("2x5 1x60", 1), ("0x5 1x60", 0), ("2 1x40 2x20", 0)]
+)
+def test_only_a_spread_that_was_lost_raises_an_alert(
+    values: str, firing: int, tmp_path: Path
+) -> None:
+    metric = 'dwcp_operator_spread{cluster_namespace="shop",cluster_name="demo"}'
+    query = 'count(ALERTS{alertname="DWCPSpreadLost",alertstate="firing"}) or vector(0)'
+    check = {"expr": query, "eval_time": "50m", "exp_samples": [{"labels": "{}", "value": firing}]}
+    series = [{"series": metric, "values": values}]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules()))
+    whole = {"rule_files": ["rules.yaml"], "tests": [test]}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump(whole))
+    promtool("test", "rules", tmp_path / "test.yaml")

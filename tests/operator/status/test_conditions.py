@@ -43,7 +43,7 @@ from dwcp_operator.plan.steps import (
 )
 from dwcp_operator.resource.cluster import ClusterStatus, Condition, ConditionType
 from dwcp_operator.status.cluster_status import cluster_status
-from dwcp_operator.status.conditions import Reason, conditions, situation, summary
+from dwcp_operator.status.conditions import Reason, conditions, situation, spread_level, summary
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
@@ -549,3 +549,13 @@ def test_the_role_of_a_frozen_member_is_unknown() -> None:
     seen = situation(DESIRED, replace(healthy, members=members), ())
     status = cluster_status(seen, generation=2, cluster_id="ab" * 16, before=None, now=NOW)
     assert status.members[3].role == "unknown"
+
+
+@pytest.mark.parametrize(
+    ("nodes", "level"), [("a1 b1 c1 d1", 2), ("a1 a2 b1 c1", 1), ("a1 a1 b1 c1", 0)]
+)
+def test_the_spread_level_counts_zones_and_nodes(nodes: str, level: int) -> None:
+    healthy = observed(report(), report(), report(), report())
+    pairs = zip(healthy.members, nodes.split(), strict=True)
+    members = tuple(replace(m, node=node, zone=node[0]) for m, node in pairs)
+    assert spread_level(situation(DESIRED, replace(healthy, members=members), ())) == level

@@ -154,6 +154,15 @@ def _quorum_alerts(subject: Subject) -> Iterator[Object]:
             "warning",
             f"{where} stops accepting writes if one more member fails.",
         )
+    if not (subject.has_other_sites or subject.cluster.spec.hibernate):
+        spread = f"dwcp_operator_spread{{{cluster}}}"
+        yield _alert(
+            "DWCPSpreadLost",
+            f"max({spread}) < max(max_over_time({spread}[7d]))",
+            "30m",
+            "warning",
+            f"{where} has too many members in one zone or on one node. Losing it stops writes.",
+        )
 
 
 def _alerts(subject: Subject) -> Iterator[Object]:
