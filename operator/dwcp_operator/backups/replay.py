@@ -34,9 +34,10 @@ from dwcp.wire.backup import (
     framed,
     parts_of,
 )
-from dwcp.wire.chain import Entry
+from dwcp.wire.chain import Certificate, Entry
 from dwcp.wire.envelope import Batch
 from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.quorum import liars
 from dwcp.wire.records import EpochRecord, Origin
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_operator.backups.catalog import Catalog, Chain, time_text
@@ -78,18 +79,38 @@ class Verified:
         log = f"entries up to {self.origin.index} are recovered; any later writes are lost"
         return "; ".join(filter(None, (log, self.warning)))[:LOSS_LENGTH_MAX]
 
-    def log_problem(self, other: Origin, chain: RecordChain) -> str | None:
-        """Why this backup does not contain another one's log. `chain` has the other's records."""
+    def log_problem(
+        self, other: Origin, chain: RecordChain, checkpoint: Certificate | None
+    ) -> str | None:
+        """Why this backup does not contain another one's log. The arguments describe that one."""
         ours = self.origin
+        # The keys of former members, such as a founder's, can sign other records, another state or
+        # a longer log. An entry's hash covers neither records nor state, so it may be the true one.
+        since = next(r for r in chain.records if r.configuration == chain.current.configuration)
+        is_known = ours.record == other.record or self.record == chain.record(ours.epoch)
+        if not is_known and self.importer.documents.chain.record(since.epoch) != since:
+            return f"lacks or contradicts the records up to epoch {since.epoch}"
+        if since.has_sites and not self._is_state_confirmed(since, checkpoint):
+            return f"has a state that only former members have signed, before epoch {since.epoch}"
         if ours.index < other.index:
             return f"ends at entry {ours.index} instead of {other.index}"
         if (ours.genesis, ours.entry) == (other.genesis, other.entry):
             return None
-        # The keys of former members, such as a founder's, can sign a longer log of another history.
-        since = next(r for r in chain.records if r.configuration == chain.current.configuration)
         if ours.index > other.index and self.importer.is_proven_since(since, self.end):
             return None
         return f"does not continue entry {other.index} and epoch {since.epoch}"
+
+    def _is_state_confirmed(self, record: EpochRecord, other: Certificate | None) -> bool:
+        """False if the checkpoint is from before `record`, and may be the work of old keys."""
+        ours = self.importer.checkpoint
+        if ours is None or ours.header.epoch >= record.epoch:
+            return True
+        voters = self.importer.record(ours.header.epoch).members
+        keys = {voters[vote.member].identity for vote in ours.votes}
+        count = sum(member.identity in keys for member in record.members)
+        return count > liars(len(record.members)) or (
+            other is not None and other.state == ours.state
+        )
 
     def check_contains(self, own: Verified, known: RecordChain | None = None) -> None:
         """Raise BackupError unless this backup has all writes and edits of a site's own.
@@ -98,8 +119,10 @@ class Verified:
         """
         held = own.importer.documents
         chain = known if known and known.current.epoch > own.origin.epoch else held.chain
-        problem = self.log_problem(own.origin, chain)
-        if problem := problem or self.importer.documents.lacking(holdings_of(held.store)):
+        log = self.log_problem(own.origin, chain, own.importer.checkpoint)
+        edits = self.importer.documents.lacking(holdings_of(held.store))
+        # Name both: whoever accepts the loss of one entry must know if the documents go with it.
+        if problem := " and ".join(filter(None, (log, edits))):
             raise BackupError(
                 f"compared with this site's volumes, the backup {problem}: join the backups of "
                 "all sites with `dwcp backup export`"
@@ -330,7 +353,7 @@ def keep_newest(
     """
     best, best_name, highest, logs = None, "", (-1, -1), {}
     for name, one in backups:
-        logs[name] = one.origin, one.importer.documents.chain
+        logs[name] = one.origin, one.importer.documents.chain, one.importer.checkpoint
         if (position := (one.origin.index, one.origin.epoch)) > highest:
             best, best_name, highest = one, name, position
             draft.replace(file)

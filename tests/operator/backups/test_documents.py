@@ -381,6 +381,14 @@ def test_a_site_notices_what_another_has_dropped(
         assemble(theirs).check_contains(assemble(ours))
 
 
+def test_a_missing_entry_does_not_hide_missing_documents(tmp_path: Path) -> None:
+    """The user decides by this message whether to accept the loss."""
+    own = assemble(backup_by(tmp_path, 1, state(), copy("ab")))
+    own = replace(own, origin=msgspec.structs.replace(own.origin, index=2))
+    with pytest.raises(BackupError, match="ends at entry 1 instead of 2 and lacks edits"):
+        assemble(backup_by(tmp_path, 0, state())).check_contains(own)
+
+
 def test_edits_that_cannot_be_joined_are_named(tmp_path: Path) -> None:
     without_image = backup_by(tmp_path, 0, state("abcde"))
     behind = backup_by(tmp_path, 1, state("ab"), copy("abc", compacted=2))

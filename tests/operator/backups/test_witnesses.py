@@ -11,38 +11,50 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE
-from dwcp.wire.backup import FORMAT, BackupEnd, BackupHead, BackupRecords
+from dwcp.wire.backup import FORMAT, BackupEnd, BackupHead, BackupPart, BackupRecords, framed
 from dwcp.wire.chain import Certificate, Header, VoteSig, vote_signing_bytes
 from dwcp.wire.envelope import Batch, batch_digest
 from dwcp.wire.epoch_chain import records_file
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.sites import Policy, Site, SiteList, Sites
 from dwcp_cli.cluster.backup import create
 from dwcp_operator.backups.download import make_permit
-from dwcp_operator.backups.replay import Replay
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.replay import Replay, Verified
+from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.witnesses import Witnesses
 from dwcp_replica.store import Store
+from dwcp_replica.store.backup.documents import document_parts, witness_of
 from support.client.watching import Watching
 from support.replica.harness import Tasks
 from support.replica.membership import catch_up, reach
 
 replace = msgspec.structs.replace
 BODY = msgspec.msgpack.encode(Batch(1, ()))
+SITES = msgspec.msgpack.encode(
+    Sites(
+        Policy(1, (Site("ohio", bytes(32), "ohio:1"),), ()),
+        (SiteList(site="ohio", policy=bytes(32), expires_ms=0, members=(), clients=()),),
+    )
+)
 
 
 class Forgery:
-    """Three of the first four members were replaced after entry 1. Their keys certify a state."""
+    """Sites have replaced a founder's members after entry 1. The old keys certify a state."""
 
-    def __init__(self) -> None:
+    def __init__(self, new: tuple[int, ...] = (4, 5, 6)) -> None:
         world = Watching()
         self.keys = keys = world.members
         header = Header(0, 1, 1, batch_digest(BODY), keys.genesis.start_hash, bytes(64))
         self.header = replace(header, sig=keys.signers[0].sign(header.signing_bytes(keys.scope)))
-        members = (*map(world.stranger, (4, 5, 6)), keys.genesis.members[3])
-        self.certified = world.next_record(members, start_index=1, start_hash=self.header.hash())
+        members = (*map(world.stranger, new), *keys.genesis.members[len(new) :])
+        self.certified = world.next_record(
+            members, start_index=1, start_hash=self.header.hash(), encoded_sites=SITES
+        )
         self.newest: EpochRecord = self.certified.record
 
-    def backup(self, stamp_ms: int, *records: CertifiedRecord) -> Replay:
+    def parts(self, stamp_ms: int, *records: CertifiedRecord) -> list[BackupPart]:
         """A backup whose state has this agreed time."""
         keys, store = self.keys, Store(self.keys.genesis)
         store.apply(1, Batch(stamp_ms, (), None, stamp_ms))
@@ -50,8 +62,16 @@ class Forgery:
         votes = tuple(VoteSig(n, keys.signers[n].sign(signed)) for n in range(3))
         checkpoint = Certificate("checkpoint", self.header, store.digest(), votes)
         head = BackupHead(FORMAT, keys.signed_genesis(), records, checkpoint, BODY)
-        replay = Replay(keys.genesis.hash())
-        for part in (head, BackupRecords(tuple(store.records())), BackupEnd(None)):
+        documents = document_parts([witness_of([], keys.genesis.hash(), keys.signers[3], 1)], [])
+        return [head, BackupRecords(tuple(store.records())), *documents, BackupEnd(None)]
+
+    def stored(self, file: Path, stamp_ms: int) -> Path:
+        file.write_bytes(b"".join(map(framed, self.parts(stamp_ms, self.certified))))
+        return file
+
+    def backup(self, stamp_ms: int, *records: CertifiedRecord) -> Replay:
+        replay = Replay(self.keys.genesis.hash())
+        for part in self.parts(stamp_ms, *records):
             replay.take_part(part)
         return replay
 
@@ -79,6 +99,32 @@ def test_a_checkpoint_of_former_members_needs_f_plus_one_current_members() -> No
         assert witnesses.state_problem(forged, sender) is not None
     assert witnesses.state_problem(true, first) is not None
     assert witnesses.state_problem(true, second) is None
+
+
+def assemble(*files: Path) -> Verified:
+    return Sources(None, print).assemble(list(map(str, files)), files[0].with_name("joined"))
+
+
+@pytest.mark.parametrize(
+    ("members", "stamp_ms", "problem"),
+    [((4, 5, 6), 666, "only former members"), ((7,), 1, "contradicts the records")],
+    ids=["state", "records"],
+)
+def test_a_founder_cannot_hide_a_forgery_behind_the_true_last_entry(
+    tmp_path: Path, members: tuple[int, ...], stamp_ms: int, problem: str
+) -> None:
+    own = Forgery().stored(tmp_path / "own", 1)
+    forged = Forgery(members).stored(tmp_path / "forged", stamp_ms)
+    with pytest.raises(BackupError, match=problem):
+        assemble(forged).check_contains(assemble(own))
+    with pytest.raises(BackupError, match=problem):
+        assemble(forged, own)
+
+
+def test_sites_accept_an_old_state_that_they_have_or_that_enough_of_them_signed() -> None:
+    same, signed = Forgery(), Forgery((4,))
+    same.backup(1).finish().check_contains(same.backup(1, same.certified).finish())
+    signed.backup(2).finish().check_contains(signed.backup(1, signed.certified).finish())
 
 
 @pytest.mark.slow
