@@ -80,7 +80,8 @@ class ClusterFile(Struct, frozen=True, rename="camel"):
     """cluster.json: a local cluster's id (in hex) and ports.
 
     `members` are all running replicas. The epoch record says which of them vote. `key_requests` are
-    the rotation annotations for which clients and the admin got their newest keys.
+    the rotation annotations for which clients and the admin got their newest keys. `stopped` are
+    replicas that are no longer wanted, and still have their key.
     """
 
     format: int
@@ -89,11 +90,13 @@ class ClusterFile(Struct, frozen=True, rename="camel"):
     cluster_id: str
     members: tuple[MemberPorts, ...]
     key_requests: dict[str, str] = msgspec.field(default_factory=dict)
+    stopped: tuple[MemberPorts, ...] = ()
 
     @property
     def taken_ports(self) -> set[int]:
         """The ports of all members."""
-        return {port for m in self.members for port in (m.client_port, m.peer_port, m.listen_port)}
+        every = (*self.members, *self.stopped)
+        return {port for m in every for port in (m.client_port, m.peer_port, m.listen_port)}
 
     def member(self, name: str) -> MemberPorts:
         """The ports of a member of this cluster."""

@@ -37,6 +37,7 @@ from dwcp_operator.local.layout import ClusterFile, Layout, MemberPorts, open_la
 from dwcp_operator.local.member_processes import MemberProcesses
 from dwcp_operator.local.processes import member_command
 from dwcp_operator.local.status_file import read_status, write_status
+from dwcp_operator.plan.change import never_joined
 from dwcp_operator.plan.observation import MemberObserved, Source, Volume
 from dwcp_operator.plan.steps import WaitFor
 from dwcp_operator.resource.access import rotations
@@ -116,6 +117,7 @@ class LocalPlatform:
     def state(self) -> ClusterState:
         """The current state. Its manifest lacks the fields that apply only to Kubernetes."""
         everyone = self._everyone()
+        stopped = (m.name for m in self._file.stopped if m.name not in everyone)
         return ClusterState(
             cluster=self._cluster,
             cluster_id=self._file.cluster_id,
@@ -123,6 +125,7 @@ class LocalPlatform:
             genesis=self._stored_genesis,
             joining=self._joining,
             orphans=tuple(m.name for m in self._file.members if m.name not in everyone),
+            retained={name: str(self._layout.volume(name)) for name in stopped},
         )
 
     def has_changed(self) -> bool:
@@ -194,9 +197,13 @@ class LocalPlatform:
         self.problem = problem
 
     def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[object]]]:
-        """A local cluster has no supporting objects."""
-        del seen
-        return iter(())
+        """Retire the stopped replicas that no order can make members any more."""
+        known = seen.observed.membership
+        if known is not None and known.is_current:
+            finished = {*never_joined(seen.observed), *known.used.difference(known.members)}
+            for name in seen.observed.retained:
+                if name in finished or self.genesis_on_volume(name) is None:
+                    yield f"key of {name}", self._retire(name)
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
         """A gateway that is down."""
@@ -227,7 +234,7 @@ class LocalPlatform:
         return (*members, *self._joining)
 
     def _ports(self, name: str) -> MemberPorts | None:
-        return next((m for m in self._file.members if m.name == name), None)
+        return next((m for m in (*self._file.members, *self._file.stopped) if m.name == name), None)
 
     def member(self, name: str) -> MemberObserved:
         """The state of the member's directory and process."""
@@ -258,7 +265,7 @@ class LocalPlatform:
 
     def _take_slot(self, name: str, address: str) -> None:
         """Raises ActionError. A port that another program has is reported at the start."""
-        others = tuple(member for member in self._file.members if member.name != name)
+        others = _without(self._file.members, name)
         taken = {port for member in others for port in member.own_ports}
         port = next((one for one in slot_ports(address) if taken.isdisjoint((one, one + 1))), None)
         if port is None:
@@ -321,6 +328,9 @@ class LocalPlatform:
         place = self._ports(name)
         if place is None:
             raise ActionError(f"{name} has no ports: its volume comes first")
+        if place in self._file.stopped:  # the order that names it took effect after all
+            stopped = _without(self._file.stopped, name)
+            self._store(members=(*self._file.members, place), stopped=stopped)
         if not published:
             self._create_token(name)
         command = member_command(self._layout, self._file, place)
@@ -352,16 +362,14 @@ class LocalPlatform:
         return self._processes.stop(name)
 
     async def stop_member(self, name: str) -> bool:
-        """Stop a process. For a former member, also erase its key and release its ports."""
+        """Stop a process. An unwanted replica keeps its key and ports until `upkeep`."""
         if self._processes.poll(name).process is not None:
             return self._processes.stop(name)
         if name in self.state.orphans:
-            # Stolen keys of enough former members could certify a false successor of their epoch.
-            (self._layout.volume(name) / IDENTITY_FILE).unlink(missing_ok=True)
             self._layout.token(name).unlink(missing_ok=True)
-            self._store(members=tuple(m for m in self._file.members if m.name != name))
+            stopped = (*self._file.stopped, self._file.member(name))
+            self._store(members=_without(self._file.members, name), stopped=stopped)
             self._processes.forget(name)
-            self._keep_as_former(name)
         return False
 
     async def allow_drain(self, *, is_allowed: bool) -> bool:
@@ -369,11 +377,14 @@ class LocalPlatform:
         del is_allowed
         return False
 
-    def _keep_as_former(self, name: str) -> None:
-        """Mark a former member's directory, and delete all but the newest marked ones."""
+    async def _retire(self, name: str) -> None:
+        """Erase a replica's key and mark its directory. Delete all but the newest marked ones."""
         volume = self._layout.volume(name)
+        # Stolen keys of enough former members could certify a false successor of their epoch.
+        (volume / IDENTITY_FILE).unlink(missing_ok=True)
         if volume.is_dir():
             (volume / FORMER_FILE).touch()
+        self._store(stopped=_without(self._file.stopped, name))
         marks = sorted(volume.parent.glob(f"*/{FORMER_FILE}"), key=lambda m: m.stat().st_mtime_ns)
         for old in (mark.parent for mark in marks[:-FORMER_KEPT]):
             if self._ports(old.name) is None:
@@ -506,6 +517,10 @@ class LocalPlatform:
     async def drop_backup(self) -> None:
         """Stop offering the backup."""
         self._layout.origin.replace(self._layout.used_origin)
+
+
+def _without(members: tuple[MemberPorts, ...], name: str) -> tuple[MemberPorts, ...]:
+    return tuple(member for member in members if member.name != name)
 
 
 def _read(path: Path) -> bytes | None:

@@ -17,10 +17,11 @@ from dwcp_operator.errors import ActionError, StoreError, UnreadableError
 from dwcp_operator.local.layout import Layout, apply, open_layout, prepare
 from dwcp_operator.local.member_processes import MemberProcesses
 from dwcp_operator.local.platform import FORMER_FILE, FORMER_KEPT, LocalPlatform
-from dwcp_operator.plan.observation import Volume
+from dwcp_operator.plan.observation import Desired, Membership, Observed, Volume
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.manifest import load_manifest
+from dwcp_operator.status.conditions import situation
 from support.kube.genesis_setup import IDENTITIES, SIGNERS, signed_by_all
 
 TEXT = (
@@ -55,6 +56,15 @@ async def created(layout: Layout) -> Genesis:
     genesis = await genesis_of(layout)
     await genesis.create(IDENTITIES)
     return genesis
+
+
+async def upkeep(platform: LocalPlatform, *members: str, former: str = "demo-0") -> None:
+    """Run the upkeep with a record of these members."""
+    platform.set_members(members, ())
+    known = Membership(1, members, frozenset({*members, former}))
+    observed = Observed(membership=known, retained=tuple(platform.state.retained))
+    for _, action in platform.upkeep(situation(Desired("demo", members), observed, ())):
+        await action
 
 
 async def test_keys_are_created_once_and_only_their_owner_can_read_them(layout: Layout) -> None:
@@ -177,12 +187,35 @@ async def test_a_joining_replica_gets_ports_and_a_removed_one_loses_ports_and_ke
     platform.set_members(tuple(SIGNERS), ())
     assert platform.state.orphans == ("demo-4",)
     await platform.stop_member("demo-4")
+    await upkeep(platform, *SIGNERS)
     assert platform.state.orphans == ()
     assert not key.exists()
     assert len(open_layout(layout.root)[1].members) == 4
     platform.set_members(tuple(SIGNERS), ("demo-4",))
     await platform.ensure_volume("demo-4")
     assert not any(key.parent.iterdir()), "the next learner with this name starts empty"
+
+
+async def test_an_abandoned_learner_keeps_its_key_while_an_order_may_name_it(
+    layout: Layout,
+) -> None:
+    await created(layout)
+    platform = await platform_of(layout)
+    await platform.ensure_volume("demo-4")
+    for file in ("identity.key", "member.json", "genesis.msgpack"):
+        (layout.volume("demo-4") / file).touch()
+    key, contact = layout.volume("demo-4") / "identity.key", platform.contact("demo-4")
+    await platform.stop_member("demo-4")
+    platform = await platform_of(layout)
+    await upkeep(platform, *SIGNERS)
+    assert [*platform.state.retained] == ["demo-4"], "no other learner gets its name"
+    await upkeep(platform, *SIGNERS, "demo-4")
+    assert key.exists()
+    assert platform.member("demo-4").volume is Volume.PRESENT
+    assert platform.contact("demo-4") == contact
+    await upkeep(platform, *SIGNERS, "demo-5")
+    assert not key.exists()
+    assert not platform.state.retained
 
 
 async def test_only_the_last_former_members_keep_their_directories(layout: Layout) -> None:
@@ -195,7 +228,9 @@ async def test_only_the_last_former_members_keep_their_directories(layout: Layou
         await platform.ensure_volume(name)
         layout.log(name).touch()
     for age, name in enumerate(former):
+        (layout.volume(name) / "genesis.msgpack").touch()
         await platform.stop_member(name)
+        await upkeep(platform, *members, former=name)
         os.utime(layout.volume(name) / FORMER_FILE, (age, age))
     kept = {*members, *former[2:]}
     assert {path.name for path in layout.volume("any").parent.iterdir()} == kept
