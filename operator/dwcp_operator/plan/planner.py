@@ -23,6 +23,7 @@ from dwcp_operator.plan.backoff import restart_delay_ms
 from dwcp_operator.plan.change import change, is_under_way
 from dwcp_operator.plan.growth import grow
 from dwcp_operator.plan.observation import (
+    CauseReason,
     Desired,
     GenesisHeld,
     MemberObserved,
@@ -64,9 +65,7 @@ def plan(desired: Desired, observed: Observed) -> tuple[Step, ...]:
     changing = tuple(change(desired, observed))
     # one change at a time: members are not restarted while others take their places
     rolling = () if any(map(is_under_way, changing)) else tuple(roll(desired, observed))
-    # A change may need the votes of those whom an earlier revision keeps from starting.
-    stuck = (m for m in members if m.cause and m.report is None and is_outdated(desired, m))
-    rolling = tuple(dict.fromkeys((*rolling, *(steps.RollMember(m.name) for m in stuck))))
+    rolling = tuple(dict.fromkeys((*rolling, *_unstick(desired, members))))
     idle = all(isinstance(s, WaitFor) and s.reason is WaitReason.WINDOW for s in rolling)
     keys = tuple(rekey(desired, observed)) if idle and not any(map(is_under_way, changing)) else ()
     if desired.settings and is_begun(observed.genesis):
@@ -75,6 +74,17 @@ def plan(desired: Desired, observed: Observed) -> tuple[Step, ...]:
         # The site signs a list instead, and says what that waits for.
         changing = tuple(s for s in changing if not isinstance(s, (*steps.ORDERS, WaitFor)))
     return (*planned, *grow(desired, members), *changing, *rolling, *keys)
+
+
+def _unstick(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[Step]:
+    """Restart those whom an earlier revision keeps from starting. A change may need their votes."""
+    causes = [(m, m.cause.reason) for m in members if m.cause and m.report is None]
+    # A member that has crashed may come back by itself, but not on a revision that fails.
+    fails = not desired.rolling.settled and any(m.revision == desired.revision for m, _ in causes)
+    spared = (CauseReason.MEMORY, CauseReason.CRASH) if fails else ()
+    for member, reason in causes:
+        if is_outdated(desired, member) and reason not in spared:
+            yield steps.RollMember(member.name)
 
 
 def _lost(member: MemberObserved) -> Step:

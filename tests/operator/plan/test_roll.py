@@ -13,6 +13,8 @@ import pytest
 
 from dwcp.wire.quorum import quorum
 from dwcp_operator.plan.observation import (
+    Cause,
+    CauseReason,
     Desired,
     EvidenceSeen,
     GenesisHeld,
@@ -381,3 +383,20 @@ def test_a_member_that_votes_beside_a_failing_sidecar_fails_the_update_and_is_up
     observed = replace(observed, members=tuple(members))
     assert plan(desired(deadline_ms=10_000), observed) == (ReportRollFailed("demo-2", NEW),)
     assert plan(replace(desired(), revision="fixed"), observed) == (RollMember("demo-2"),)
+
+
+def test_a_member_that_crashes_is_not_moved_to_a_revision_that_fails() -> None:
+    def down(name: str, revision: str, reason: CauseReason) -> MemberObserved:
+        return MemberObserved(
+            name=name,
+            volume=Volume.PRESENT,
+            running=True,
+            revision=revision,
+            cause=Cause(reason, ""),
+        )
+
+    members = (down("demo-0", NEW, CauseReason.IMAGE), down("demo-1", OLD, CauseReason.MEMORY))
+    genesis = GenesisHeld(b"", {}, frozenset(), published=True)
+    seen, wanted = Observed(genesis=genesis, members=members), desired(settled=False)
+    assert RollMember("demo-1") not in plan(wanted, seen)
+    assert RollMember("demo-1") in plan(replace(wanted, revision="corrected"), seen)
