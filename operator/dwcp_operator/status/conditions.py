@@ -445,11 +445,12 @@ def _is_lost(member: MemberObserved) -> bool:
 
 def _fault(seen: Situation) -> tuple[StrEnum, str] | None:
     """A fault that the planner or the members report."""
-    is_signing = seen.observed.genesis is not None and not seen.begun and not seen.desired.adopt
+    genesis = seen.observed.genesis
+    is_signing = genesis is not None and not (genesis.complete or genesis.published)
     if is_signing and (lost := [m.name for m in seen.observed.members if _is_lost(m)]):
         return Reason.VOLUME_LOST, (
-            f"the founding needs {lost[0]}. If its volume is lost for good, delete this cluster, "
-            "which has no data yet, and create it again"
+            f"the founding needs {lost[0]}. If its volume is lost for good, delete this cluster "
+            "and its members' volumes, which have no data yet, and create it again"
         )
     if troubles := [trouble for step in seen.steps if (trouble := _trouble(step))]:
         return troubles[0][0], grouped(seen.desired.cluster, (text for _, text in troubles))

@@ -559,3 +559,14 @@ def test_the_spread_level_counts_zones_and_nodes(nodes: str, level: int) -> None
     pairs = zip(healthy.members, nodes.split(), strict=True)
     members = tuple(replace(m, node=node, zone=node[0]) for m, node in pairs)
     assert spread_level(situation(DESIRED, replace(healthy, members=members), ())) == level
+
+
+@pytest.mark.parametrize("adopt", [False, True])
+@pytest.mark.parametrize("has_signed", [False, True])
+def test_only_an_unsigned_genesis_is_given_up(adopt: bool, has_signed: bool) -> None:
+    signed = frozenset(["demo-0"] if has_signed else [])
+    genesis = GenesisHeld(b"", {"demo-0": b""}, signed, published=False)
+    observed = Observed(genesis=genesis, members=(MemberObserved(name="demo-0"),))
+    seen = situation(replace(DESIRED, adopt=adopt), observed, ())
+    shown = conditions(seen, 1, (), "2026-01-01T00:00:00Z")
+    assert any("and its members' volumes" in one.message for one in shown) != has_signed
