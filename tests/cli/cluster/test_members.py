@@ -105,6 +105,7 @@ def test_a_member_is_replaced_and_another_changes_its_key_under_load(shared: Loc
         assert shared.status()["epoch"] == epoch + 1
     assert "quickstart-4" in shared.here("links")
     shared.wait("the old one to end", lambda: shared.status()["learners"] == [])
+    shared.wait("its retirement", (shared.root / "members" / first[1] / "former").exists)
     assert not (shared.root / "members" / first[1] / "identity.key").exists()
 
     second = shared.names()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import signal
 from pathlib import Path
@@ -25,6 +26,23 @@ def test_nothing_is_lost_when_the_leader_is_killed_or_the_epoch_ends(cluster: Lo
     assert "no lies are tolerated" in cluster.condition("ByzantineFault")["message"]
     asyncio.run(under_load(cluster))
     assert "use 1, 3 or 5" in cluster.dwcp("scale", "--replicas", "4").stderr
+
+
+def test_stopped_learners_start_again_if_a_record_names_them(
+    cluster: Local, tmp_path: Path
+) -> None:
+    manifest, file = tmp_path / "one.yaml", cluster.root / "cluster.json"
+    manifest.write_text(TRUSTING.read_text().replace("replicas: 3", "replicas: 1"))
+    cluster.start(manifest)
+    cluster.here("scale", "--replicas", "3")
+    cluster.here("down")
+    tree = json.loads(file.read_text())
+    first, *learners = tree["members"]
+    file.write_text(json.dumps(tree | {"members": [first], "stopped": learners}))
+    cluster.start(manifest)
+    assert json.loads(file.read_text()) == tree
+    cluster.here("scale", "--replicas", "1")
+    cluster.wait("both retired", lambda: len([*cluster.root.glob("members/*/former")]) == 2)
 
 
 async def under_load(cluster: Local) -> None:

@@ -568,5 +568,5 @@ def test_only_an_unsigned_genesis_is_given_up(adopt: bool, has_signed: bool) -> 
     genesis = GenesisHeld(b"", {"demo-0": b""}, signed, published=False)
     observed = Observed(genesis=genesis, members=(MemberObserved(name="demo-0"),))
     seen = situation(replace(DESIRED, adopt=adopt), observed, ())
-    shown = conditions(seen, 1, (), "2026-01-01T00:00:00Z")
+    shown = cluster_status(seen, generation=1, cluster_id=None, before=None, now=NOW).conditions
     assert any("and its members' volumes" in one.message for one in shown) != has_signed
