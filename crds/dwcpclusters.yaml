@@ -6236,7 +6236,7 @@ spec:
                 - address
                 properties:
                   name:
-                    description: The site's name. It cannot change.
+                    description: The site's name. It cannot change once the site has a genesis.
                     type: string
                     pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                     maxLength: 16
@@ -6546,8 +6546,8 @@ spec:
                 && has(self.tls.secretName))'
               message: spec.site needs spec.trust Byzantine, at most 7 replicas, and no spec.tls.secretName
               reason: FieldValueInvalid
-            - rule: '!has(oldSelf.site) || has(self.site) && self.site.name == oldSelf.site.name'
-              message: 'spec.site.name cannot be changed or removed: the members'' names contain it'
+            - rule: '!has(oldSelf.site) || has(self.site)'
+              message: 'spec.site cannot be removed: create another cluster instead'
               reason: FieldValueForbidden
             - rule: '!has(self.policy) || self.replicas == 4'
               message: 'spec.replicas cannot be set by one site: remove it, and see spec.policy'
@@ -7042,6 +7042,12 @@ spec:
             || self.spec.clients[0] == oldSelf.spec.clients[0]'
           message: 'the first name in spec.clients cannot be changed, since programs use this client by
             default: add and remove others after it'
+          reason: FieldValueForbidden
+        - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
+            || !has(oldSelf.spec.site) || (has(self.spec) && has(self.spec.site) && has(self.spec.site.name))
+            == (has(oldSelf.spec) && has(oldSelf.spec.site) && has(oldSelf.spec.site.name)) && (!(has(self.spec)
+            && has(self.spec.site) && has(self.spec.site.name)) || self.spec.site.name == oldSelf.spec.site.name)'
+          message: 'spec.site.name cannot be changed: the members'' names contain it'
           reason: FieldValueForbidden
         - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
             || (has(self.spec) && has(self.spec.trust)) == (has(oldSelf.spec) && has(oldSelf.spec.trust))

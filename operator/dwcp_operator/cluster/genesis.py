@@ -189,12 +189,6 @@ class Genesis:
         )
         problem = check_genesis(signed, Ed25519Verifier())
         assert problem is None, f"created an invalid genesis: {problem}"
-        # With this hash in the status, Kubernetes refuses changes of the fixed fields. The write
-        # fails if one has changed since we read it.
-        status = self._platform.state.status or ClusterStatus()
-        founded = status.model_copy(update={"genesis_hash": record.hash().hex()})
-        if not await self._platform.write_status(founded):
-            raise ActionError("the resource has just changed")
         await self._store(signed, RecordChain(record, Ed25519Verifier()))
 
     def _record(self, identities: Mapping[str, Identity], admin: bytes) -> EpochRecord:
@@ -242,6 +236,12 @@ class Genesis:
         await self._store(signed, chain or RecordChain(signed.record, Ed25519Verifier()))
 
     async def _store(self, signed: SignedGenesis, chain: RecordChain) -> None:
+        # With this hash in the status, Kubernetes refuses changes of the fixed fields. The write
+        # fails if one has changed since we read it.
+        status = self._platform.state.status or ClusterStatus()
+        founded = status.model_copy(update={"genesis_hash": signed.record.hash().hex()})
+        if not await self._platform.write_status(founded):
+            raise ActionError("the resource has just changed")
         epochs = records_file(chain.shortest()) if chain.certified else None
         await self._platform.store_genesis(msgspec.msgpack.encode(signed), epochs)
         # Only now may members receive it. If they signed a record that a crash then lost, the next

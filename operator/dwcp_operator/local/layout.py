@@ -513,9 +513,11 @@ def read_process(file: Path) -> SupervisorFile | None:
 def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -> None:
     """Check spec.site and spec.policy against this directory. Raises RefusedChangeError."""
     site, has_begun = spec.site, layout.record.exists() or layout.genesis.exists()
-    if before and before.site and (site is None or site.name != before.site.name):
+    old = before.site if before else None
+    # With another name and another address, this is no correction, but another site's manifest.
+    if old and (site is None or (site.name != old.name and site.address != old.address)):
         raise RefusedChangeError(
-            f"{layout.root} belongs to the site {before.site.name}: keep spec.site.name, or name "
+            f"{layout.root} belongs to the site {old.name}: keep spec.site.name, or name "
             "another directory with --data"
         )
     if site is None or spec.policy is None:

@@ -284,6 +284,7 @@ def _rules_once_founded() -> Iterator[tuple[str, str]]:
     is_undone = f"has(oldSelf.status.storageSize) && {at_least('status.storageSize')}"
     yield f"{at_least('spec.storage.size')} || {is_undone}", rules.SHRINKS
     yield "self.spec.clients[0] == oldSelf.spec.clients[0]", rules.FIRST_CLIENT
+    yield f"!has(oldSelf.spec.site) || {_unchanged(('spec', 'site', 'name'))}", rules.SITE_NAME
     for fixed in rules.FIXED:
         yield _unchanged(("spec", *fixed.path)), fixed.sentence()
 
@@ -388,11 +389,8 @@ def _site_rules() -> Iterator[Schema]:
         f"!{_has('self', ('tls', 'secretName'))}",
         f"spec{sites.UNFIT}",
     )
-    yield _rule(
-        "!has(oldSelf.site) || has(self.site) && self.site.name == oldSelf.site.name",
-        "spec.site.name cannot be changed or removed: the members' names contain it",
-        reason="FieldValueForbidden",
-    )
+    stays = "spec.site cannot be removed: create another cluster instead"
+    yield _rule("!has(oldSelf.site) || has(self.site)", stays, reason="FieldValueForbidden")
     defaults: Schema = resources.ClusterSpec().manifest()
     for field in ("replicas", "mode"):
         rule = f"!has(self.policy) || self.{field} == {_literal(defaults[field])}"

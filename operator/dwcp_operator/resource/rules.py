@@ -208,6 +208,7 @@ FIRST_CLIENT: Final = (
     "the first name in spec.clients cannot be changed, since programs use this client by default: "
     "add and remove others after it"
 )
+SITE_NAME: Final = "spec.site.name cannot be changed: the members' names contain it"
 SHRINKS: Final = (
     "spec.storage.size cannot be reduced, because volumes cannot shrink; "
     "only an increase that was refused can be undone"
@@ -239,4 +240,6 @@ def forbidden_changes(old: Mapping[str, object], new: Mapping[str, object]) -> t
     clients, later = (_value_at(spec, ("clients",)) for spec in (old, new))
     if isinstance(clients, list) and isinstance(later, list) and clients[:1] != later[:1]:
         sentences.append(FIRST_CLIENT)
+    if _value_at(old, ("site", "name")) not in (None, _value_at(new, ("site", "name"))):
+        sentences.append(SITE_NAME)
     return tuple(sentences)

@@ -96,7 +96,7 @@ class OwnSite(Model):
     """The site that applies this manifest."""
 
     name: SiteName
-    """The site's name. It cannot change."""
+    """The site's name. It cannot change once the site has a genesis."""
     address: Address
     """Where all sites and clients reach this site: a host and the first of 20 ports, such as
     paris.example:7000. If you change it, the site's members are replaced."""

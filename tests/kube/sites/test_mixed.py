@@ -49,10 +49,10 @@ def test_mistakes_are_refused_before_anything_starts(sites: list[KubeSite], host
     paris, policy = sites[0], policy_of([*sites, host])
     own, *others = policy["sites"]
     for message, change in {
-        "forge answers": {"policy": policy | {"sites": [own | {"members": 2}, *others[1:]]}},
-        "4, 7, 10 or 13": {"policy": policy | {"sites": others}},
+        "a third of the": {"policy": policy | {"sites": [own | {"members": 2}, *others[1:]]}},
+        "allowVeto": {"policy": policy | {"sites": others}},
         "cannot be set by one site": {"policy": policy, "replicas": 7},
-        "cannot be changed or removed": {"site": None},
+        "cannot be removed": {"site": None},
         "first of 20 ports": {"site": {"address": "https://paris.example"}},
     }.items():
         with pytest.raises(SandboxError, match=message):

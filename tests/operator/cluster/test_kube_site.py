@@ -58,6 +58,16 @@ async def test_each_port_leads_to_one_member_and_follows_a_corrected_address() -
         assert "clusterId" not in status_of(server), "the sites have not chosen it yet"
 
 
+async def test_a_name_that_is_corrected_before_the_founding_leaves_nothing_behind() -> None:
+    async with serving() as (server, api), open_session() as http:
+        for name in ("prs", "paris"):
+            await apply(server, reconciler(api, http), SITE | {"name": name})
+            members = {f"demo-{name}-0", f"demo-{name}-1"}
+            assert server.names("pods") == members
+            assert server.names("persistentvolumeclaims") == {*map(subject().claim, members)}
+        assert not any("prs" in name for name in server.names("secrets"))
+
+
 async def test_closing_the_budget_is_retried() -> None:
     async with serving() as (server, api), open_session() as http:
         await apply(server, reconciler(api, http), SITE)

@@ -107,6 +107,20 @@ def test_fixed_fields_can_be_corrected_before_the_founding(tmp_path: Path) -> No
     assert len(cluster.members) == 3
 
 
+def test_a_site_can_be_renamed_until_the_founding_and_keeps_its_key(tmp_path: Path) -> None:
+    typo, right = (
+        manifest(f"{{site: {{name: {n}, address: 'a:7400'}}}}") for n in ("prs", "paris")
+    )
+    make(tmp_path, typo)
+    key = Layout(tmp_path).site_key.read_bytes()
+    make(tmp_path, right)
+    layout, _, stored = open_layout(tmp_path)
+    assert (stored.spec, layout.site_key.read_bytes()) == (right.spec, key)
+    layout.record.touch()
+    with pytest.raises(RefusedChangeError, match="name cannot be changed"):
+        make(tmp_path, typo)
+
+
 def test_a_second_supervisor_is_refused(tmp_path: Path) -> None:
     layout, lock = prepare(tmp_path / "d", manifest())
     with pytest.raises(AlreadyRunningError, match="already running"):
