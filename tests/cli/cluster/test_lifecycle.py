@@ -174,4 +174,4 @@ def test_a_dry_run_checks_the_backup(tmp_path: Path) -> None:
     file.write_text(f"{DEFAULT_MANIFEST.read_text()}  bootstrap: {json.dumps(source)}\n")
     result = CliRunner().invoke(up, ["-f", str(file), "--data", str(tmp_path / "d"), "--dry-run"])
     assert result.exit_code == 1
-    assert "none cannot be read" in result.stderr
+    assert "none does not exist" in result.stderr
