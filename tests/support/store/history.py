@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "abf95a065c06b629eb5e1470bd2d8921403a91895f65040b73725205c3bbdcec"
+GOLDEN = "ffcf66aeb3a6aa30bc1951363b0ccbe36eed5670e0ccb2de4f529d745356ff82"
 """The digest of the state after `scenario`."""
 
 
