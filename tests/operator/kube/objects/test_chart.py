@@ -47,7 +47,7 @@ def test_the_clusters_values_are_the_fields_of_spec() -> None:
     properties = cluster_chart.values_schema()["properties"]
     fields = {field.alias or name for name, field in ClusterSpec.model_fields.items()}
     assert properties.keys() == fields | {"name", "annotations", "labels", "global"}
-    assert properties["replicas"]["enum"][:5] == [1, 3, 4, 5, 7]
+    assert properties["replicas"]["enum"] == [1, *range(3, 14)]
     assert "x-kubernetes" not in path.read_text()
 
 
