@@ -38,6 +38,8 @@ def warnings(sandbox: Sandbox, namespace: str) -> dict[str, str]:
             f"{e.get('message')}"
         )
         for e in events["items"]
+        # Kubernetes' own controller can lose a race against the deletion of any Service.
+        if e["reason"] != "FailedToUpdateEndpoint" or "UID in precondition" not in e["message"]
     }
 
 
