@@ -72,6 +72,7 @@ EDITS: dict[str, Object] = {
     "first client": {"clients": ["app"]},
 }
 FAULTS = ("pod", "process", "volume", "node", "zone", "drain", "node swap", "ConfigMap", "status")
+SINGLE = "set spec.replicas to 3"
 GIVES_UP = "docs/how-to/backup.md|create it again"
 
 edits = st.sampled_from(list(EDITS))
@@ -178,6 +179,7 @@ class Cluster(RuleBasedStateMachine):
             return
         causes = [MISTAKES[name][2] for name in self.mistakes]
         causes += ["did not come back"] if causes or self.has_failed else []
+        causes += [SINGLE] if world.raw["spec"].get("replicas") == 1 else []
         causes += [GIVES_UP] if world.is_beyond_repair() else []
         for name, node in world.kube.all("nodes").items():
             if node["spec"] or not is_true(node, "Ready"):
@@ -196,6 +198,8 @@ class Cluster(RuleBasedStateMachine):
             world.replace(late[1])
         elif self.has_failed and "dwcp.dev/restart to try again" in world.messages:
             world.annotate("dwcp.dev/restart", world.clock.stamp())
+        elif SINGLE in world.messages:
+            world.edit(replicas=3)
         else:
             return False
         return True
@@ -388,3 +392,13 @@ def test_a_lost_genesis_costs_no_volume_after_all_founders_have_left(keeps_statu
             assert world.settle(600)
             assert "restore its genesis" in world.messages
             assert len(world.members.voters) == 3
+
+
+def test_the_status_says_how_to_update_a_single_member() -> None:
+    with closing(World(trust="Crash", replicas=1)) as world:
+        world.converge()
+        world.annotate("dwcp.dev/restart", world.clock.stamp())
+        assert world.settle(60)
+        assert SINGLE in world.messages
+        world.edit(replicas=3)
+        world.converge()

@@ -359,6 +359,13 @@ _ACTION_REASONS: Final[dict[type[Step], Reason]] = {
 }
 
 
+def _quorum_advice(seen: Situation) -> str:
+    if seen.desired.has_policy:
+        return f". To force a restart, see {HOW_TO}#manage-your-own-site"
+    is_single = seen.n == seen.desired.count == 1
+    return ". It is the only member: set spec.replicas to 3 for this change" if is_single else ""
+
+
 def _progressing(seen: Situation) -> Verdict:
     if seen.desired.paused:
         message = "the annotation dwcp.dev/paused is set: nothing is done until it is removed"
@@ -372,8 +379,7 @@ def _progressing(seen: Situation) -> Verdict:
     if any(isinstance(s, steps.ReportRollFailed) for s in seen.steps):
         return "False", Reason.NEEDS_ATTENTION, "the change has stopped: see Degraded"
     if waits:
-        is_blocked = seen.desired.has_policy and waits[0].reason is WaitReason.QUORUM
-        advice = f". To force a restart, see {HOW_TO}#manage-your-own-site" if is_blocked else ""
+        advice = _quorum_advice(seen) if waits[0].reason is WaitReason.QUORUM else ""
         return "True", *(_causes(seen) or (waits[0].reason, waiting(waits) + advice))
     if seen.steps:
         return "False", Reason.NEEDS_ATTENTION, "nothing can be done without help: see Degraded"
