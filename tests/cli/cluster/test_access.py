@@ -36,9 +36,9 @@ def manifest(path: Path, access: list[dict[str, Any]]) -> str:
     return str(path)
 
 
-def rights(local: Local) -> dict[str, tuple[str, int]]:
+def rights(local: Local) -> dict[str, str]:
     entries = json.loads((local.root / "status.json").read_bytes()).get("access", [])
-    return {entry["client"]: (entry["rights"], entry["index"]) for entry in entries}
+    return {entry["client"]: entry["rights"] for entry in entries}
 
 
 def client_of(local: Local, name: str) -> Client:
@@ -72,13 +72,13 @@ async def test_clients_have_the_rights_that_the_manifest_gives_them(
 ) -> None:
     cluster.ok("up", "-f", manifest(tmp_path / "m.yaml", WRITES), "--detach")
     cluster.wait("rights applied", lambda: "web" in rights(cluster))
-    assert rights(cluster)["web"][0] == "read and write web/*"
-    assert rights(cluster)["default"][0] == "everything"
+    assert rights(cluster)["web"] == "read and write web/*"
+    assert rights(cluster)["default"] == "everything"
     assert await attempt(cluster, "web/a") == "written"
     assert "permission denied" in await attempt(cluster, "other")
 
     cluster.here("up", "-f", manifest(tmp_path / "m.yaml", READS))
-    cluster.wait("revoked", lambda: rights(cluster).get("web", ("", 0))[0] == "read web/*")
+    cluster.wait("revoked", lambda: rights(cluster).get("web") == "read web/*")
     assert "permission denied" in await attempt(cluster, "web/a")
 
     await give_everything(cluster)

@@ -169,7 +169,7 @@ def test_the_data_survives_an_entry_that_never_ends(
         dwcp("up", "--detach", "-f", file, "--data", old)
         running = pids(old)
         with SyncClient.from_directory(old) as client:
-            for number in range(14):
+            for number in range(104):  # past the first checkpoint
                 revision = client.put(f"key{number}", "precious").header.revision
             client.command(b"harmless")
             with pytest.raises(errors.Indeterminate):

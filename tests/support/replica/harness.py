@@ -395,10 +395,20 @@ class Operator:
         code, answer, _ = await self._http.call("PUT", url, body, DWCP_Token_MAC=mac)
         return code, answer
 
-    def order(self, records: RecordChain, members: Sequence[Member]) -> bytes:
-        """The admin's order for a next epoch with these members."""
+    def order(
+        self, records: RecordChain, members: Sequence[Member], protocol: Protocol | None = None
+    ) -> bytes:
+        """The admin's order for a next epoch with these members, and perhaps another fixed mode."""
         record = records.current
         unsigned = AdminSwitch(record.epoch, record.protocol, tuple(members), bytes(64))
+        if protocol is not None:
+            modes = ModePolicy(
+                detect=False, first="Internet" if protocol == "pbft" else "Datacenter"
+            )
+            encoded = msgspec.structs.replace(record.settings, modes=modes).encoded()
+            unsigned = msgspec.structs.replace(
+                unsigned, protocol=protocol, encoded_settings=encoded
+            )
         sig = self.admin.sign(unsigned.signing_bytes(scope_of(records.genesis, record)))
         return msgspec.msgpack.encode(msgspec.structs.replace(unsigned, sig=sig))
 
