@@ -201,7 +201,7 @@ def test_the_data_survives_an_entry_that_never_ends(
         assert metadata["annotations"] == {"example.com/owner": "ann"}, "no order is repeated"
         assert contents(old / "members") == before
         dwcp("up", "--detach", "-f", new / "manifest.yaml", "--data", new)
-        assert dwcp("get", "--data", new, "key", "--prefix").count("precious") == 14
+        assert dwcp("get", "--data", new, "key", "--prefix").count("precious") == 104
     finally:
         for data in (old, new):
             if (data / "cluster.json").exists():
