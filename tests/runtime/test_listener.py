@@ -250,7 +250,7 @@ def test_pipelined_requests_wait_for_their_turn(
     async def scenario() -> None:
         app = web.Application()
         app.router.add_get("/", costly)
-        server = HttpServer(runner_of(app, shutdown_s=0.1))
+        server = HttpServer(runner_of(app, shutdown_s=10))
         port = await server.start(OTHER, 0)
         writers = []
         for data in [b"nonsense\r\n\r\n"] + [b"GET / HTTP/1.1\r\nHost: a\r\n\r\n" * 100] * 10:

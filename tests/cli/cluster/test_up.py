@@ -338,7 +338,7 @@ def test_members_outlive_failed_rounds_and_a_failed_supervisor(cluster: Local) -
     cluster.wait("no supervisor", lambda: not alive(first))
     with pytest.raises(Fatal):
         asyncio.run(Supervisor(layout, emit=lines.append, on_status=fail).run())
-    assert sum("a round failed" in line for line in lines) == 2
+    assert sum("a round failed" in line for line in lines) == 2, lines
     assert ["ValueError" in message for message in shown] == [False, True, True, False]
     assert cluster.condition("Progressing")["reason"] == "NotSupervised"
     cluster.here("put", "still", "writing")
