@@ -28,7 +28,7 @@ from dwcp_cli.common.exit_codes import (
     fail,
     print_error,
 )
-from dwcp_cli.common.options import EXISTING_FILE, Duration, data_option, timeout_option
+from dwcp_cli.common.options import EXISTING_FILE, NEW_DIR, Duration, data_option, timeout_option
 from dwcp_cli.common.output import RESULT, row_text, say, show, warn
 from dwcp_cli.common.progress import progress
 from dwcp_cli.servers.gateway import Address
@@ -65,14 +65,6 @@ class _Hash(click.ParamType[bytes]):
 
 _genesis_hash = click.option(
     "--genesis", type=_Hash(), metavar="HASH", help="The genesis hash that you trust."
-)
-NEW_DIR: Final = click.option(
-    "--to",
-    "new_dir",
-    type=click.Path(path_type=Path, file_okay=False),
-    required=True,
-    metavar="DIR",
-    help="A new directory, for the new cluster.",
 )
 _sources = click.argument("names", metavar="SOURCE...", nargs=-1, required=True)
 _key_file = click.option("--key-file", type=_FILE, help="The encryption key, from `keygen`.")

@@ -26,7 +26,6 @@ from dwcp_cli.common.exit_codes import (
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
 from dwcp_cli.common.options import ANY_DIRECTORY, Duration, data_option
 from dwcp_cli.common.output import OUTPUT, RESULT, cell_text, say, serialize, show, table
-from dwcp_operator.resource.problems import is_notable
 
 if TYPE_CHECKING:
     from dwcp.wire.sites import Policy
@@ -506,6 +505,8 @@ def _watch_status(read: Callable[[], dict[str, Any]], output: str) -> NoReturn:
 
 
 def _print_status(tree: Mapping[str, Any]) -> None:
+    from dwcp_operator.resource.problems import is_notable
+
     shown = {k: tree.get(k) for k in ("mode", "epoch", "term", "leader")}
     shown["cluster version"] = tree.get("clusterVersion")
     where = "  ".join(f"{k} {'-' if v is None else v}" for k, v in shown.items())

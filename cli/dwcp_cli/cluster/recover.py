@@ -7,17 +7,15 @@ from shlex import quote
 
 import click
 
-from dwcp_cli.cluster.backup import NEW_DIR
 from dwcp_cli.common.exit_codes import (
     EXIT_NO_ANSWER,
     EXIT_REFUSED,
     exit_on,
     exit_on_admin_errors,
 )
-from dwcp_cli.common.options import EXISTING_FILE, data_option, timeout_option
+from dwcp_cli.common.options import EXISTING_FILE, NEW_DIR, data_option, timeout_option
 from dwcp_cli.common.output import RESULT, show, warn
 from dwcp_cli.common.progress import progress
-from dwcp_operator.backups.errors import BackupError
 
 
 @click.command()
@@ -33,7 +31,6 @@ from dwcp_operator.backups.errors import BackupError
 @timeout_option(60.0, "How long one entry may take.")
 @RESULT
 @exit_on_admin_errors()
-@exit_on(EXIT_REFUSED, BackupError, OSError)
 def recover(
     data_dir: Path, new_dir: Path, lose_above: int | None, backup: Path | None, timeout_s: float
 ) -> None:
@@ -46,11 +43,16 @@ def recover(
     A site needs --backup. It needs --lose-above only if its own volumes have more than the backup.
     """
     from dwcp._client.directory import data_flag
+    from dwcp_operator.backups.errors import BackupError
     from dwcp_operator.backups.recovery import QuorumAliveError, prepare_recovery
     from dwcp_operator.backups.volumes import Volumes
 
     volumes = Volumes(data_dir / "members", lose_above, timeout_s, "--lose-above", warn)
-    with exit_on(EXIT_NO_ANSWER, QuorumAliveError), progress("reading the members' volumes"):
+    with (
+        exit_on(EXIT_REFUSED, BackupError, OSError),
+        exit_on(EXIT_NO_ANSWER, QuorumAliveError),
+        progress("reading the members' volumes"),
+    ):
         verified, manifest = prepare_recovery(data_dir, new_dir, volumes, backup)
     warn(verified.loss)
     start = f"Start the new cluster with `dwcp up {data_flag(new_dir)} -f {quote(str(manifest))}`"

@@ -103,3 +103,13 @@ TLS_CLIENT_AUTHORITY: Final = click.option(
     type=EXISTING_FILE,
     help="Require a client certificate signed by this certificate authority, PEM.",
 )
+
+
+NEW_DIR: Final = click.option(
+    "--to",
+    "new_dir",
+    type=click.Path(path_type=Path, file_okay=False),
+    required=True,
+    metavar="DIR",
+    help="A new directory, for the new cluster.",
+)
