@@ -378,7 +378,7 @@ def test_actions_are_previewed_and_change_the_manifest(
     picture(page, "console-actions")
     page.keyboard.press("Escape")
     expect(page.get_by_role("button", name="Preview: Scale")).to_be_focused()
-    assert status_of(page, "preview", {"kind": "scale", "value": "5"}) == 409
+    assert status_of(page, "preview", {"kind": "scale", "value": "3"}) == 409
     assert manifest.read_text() == before
 
     stale = preview(page, "Scale", "7")
