@@ -148,7 +148,7 @@ def test_the_gateway_guide_works(here: Path, peer: Peer) -> None:
 
         with_gateway(page)
         stop(page.serve("dwcp gateway --listen", ready="on http://"))
-        page.own["dwcp gateway "] = f"dwcp gateway --listen {page.own['127.0.0.1:2379']} "
+        page.own["dwcp gateway --"] = f"dwcp gateway --listen {page.own['127.0.0.1:2379']} --"
         stop(page.serve("dwcp gateway --tls", ready="on https://"))
         page.own["dwcp gateway user ann"] = "echo other | dwcp gateway user ann"
         page.run("dwcp gateway user ann", "dwcp gateway user ci", "echo")
