@@ -121,7 +121,7 @@ class Verified:
         chain = known if known and known.current.epoch > own.origin.epoch else held.chain
         log = self.log_problem(own.origin, chain, own.importer.checkpoint)
         edits = self.importer.documents.lacking(holdings_of(held.store))
-        # Name both: whoever accepts the loss of one entry must know if the documents go with it.
+        # Report both. A user who agrees to lose one entry must know if documents are lost too.
         if problem := " and ".join(filter(None, (log, edits))):
             raise BackupError(
                 f"compared with this site's volumes, the backup {problem}: join the backups of "
