@@ -114,8 +114,8 @@ async def test_former_members_leave_no_connections_or_metrics(
             for _ in range(2):
                 place, member = await cluster.invite(raw.records)
                 members = (member, *raw.records.current.members[1:])
-                order = cluster.operator.order(raw.records, members)
-                await cluster.operator.post(places, "learners", order)
+                order = cluster.operator.order(raw.records, members, is_learning=True)
+                await cluster.operator.post(places, order)
                 await catch_up(http, place, 1)
                 epoch = await swap(cluster, raw, places, members)
                 places[0] = place

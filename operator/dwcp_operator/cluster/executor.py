@@ -183,9 +183,9 @@ class Executor:
                 note = f"{member} is invited, and copies the members' state"
                 await report(EventReason.MEMBER_INVITED, note)
             case steps.AnnounceMembers(members):
-                await changes.send_order("/dwcp/v1/learners", members)
+                await changes.send_order(members, is_learning=True)
             case steps.OrderMembers(members):
-                await changes.send_order("/dwcp/v1/orders", members)
+                await changes.send_order(members)
                 note = f"the next members are {', '.join(members)}{_why(seen)}"
                 await report(EventReason.MEMBERS_ORDERED, note)
             case steps.ChangeKey(member):

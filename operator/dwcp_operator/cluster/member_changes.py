@@ -46,13 +46,14 @@ class MemberChanges:
         mac = hmac.digest(token, b"join" + hashlib.sha256(body).digest(), hashlib.sha256)
         await probe.request("PUT", "/dwcp/v1/join", body, headers={"DWCP-Token-MAC": mac.hex()})
 
-    async def send_order(self, path: str, names: tuple[str, ...]) -> None:
+    async def send_order(self, names: tuple[str, ...], *, is_learning: bool = False) -> None:
         """Give every member the order for these members, to announce them or to carry it out.
 
         Raises MemberError when no member accepts it.
         """
         present = {member.name: member for member in self._chain.current.members}
-        await self._post(path, [present.get(name) or self._new(name) for name in names])
+        members = [present.get(name) or self._new(name) for name in names]
+        await self._post(members, is_learning=is_learning)
 
     async def change_key(self, name: str) -> None:
         """Have a member create its next key, and order an epoch that uses it.
@@ -67,11 +68,12 @@ class MemberChanges:
             msgspec.structs.replace(member, identity=key) if member.name == name else member
             for member in record.members
         ]
-        await self._post("/dwcp/v1/orders", members)
+        await self._post(members)
 
-    async def _post(self, path: str, members: list[Member]) -> None:
-        order = changes.order(self._chain, members, self._genesis.admin_key())
-        await post_to_all(self._observer.probes(), path, msgspec.msgpack.encode(order))
+    async def _post(self, members: list[Member], *, is_learning: bool = False) -> None:
+        admin = self._genesis.admin_key()
+        order = changes.order(self._chain, members, admin, is_learning=is_learning)
+        await post_to_all(self._observer.probes(), "/dwcp/v1/orders", msgspec.msgpack.encode(order))
 
     def _new(self, name: str) -> Member:
         shown = self._observer.identities.get(name)

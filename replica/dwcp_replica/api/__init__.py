@@ -12,7 +12,7 @@ GET  /dwcp/v1/status           the replica's status, signed with the caller's no
 GET  /dwcp/v1/evidence         proofs against members
 GET  /dwcp/v1/backup           a backup, for callers with the admin's permit
 PUT  /dwcp/v1/join             invites a waiting replica into a running cluster
-GET  /dwcp/v1/epochs           the epoch records; see epochs.py for orders, learners and keys
+GET  /dwcp/v1/epochs           the epoch records; see epochs.py for orders and keys
 *    /dwcp/v1/docs/...         documents; see documents.py
 *    /v3/...                   401: only the gateway serves etcd's API
 """

@@ -1,7 +1,6 @@
 """GET /dwcp/v1/epochs: the chain of epoch records. POST /dwcp/v1/orders: signed orders.
 
-POST /dwcp/v1/learners also accepts an order, but only lets its new members fetch data. POST
-/dwcp/v1/keys makes this member create the key that a later order names.
+POST /dwcp/v1/keys makes this member create the key that a later order names.
 
 Nothing here is secret. Records carry a certificate, and orders the signatures of the admin or of
 sites.
@@ -59,14 +58,6 @@ class EpochsHandler:
         body = msgspec.msgpack.encode(Records(first_page(records[first : first + RECORDS_MAX])))
         return web.Response(body=body, content_type=MESSAGE_PACK)
 
-    async def post(self, request: web.Request) -> web.Response:
-        """Accept an order of the admin or of sites. Answers 202, or 409 with the reason."""
-        return await self._accept_order(request, learn=False)
-
-    async def learners(self, request: web.Request) -> web.Response:
-        """Let the new members of an order fetch what they need; nothing is switched."""
-        return await self._accept_order(request, learn=True)
-
     async def keys(self, request: web.Request) -> web.Response:
         """This member's next key, signed with the old and new keys; or 409 with the reason."""
         try:
@@ -82,7 +73,8 @@ class EpochsHandler:
             return self._problems.json(409, next_key[0], next_key[1])
         return web.Response(body=msgspec.msgpack.encode(next_key), content_type=MESSAGE_PACK)
 
-    async def _accept_order(self, request: web.Request, *, learn: bool) -> web.Response:
+    async def post(self, request: web.Request) -> web.Response:
+        """Accept an order of the admin or of sites. Answers 202, or 409 with the reason."""
         try:
             order = _decode_order(await read_body(request, ORDER_BYTES_MAX))
         except BodyTooLargeError:
@@ -92,7 +84,7 @@ class EpochsHandler:
                 400, "malformed", f"not valid MessagePack for an order: {error}"
             )
         began_s = thread_time()
-        if (problem := self._host.order(order, learn=learn)) is not None:
+        if (problem := self._host.order(order)) is not None:
             if isinstance(order, SitesOrder):
                 await take_turn(request, 0, REFUSAL_FACTOR * (thread_time() - began_s))
             return self._problems.json(409, problem[0], problem[1])

@@ -242,11 +242,8 @@ class Host(Protocol):
         """Store an invitation durably. Raises GenesisRefusedError."""
         ...
 
-    def order(self, order: AdminSwitch | SitesOrder, *, learn: bool) -> tuple[str, str] | None:
-        """Accept an order of the admin or of sites, or return a reason code and a message.
-
-        With `learn` its new members may fetch what they need, and nothing else happens.
-        """
+    def order(self, order: AdminSwitch | SitesOrder) -> tuple[str, str] | None:
+        """Accept an order of the admin or of sites, or return a reason code and a message."""
         ...
 
     def next_key(self, request: KeyRequest) -> NextKey | tuple[str, str]:

@@ -64,7 +64,6 @@ class ApiServer:
         app.router.add_get("/dwcp/v1/backup", backup.get)
         app.router.add_get("/dwcp/v1/backup/documents", backup.documents)
         app.router.add_get("/dwcp/v1/backup/witness", backup.witness)
-        app.router.add_post("/dwcp/v1/learners", epochs.learners)
         app.router.add_post("/dwcp/v1/keys", epochs.keys)
         app.router.add_post("/dwcp/v1/envelopes", envelopes.post)
         app.router.add_get("/dwcp/v1/connect", self._connect.get)

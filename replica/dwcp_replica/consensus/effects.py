@@ -547,13 +547,9 @@ class ReadIndex(Struct, frozen=True):
 
 
 class Order(Struct, frozen=True):
-    """An order of the admin or of sites for the next epoch, not checked yet.
-
-    With `learn`, the admin's order only allows its new members to fetch entries and state.
-    """
+    """An order of the admin or of sites for the next epoch, not checked yet."""
 
     switch: AdminSwitch | SitesOrder
-    learn: bool = False
 
 
 class Alarm(Struct, frozen=True):

@@ -379,8 +379,8 @@ class Replica:
                 epoch_switch.panic(core)
             case Order(SitesOrder() as order):
                 self._manager.on_sites_order(core, core.me, order)
-            case Order(AdminSwitch() as switch, learn):
-                if not learn:
+            case Order(AdminSwitch() as switch):
+                if not switch.is_learning:
                     epoch_switch.on_order(core, core.me, switch)
                 self._manager.order(core, switch)
             case ReadIndex(token) if self._is_idle:

@@ -11,7 +11,7 @@ from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.records import EpochRecord, Member, scope_of
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.log.certificates import Membership
-from dwcp_replica.consensus.rules.triggers import switch_fault
+from dwcp_replica.consensus.rules.triggers import admin_order_fault
 
 Refusal = tuple[str, str]
 """A reason code and a message."""
@@ -39,7 +39,7 @@ def order_fault(records: Sequence[EpochRecord], order: AdminSwitch) -> Refusal |
     # Checked here too, and not only in the engine: an accepted order at once lets its new members
     # connect.
     membership = Membership(record, scope_of(genesis, record), Ed25519Verifier())
-    if (reason := switch_fault(membership, order)) is not None:
+    if (reason := admin_order_fault(membership, order)) is not None:
         values = {"order": order.epoch, "epoch": record.epoch, "n": len(order.members)}
         template = _MESSAGES.get(reason, "the order does not fit epoch {epoch}")
         return reason, template.format(**values)

@@ -399,11 +399,11 @@ class ReplicaProcess:
         """The proof of the saved state, and a snapshot of it; None if there is no proof yet."""
         return None if self.running is None else self.running.engine.backup()
 
-    def order(self, order: AdminSwitch | SitesOrder, *, learn: bool) -> tuple[str, str] | None:
+    def order(self, order: AdminSwitch | SitesOrder) -> tuple[str, str] | None:
         """Accept an order of the admin or of sites, or return a reason code and a message."""
         if self.running is None:
             return "not-running", f"this replica is not running: {self.readiness() or 'starting'}"
-        return self.running.order(order, learn=learn)
+        return self.running.order(order)
 
     def next_key(self, request: KeyRequest) -> NextKey | tuple[str, str]:
         """Create or return the next identity key, or return a reason code and a message."""

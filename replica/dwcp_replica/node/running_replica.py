@@ -371,17 +371,14 @@ class RunningReplica:
         scope = scope_of(self.genesis, self.record)
         return sign_next_key(request, scope, self.signer, following)
 
-    def order(self, order: AdminSwitch | SitesOrder, *, learn: bool) -> Refusal | None:
-        """Accept an order of the admin or of sites, or return a reason code and a message.
-
-        With `learn` its new members may fetch from now on, and nothing else happens.
-        """
+    def order(self, order: AdminSwitch | SitesOrder) -> Refusal | None:
+        """Accept an order of the admin or of sites, or return a reason code and a message."""
         if isinstance(order, SitesOrder):
             refusal = sites_order_fault(self.engine.chain.records, order, self.engine.clock_ms)
-            if refusal is None:
-                self.engine.inbox.put(Order(order))
-        elif (refusal := order_fault(self.engine.chain.records, order)) is None:
-            self.engine.inbox.put(Order(order, learn))
+        else:
+            refusal = order_fault(self.engine.chain.records, order)
+        if refusal is None:
+            self.engine.inbox.put(Order(order))
         return refusal
 
     def introduce(self, records: tuple[CertifiedRecord, ...]) -> None:

@@ -137,18 +137,18 @@ def switch_by_the_leader_alone(patches: Patches) -> None:
 
 def old_order(patches: Patches) -> None:
     """An order that the admin signed for one epoch can be replayed to end another."""
-    original = triggers._order_fault
+    original = triggers.admin_order_fault
 
     def order_fault(membership: Membership, order: AdminSwitch) -> str | None:
         reason = original(membership, order)
         return None if reason == "switch-epoch" else reason
 
-    patches.set(triggers, "_order_fault", order_fault)
+    patches.set(triggers, "admin_order_fault", order_fault)
 
 
 def old_admin_key(patches: Patches) -> None:
     """An admin key that was replaced can still sign orders."""
-    original, known = triggers._order_fault, set[bytes]()
+    original, known = triggers.admin_order_fault, set[bytes]()
 
     def order_fault(membership: Membership, order: AdminSwitch) -> str | None:
         known.add(membership.record.admin)
@@ -156,7 +156,7 @@ def old_admin_key(patches: Patches) -> None:
         is_signed = any(membership.verifier.verify(key, signed, order.sig) for key in known)
         return None if reason == "switch-signature" and is_signed else reason
 
-    patches.set(triggers, "_order_fault", order_fault)
+    patches.set(triggers, "admin_order_fault", order_fault)
 
 
 def admin_key_without_proof(patches: Patches) -> None:

@@ -327,7 +327,7 @@ async def test_an_incremental_backup_spans_epochs_whose_records_were_dropped(
         records = cluster.writer.records
         while records.current.epoch < 2 or any(one.engine.chain.record(1) for one in members):
             order = cluster.operator.order(records, records.current.members)
-            await cluster.operator.post(cluster.places, "orders", order)
+            await cluster.operator.post(cluster.places, order)
             await reach(cluster.http, cluster.places, records.current.epoch + 1)
             await cluster.writer.follow(cluster.http, cluster.places[0])
             await cluster.write(15)

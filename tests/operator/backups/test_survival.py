@@ -125,15 +125,16 @@ class World(Tasks):
             new.append(WithMachine(made.name, made.data, made.token_file))
             self.start(new[-1])
             members.append(await self.operator.invite(new[-1], self.genesis, self.raw.records))
-        order = self.operator.order(self.raw.records, members)
-        await self.operator.post(old, "learners", order)
+        order = self.operator.order(self.raw.records, members, is_learning=True)
+        await self.operator.post(old, order)
         for place in new:  # the operator waits for the same
             await catch_up(self.http, place, self.members()[0].store.applied_index)
             replica = self.running[place.name]
             await until(
                 lambda r=replica: not r.status().documents_behind, what="documents", seconds=30
             )
-        await self.operator.post(old, "orders", order)
+        order = self.operator.order(self.raw.records, members)
+        await self.operator.post(old, order)
         await reach(self.http, new, 1)
         await self.raw.follow(self.http, new[0])
         (self.root / EPOCHS_FILE).write_bytes(records_file(self.raw.records.certified))

@@ -135,11 +135,12 @@ async def test_an_idle_cluster_is_backed_up_after_all_members_were_replaced(tmp_
         for number in range(12):
             client.agreed(await http.post_all(places, client.put(b"k%d" % number)))
         invited = [await cluster.invite(client.records) for _ in range(4)]
-        order = operator.order(client.records, [member for _, member in invited])
-        await operator.post(places, "learners", order)
+        order = operator.order(client.records, [member for _, member in invited], is_learning=True)
+        await operator.post(places, order)
         for place, _ in invited:
             await catch_up(http, place, 13)
-        await operator.post(places, "orders", order)
+        order = operator.order(client.records, [member for _, member in invited])
+        await operator.post(places, order)
         await reach(http, [place for place, _ in invited], 1)
         await client.follow(http, invited[0][0])
         data = tmp_path / "data"

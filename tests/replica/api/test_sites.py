@@ -62,7 +62,7 @@ async def grow(cluster: Tasks, *prefixes: Prefix) -> RawClient:
     change = replace(change, sig=operator.admin.sign(change.signing_bytes(genesis)))
     approval = Approval(site="paris", policy=policy.hash(), current=ZERO_HASH, expires_ms=VALID_MS)
     order = SitesOrder(policy, (approval.signed(genesis, operator.admin),), tuple(lists), change)
-    await operator.post(places[:1], "orders", msgspec.msgpack.encode(order))
+    await operator.post(places[:1], msgspec.msgpack.encode(order))
     raw = RawClient(record, clients_of("paris")[0])
 
     async def has_sites() -> bool:

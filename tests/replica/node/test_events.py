@@ -60,7 +60,7 @@ async def test_a_status_names_the_primary_of_an_epoch_that_waits_for_the_disk(
         monkeypatch.setattr(system, "sync_data", held)
         try:
             order = cluster.operator.order(records, members)
-            await cluster.operator.post(cluster.places, "orders", order)
+            await cluster.operator.post(cluster.places, order)
             await until(lambda: running.engine.record.epoch == 1, what="the next epoch")
             status = cluster.running[place.name].status()
             primary = members[running.engine.status.primary].name

@@ -39,8 +39,8 @@ async def test_a_replaced_member_erases_its_key_and_reports_its_removal(tmp_path
             client.agreed(await http.post_all(places, client.put(b"k%d" % n, b"v")))
         place, member = await cluster.invite(client.records)
         members = (member, *client.records.current.members[1:])
-        order = operator.order(client.records, members)
-        await operator.post(places, "learners", order)
+        order = operator.order(client.records, members, is_learning=True)
+        await operator.post(places, order)
         await catch_up(http, place, 26)
         assert client.records.current.epoch == 0, "learning switches nothing"
 
@@ -82,13 +82,13 @@ async def test_a_learner_can_still_join_after_an_epoch_that_began_without_it(
         http, places, operator = cluster.http, cluster.places, cluster.operator
         place, member = await cluster.invite(client.records)
         members = (member, *client.records.current.members[1:])
-        await operator.post(places, "learners", operator.order(client.records, members))
+        await operator.post(places, operator.order(client.records, members, is_learning=True))
         await catch_up(http, place, 1)
         await swap(cluster, client, places, client.records.current.members)
         running = [cluster.running[one.name].running for one in places]
         await until(lambda: all(one and one.settled for one in running), what="the new epoch")
         reply = await http.post(places[0], client.put(b"k"))
-        await operator.post(places, "learners", operator.order(client.records, members))
+        await operator.post(places, operator.order(client.records, members, is_learning=True))
         await catch_up(http, place, reply.index)
         await reach(http, [place], await swap(cluster, client, places, members))
 
@@ -101,16 +101,18 @@ async def test_a_learner_that_is_no_longer_announced_gets_no_data(
         client = await cluster.bootstrap()
         http, places, operator = cluster.http, cluster.places, cluster.operator
         place, member = await cluster.invite(client.records)
-        order = operator.order(client.records, (member, *client.records.current.members[1:]))
+        order = operator.order(
+            client.records, (member, *client.records.current.members[1:]), is_learning=True
+        )
         meshes = [cluster.running[one.name].running.mesh for one in places]
         with monkeypatch.context() as patch:
             patch.setattr(manager, "VALID_MS", 1000)
-            await operator.post(places, "learners", order)
+            await operator.post(places, order)
             await until(lambda: all(m.roster.is_retired(4) for m in meshes), what="its end")
         reply = await http.post(places[0], client.put(b"secret"))
         assert all(mesh.roster.is_denied(4, FetchHistory(1)) for mesh in meshes)
         assert (await http.status(place))["appliedIndex"] < reply.index
-        await operator.post(places, "learners", order)
+        await operator.post(places, order)
         await catch_up(http, place, reply.index)
 
 
@@ -130,8 +132,10 @@ async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
         await swap(cluster, client, cluster.places, (member, *client.records.current.members[1:]))
         # Only as a learner does it get later entries at all.
         await reach(cluster.http, cluster.places[1:], 1)
-        again = cluster.operator.order(client.records, client.records.genesis.members)
-        await cluster.operator.post(cluster.places[1:], "learners", again)
+        again = cluster.operator.order(
+            client.records, client.records.genesis.members, is_learning=True
+        )
+        await cluster.operator.post(cluster.places[1:], again)
         after = client.put(b"after")
         reply = await cluster.http.post(cluster.places[3], after)
         await until(lambda: removed.store.applied_index >= reply.index, what="the later write")
@@ -172,8 +176,8 @@ async def test_a_cluster_grows_to_seven_members_and_shrinks_to_four(tmp_path: Pa
         invited = [await cluster.invite(client.records) for _ in range(3)]
         more = [place for place, _ in invited]
         members = (*client.records.current.members, *(member for _, member in invited))
-        order = cluster.operator.order(client.records, members)
-        await cluster.operator.post(places, "learners", order)
+        order = cluster.operator.order(client.records, members, is_learning=True)
+        await cluster.operator.post(places, order)
         for place in more:
             await catch_up(http, place, 2)
         epoch = await swap(cluster, client, places, members)
@@ -222,7 +226,7 @@ async def test_a_watch_misses_no_event_across_switches_and_replacements(tmp_path
                 for protocol in ("raft", "pbft"):
                     await until(lambda at=written[0]: written[0] > at + 5, what="it goes on")
                     order = operator.order(raw.records, raw.records.current.members, protocol)
-                    await operator.post(places, "orders", order)
+                    await operator.post(places, order)
                     epoch = raw.records.current.epoch + 1
                     await reach(http, places, epoch)
                     assert await raw.follow(http, places[0]) == epoch
@@ -230,11 +234,11 @@ async def test_a_watch_misses_no_event_across_switches_and_replacements(tmp_path
                 for _ in range(4):
                     place, member = await cluster.invite(raw.records)
                     members = (*raw.records.current.members[1:], member)
-                    order = operator.order(raw.records, members)
-                    await operator.post(places, "learners", order)
+                    order = operator.order(raw.records, members, is_learning=True)
+                    await operator.post(places, order)
                     await catch_up(http, place, written[0])
                     order = operator.order(raw.records, members)
-                    await operator.post(places, "orders", order)
+                    await operator.post(places, order)
                     epoch = raw.records.current.epoch + 1
                     gone, places = places[0], [*places[1:], place]
                     await reach(http, places, epoch)
@@ -355,7 +359,7 @@ async def test_a_member_that_was_down_during_its_key_change_catches_up(tmp_path:
         order = cluster.operator.order(
             raw.records, with_key(raw.records, place.name, shown.identity)
         )
-        await cluster.operator.post(others, "orders", order)
+        await cluster.operator.post(others, order)
         await reach(http, others, 1)
         await raw.follow(http, others[0])
         raw.agreed(await http.post_all(others, raw.put(b"k", b"while it was down")))

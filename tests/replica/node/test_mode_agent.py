@@ -82,7 +82,7 @@ async def test_a_fixed_mode_stays_until_it_is_auto_again(tmp_path: Path) -> None
             await raw.follow(http, places[0])
             modes = msgspec.structs.replace(QUICK_MODES, detect=detect, cooldown_ms=0)
             signed = mode_order(genesis, raw.records.current, operator.admin, modes)
-            await operator.post(places, "orders", msgspec.msgpack.encode(signed))
+            await operator.post(places, msgspec.msgpack.encode(signed))
 
         await http.eventually(lambda: runs("raft"), what="Raft, as the network asks")
         await order(detect=False)

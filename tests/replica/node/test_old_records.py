@@ -50,8 +50,8 @@ async def test_no_client_believes_two_liars_among_seven(tmp_path: Path) -> None:
         await idle.put("before", "")
         invited = [await cluster.invite(raw.records) for _ in range(3)]
         members = (*genesis.members, *(member for _, member in invited))
-        order = cluster.operator.order(raw.records, members)
-        await cluster.operator.post(places, "learners", order)
+        order = cluster.operator.order(raw.records, members, is_learning=True)
+        await cluster.operator.post(places, order)
         for place, _ in invited:
             await catch_up(http, place, 1)
         epoch = await swap(cluster, raw, places, members)

@@ -94,7 +94,7 @@ class History(Tasks):
         order = AdminSwitch(0, genesis.protocol, genesis.members, bytes(64), clients=clients)
         sig = self.operator.admin.sign(order.signing_bytes(scope_of(genesis, genesis)))
         signed = msgspec.msgpack.encode(msgspec.structs.replace(order, sig=sig))
-        await self.operator.post(self.places, "orders", signed)
+        await self.operator.post(self.places, signed)
         await reach(self.http, self.places, 1)
         await self.writer.follow(self.http, self.places[0])
         await self.write(1)  # all members have executed the change after this

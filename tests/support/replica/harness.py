@@ -396,11 +396,18 @@ class Operator:
         return code, answer
 
     def order(
-        self, records: RecordChain, members: Sequence[Member], protocol: Protocol | None = None
+        self,
+        records: RecordChain,
+        members: Sequence[Member],
+        protocol: Protocol | None = None,
+        *,
+        is_learning: bool = False,
     ) -> bytes:
         """The admin's order for a next epoch with these members, and perhaps another fixed mode."""
         record = records.current
-        unsigned = AdminSwitch(record.epoch, record.protocol, tuple(members), bytes(64))
+        unsigned = AdminSwitch(
+            record.epoch, record.protocol, tuple(members), bytes(64), is_learning=is_learning
+        )
         if protocol is not None:
             modes = ModePolicy(
                 detect=False, first="Internet" if protocol == "pbft" else "Datacenter"
@@ -436,12 +443,12 @@ class Operator:
         code, body, _ = await self._http.call("POST", url, msgspec.msgpack.encode(request))
         return code, body
 
-    async def post(self, places: Iterable[Place], what: str, order: bytes) -> None:
-        """Send an order to these replicas, as "orders" or as "learners".
+    async def post(self, places: Iterable[Place], order: bytes) -> None:
+        """Send an order to these replicas.
 
         The first ones may execute it before it reaches the others, which then refuse it.
         """
-        url = "{}/dwcp/v1/" + what
+        url = "{}/dwcp/v1/orders"
         calls = [self._http.call("POST", url.format(place.url), order) for place in places]
         answers = [(code, answer) for code, answer, _ in await asyncio.gather(*calls)]
         assert any(code == 202 for code, _ in answers), answers

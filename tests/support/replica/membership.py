@@ -34,7 +34,7 @@ async def swap(
     """Send the order for these members to the current ones. All but the first few stay."""
     epoch = client.records.current.epoch + 1
     order = cluster.operator.order(client.records, members)
-    await cluster.operator.post(before, "orders", order)
+    await cluster.operator.post(before, order)
     await reach(cluster.http, before[3:], epoch)
     assert await client.follow(cluster.http, before[-1]) == epoch
     assert client.records.current.members == tuple(members)

@@ -113,5 +113,5 @@ async def measure(
             records = RecordChain(genesis.record, Ed25519Verifier())
             members = (*records.current.members[:3], await operator.invite(new, genesis, records))
             links.carried_bytes, began_s = 0, time.monotonic()
-            await operator.post(places, "learners", operator.order(records, members))
+            await operator.post(places, operator.order(records, members, is_learning=True))
             return burst, await cost(began_s, 1, new)

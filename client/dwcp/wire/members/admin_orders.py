@@ -25,9 +25,11 @@ from dwcp.wire.records import (
 from dwcp.wire.signing import Signer
 
 
-def order(chain: RecordChain, members: Sequence[Member], admin: Signer) -> AdminSwitch:
+def order(
+    chain: RecordChain, members: Sequence[Member], admin: Signer, *, is_learning: bool = False
+) -> AdminSwitch:
     """Sign an order that sets the members of the epoch after the current record."""
-    return signed_order(chain, admin, members=tuple(members))
+    return signed_order(chain, admin, members=tuple(members), is_learning=is_learning)
 
 
 def settings_order(

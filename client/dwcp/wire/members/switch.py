@@ -71,6 +71,8 @@ class AdminSwitch(Struct, frozen=True, array_like=True, tag="admin-switch"):
     """All future clients, or None to keep them. Those not listed lose all access."""
     encoded_settings: EncodedSettings | None = None
     """All future settings, or None to keep them."""
+    is_learning: bool = False
+    """True if the order only lets its new members fetch data. It can never end the epoch."""
 
     def signing_bytes(self, scope: Scope) -> bytes:
         """The bytes that the admin signs: every field except the signature."""

@@ -50,7 +50,7 @@ from dwcp_replica.consensus.epochs.past_epochs import DIVERGED, RECORDS_MAX, Pas
 from dwcp_replica.consensus.epochs.protocol_choice import ProtocolChoice
 from dwcp_replica.consensus.log.chain import Point
 from dwcp_replica.consensus.rules import evidence, peers
-from dwcp_replica.consensus.rules.triggers import switch_fault
+from dwcp_replica.consensus.rules.triggers import admin_order_fault
 from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS
 from dwcp_replica.consensus.transfer import state_source
 
@@ -477,7 +477,7 @@ class EpochManager:
         The operator repeats the order, so only a learner that it has given up runs out of time.
         """
         # Learners may fetch the whole state, so only the admin's signature can admit them.
-        if order in core.ending.orders or switch_fault(core.membership, order) is None:
+        if order in core.ending.orders or admin_order_fault(core.membership, order) is None:
             for member in order.members:
                 self.directory.admit(member, core.stamp_ms + VALID_MS)
 

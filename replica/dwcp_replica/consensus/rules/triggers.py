@@ -41,7 +41,7 @@ def switch_fault(membership: Membership, switch: Switch) -> str | None:
     Returns None if it may be acknowledged, otherwise a word that names the fault.
     """
     if isinstance(switch, AdminSwitch):
-        return _order_fault(membership, switch)
+        return "switch-learning" if switch.is_learning else admin_order_fault(membership, switch)
     if isinstance(switch, RequestedSwitch):
         return _requests_fault(membership, switch)
     # Nobody has signed the protocol of the other kinds, so the leader must not choose it.
@@ -74,7 +74,8 @@ def is_valid_offer(membership: Membership, offer: VersionOffer) -> bool:
     return is_higher and membership.signed(offer.member, signed, offer.sig)
 
 
-def _order_fault(membership: Membership, order: AdminSwitch) -> str | None:
+def admin_order_fault(membership: Membership, order: AdminSwitch) -> str | None:
+    """Like `switch_fault`, but also accepts an order that only admits learners."""
     record = membership.record
     # An order is valid for one epoch. Otherwise a liar could replay an old one, and bring back
     # members that were removed (epochs.md, Switching, step 1).

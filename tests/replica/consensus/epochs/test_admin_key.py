@@ -69,6 +69,18 @@ def test_after_a_rotation_only_the_new_admin_key_counts(protocol: Protocol) -> N
     assert chain.anchor_fault(sign_anchor(talk.genesis, chain.current, NEW)) is None
 
 
+def test_a_member_cannot_carry_out_a_change_that_was_only_announced() -> None:
+    talk = started()
+    genesis, new = talk.genesis, talk.member(talk.join())
+    announced = order(chain_of(talk), (*genesis.members[:3], new), talk.admin, is_learning=True)
+    membership = Membership(genesis, scope_of(genesis, genesis), talk.verifier)
+    assert switch_fault(membership, announced) == "switch-learning"
+    assert switch_fault(membership, replace(announced, is_learning=False)) == "switch-signature"
+    give(talk, announced)
+    assert new in talk.replicas[0].peers
+    assert chain_of(talk).current.epoch == 0
+
+
 def test_members_can_join_after_a_thiefs_orders_have_named_a_thousand() -> None:
     talk = started()
     chain, members = chain_of(talk), talk.genesis.members
@@ -80,11 +92,13 @@ def test_members_can_join_after_a_thiefs_orders_have_named_a_thousand() -> None:
     new = talk.member(talk.join())
 
     def is_admitted(admin: HashSigner) -> bool:
-        talk._act(0, Order(order(chain_of(talk), (*members[:3], new), admin), learn=True))
+        talk._act(0, Order(order(chain_of(talk), (*members[:3], new), admin, is_learning=True)))
         return new in talk.replicas[0].peers
 
     for first in range(0, ORDERED_MAX, 8):
-        talk._act(0, Order(order(chain, strangers[first : first + 8], talk.admin), learn=True))
+        talk._act(
+            0, Order(order(chain, strangers[first : first + 8], talk.admin, is_learning=True))
+        )
     assert not is_admitted(talk.admin)
     talk._act(1, Order(admin_key_order(chain, talk.admin, NEW)))
     talk.wait(1500)

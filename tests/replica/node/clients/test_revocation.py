@@ -25,7 +25,7 @@ async def name_clients(cluster: Tasks, raw: RawClient, clients: Mapping[str, byt
     """Start a new epoch with these clients."""
     order = clients_order(raw.records, clients, cluster.operator.admin)
     epoch = raw.records.current.epoch + 1
-    await cluster.operator.post(cluster.places, "orders", msgspec.msgpack.encode(order))
+    await cluster.operator.post(cluster.places, msgspec.msgpack.encode(order))
     await reach(cluster.http, cluster.places, epoch)
     assert await raw.follow(cluster.http, cluster.places[0]) == epoch
     for place in cluster.places:

@@ -163,12 +163,12 @@ class Members:
                 answer = disk.genesis
             case "GET epochs" if chain:
                 answer = Records(chain.after(int(value), 256))
-            case "POST learners" | "POST orders" if chain:
+            case "POST orders" if chain:
                 order = msgspec.msgpack.decode(data, type=Switch)
                 if order.epoch != chain.current.epoch:
                     return 409, b"the order is for another epoch", {}
                 self._announced |= {member.identity for member in order.members}
-                self._order = order if what == "POST orders" else self._order
+                self._order = self._order if order.is_learning else order
             case _:
                 return 404, b"{}", {}
         return 200, msgspec.msgpack.encode(answer), {}
