@@ -36,8 +36,10 @@ Name = Annotated[str, Meta(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z
 EncodedSettings = Annotated[bytes, Meta(max_length=4096)]
 """Settings travel as bytes, so that code that lacks some of them computes the same hashes."""
 
+MACHINE_NAME: Final = r"^([A-Za-z][A-Za-z0-9_]*[.])*[A-Za-z][A-Za-z0-9_]*:[A-Za-z][A-Za-z0-9_]*$"
+"""MODULE:CLASS. No part starts with an underscore, since importing a `__main__` runs a program."""
 CLUSTER_ID_BYTES: Final = 16
-STATE_FORMAT: Final = 9
+STATE_FORMAT: Final = 10
 """Marks clusters and backups, so that those of development versions are refused."""
 CLUSTER_VERSION: Final = 1
 """The highest cluster version that this code supports (docs/design/versions.md)."""
@@ -113,6 +115,26 @@ class ModePolicy(Struct, frozen=True, array_like=True):
         return protocol_of(self.first)
 
 
+class MachineSetting(Struct, frozen=True, array_like=True):
+    """A user's state machine: a subclass of `dwcp.machine.Machine`, and the version to execute.
+
+    Version 0 executes nothing and needs no code. Members only report which versions they have.
+    """
+
+    name: Annotated[str, Meta(max_length=253, pattern=MACHINE_NAME)]
+    version: Count
+
+
+def machine_change_problem(old: MachineSetting | None, new: MachineSetting | None) -> str | None:
+    """Why `new` cannot continue with the data of `old`, or None if it can."""
+    if not (old and old.version) or (new and new.name == old.name and new.version >= old.version):
+        return None
+    return (
+        f"the data belongs to version {old.version} of the machine {old.name}: "
+        "set `machine` to this name, with this version or a higher one"
+    )
+
+
 class Settings(Struct, frozen=True):
     """What all members must share. The resource and a policy take their defaults from here.
 
@@ -121,6 +143,7 @@ class Settings(Struct, frozen=True):
     - `quota_bytes` limits the size of the store.
     - `keep_ms` and `keep_revisions` schedule compactions: the store compacts history that is older
       than this much agreed time, or this many revisions. 0 turns that schedule off.
+    - `machine` executes the commands in this epoch's entries.
     """
 
     checkpoint_interval: Annotated[int, Meta(ge=1, le=1000)] = 100
@@ -129,6 +152,7 @@ class Settings(Struct, frozen=True):
     quota_bytes: Annotated[int, Meta(ge=1, le=8 * 1024**3)] = 2 * 1024**3
     keep_ms: Count = 3_600_000
     keep_revisions: Count = 0
+    machine: MachineSetting | None = None
 
     def encoded(self, version: int = CLUSTER_VERSION) -> bytes:
         """The only valid encoding in this cluster version: a map, sorted by name.
@@ -158,6 +182,12 @@ def settings_problem(data: bytes, version: int = CLUSTER_VERSION) -> str | None:
         if decode_settings(data).encoded(version) == data or version > CLUSTER_VERSION:
             return None
     return f"the settings are not valid in cluster version {version}: update all members first"
+
+
+def settings_change_problem(record: EpochRecord, data: bytes) -> str | None:
+    """Why these settings cannot follow those of the record, or None if they can."""
+    problem = settings_problem(data, record.version)
+    return problem or machine_change_problem(record.settings.machine, decode_settings(data).machine)
 
 
 class AdminChange(Struct, frozen=True, array_like=True):
@@ -276,6 +306,7 @@ class Origin(Struct, frozen=True, array_like=True):
       history, which the members still have to delete. `documents_bytes` is the documents' size.
     - `loss` says which data may be lost, as confirmed by the admin after a loss of the quorum.
       Otherwise it is empty.
+    - `machine` has executed the last command, if there was any.
     """
 
     genesis: Hash
@@ -289,6 +320,7 @@ class Origin(Struct, frozen=True, array_like=True):
     size_bytes: Count
     documents_bytes: Count
     loss: Annotated[str, Meta(max_length=1024)] = ""
+    machine: MachineSetting | None = None
 
     def hash(self) -> bytes:
         """The hash that identifies the origin. The new genesis contains it as `previous`."""
@@ -407,7 +439,9 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
     for member, sig in zip(record.members, signed.member_sigs, strict=True):
         if sig and not verifier.verify(member.identity, message, sig):
             return f"the signature of member {member.name} on the genesis does not verify"
-    return settings_problem(record.encoded_settings, record.version)
+    problem = settings_problem(record.encoded_settings, record.version)
+    restored = signed.origin.machine if signed.origin else None
+    return problem or machine_change_problem(restored, record.settings.machine)
 
 
 def is_complete(signed: SignedGenesis) -> bool:

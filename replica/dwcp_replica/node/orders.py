@@ -27,7 +27,8 @@ _MESSAGES: Final = {
     "Each needs a unique name and key, and must not use a member's key",
     "switch-admin": "a new admin key must be unused, and both the current key and the new one "
     "must sign the change for the epoch after {epoch}",
-    "switch-settings": "the settings are not valid in this cluster version: update all members",
+    "switch-settings": "the settings remove or rename the machine or lower its version, or they "
+    "are not valid in this cluster version: correct `machine`, or update all members",
 }
 
 

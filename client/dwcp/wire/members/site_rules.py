@@ -16,7 +16,7 @@ import msgspec
 
 from dwcp.wire.members.volume import QUOTA_BYTES_MAX
 from dwcp.wire.quorum import down_max, liars, quorum
-from dwcp.wire.records import NO_ADMIN, SITE_MEMBERS_MIN, EpochRecord, settings_problem
+from dwcp.wire.records import NO_ADMIN, SITE_MEMBERS_MIN, EpochRecord, settings_change_problem
 from dwcp.wire.signing import ZERO_HASH, Verifier
 from dwcp.wire.sites import (
     SITES_MAX,
@@ -204,7 +204,7 @@ def order_problem(
         problem = own_change_problem(sites, order)
     problem = problem or time_problem(sites, order, stamp_ms)
     if order.approvals:
-        problem = problem or settings_problem(order.policy.encoded_settings, record.version)
+        problem = problem or settings_change_problem(record, order.policy.encoded_settings)
         problem = problem or policy_problem(order.policy) or lists_problem(sites, order)
     for listed in order.lists:
         problem = problem or list_problem(genesis, record.cluster, order.policy, listed, verifier)

@@ -22,7 +22,7 @@ from dwcp.wire.members.switch import (
     VersionSwitch,
 )
 from dwcp.wire.quorum import faulty_max, size_problem
-from dwcp.wire.records import NO_ADMIN, EpochRecord, Member, Trust, settings_problem
+from dwcp.wire.records import NO_ADMIN, EpochRecord, Member, Trust, settings_change_problem
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules import evidence
 
@@ -86,7 +86,7 @@ def admin_order_fault(membership: Membership, order: AdminSwitch) -> str | None:
         return "switch-signature"
     # The admin can make mistakes too. A decided record cannot be taken back, so one that no cluster
     # can run with must be refused before the vote.
-    if settings_problem(order.encoded_settings or record.encoded_settings, record.version):
+    if settings_change_problem(record, order.encoded_settings or record.encoded_settings):
         return "switch-settings"
     fault = members_fault(order.members, record.trust) or clients_fault(order)
     return fault or admin_change_fault(membership, order)
