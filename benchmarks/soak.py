@@ -107,7 +107,7 @@ class Soak:
             await self._check_documents()
 
     def _client(self) -> Client:
-        return Client.from_directory(self._layout.root, documents=False)
+        return Client.from_directory(self._layout.root)
 
     async def _paced(self, name: str, goal: int) -> AsyncIterator[None]:
         """Yield whenever this kind of work has fallen behind the log."""

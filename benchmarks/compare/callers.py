@@ -36,7 +36,7 @@ def dwcp(directory: str, start: Barrier, seconds: float) -> tuple[list[float], i
     """Latencies and errors of one client."""
 
     async def run() -> tuple[list[float], int]:
-        async with Client.from_directory(directory, documents=False) as client:
+        async with Client.from_directory(directory) as client:
             await client.put(_key(0), VALUE)
             await asyncio.to_thread(start.wait, PATIENCE_S)
             taken: list[float] = []

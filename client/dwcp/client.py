@@ -29,6 +29,7 @@ if TYPE_CHECKING:  # imported on first use: most programs have no documents
     from dwcp.documents.doc import Doc
 
 DEADLINE_MS: Final = 30_000
+DOCUMENTS_FILE: Final = "documents.db"
 
 
 @checked
@@ -69,7 +70,7 @@ class Client(AdminCalls):
         deadline_ms: int = DEADLINE_MS,
         limits: Limits | None = None,
         authority: ssl.SSLContext | None = None,
-        document_file: Path | str | None = None,
+        documents_dir: Path | str | None = None,
         via: Collection[str] | None = None,
         records: tuple[CertifiedRecord, ...] = (),
         short_lived: bool = False,
@@ -84,7 +85,8 @@ class Client(AdminCalls):
             limits: The sizes of the client's queues, and its retry times. None uses the defaults.
             authority: A TLS context that verifies the members' certificates. With None, each
                 member must show the certificate that its record names.
-            document_file: The file that stores documents. None keeps them in memory.
+            documents_dir: A folder that stores documents, for offline work. It is created if
+                necessary. Only one client at a time can use it. None keeps documents in memory.
             via: The names of the members to sync documents with. None means all members.
             records: The records of later epochs, which are verified. They are needed if the key
                 was added after genesis, or the first members have been replaced.
@@ -111,7 +113,7 @@ class Client(AdminCalls):
             deadline_ms=deadline_ms,
             limits=limits,
             authority=authority,
-            document_file=None if document_file is None else Path(document_file),
+            document_file=None if documents_dir is None else Path(documents_dir, DOCUMENTS_FILE),
             via=via,
             records=records,
             short_lived=short_lived,
@@ -125,7 +127,7 @@ class Client(AdminCalls):
         *,
         deadline_ms: int = DEADLINE_MS,
         limits: Limits | None = None,
-        documents: bool = True,
+        documents_dir: Path | str | None = None,
         via: Collection[str] | None = None,
         key_file: str = CLIENT_KEY_FILE,
         short_lived: bool = False,
@@ -135,11 +137,12 @@ class Client(AdminCalls):
         Args:
             data_dir: The directory of `dwcp up`, or a mounted client Secret. It contains
                 `genesis.msgpack` and the key. It may also contain `ca.crt`, the authority for the
-                members' certificates, and `epochs.msgpack`, the records of later epochs.
+                members' certificates, and `epochs.msgpack`, the records of later epochs. The
+                client never writes to it.
             deadline_ms: How long each call waits for its answer by default, in milliseconds.
             limits: The sizes of the client's queues, and its retry times. None uses the defaults.
-            documents: Whether to store documents in `documents.db` in the directory. Otherwise
-                they are kept in memory.
+            documents_dir: A folder that stores documents, for offline work. It is created if
+                necessary. Only one client at a time can use it. None keeps documents in memory.
             via: The names of the members to sync documents with. None means all members.
             key_file: The file with the client's private key, relative to `data_dir`.
             short_lived: Whether to start about 0.3 s faster. The client then pauses for that long
@@ -162,7 +165,7 @@ class Client(AdminCalls):
             deadline_ms=deadline_ms,
             limits=limits,
             authority=files.authority,
-            document_file=files.documents if documents else None,
+            documents_dir=documents_dir,
             via=via,
             records=files.records,
             short_lived=short_lived,
@@ -186,6 +189,9 @@ class Client(AdminCalls):
         Waiting calls and open watches end with `ClientClosed`. A client cannot be started again.
         Closing it twice does nothing.
 
+        Without `documents_dir`, it waits up to 3 s for edits of documents that are not safe yet,
+        and logs a warning if some remain.
+
         Raises:
             DocumentFileError: If received edits of documents cannot be saved.
 
@@ -196,7 +202,10 @@ class Client(AdminCalls):
             Traceback (most recent call last):
             dwcp.errors.ClientClosed: the client is not running: ...
         """
-        await self._driver.close()
+        try:
+            await self._driver.flush_documents()
+        finally:
+            await self._driver.close()
 
     def watch(
         self,
@@ -366,7 +375,8 @@ class Client(AdminCalls):
     def doc(self, name: str) -> Doc:
         """Open a shared document. It syncs in the background until the client is closed.
 
-        This does not wait for the network. The document starts with what the client has stored.
+        This does not wait for the network. The document starts empty, or with the copy in
+        `documents_dir`. Call `Doc.synced` before you read it.
 
         Args:
             name: The document's name, 1 to 256 characters. The first edit creates the document.
@@ -377,8 +387,8 @@ class Client(AdminCalls):
         Raises:
             Refused: If the name is empty or too long.
             ClientClosed: If the client is not running.
-            DocumentFileError: If the client's document file cannot be used, for example because
-                another process has it open.
+            DocumentFileError: If `documents_dir` cannot be used, for example because another
+                process is using it.
 
         Example:
             >>> doc = client.doc("notes")
@@ -454,7 +464,7 @@ class Client(AdminCalls):
 def client_of(
     files: ClientFiles, *, deadline_ms: int = DEADLINE_MS, short_lived: bool = False
 ) -> Client:
-    """A client for files that were read before. It stores no documents. Raises BadCluster."""
+    """A client for files that were read before. Raises BadCluster."""
     return Client.connect(
         files.genesis,
         files.key,

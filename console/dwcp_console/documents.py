@@ -184,7 +184,7 @@ class Documents:
         self._open.pop(client, None)
 
     async def open(self, backend: Backend, name: str, *, write: bool = False) -> OpenDocument:
-        """Open a document, and sync it with d+1 members. Raises errors.DWCPError.
+        """Open a document, and sync it with the members. Raises errors.DWCPError.
 
         The members check what the client may do. Users of etcd's API need the same rights to the
         key documents/NAME.
@@ -198,8 +198,11 @@ class Documents:
             await self._close_all(client, opened)
         if (document := opened.setdefault(name, None)) is None:
             doc = client.doc(name)
-            # An edit on an old version would look as if this client's key was used twice.
-            await doc.synced(SYNC_MS)
+            try:
+                await doc.synced(SYNC_MS)
+            except errors.TimedOut:
+                if not doc.heads:  # else editing needs no quorum, and windows get the rest later
+                    raise
             if self._open.get(client) is not opened:
                 raise errors.Busy("the document was closed to make room for others: try again")
             document = opened[name] = opened[name] or OpenDocument(backend, doc, rights_key)

@@ -83,15 +83,24 @@ def test_allocated_space_has_the_size_that_was_asked_for(tmp_path: Path) -> None
 
 
 def test_offline_edits_are_kept_in_a_file_that_one_client_uses_at_a_time(tmp_path: Path) -> None:
-    genesis, path = genesis_at(1), tmp_path / "my données.db"
-    with SyncClient.connect(genesis, KEY, document_file=path) as client:
+    genesis, path = genesis_at(1), tmp_path / "my données"
+    with SyncClient.connect(genesis, KEY, documents_dir=path) as client:
         with client.doc("notes").edit() as edit:
             edit.set("title", "déjà\nvu")
-        second = SyncClient.connect(genesis, KEY, document_file=path)
-        with pytest.raises(DocumentFileBusy), second:
+        second = SyncClient.connect(genesis, KEY, documents_dir=path)
+        with pytest.raises(DocumentFileBusy, match="give each its own folder"), second:
             second.doc("notes")
-    with SyncClient.connect(genesis, KEY, document_file=path) as client:
+    with SyncClient.connect(genesis, KEY, documents_dir=path) as client:
         assert client.doc("notes").view() == {"title": "déjà\nvu"}
+
+
+def test_closing_warns_of_edits_that_are_only_in_memory(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dwcp.documents._sync.synchronizer.FLUSH_S", 0.01)
+    with SyncClient.connect(genesis_at(1), KEY) as client, client.doc("notes").edit() as edit:
+        edit.set("title", "unsent")
+    assert "edits of 'notes' were not safe" in caplog.text
 
 
 def test_the_client_begins_tls_and_gives_up_on_silent_members() -> None:

@@ -210,17 +210,21 @@ def test_two_windows_edit_one_document(
 
 
 def test_a_conflict_shows_all_values_until_one_is_chosen(
-    page: Page, console: str, cluster: Cluster, axe: Check, picture: Keep
+    page: Page, console: str, cluster: Cluster, axe: Check, picture: Keep, tmp_path: Path
 ) -> None:
     """Somebody wrote offline, without having seen the value in the console."""
-    cluster.dwcp("doc edit", "launch", "--set", 'owner="Ann"', "--offline")
+    cluster.dwcp(
+        "doc edit", "launch", "--set", 'owner="Ann"', "--offline", "--documents", str(tmp_path)
+    )
     page.goto(f"{console}#/documents?name=launch")
     page.get_by_label("Name of a new text or value").fill("owner")
     page.get_by_role("button", name="Add value").click()
     page.get_by_role("textbox", name="owner", exact=True).fill("Bob")
     page.get_by_role("button", name="Save").click()
     expect(page.get_by_role("textbox", name="owner", exact=True)).to_have_value("Bob")
-    cluster.dwcp("doc get", "launch")  # sends what was written offline
+    cluster.dwcp(
+        "doc get", "launch", "--documents", str(tmp_path)
+    )  # sends what was written offline
     field = page.get_by_role("region", name="owner")
     expect(field.get_by_role("listitem")).to_have_count(2)
     axe(page)

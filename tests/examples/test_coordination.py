@@ -45,7 +45,7 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def client(cluster: Cluster) -> AsyncIterator[dwcp.Client]:
-    async with dwcp.Client.from_directory(cluster[1], documents=False) as started:
+    async with dwcp.Client.from_directory(cluster[1]) as started:
         yield started
 
 

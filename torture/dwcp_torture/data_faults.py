@@ -41,9 +41,7 @@ _FAILURES: Final = (errors.DWCPError, LocalError, BackupError, NotTakenError, Ti
 async def _client(layout: Layout, doing: str) -> AsyncIterator[Client]:
     """A client whose failures are a TortureError: no other fault runs at the same time."""
     try:
-        async with Client.from_directory(
-            layout.root, deadline_ms=STEP_S_MAX * 1000, documents=False
-        ) as client:
+        async with Client.from_directory(layout.root, deadline_ms=STEP_S_MAX * 1000) as client:
             yield client
     except _FAILURES as error:
         raise TortureError(f"{doing} failed: {error!r}") from None

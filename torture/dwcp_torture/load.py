@@ -453,7 +453,7 @@ async def run(directory: Path, seed: str, emit: Emit) -> None:
     """Run the load with the client files in `directory` until stdin closes."""
     async with AsyncExitStack() as stack:
         clients = [
-            await stack.enter_async_context(Client.from_directory(directory, documents=False))
+            await stack.enter_async_context(Client.from_directory(directory))
             for _ in range(CLIENTS)
         ]
         load = Load(clients, random.Random(seed), emit)  # noqa: S311 - repeatable on purpose
@@ -467,7 +467,7 @@ async def run(directory: Path, seed: str, emit: Emit) -> None:
         loop.add_reader(0, read)
         try:
             await load.run()
-            async with Client.from_directory(directory, documents=False) as reader:
+            async with Client.from_directory(directory) as reader:
                 await load.check_document(reader)
         except* (ViolationError, errors.DWCPError) as group:
             for error in leaves(group):

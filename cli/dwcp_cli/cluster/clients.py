@@ -136,7 +136,7 @@ async def _rights_of(
     everything = Access(admin=True, grants=(Grant(b"\0", b"\0", read=True, write=True),))
     try:
         async with Client.from_directory(
-            data_dir, deadline_ms=int(timeout_s * 1000), documents=False, short_lived=True
+            data_dir, deadline_ms=int(timeout_s * 1000), short_lived=True
         ) as reader:
             entries = await asyncio.gather(*(reader.access(one.key) for one in clients))
     except DWCPError as error:

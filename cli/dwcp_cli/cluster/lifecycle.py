@@ -332,7 +332,7 @@ def _warn_of_read_only_data(data_dir: Path, policy: Policy) -> None:
     from dwcp_operator.cluster.prefixes import read_only_warning
 
     async def check() -> str | None:
-        client = Client.from_directory(data_dir, documents=False, short_lived=True)
+        client = Client.from_directory(data_dir, short_lived=True)
         return None if client.record.has_sites else await read_only_warning(client, policy)
 
     with suppress(BadCluster):  # it has not begun, or its status reports the missing files

@@ -30,11 +30,10 @@ from dwcp_cli.data.keys import until_the_reader_leaves
 EXIT_LOCAL: Final = 6
 EPILOG: Final = (
     "Exit codes: 0 done; 1 refused, or no such document; 2 wrong usage; 3 no cluster in DIR; "
-    "6 kept here, and not yet confirmed by enough members: it is sent again by the next command."
+    "6 the edit is not confirmed, but may take effect. With --documents, it is sent again later."
 )
-MAY_BE_SAVED: Final = (
-    "If the edit was saved, the next command sends it: read the document before you edit again."
-)
+MAY_BE_SAVED: Final = "The edit may still take effect: read the document before you edit again."
+NOT_SAVED: Final = "This command has stopped sending it, because it had no --documents folder"
 TOKEN_S: Final = 3600
 LOCK_RETRY_S: Final = 0.05
 SYNC_S_MAX: Final = 3.0
@@ -44,11 +43,19 @@ Edit = Callable[[Transaction], None]
 
 
 options: Final = stacked(
-    data_option(help="Directory with the genesis, the client key and the offline copy."),
+    data_option(help="Directory with the genesis and the client key."),
     click.option(
         "--via", multiple=True, metavar="MEMBER", help="Talk only to this member. Can be repeated."
     ),
     timeout_option(15.0, "How long to wait for enough members.", min_s=0.0),
+)
+LOCAL_COPY: Final = click.option(
+    "--documents",
+    type=click.Path(file_okay=False),
+    metavar="DIR",
+    expose_value=False,
+    callback=lambda context, _, folder: context.meta.update(documents_dir=folder),
+    help="Keep a copy in this folder, for offline work, and send its unconfirmed edits.",
 )
 
 
@@ -78,12 +85,13 @@ def list_(
             show(names, "\n".join(map(cell_text, names)))
 
     with until_the_reader_leaves():
-        _with_client(data_dir, timeout_s, via, run, keep=False)
+        _with_client(data_dir, timeout_s, via, run)
 
 
 @doc.command(epilog=EPILOG)
 @click.argument("name")
-@click.option("--offline", is_flag=True, help="Show the local copy, without connecting.")
+@click.option("--offline", is_flag=True, help="Only show the copy in --documents.")
+@LOCAL_COPY
 @options
 @JSON_RESULT
 def get(
@@ -113,7 +121,8 @@ def get(
 @click.option("--increment", "increments", multiple=True, metavar="PATH=NUMBER")
 @click.option("--remove", "removes", multiple=True, metavar="PATH", help="Remove a key of a map.")
 @click.option("--clear", is_flag=True, help="Remove all content first, to free its space.")
-@click.option("--offline", is_flag=True, help="Save locally; the next command sends it.")
+@click.option("--offline", is_flag=True, help="Only save the edit in --documents.")
+@LOCAL_COPY
 @options
 @RESULT
 @if_interrupted(MAY_BE_SAVED)
@@ -140,6 +149,8 @@ def edit(
         if not offline:  # edit the newest text, if available
             with suppress(errors.TimedOut):
                 await document.synced(int(min(timeout_s, SYNC_S_MAX) * 1000))
+        if _documents_dir() is None and not document.heads:  # is it new, or just not here yet?
+            await document.synced(int(timeout_s * 1000))
         keys = list(document.document.state.root.children) if clear else []
         for at in range(0, len(keys), CLEARED_AT_ONCE):
             with document.edit() as transaction:
@@ -178,11 +189,12 @@ def watch(
                 return
 
     with until_the_reader_leaves(), suppress(KeyboardInterrupt):
-        _with_client(data_dir, timeout_s, via, run, keep=False)
+        _with_client(data_dir, timeout_s, via, run)
 
 
 @doc.command(epilog=EPILOG)
 @click.argument("name")
+@LOCAL_COPY
 @options
 @JSON_RESULT
 def conflicts(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
@@ -239,6 +251,7 @@ def strategies(*, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> Non
 @click.argument("name")
 @click.argument("path")
 @click.argument("value", metavar="JSON")
+@LOCAL_COPY
 @options
 @RESULT
 @if_interrupted(MAY_BE_SAVED)
@@ -292,15 +305,7 @@ async def _existing(client: Client, name: str, timeout_s: float) -> Doc:
             names.update(page.names)
             if not page.more:
                 break
-    if name in names:  # the first members to answer did not have it yet
-        ends_s = time.monotonic() + timeout_s
-        while not document.heads:
-            if time.monotonic() > ends_s:
-                raise errors.TimedOut(f"{name!r} exists, but no member has sent it: try again")
-            await asyncio.sleep(LOCK_RETRY_S)
-        await document.synced(int(timeout_s * 1000))
-        return document
-    similar = get_close_matches(name, names, n=1)
+    similar = get_close_matches(name, names - {name}, n=1)
     hint = f"Did you mean {similar[0]!r}?" if similar else "See `dwcp doc list`."
     raise LookupError(f"there is no document {name!r}. {hint}")
 
@@ -312,7 +317,7 @@ async def _until_safe(document: Doc, timeout_s: float) -> None:
             await document.safe(int(timeout_s * 1000))
     except errors.TimedOut as error:
         show({"status": "local"}, "local")
-        fail(EXIT_LOCAL, error)
+        fail(EXIT_LOCAL, error if _documents_dir() else f"{error}. {NOT_SAVED}")
     show({"status": document.status}, document.status)
 
 
@@ -408,19 +413,27 @@ def _number(text: str) -> int:
         raise click.UsageError(f"{text!r} is not a number") from None
 
 
+def _documents_dir() -> str | None:
+    """The value of --documents."""
+    context = click.get_current_context()
+    folder: str | None = context.meta.get("documents_dir")
+    if folder is None and context.params.get("offline"):
+        raise click.UsageError("--offline needs a folder for the local copy: add --documents DIR")
+    return folder
+
+
 def _with_client(
     data_dir: Path,
     timeout_s: float,
     via: tuple[str, ...],
     run: Callable[[Client], Coroutine[Any, Any, None]],
-    *,
-    keep: bool = True,
 ) -> None:
     """Call `run` with a client. On an error, exit with the matching code."""
+    folder = _documents_dir()
 
     async def main() -> None:
         deadline_s = time.monotonic() + timeout_s
-        async with Client.from_directory(data_dir, documents=keep, via=via or None) as client:
+        async with Client.from_directory(data_dir, documents_dir=folder, via=via or None) as client:
             while True:
                 try:
                     return await run(client)

@@ -1,4 +1,4 @@
-"""Reads a client's directory: genesis, client key, certificate authority and documents."""
+"""Reads a client's directory: genesis, client key, certificate authority and epoch records."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from dwcp.wire.records import EpochRecord, SignedGenesis, check_genesis, decode_
 CLIENT_KEY_FILE: Final = "client.key"
 GENESIS_FILE: Final = "genesis.msgpack"
 AUTHORITY_FILE: Final = "ca.crt"
-DOCUMENTS_FILE: Final = "documents.db"
 EPOCHS_FILE: Final = "epochs.msgpack"
 
 
@@ -34,7 +33,6 @@ class ClientFiles(Struct, frozen=True):
     genesis: SignedGenesis
     key: Ed25519Signer
     authority: ssl.SSLContext | None
-    documents: Path | None
     records: tuple[CertifiedRecord, ...]
 
 
@@ -77,7 +75,7 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFi
         raise errors.BadCluster(no_cluster(directory)) from None
     except (msgspec.DecodeError, KeyFileError, OSError) as error:
         raise errors.BadCluster(f"the cluster in {directory} cannot be read: {error}") from None
-    return ClientFiles(genesis, key, authority, directory / DOCUMENTS_FILE, records)
+    return ClientFiles(genesis, key, authority, records)
 
 
 def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
@@ -90,7 +88,7 @@ def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
             authority.load_verify_locations(cadata=files[AUTHORITY_FILE].decode())
         key = Ed25519Signer(bytes.fromhex(files[CLIENT_KEY_FILE].decode()))
         records = read_records(files[EPOCHS_FILE]) if EPOCHS_FILE in files else ()
-        return ClientFiles(decode_genesis(files[GENESIS_FILE]), key, authority, None, records)
+        return ClientFiles(decode_genesis(files[GENESIS_FILE]), key, authority, records)
     except (KeyError, ValueError, msgspec.DecodeError, ssl.SSLError):
         raise errors.BadCluster("the client's Secret is damaged: restore it") from None
 

@@ -196,6 +196,11 @@ class Driver:
         self._documents.open(name)
         return Doc(self._documents, name)
 
+    async def flush_documents(self) -> None:
+        """Wait briefly for the edits that closing would lose."""
+        if self._running and self._documents is not None:
+            await self._documents.flush()
+
     def close_documents(self) -> None:
         """Drop all documents from memory. `doc` then starts again, as after a restart.
 

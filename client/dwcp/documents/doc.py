@@ -148,7 +148,7 @@ class Doc:
         """Edit the document in a `with` block. Don't use `await` inside the block.
 
         At the end of the block, the changes become one signed edit. It is saved in the client's
-        document file, if there is one, and sent in the background. If the block raises an
+        `documents_dir`, if it has one, and sent in the background. If the block raises an
         exception, the document stays unchanged.
 
         Returns:
@@ -246,9 +246,11 @@ class Doc:
         return await self._owner.conflict_report(self.name)
 
     async def synced(self, timeout_ms: int = 15_000) -> None:
-        """Wait until enough members have the same version as this client.
+        """Wait until a quorum of members has reported the same version as this client.
 
-        At least one of them is honest. An edit that only other members have may still be missing.
+        The document then has every edit that was safe before this client opened it. Later edits
+        arrive in the background. So may an edit that a lying member confirmed, or any edit if the
+        client's `via` names less than a quorum.
 
         Args:
             timeout_ms: How long to wait, in milliseconds.
@@ -264,7 +266,9 @@ class Doc:
             {}
         """
         self._owner.ask_again(self.name)
-        await self._until(self._is_synced, timeout_ms, "members show the same version")
+        seen: set[int] = set()
+        what = f"{self._owner.sync_quorum} members show the same version"
+        await self._until(lambda: self._is_synced(seen), timeout_ms, what)
 
     async def safe(self, timeout_ms: int = 15_000) -> None:
         """Wait until enough members have signed that they stored every edit of this client.
@@ -285,7 +289,8 @@ class Doc:
             >>> doc.status
             'safe'
         """
-        await self._until(lambda: self.status == "safe", timeout_ms, "members hold every edit")
+        what = f"{self._owner.faulty_max + 1} members hold every edit"
+        await self._until(lambda: self.status == "safe", timeout_ms, what)
         outbox = self._owner.outbox(self.name)
         if count := outbox.doubtful:
             outbox.doubtful = 0
@@ -327,12 +332,13 @@ class Doc:
         finally:
             self._owner.unlisten(self.name, event)
 
-    def _is_synced(self) -> bool:
+    def _is_synced(self, seen: set[int]) -> bool:
         if self._owner.is_forbidden(self.name):
             message = f"{MAY_NOT_READ} {self.name!r}: it needs the right to read the key"
             raise errors.Refused(Code.PERMISSION_DENIED, f"{message} {'documents/' + self.name!r}")
-        # Neither liars nor a zone that is cut off can make a stale copy look current.
-        return self._owner.count_in_sync(self.name) > self._owner.faulty_max
+        # While others keep editing, the members rarely have one version at the same moment.
+        seen.update(self._owner.members_in_sync(self.name))
+        return len(seen) >= self._owner.sync_quorum
 
     async def _until(self, holds: Callable[[], bool], timeout_ms: int, what: str) -> None:
         event = self._owner.listen(self.name)
@@ -346,7 +352,7 @@ class Doc:
         except TimeoutError:
             kept = ". The edits are kept and will be sent again" if self.status == "local" else ""
             raise errors.TimedOut(
-                f"not within {timeout_ms / 1000:g} s: {self._owner.faulty_max + 1} {what} "
+                f"not within {timeout_ms / 1000:g} s: {what} "
                 f"({self._owner.describe_connections()}){kept}"
             ) from None
         finally:

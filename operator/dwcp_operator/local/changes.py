@@ -227,7 +227,7 @@ def _lacks_key(layout: Layout, now: Resource, request: str) -> bool:
 async def _limited_clients(layout: Layout) -> list[str]:
     keys = control.own_clients(layout)
     try:
-        async with Client.from_directory(layout.root, documents=False) as client:
+        async with Client.from_directory(layout.root) as client:
             return [name for name, key in keys.items() if await client.access(key) is not None]
     except DWCPError as error:
         raise ChangeError(f"the current rights of clients cannot be read: {error}") from None

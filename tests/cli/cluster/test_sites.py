@@ -30,7 +30,7 @@ def sites(tmp_path: Path) -> Iterator[Sites]:
 
 
 async def under_load(site: Site, change: Callable[[], object]) -> str:
-    async with Client.from_directory(site.root, documents=False) as client:
+    async with Client.from_directory(site.root) as client:
         steady = Steady(client, 2, site.name, REST_S)
         steady.begin()
         try:

@@ -74,9 +74,7 @@ def test_a_client_sees_the_status_and_collects_a_report(shared: Local, tmp_path:
 async def test_a_check_fails_if_its_request_does_not_get_through(
     shared: Local, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    check = RequestCheck(
-        lambda: ["app"], lambda _: Client.from_directory(shared.root, documents=False), every_s=0
-    )
+    check = RequestCheck(lambda: ["app"], lambda _: Client.from_directory(shared.root), every_s=0)
     await check.run(request_timeout_ms=10_000)
     assert check.result == RequestResult()
     monkeypatch.setattr(request_check, "TIMEOUT_MS_MIN", 0)
@@ -88,7 +86,7 @@ async def test_a_check_fails_if_its_request_does_not_get_through(
 @pytest.mark.slow
 async def test_a_cluster_with_the_alarm_corrupt_is_not_available(shared: Local) -> None:
     wait_for_reason(shared, "RequestsSucceed")
-    async with Client.from_directory(shared.root, documents=False) as client:
+    async with Client.from_directory(shared.root) as client:
         await client.execute(AlarmRequest("ACTIVATE", "CORRUPT"))
         try:
             wait_for_reason(shared, "RequestsFail")

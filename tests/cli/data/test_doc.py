@@ -25,7 +25,7 @@ CUT_S = 3.0
 
 
 class Sessions:
-    """Two users who edit one document. Each has a copy of the client's files."""
+    """Two users who edit one document. Only Ann keeps a copy of it for offline work."""
 
     def __init__(self, cluster: Local, folder: Path, name: str, *via: str) -> None:
         self.name = name
@@ -37,6 +37,8 @@ class Sessions:
     def doc(self, person: str, action: str, *more: str, code: int = 0) -> str:
         words = (f"doc {action}", self.name, *more, *self.via)
         user = self.people[person]
+        if person == "ann" and action in ("get", "edit", "conflicts"):
+            words += ("--documents", str(user.root.with_name("copies")))
         return user.refused(*words, code=code) if code else user.here(*words)
 
     def body(self, person: str, *more: str) -> str:
@@ -118,7 +120,7 @@ def test_two_sessions_edit_one_text_while_two_replicas_are_cut_off(
 def test_an_offline_edit_causes_a_conflict_that_a_user_settles(
     shared: Local, tmp_path: Path
 ) -> None:
-    # A safe edit is on two members. The other two may not have it yet.
+    # The history comes from one member, which must have all edits.
     first, second, *_ = shared.names()
     sessions = Sessions(shared, tmp_path, "plan", "--via", first, "--via", second)
     assert sessions.doc("ann", "edit", "--set", 'title="one"').strip() == "safe"
@@ -144,7 +146,10 @@ def test_an_offline_edit_causes_a_conflict_that_a_user_settles(
     assert shared.here("doc list", "pl") == "plan\n"
     for command in ("get", "conflicts", "history"):
         assert "Did you mean 'plan'?" in shared.refused(f"doc {command}", "plam")
-    assert "no local copy" in shared.refused("doc get", "plam", "--offline")
+    offline = ("doc get", "plam", "--offline")
+    assert "add --documents DIR" in shared.refused(*offline, code=2)
+    assert "no local copy" in shared.refused(*offline, "--documents", str(tmp_path / "new"))
+    assert not list(tmp_path.glob("bob/documents*"))
     sessions.doc("ann", "edit", "--set", "title=unquoted", code=2)
     assert sessions.doc("ann", "edit", "--clear").strip() == "safe"
     assert json.loads(sessions.doc("ann", "get", "--offline")) == {}

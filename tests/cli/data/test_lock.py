@@ -28,7 +28,7 @@ Start = Callable[..., Awaitable[Process]]
 async def client(tmp_path: Path) -> AsyncIterator[Client]:
     async with Loopback(time.time_ns() // 1_000_000) as loopback:
         loopback.write_directory(tmp_path)
-        async with Client.from_directory(tmp_path, documents=False) as started:
+        async with Client.from_directory(tmp_path) as started:
             yield started
 
 

@@ -106,7 +106,9 @@ async def test_a_client_is_not_synced_after_a_failed_download_of_the_image(
         with monkeypatch.context() as patch:
             patch.setattr(mine._owner.frontiers.fetcher, "obtain", fail)
             await ann.set_document_settings(DocumentSettings((), 1))
-            await until(lambda: failures and not mine._is_synced(), what="it waits for the image")
+            await until(
+                lambda: failures and not mine._is_synced(set()), what="it waits for the image"
+            )
         await mine.synced()
         assert mine.document.compactions
 
@@ -115,23 +117,23 @@ async def test_a_client_is_not_synced_after_a_failed_download_of_the_image(
 async def test_offline_edits_below_the_frontier_merge_once(tmp_path: Path) -> None:
     """Bob edits an old version offline, and reconnects after that version was deleted."""
     (tmp_path / "replicas").mkdir()
-    file = tmp_path / "bob.db"
+    folder = tmp_path / "bob"
     async with cluster(tmp_path / "replicas") as here, here.client(0) as ann:
         mine = ann.doc("notes")
         typed(mine, "shared ")
         await mine.safe()
-        async with here.client(1, file) as bob:
+        async with here.client(1, folder) as bob:
             await shows(bob.doc("notes"), "shared")
         for number in range(EDITS):
             typed(mine, f"{number} ")
         await mine.safe()
-        alone = Client.connect(here.genesis, here.keys[1], document_file=file, via=["nobody"])
+        alone = Client.connect(here.genesis, here.keys[1], documents_dir=folder, via=["nobody"])
         async with alone as bob:
             typed(bob.doc("notes"), "of bob ")
             assert bob.doc("notes").status == "local"
         await ann.set_document_settings(DocumentSettings((), 1))
         await collected(here)
-        async with here.client(1, file) as bob:
+        async with here.client(1, folder) as bob:
             other = bob.doc("notes")
             await other.safe()
             await shows(mine, "of bob")
@@ -139,7 +141,7 @@ async def test_offline_edits_below_the_frontier_merge_once(tmp_path: Path) -> No
             await asyncio.gather(mine.synced(), other.synced())
             assert other.document.compactions >= 2, "Bob is not synced without the image"
             assert mine.view() == other.view()
-        async with here.client(1, file) as bob:
+        async with here.client(1, folder) as bob:
             assert bob.doc("notes").status == "safe"
             assert str(bob.doc("notes").view()).count("of bob") == 1
 
@@ -205,10 +207,10 @@ async def test_a_confirmed_edit_survives_compactions_that_its_members_missed(
 async def test_with_default_settings_endless_editing_takes_no_more_memory_or_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two authors edit at the same time. One has a file, and the other restarts without one."""
+    """Two authors edit at the same time. One has a folder, and the other restarts without one."""
     monkeypatch.setattr(compaction, "WORTH_BYTES", 150_000)
     (tmp_path / "replicas").mkdir()
-    async with cluster(tmp_path / "replicas") as here, here.client(0, tmp_path / "ann.db") as ann:
+    async with cluster(tmp_path / "replicas") as here, here.client(0, tmp_path / "ann") as ann:
         mine, member = ann.doc("notes"), here.documents()[0].member
         sizes = []
         for _ in range(8):
@@ -227,7 +229,7 @@ async def test_with_default_settings_endless_editing_takes_no_more_memory_or_dis
                     what="it",
                     seconds=30,
                 )
-            files = (member._file.path, tmp_path / "ann.db")
+            files = (member._file.path, tmp_path / "ann/documents.db")
             sizes.append((member.quotas.used_bytes, *(path.stat().st_size for path in files)))
         await until(lambda: mine.get("edits", "pn-counter") == 8 * 24, what="all edits, once")
         for column in zip(*sizes, strict=True):

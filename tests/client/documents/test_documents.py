@@ -64,22 +64,40 @@ async def test_edits_on_both_sides_of_a_partition_merge_when_it_heals(tmp_path: 
         assert left.view() == right.view()
 
 
+async def test_a_new_client_waits_for_a_member_that_has_the_safe_edit(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as here:
+        here.cut({0, 1}, {2, 3})
+        async with here.client(0, None, 0, 1) as ann:
+            typed(mine := ann.doc("notes"), "confirmed")
+        assert mine.status == "safe", "closing waits for it"
+        for place in here.tasks.places[:2]:
+            await here.tasks.stop(place)
+        async with here.client(0) as worker:
+            doc = worker.doc("notes")
+            await until(lambda: len([*doc._owner.members_in_sync("notes")]) == 2, what="two answer")
+            with pytest.raises(errors.TimedOut, match="3 members show the same version"):
+                await doc.synced(timeout_ms=1)
+            here.tasks.start(here.tasks.places[0], token=False)
+            await doc.synced()
+            assert doc.view() == {"body": "confirmed"}
+
+
 async def test_offline_edits_are_saved_and_sent_when_the_members_return(tmp_path: Path) -> None:
     """A client edits offline, exits, restarts, and only then reaches the members."""
     (tmp_path / "replicas").mkdir()
-    file = tmp_path / "documents.db"
+    folder = tmp_path / "documents"
     async with cluster(tmp_path / "replicas") as here:
-        async with here.client(0, file) as ann:
+        async with here.client(0, folder) as ann:
             await ann.doc("notes").synced()
         for place in here.tasks.places:
             await here.tasks.stop(place)
-        async with here.client(0, file) as ann:
+        async with here.client(0, folder) as ann:
             typed(ann.doc("notes"), "written alone")
             assert ann.doc("notes").status == "local"
         for place in here.tasks.places:
             here.tasks.start(place, token=False)
         await here.tasks.http.all_ready(here.tasks.places)
-        async with here.client(0, file) as ann, here.client(1) as bob:
+        async with here.client(0, folder) as ann, here.client(1) as bob:
             mine = ann.doc("notes")
             assert mine.status == "local"
             await mine.safe()

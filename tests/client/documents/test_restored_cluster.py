@@ -22,18 +22,18 @@ from support.replica.wait import until
 async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
     tmp_path: Path,
 ) -> None:
-    file = tmp_path / "documents.db"
+    folder = tmp_path / "documents"
     async with cluster(tmp_path / "old", "raft") as old:
         (tmp_path / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(old.tasks.genesis))
         old.tasks.operator.admin.save(tmp_path / "admin.key")
-        async with old.client(0, file) as ann:
+        async with old.client(0, folder) as ann:
             typed(notes := ann.doc("notes"), "kept")
             await notes.safe()
             (row,) = await asyncio.to_thread(rows, "create", "--data", tmp_path, "--to", tmp_path)
             with notes.edit() as edit:
                 edit.set("mistake", 1)
             await notes.safe()
-    async with old.client(0, file) as ann:
+    async with old.client(0, folder) as ann:
         typed(ann.doc("notes"), " offline")
         typed(ann.doc("draft"), "new")
 
@@ -42,8 +42,8 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
     new.client, new.operator.clients = old.keys[0], old.keys
     async with new:
         await new.bootstrap()
-        for key, path in zip(old.keys, (file, None), strict=True):
-            async with Client.connect(new.genesis, key, document_file=path) as client:
+        for key, path in zip(old.keys, (folder, None), strict=True):
+            async with Client.connect(new.genesis, key, documents_dir=path) as client:
                 notes, draft = client.doc("notes"), client.doc("draft")
                 if path is not None:
                     with notes.edit() as edit:  # before the client has heard from the cluster

@@ -22,9 +22,9 @@ class Cluster:
     def __init__(self, tasks: Tasks, genesis: EpochRecord, keys: list[Ed25519Signer]) -> None:
         self.tasks, self.genesis, self.keys = tasks, genesis, keys
 
-    def client(self, person: int, file: Path | None = None, *via: int) -> Client:
+    def client(self, person: int, folder: Path | None = None, *via: int) -> Client:
         names = [self.tasks.places[number].name for number in via] or None
-        return Client.connect(self.genesis, self.keys[person], document_file=file, via=names)
+        return Client.connect(self.genesis, self.keys[person], documents_dir=folder, via=names)
 
     async def restart(self) -> None:
         """Stop all members, and start them again."""

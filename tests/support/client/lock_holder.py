@@ -31,7 +31,7 @@ async def hold(client: dwcp.Client, *, is_guarded: bool) -> None:
 
 async def main(directory: str, mode: str) -> None:
     logging.disable()
-    async with dwcp.Client.from_directory(directory, documents=False) as client:
+    async with dwcp.Client.from_directory(directory) as client:
         while True:
             with suppress(dwcp.TimedOut, dwcp.Indeterminate):
                 await hold(client, is_guarded=mode == "guarded")

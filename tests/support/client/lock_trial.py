@@ -107,7 +107,7 @@ async def run(
 ) -> tuple[Trial, list[str]]:
     """Pause one holder during each fault. Returns the trial, and the promises that were broken."""
     (processes, directory), trial = cluster, Trial()
-    async with Client.from_directory(directory, documents=False) as client:
+    async with Client.from_directory(directory) as client:
         await client.delete(prefix="trial/")
         async with AsyncExitStack() as stack:
             for _ in range(holders):

@@ -103,7 +103,7 @@ async def measure(
                 size = links.carried_bytes / (copies * puts * MB)
                 return Cost(took, size, await reported("epoch", "view") == views)
 
-            async with Client.from_directory(root, documents=False, deadline_ms=90_000) as client:
+            async with Client.from_directory(root, deadline_ms=90_000) as client:
                 links.rate_bps, links.delay_s, links.carried_bytes = mbit * MB, rtt_ms / 2000, 0
                 await client.put("first", "1")
                 views, began_s = await reported("epoch", "view"), time.monotonic()

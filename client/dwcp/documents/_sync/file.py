@@ -236,6 +236,7 @@ def _as_file_errors(path: Path) -> Iterator[None]:
 
 def _locked(path: Path) -> int:
     try:
+        path.parent.mkdir(0o700, parents=True, exist_ok=True)
         fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
         raise DocumentFileError(f"cannot open {path}: {error}") from error
@@ -244,7 +245,7 @@ def _locked(path: Path) -> int:
     except BlockingIOError:
         os.close(fd)
         raise DocumentFileBusy(
-            f"{path} is locked: another process is using these documents. Stop it, or pass "
-            "another client's directory with --data"
+            f"another process or client is using the documents in {path.parent}: give each its own "
+            "folder, or name none to keep documents in memory"
         ) from None
     return fd

@@ -2,8 +2,8 @@
 
 Edits are made locally, and are durable if the client has a document file. An edit is `local`, and
 is resent, until d+1 members have signed receipts. Members cannot forge edits, because each
-operation is signed by its author. Nor can one member hide edits: `synced` waits until d+1 members
-have the same version as the client.
+operation is signed by its author. `synced` waits for the versions of a quorum, which includes one
+of those d+1 members.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import logging
 import secrets
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -64,6 +64,7 @@ CLAIM_AGAIN_TICKS: Final = 10
 CLAIMED_AGAIN_MAX: Final = 64
 """Members remember a claim, so only the oldest are repeated. All could fill a slow link."""
 REASONS_MAX: Final = 32
+FLUSH_S: Final = 3.0
 FOLLOW_MS: Final = 2_000
 """The timeout for fetching agreed values. After it, the request is retried later."""
 FOLLOW_S: Final = 60.0
@@ -188,8 +189,20 @@ class Documents:
             self._changed(name)
         self.close()
 
+    async def flush(self) -> None:
+        """Wait briefly until the edits that are only in memory are safe."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FLUSH_S):
+                while self._only_in_memory():  # noqa: ASYNC110 - each document has its own events
+                    await asyncio.sleep(TICK_S)
+
+    def _only_in_memory(self) -> list[str]:
+        return [name for name, box in self._outboxes.items() if self._file is None and box.unsafe()]
+
     def close(self) -> None:
         """Save any unsaved operations, and close the file."""
+        for name in self._only_in_memory():
+            _log.warning("edits of %r were not safe when it was closed, and may be lost", name)
         for task in self._sending:
             task.cancel()
         if self._file is not None:
@@ -215,19 +228,29 @@ class Documents:
         """The loop's clock in milliseconds."""
         return int(asyncio.get_running_loop().time() * 1000)
 
-    def count_in_sync(self, name: str) -> int:
-        """The number of members that reported the same version as ours.
+    @property
+    def sync_quorum(self) -> int:
+        """How many members `synced` waits for: a quorum, unless `via` names fewer.
+
+        Only d+1 members may have a safe edit yet, so any smaller group could lack it.
+        """
+        checker = self._hooks.checker
+        chosen = len(checker.counted(self._connections))
+        return max(self.faulty_max + 1, min(checker.quorum, chosen))
+
+    def members_in_sync(self, name: str) -> Iterator[int]:
+        """The members that reported the same version as ours.
 
         A late edit can show in another place after a compaction, so we also need their image,
         unless the log cannot tell us which one is agreed.
         """
-        document, count = self.store.find(name), 0
+        document = self.store.find(name)
         for member in self.connected_members():
             exchange = self.exchanges.find(member, name)
             if exchange is not None and sync.is_equal(document, exchange.state):
                 has_image = exchange.state.their_compactions <= document.compactions
-                count += has_image or self._cut_off.get(name) is Followed.NO_LOG
-        return count
+                if has_image or self._cut_off.get(name) is Followed.NO_LOG:
+                    yield member
 
     def is_forbidden(self, name: str) -> bool:
         """True if a quorum refuses to show a document. Fewer may lie, or lag behind."""
