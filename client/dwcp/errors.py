@@ -7,11 +7,11 @@ DWCPError
 │   │   └── TooLarge       the operation is larger than the cluster accepts
 │   ├── Busy               the cluster is overloaded, or this client's queue is full
 │   ├── NotAcquired        a lock or an election was not won in time
-│   ├── LockLost           the lock or the leadership that guards a write was lost
 │   ├── Conflict           other callers changed the keys during every attempt of `update`
 │   └── TimedOut           the deadline passed before the operation left this client
 ├── Indeterminate          it may have been executed, or may be later
 │   └── NotEnoughReplies   it was sent, and fewer than f+1 replicas gave the same answer in time
+├── LockLost               a lock, a leadership or a lease ended before its block did
 ├── BrokenAnswer           f+1 replicas agree on an answer that does not match the request
 ├── Stale                  a mirror could not confirm for too long that it is current
 ├── BadCluster             the genesis or the client key is not valid
@@ -27,7 +27,10 @@ from dwcp.wire.codes import Code
 
 
 class DWCPError(Exception):
-    """The base of all errors of this package."""
+    """The base of all errors of this package. Only `NotExecuted` promises that nothing changed."""
+
+    # A subclass's `args` must be the arguments of its constructor: pickle, copy and Celery create
+    # the error again from them.
 
 
 class NotExecuted(DWCPError):
@@ -41,8 +44,11 @@ class Refused(NotExecuted):
     """
 
     def __init__(self, code: int, message: str, explanation: str = "") -> None:
-        super().__init__(f"{message}: {explanation}" if explanation else message)
-        self.code, self.message = code, message
+        super().__init__(int(code), message, explanation)
+        self.code, self.message, self._explanation = code, message, explanation
+
+    def __str__(self) -> str:
+        return f"{self.message}: {self._explanation}" if self._explanation else self.message
 
 
 class Compacted(Refused):
@@ -59,6 +65,7 @@ class Compacted(Refused):
             + advice,
         )
         self.compact_revision = compact_revision
+        self.args = (compact_revision, advice)
 
 
 class TooLarge(Refused):
@@ -70,6 +77,7 @@ class TooLarge(Refused):
             f"the request has {size_bytes} bytes, and {size_bytes_max} are allowed: "
             "use smaller values or several requests",
         )
+        self.args = (size_bytes, size_bytes_max)
 
 
 class Busy(NotExecuted):
@@ -77,15 +85,11 @@ class Busy(NotExecuted):
 
 
 class TimedOut(NotExecuted):
-    """The deadline passed while the operation was still waiting in this client."""
+    """The deadline passed while the operation was still in this client, or it only reads."""
 
 
 class NotAcquired(NotExecuted):
     """A lock or an election was not won within its time limit."""
-
-
-class LockLost(NotExecuted):
-    """The lock or the leadership that guards a write was lost. Acquire it again to retry."""
 
 
 class Conflict(NotExecuted):
@@ -98,6 +102,10 @@ class Indeterminate(DWCPError):
 
 class NotEnoughReplies(Indeterminate):
     """The operation was sent, but fewer than f+1 replicas gave the same answer in time."""
+
+
+class LockLost(DWCPError):
+    """A lock, a leadership or a lease was lost. What its block has done is not undone."""
 
 
 class BrokenAnswer(DWCPError):

@@ -15,12 +15,13 @@ from nacl.signing import SigningKey
 
 from dwcp import system
 from dwcp._arguments import checked
+from dwcp.errors import DWCPError
 from dwcp.wire.signing import PUBLIC_KEY_BYTES, SIGNATURE_BYTES
 
 KEY_FILE_MODE: Final = 0o600
 
 
-class KeyFileError(Exception):
+class KeyFileError(DWCPError):
     """A key file is missing, invalid, or has loose permissions. The message says what to do."""
 
 

@@ -27,7 +27,17 @@ _FIELDS: Final = {
 }
 
 
-class Condition:
+class _Value:
+    """Equal to another object of its class with the same attributes."""
+
+    def __eq__(self, other: object) -> bool:
+        return vars(self) == vars(other) if type(other) is type(self) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(tuple(vars(self).values()))
+
+
+class Condition(_Value):
     """A condition of a transaction. Create one with `Key`. Only the cluster can evaluate it."""
 
     def __init__(self, compare: Compare) -> None:
@@ -161,7 +171,7 @@ class Key:
         return self.create_revision == 0
 
 
-class Op:
+class Op(_Value):
     """An operation for `txn` or `execute`: the base class of `Put`, `Get`, `Delete` and `Txn`."""
 
     _request: TxnOperation

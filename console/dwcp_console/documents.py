@@ -200,7 +200,7 @@ class Documents:
             doc = client.doc(name)
             try:
                 await doc.synced(SYNC_MS)
-            except errors.TimedOut:
+            except (errors.TimedOut, errors.NotEnoughReplies):
                 if not doc.heads:  # else editing needs no quorum, and windows get the rest later
                     raise
             if self._open.get(client) is not opened:

@@ -16,9 +16,9 @@ import msgspec
 from dwcp import errors
 from dwcp._client.directory import read_directory
 from dwcp.client import Client
-from dwcp.crdt import BadEdit, BadValue, OutboxFull, Refused, Transaction
+from dwcp.crdt import Transaction
 from dwcp.documents.doc import Doc
-from dwcp.documents.errors import DocumentFileBusy, DocumentFileError
+from dwcp.documents.errors import DocumentFileBusy
 from dwcp.results import DocumentList
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
@@ -147,7 +147,7 @@ def edit(
     async def run(client: Client) -> None:
         document = client.doc(name)
         if not offline:  # edit the newest text, if available
-            with suppress(errors.TimedOut):
+            with suppress(errors.TimedOut, errors.NotEnoughReplies):
                 await document.synced(int(min(timeout_s, SYNC_S_MAX) * 1000))
         if _documents_dir() is None and not document.heads:  # is it new, or just not here yet?
             await document.synced(int(timeout_s * 1000))
@@ -179,7 +179,7 @@ def watch(
             await _existing(client, name, min(timeout_s, SYNC_S_MAX))
         except LookupError as error:
             warn(f"{error} Waiting for its first edit.")
-        except errors.TimedOut:
+        except (errors.TimedOut, errors.NotEnoughReplies):
             warn("too few members have answered yet: the first versions may be old")
         left = count
         async for change in client.doc(name).changes():
@@ -315,7 +315,7 @@ async def _until_safe(document: Doc, timeout_s: float) -> None:
     try:
         if timeout_s:
             await document.safe(int(timeout_s * 1000))
-    except errors.TimedOut as error:
+    except errors.NotEnoughReplies as error:
         show({"status": "local"}, "local")
         fail(EXIT_LOCAL, error if _documents_dir() else f"{error}. {NOT_SAVED}")
     show({"status": document.status}, document.status)
@@ -446,7 +446,5 @@ def _with_client(
         asyncio.run(main())
     except errors.BadCluster as error:
         fail(EXIT_NO_CLUSTER, error)
-    except (errors.DWCPError, DocumentFileError, LookupError) as error:
-        fail(EXIT_REFUSED, error)
-    except (BadEdit, BadValue, Refused, OutboxFull) as error:
+    except (errors.DWCPError, LookupError) as error:
         fail(EXIT_REFUSED, error)

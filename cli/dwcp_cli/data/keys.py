@@ -237,11 +237,8 @@ def with_client(
             try:
                 return await run(client)
             except errors.Refused as error:
-                if error.code == Code.OUT_OF_RANGE and "revision" in str(error):
-                    await _name_the_revisions(client, error)
-                elif error.message == DENIED:
-                    await _name_the_rights(client, error)
-                raise
+                details = await _details_of(client, error)
+                raise errors.Refused(error.code, f"{error}{details}") from None
             finally:
                 for name, lie in client.liars.items():
                     click.echo(f"warning: member {name} lied: it {lie}", err=True)
@@ -262,22 +259,19 @@ def with_client(
         fail(EXIT_REFUSED, f"{error}{advice}")
 
 
-async def _name_the_revisions(client: Client, error: errors.Refused) -> None:
+async def _details_of(client: Client, error: errors.Refused) -> str:
+    """A sentence about the revisions or rights that there are, if those were the problem."""
     with suppress(errors.DWCPError):
-        store = await client.store_status()
-        oldest, newest = max(1, store.status.compact_revision), store.header.revision
-        error.args = (f"{error}. The store has the revisions {oldest} to {newest}",)
-
-
-async def _name_the_rights(client: Client, error: errors.Refused) -> None:
-    with suppress(errors.DWCPError):
-        if (access := await client.access(client.public_key)) is not None:
+        if error.code == Code.OUT_OF_RANGE and "revision" in str(error):
+            store = await client.store_status()
+            oldest, newest = max(1, store.status.compact_revision), store.header.revision
+            return f". The store has the revisions {oldest} to {newest}"
+        if error.message == DENIED and (access := await client.access(client.public_key)):
             readable = _grants_text([grant for grant in access.grants if grant.read])
             writable = _grants_text([grant for grant in access.grants if grant.write])
             role = "is an admin" if access.admin else "is not an admin"
-            error.args = (
-                f"{error}. This client {role}, may read {readable}, and may write {writable}",
-            )
+            return f". This client {role}, may read {readable}, and may write {writable}"
+    return ""
 
 
 def _grants_text(grants: list[Grant]) -> str:

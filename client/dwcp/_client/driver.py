@@ -16,7 +16,6 @@ from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
@@ -353,7 +352,7 @@ class Driver:
         names = self._core.checker.peers
         lies = {m: f"{what} (a watch)" for m, what in self._watches.core.lies.items()}
         lies |= {m: lie.describe() for m, lie in self._core.lies.items()}
-        return MappingProxyType({names[m].name: lie for m, lie in sorted(lies.items())})
+        return {names[m].name: lie for m, lie in sorted(lies.items())}
 
     @property
     def genesis(self) -> EpochRecord:
@@ -398,7 +397,7 @@ class Driver:
     def reads(self) -> Mapping[str, int]:
         """Read counts by outcome: "fast", "serializable", or why they fell back to the log."""
         assert self._core.reads is not None, "created with a seed"
-        return MappingProxyType(dict(sorted(self._core.reads.counts.items())))
+        return dict(sorted(self._core.reads.counts.items()))
 
     @property
     def envelopes(self) -> int:
@@ -410,7 +409,7 @@ class Driver:
         """Which members this client is connected to, by name."""
         names = self._core.checker.peers
         numbers = self._core.checker.current
-        return MappingProxyType({names[n].name: self._connections[n].up for n in numbers})
+        return {names[n].name: self._connections[n].up for n in numbers}
 
     @property
     def refused(self) -> Mapping[str, int]:
@@ -418,7 +417,7 @@ class Driver:
         total = self._core.refused + self._watches.core.refused
         for connection in self._connections:
             total.update(connection.faults)
-        return MappingProxyType(dict(sorted(total.items())))
+        return dict(sorted(total.items()))
 
     # --- inside ----------------------------------------------------------------------------
 

@@ -38,6 +38,7 @@ from dwcp.crdt.objects import Object, Orders
 from dwcp.crdt.pending_operations import PendingOperations
 from dwcp.crdt.transaction import Transaction
 from dwcp.crdt.values import BadValue, Value
+from dwcp.errors import NotExecuted
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.operations import (
     DOT_BYTES,
@@ -152,12 +153,15 @@ class _Unseen:
         return stamp_of(dot) > self._stamps.get(session_of(dot), -1)
 
 
-class Refused(Exception):  # noqa: N818 - the name says what happened
+class Refused(NotExecuted):
     """The operation can never become valid. `reason` is a fixed word that says why."""
 
     def __init__(self, reason: str, message: str) -> None:
-        super().__init__(message)
+        super().__init__(reason, message)
         self.reason = reason
+
+    def __str__(self) -> str:
+        return str(self.args[1])
 
 
 class Document:
@@ -474,6 +478,10 @@ class Document:
         finally:
             transaction._close()
             self._editing = False
+
+    def take_back(self, count: int) -> None:
+        """Remove the newest operations. Nobody else may have seen them."""
+        self._rebuild(self._operations[: len(self._operations) - count])
 
     def _may_edit(self, signer: Signer, epoch: int) -> None:
         assert not self._editing, "finish the transaction first"

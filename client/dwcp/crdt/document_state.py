@@ -24,6 +24,7 @@ from dwcp.crdt.objects import (
 )
 from dwcp.crdt.sequence import ROOT_ELEMENT, ElementSequence
 from dwcp.crdt.values import BadValue, Value, check_text, check_value
+from dwcp.errors import NotExecuted
 from dwcp.wire.documents.operations import (
     ROOT,
     Add,
@@ -43,7 +44,7 @@ Concurrent = Callable[[], Container[int]]
 """The operations here that do not precede the one being applied."""
 
 
-class BadEdit(ValueError):  # noqa: N818 - the name says what happened
+class BadEdit(NotExecuted, ValueError):  # noqa: N818 - the name says what happened
     """An invalid edit, which no honest author makes. The message says what is wrong."""
 
 

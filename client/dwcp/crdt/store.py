@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 
 from dwcp.crdt.document import Document, Received, Rules
+from dwcp.errors import NotExecuted
 from dwcp.wire.documents.operations import Operation, decode_operation_header
 
 DOCUMENTS_MAX: Final = 100_000
@@ -21,7 +22,7 @@ def document_of(operation: Operation) -> str | None:
         return None
 
 
-class StoreFull(Exception):  # noqa: N818 - the name says what happened
+class StoreFull(NotExecuted):
     """The limit of documents is reached. Remove some, or raise the limit on all replicas."""
 
 

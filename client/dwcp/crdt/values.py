@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
+from dwcp.errors import NotExecuted
 from dwcp.wire.documents.operations import MAX_DEPTH
 
 Value = Any
@@ -16,7 +17,7 @@ INT_MIN: Final = -(2**63)
 INT_MAX: Final = 2**63 - 1
 
 
-class BadValue(ValueError):  # noqa: N818 - the name says what happened
+class BadValue(NotExecuted, ValueError):  # noqa: N818 - the name says what happened
     """A value that documents cannot hold. The message says what to change."""
 
 

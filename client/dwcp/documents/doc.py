@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from dwcp import errors
@@ -28,7 +28,7 @@ class Change:
     """
 
     heads: tuple[bytes, ...]
-    view: Value
+    view: Value = field(hash=False)
 
 
 @checked
@@ -158,7 +158,8 @@ class Doc:
             BadEdit: If the edit is invalid or too large.
             OutboxFull: If 10,000 edits of this document are not safe yet.
             dwcp.crdt.Refused: If this client's key was revoked, or a policy forbids the edit.
-            DocumentFileError: If the edit cannot be saved.
+            DocumentFileError: If the edit cannot be saved. If the disk is full, the error is also
+                a `NotExecuted`, and the document stays unchanged.
 
         Example:
             >>> doc = client.doc("page")
@@ -258,6 +259,7 @@ class Doc:
         Raises:
             Refused: If this client may not read the document.
             TimedOut: If that does not happen in time. Syncing continues.
+            NotEnoughReplies: Instead of `TimedOut`, if edits of this client are not safe yet.
 
         Example:
             >>> doc = client.doc("empty")
@@ -277,7 +279,8 @@ class Doc:
             timeout_ms: How long to wait, in milliseconds.
 
         Raises:
-            TimedOut: If that does not happen in time. The edits are kept, and sent again.
+            NotEnoughReplies: If that does not happen in time. The client keeps sending the edits,
+                so don't repeat them. Call `safe` again.
             DWCPError: If edits may be lost, because this client's key has edited the document in
                 1,024 later runs.
 
@@ -351,7 +354,8 @@ class Doc:
                     await event.wait()
         except TimeoutError:
             kept = ". The edits are kept and will be sent again" if self.status == "local" else ""
-            raise errors.TimedOut(
+            error = errors.NotEnoughReplies if kept else errors.TimedOut
+            raise error(
                 f"not within {timeout_ms / 1000:g} s: {what} "
                 f"({self._owner.describe_connections()}){kept}"
             ) from None

@@ -53,6 +53,9 @@ class Snapshot(Mapping[str | bytes, bytes]):
     def __len__(self) -> int:
         return len(self._values)
 
+    def __hash__(self) -> int:
+        return hash(frozenset(self._values.items()))
+
     def __repr__(self) -> str:
         return f"Snapshot({dict(self)}, revision={self.revision})"
 

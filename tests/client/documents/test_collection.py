@@ -249,7 +249,7 @@ async def test_a_full_share_refuses_edits_until_content_is_removed(tmp_path: Pat
         await collected(here)  # early, because the share is nearly full
         with mine.edit() as edit:
             edit.set("title", "waits")
-        with pytest.raises(errors.TimedOut, match="share of the quota is full"):
+        with pytest.raises(errors.NotEnoughReplies, match="share of the quota is full"):
             await mine.safe(timeout_ms=2500)
         metric, place = here.tasks.http.metric, here.tasks.places[0]
         assert await metric(place, "dwcp_documents_share_bytes") == 180_000

@@ -37,7 +37,7 @@ async def test_with_too_few_members_an_edit_stays_local_and_says_so(tmp_path: Pa
         mine = ann.doc("notes")
         typed(mine, "Hello")
         await until(lambda: "notes" in here.documents()[2].member.store, what="the member has it")
-        with pytest.raises(errors.TimedOut, match="1 of 1 members connected"):
+        with pytest.raises(errors.NotEnoughReplies, match="1 of 1 members connected"):
             await mine.safe(timeout_ms=600)
         assert mine.status == "local"
         here.join()
@@ -274,7 +274,7 @@ async def test_an_author_over_its_quota_waits_until_there_is_room(tmp_path: Path
         await until(
             lambda: "quota" in mine._owner.describe_connections(), what="a member refuses it"
         )
-        with pytest.raises(errors.TimedOut, match="quota"):
+        with pytest.raises(errors.NotEnoughReplies, match="quota"):
             await mine.safe(timeout_ms=1500)
         assert mine.status == "local"
         await shows(other, "x")

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, Literal
 
 from dwcp.crdt.coverage import Coverage, dot_of
+from dwcp.errors import NotExecuted
 from dwcp.wire.documents.operations import (
     Operation,
     Receipt,
@@ -50,7 +51,7 @@ def make_receipt(
     return Receipt(document, operation, voters.epoch, member, sig)
 
 
-class OutboxFull(Exception):  # noqa: N818 - the name says what happened
+class OutboxFull(NotExecuted):
     """Too many operations wait for receipts. Reconnect to the cluster before you edit more."""
 
 

@@ -287,7 +287,11 @@ class Documents:
         # the same counter, which looks like an attack.
         if self._file is not None:
             own = [(name, operation) for operation in operations]
-            self._file.append([*self._saving, *self._unsaved, *own], hashes)  # with predecessors
+            try:
+                self._file.append([*self._saving, *self._unsaved, *own], hashes)  # with their past
+            except errors.NotExecuted:  # the disk is full; the next sync must not send the edit
+                self.store.document(name).take_back(len(operations))
+                raise
             self._saving, self._unsaved = [], []
         for operation in operations:
             self.outbox(name).add(operation)
