@@ -1,13 +1,13 @@
 """A replicated service with its own state machine: accounts that cannot be overdrawn.
 
-    PYTHONPATH=examples DWCP_MACHINE=ledger:Ledger dwcp up -f examples/quickstart.yaml
+    PYTHONPATH=examples dwcp up -f examples/ledger.yaml
     PYTHONPATH=examples python examples/ledger.py .dwcp
 
 Every replica executes the same transfers in the same order, each exactly once. The client accepts
 an answer if f+1 replicas signed the same one, so f lying replicas cannot invent money.
 
-You write only `apply`. `RecordsMachine` takes care of storage, restarts, and replicas that have
-to catch up.
+You write only `apply`. DWCP takes care of storage, restarts, and replicas that have to catch up.
+Version 2 charges a fee for each move. To start it, raise `spec.machine.version`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ import sys
 import msgspec
 
 from dwcp import Client, Code
-from dwcp_replica.store.machine import CommandRefusedError, Moment, RecordsMachine
+from dwcp.machine import CommandRefusedError, Machine, Moment
+
+FEE = 1
 
 
 class Deposit(msgspec.Struct, frozen=True, array_like=True, tag="deposit"):
@@ -45,8 +47,10 @@ class Balance(msgspec.Struct, frozen=True, array_like=True, tag="balance"):
 _commands = msgspec.msgpack.Decoder(Deposit | Move | Balance)
 
 
-class Ledger(RecordsMachine):
+class Ledger(Machine):
     """Balances by account, each a record. The answer to every command is a balance."""
+
+    versions = (1, 2)
 
     def apply(self, command: bytes, moment: Moment) -> bytes:  # noqa: ARG002 - needs no time
         """Execute a command. Raises CommandRefusedError if it is invalid or cannot be paid."""
@@ -58,10 +62,11 @@ class Ledger(RecordsMachine):
             case Deposit(account, amount):
                 return self._change(account, _positive(amount))
             case Move(source, target, amount):
-                _key(target)  # refuse everything invalid before anything changes
-                left = self._change(source, -_positive(amount))
+                fee = FEE if self.version >= 2 else 0  # old moves must stay free in a replay
+                self._change(source, -_positive(amount) - fee)
                 self._change(target, amount)
-                return left
+                self._change("fees", fee)
+                return self._change(source, 0)
             case Balance(account):
                 return self._change(account, 0)
 

@@ -60,7 +60,7 @@ ADVICE: Final = {
     failures.KEY_TOO_LONG: "Shorten the key, for example by hashing a part of it.",
     failures.ACCOUNTS_TOO_LARGE: "Delete users, roles or permissions that you don't need.",
     failures.ACCESS_TOO_LARGE: "Use fewer and wider grants.",
-    failures.NO_MACHINE: "Use keys instead of commands, or start the replicas with your machine.",
+    failures.NO_MACHINE: "Use keys instead of commands, or name your machine in `spec.machine`.",
     failures.TOO_MANY_SESSIONS: "Share one client among tasks, or raise the quota.",
     failures.ACCOUNTS_CHANGED: "Try again.",
 }

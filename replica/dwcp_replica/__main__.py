@@ -31,8 +31,8 @@ from dwcp_replica.node.config import (
     NodeConfig,
 )
 from dwcp_replica.node.hooks import HookMaker
-from dwcp_replica.node.machines import MachineNameError, load_machine
 from dwcp_replica.node.process import ReplicaProcess
+from dwcp_replica.node.supervisor import leaves
 from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.json_log import LogFormat, configure_logging
 
@@ -70,14 +70,6 @@ def _is_restored_pod(namespace: str) -> bool:
     """True in a Pod that Velero has restored, or that was copied to another namespace."""
     has_moved = os.environ.get("DWCP_POD_NAMESPACE", namespace) != namespace
     return has_moved or bool(os.environ.get("DWCP_POD_RESTORED_BY"))
-
-
-def _check_machine(name: str | None) -> None:
-    """Check that the state machine can be loaded, before any file is opened."""
-    try:
-        load_machine(name)
-    except MachineNameError as error:
-        raise click.UsageError(f"--machine: {error}") from error
 
 
 def _hook_maker(strategy: str | None, strategies: Mapping[str, HookMaker]) -> HookMaker | None:
@@ -127,7 +119,6 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
 @click.option("--client-tls-certificate", type=_FILE, help="A certificate for clients, PEM.")
 @click.option("--client-tls-key", type=_FILE, help="The key of that certificate, PEM.")
 @click.option("--log-format", type=click.Choice(get_args(LogFormat)), default="json")
-@click.option("--machine", help="MODULE:CLASS of a custom state machine.")
 @click.option(
     "--log-bytes",
     type=click.IntRange(min=1),
@@ -157,7 +148,6 @@ def _command(
     peer_listen: Address,
     token_file: Path | None,
     log_format: LogFormat,
-    machine: str | None,
     log_bytes: int | None,
     log_retention_bytes: int,
     restore: str | None,
@@ -180,7 +170,6 @@ def _command(
         client_tls_files=_tls_files(client_tls_certificate, client_tls_key),
         stay_on_refusal=os.environ.get("DWCP_STAY_ON_REFUSAL") == "1",
         is_copy=_is_restored_pod(namespace),
-        machine=machine or os.environ.get("DWCP_MACHINE"),
         log_bytes=log_bytes,
         log_retention_bytes=log_retention_bytes,
         restore=restore,
@@ -188,7 +177,6 @@ def _command(
         site_key=site_key,
         metrics_listen=metrics_listen,
     )
-    _check_machine(config.machine)
     make_hooks = _hook_maker(test_strategy, click.get_current_context().obj)
     configure_logging(log_format, replica=name)
     if test_strategy is not None:
@@ -208,7 +196,7 @@ def _run(config: NodeConfig, make_hooks: HookMaker | None) -> int:
         with asyncio.Runner(loop_factory=loop_factory) as runner:
             return runner.run(_run_process(config, make_hooks))
     except BaseExceptionGroup as faults:
-        causes = "; ".join(f"{type(e).__name__}: {e}" for e in _leaves(faults))
+        causes = "; ".join(f"{type(e).__name__}: {e}" for e in leaves(faults))
         _log.critical("fault", exc_info=faults, extra={"detail": causes})
         return EXIT_FAULT
 
@@ -216,13 +204,6 @@ def _run(config: NodeConfig, make_hooks: HookMaker | None) -> int:
 async def _run_process(config: NodeConfig, make_hooks: HookMaker | None) -> int:
     asyncio.get_running_loop().set_exception_handler(on_loop_error)
     return await ReplicaProcess(config, make_hooks).run()
-
-
-def _leaves(faults: BaseExceptionGroup[BaseException]) -> list[BaseException]:
-    leaves: list[BaseException] = []
-    for fault in faults.exceptions:
-        leaves += _leaves(fault) if isinstance(fault, BaseExceptionGroup) else [fault]
-    return leaves
 
 
 def main(

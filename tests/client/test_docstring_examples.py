@@ -11,7 +11,6 @@ import re
 import traceback
 from collections.abc import AsyncIterator
 from contextlib import redirect_stdout
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,9 +19,10 @@ import pytest
 import pytest_asyncio
 
 import dwcp
+from dwcp.wire.records import MachineSetting
 from support.client.documents import cluster
 from support.pages import BLOCK, DOCS
-from support.replica.harness import Place
+from support.replica.harness import QUICK
 from tools.python_reference import CLASSES, FUNCTIONS, members_of, sections_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.asyncio(loop_scope="module")]
@@ -39,14 +39,16 @@ EXAMPLES = {
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def names(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[dict[str, Any]]:
     """The names that examples may use, with a cluster in `.dwcp` that runs examples/ledger.py."""
-    path, config = tmp_path_factory.mktemp("examples"), Place.config
+    path = tmp_path_factory.mktemp("examples")
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(Path(__file__).parents[2] / "examples")
-        patch.setattr(
-            Place, "config", lambda *args: replace(config(*args), machine="ledger:Ledger")
-        )
+        settings = msgspec.structs.replace(QUICK, machine=MachineSetting("ledger:Ledger", 1))
         patch.chdir(path)
-        async with cluster(path) as here, here.client(0) as client, here.client(1) as other:
+        async with (
+            cluster(path, settings=settings) as here,
+            here.client(0) as client,
+            here.client(1) as other,
+        ):
             directory = path / ".dwcp"
             directory.mkdir()
             (directory / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(here.tasks.genesis))

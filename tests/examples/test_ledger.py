@@ -13,14 +13,13 @@ import pytest
 
 from dwcp import errors
 from dwcp.client import Client
+from dwcp.machine import CommandRefusedError, Moment
 from dwcp.wire.operations import Command, CommandResult, PutRequest
-from dwcp.wire.records import Settings
-from dwcp_replica.store.machine import CommandRefusedError, Moment
-from dwcp_replica.store.records import MemoryRecords
+from dwcp.wire.records import MachineSetting, Settings
 from support.replica.harness import Http, Operator, Processes
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
-MOMENT = Moment(1, 0, bytes(32))
+LEDGER = MachineSetting("ledger:Ledger", 1)
 encode = msgspec.msgpack.encode
 
 
@@ -33,19 +32,18 @@ def ledger(monkeypatch: pytest.MonkeyPatch):  # type: ignore[no-untyped-def]
 
 
 def test_transfers_keep_the_total_balance(ledger) -> None:  # type: ignore[no-untyped-def]
-    machine = ledger.Ledger()
-    machine.attach(MemoryRecords())
+    machine = ledger.Ledger(version=1)
 
     def run(command: object) -> bytes:
-        return machine.apply(encode(command), MOMENT)
+        return machine.apply(encode(command), Moment())
 
     assert run(ledger.Deposit("ann", 100)) == b"100"
     assert run(ledger.Move("ann", "bob", 30)) == b"70"
-    before = dict(machine.snapshot())
+    before = machine.records.scan()
     for bad in (
         ledger.Move("ann", "bob", 71),
-        ledger.Move("ann", "", 10),
-        ledger.Move("ann", "x" * 65, 10),
+        ledger.Move("", "bob", 10),
+        ledger.Deposit("x" * 65, 10),
         ledger.Deposit("ann", 0),
         ledger.Deposit("ann", -5),
         ledger.Move("ann", "bob", -5),
@@ -53,8 +51,10 @@ def test_transfers_keep_the_total_balance(ledger) -> None:  # type: ignore[no-un
     ):
         with pytest.raises(CommandRefusedError):
             run(bad)
-        assert dict(machine.snapshot()) == before
+        assert machine.records.scan() == before
     assert (run(ledger.Balance("ann")), run(ledger.Balance("bob"))) == (b"70", b"30")
+    machine = ledger.Ledger(machine.records, version=2)
+    assert (run(ledger.Move("ann", "bob", 30)), run(ledger.Balance("fees"))) == (b"39", b"1")
 
 
 @pytest.mark.processes
@@ -65,7 +65,7 @@ def test_a_cluster_runs_the_ledger(tmp_path: Path, ledger) -> None:  # type: ign
     async def run(processes: Processes) -> None:
         async with Http() as http:
             operator = Operator(http, [processes.client])
-            settings = Settings(checkpoint_interval=10, request_timeout_ms=500)
+            settings = Settings(machine=LEDGER, checkpoint_interval=10, request_timeout_ms=500)
             genesis = await operator.bootstrap(processes.places, settings)
             async with Client.connect(genesis, processes.client) as client:
                 await scenario(client, processes)
@@ -77,7 +77,7 @@ def test_a_cluster_runs_the_ledger(tmp_path: Path, ledger) -> None:  # type: ign
         processes.kill(processes.places[3])
         for number in range(60):
             await client.command(encode(ledger.Move("ann", f"b{number % 7}", 1)))
-        processes.start(processes.places[3], "--machine", "ledger:Ledger", PYTHONPATH=path)
+        processes.start(processes.places[3], PYTHONPATH=path)
         await client.put("key", "beside")
         async with Http() as http:
             await http.all_ready([processes.places[3]])
@@ -94,7 +94,7 @@ def test_a_cluster_runs_the_ledger(tmp_path: Path, ledger) -> None:  # type: ign
 
     with Processes(tmp_path) as processes:
         for place in processes.places:
-            processes.start(place, "--machine", "ledger:Ledger", PYTHONPATH=path)
+            processes.start(place, PYTHONPATH=path)
         asyncio.run(run(processes))
 
 
@@ -103,12 +103,12 @@ def test_a_cluster_runs_the_ledger(tmp_path: Path, ledger) -> None:  # type: ign
 def test_a_member_recovers_from_a_crash_during_state_transfer(tmp_path: Path, ledger) -> None:  # type: ignore[no-untyped-def]
     """The member has lost its state, and is repeatedly killed soon after it starts."""
     path = os.pathsep.join([str(EXAMPLES), *(p for p in sys.path if p)])
-    options = ("--machine", "ledger:Ledger", "--log-bytes", "200000")
+    options = ("--log-bytes", "200000")
 
     async def run(processes: Processes) -> None:
         async with Http() as http:
             operator = Operator(http, [processes.client])
-            settings = Settings(checkpoint_interval=10, request_timeout_ms=1000)
+            settings = Settings(machine=LEDGER, checkpoint_interval=10, request_timeout_ms=1000)
             genesis = await operator.bootstrap(processes.places, settings)
             async with Client.connect(genesis, processes.client) as client:
                 await fill(client, 200)
@@ -139,22 +139,3 @@ def test_a_member_recovers_from_a_crash_during_state_transfer(tmp_path: Path, le
         for place in processes.places:
             processes.start(place, *options, PYTHONPATH=path)
         asyncio.run(run(processes))
-
-
-@pytest.mark.processes
-@pytest.mark.parametrize(
-    ("name", "says"),
-    [
-        ("ledger", "not MODULE:CLASS"),
-        ("nowhere:Machine", "PYTHONPATH"),
-        ("ledger:Nothing", "PYTHONPATH"),
-        ("ledger:Moment", "no arguments"),
-        ("builtins:dict", "no state machine"),
-    ],
-)
-def test_a_wrong_name_is_refused_with_advice(tmp_path: Path, name: str, says: str) -> None:
-    with Processes(tmp_path, count=1) as processes:
-        path = os.pathsep.join([str(EXAMPLES), *(p for p in sys.path if p)])
-        code, said = processes.run(processes.places[0], "--machine", name, PYTHONPATH=path)
-    assert code == 78
-    assert says in said

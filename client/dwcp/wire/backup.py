@@ -50,7 +50,24 @@ PERMIT_MS_MAX: Final = 3_600_000
 """The longest time for which a permit is valid: one hour."""
 WITNESSES_MAX: Final = 1024
 """Far more than a cluster has members."""
+RESULT_MARKS_MAX: Final = 16_384
+"""Far more entries than a restart executes again."""
+RESULTS_HASH_BYTES: Final = 16
 _LENGTH_BYTES: Final = 4
+
+
+class ResultMark(Struct, frozen=True, array_like=True):
+    """The hash of all results of a user's machine, up to step `place` of entry `index`.
+
+    Nobody signs it. A false one can only make a backup fail, as any other damage can.
+    """
+
+    index: Count
+    place: Count
+    hash: bytes
+
+
+ResultMarks = Annotated[tuple[ResultMark, ...], Meta(max_length=RESULT_MARKS_MAX)]
 
 
 class BackupHead(Struct, frozen=True, array_like=True, tag="backup-head"):
@@ -65,6 +82,7 @@ class BackupHead(Struct, frozen=True, array_like=True, tag="backup-head"):
     records: tuple[CertifiedRecord, ...]
     checkpoint: Certificate | None
     body: bytes
+    results: ResultMarks = ()
 
 
 class BackupRecords(Struct, frozen=True, array_like=True, tag="backup-records"):
@@ -88,6 +106,7 @@ class BackupEpochs(Struct, frozen=True, array_like=True, tag="backup-epochs"):
     """The epoch records that the following entries need. Known records may be repeated."""
 
     records: tuple[CertifiedRecord, ...]
+    results: ResultMarks = ()
 
 
 class BackupLinks(Struct, frozen=True, array_like=True, tag="backup-links"):

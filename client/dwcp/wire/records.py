@@ -116,18 +116,15 @@ class ModePolicy(Struct, frozen=True, array_like=True):
 
 
 class MachineSetting(Struct, frozen=True, array_like=True):
-    """A user's state machine: a subclass of `dwcp.machine.Machine`, and the version to execute.
-
-    Version 0 executes nothing and needs no code. Members only report which versions they have.
-    """
+    """A user's machine: a subclass of `dwcp.machine.Machine`, and the version to execute."""
 
     name: Annotated[str, Meta(max_length=253, pattern=MACHINE_NAME)]
-    version: Count
+    version: Annotated[int, Meta(ge=1)]
 
 
 def machine_change_problem(old: MachineSetting | None, new: MachineSetting | None) -> str | None:
     """Why `new` cannot continue with the data of `old`, or None if it can."""
-    if not (old and old.version) or (new and new.name == old.name and new.version >= old.version):
+    if old is None or (new and new.name == old.name and new.version >= old.version):
         return None
     return (
         f"the data belongs to version {old.version} of the machine {old.name}: "

@@ -242,12 +242,8 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     peers: tuple[PeerView, ...] = ()
     version: str = ""
     cluster_version: Count | None = None
-    machine_versions: tuple[Count, ...] = ()
-    """The versions of its record's machine that its code can execute."""
     machine_version_needed: Count | None = None
-    """The oldest version that its log or its state still needs."""
-    lacks_machine: bool = False
-    """It refuses to run because of its machine's code, see `reason`. Its volume is intact."""
+    """The oldest version of the machine that its log or its state still needs."""
     clock_ms: Count | None = None
     pid: int = 0
     started_at: str = ""

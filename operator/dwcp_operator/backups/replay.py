@@ -12,7 +12,6 @@ backup before it, and the edits that came through the log since.
 from __future__ import annotations
 
 import math
-import os
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
@@ -46,7 +45,6 @@ from dwcp_operator.backups.first_revision import first_revision
 from dwcp_operator.backups.time_cut import TimeCut
 from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.durable.lmdb_records import LmdbRecords
-from dwcp_replica.node.machines import load_machine
 from dwcp_replica.store.backup import BackupFaultError, Importer, batch_of
 from dwcp_replica.store.backup.documents import holdings_of, time_of
 
@@ -164,14 +162,13 @@ class Replay:
         starts_cluster: bool = False,
         revision: int | None = None,
     ) -> None:
-        machine = load_machine(os.environ.get("DWCP_MACHINE"))
         records = LmdbRecords.temporary()  # because the state is not encrypted
         weakref.finalize(self, records.close)
 
         def jump(last: int) -> int:
             return first_revision(last, revision) if starts_cluster else last + 1
 
-        self.importer = Importer(records, Ed25519Verifier(), machine, jump)
+        self.importer = Importer(records, Ed25519Verifier(), jump)
         self._skips_documents = False
         self.document_lists = 0
         """How often the files so far have listed the documents."""

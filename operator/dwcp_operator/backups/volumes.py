@@ -6,7 +6,6 @@ is verified like a backup that a running member sends.
 
 from __future__ import annotations
 
-import os
 import signal
 import time
 from collections.abc import Iterator
@@ -23,9 +22,10 @@ from dwcp_operator.admin.directory import Warn
 from dwcp_operator.backups.documents import union
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified, keep_newest
-from dwcp_replica.node.machines import load_machine
 from dwcp_replica.node.stopped_member import backup_of, documents_of, has_key, volumes_in
+from dwcp_replica.store.backup import BackupFaultError
 from dwcp_replica.store.backup.documents import Holding, document_parts, holdings_of, witness_of
+from dwcp_replica.store.machine import MachineError
 from dwcp_runtime.files import replacing
 
 ENTRY_S_MAX: Final = 60.0
@@ -97,8 +97,7 @@ class Volumes:
 
     def _read(self, volume: Path, genesis: EpochRecord, out: BinaryIO) -> Verified:
         replay = Replay(genesis.hash(), out=out)
-        machine = load_machine(os.environ.get("DWCP_MACHINE"))
-        with closing(backup_of(volume, genesis, machine)) as parts:
+        with closing(backup_of(volume, genesis)) as parts:
             log: list[BackupPart] = []
             for part in parts:
                 if log or isinstance(part, BackupEntries):
@@ -155,6 +154,10 @@ class Volumes:
                     replay.importer.flush()
             except _TimeLimitExceeded:
                 raise _StuckError(index, f"takes longer than {self.entry_s_max:g} s") from None
+            except BackupFaultError as error:
+                if isinstance(error.__cause__, MachineError):  # the volume is not to blame
+                    raise _StuckError(index, f"cannot be executed: {error}") from None
+                raise
             except (MemoryError, RecursionError) as error:
                 raise _StuckError(index, f"causes a {type(error).__name__}") from None
 

@@ -27,6 +27,7 @@ from dwcp.wire.backup import (
     FORMAT,
     PERMIT_MS_MAX,
     BackupEnd,
+    BackupEpochs,
     BackupHead,
     BackupPart,
     Permit,
@@ -90,7 +91,10 @@ class BackupHandler:
         try:
             if after is not None:
                 return await self._send_log(request, int(after), records, outline)
-            head = BackupHead(FORMAT, genesis, records, outline.checkpoint, outline.body)
+            results = self._host.results(
+                outline.checkpoint.header.index if outline.checkpoint else 0
+            )
+            head = BackupHead(FORMAT, genesis, records, outline.checkpoint, outline.body, results)
             return await _send(request, full_parts(head, outline, view))
         finally:
             self._busy = False
@@ -160,7 +164,9 @@ class BackupHandler:
                 return self._problems.json(410, "log-gone", gone)
             entries = itertools.chain(retained, entries)
         records = tuple(by_epoch[epoch] for epoch in sorted(by_epoch))
-        parts = incremental_parts(records, entries, outline)
+        parts = incremental_parts(
+            BackupEpochs(records, self._host.results(after)), entries, outline
+        )
         response = web.StreamResponse(headers={"Content-Type": OCTETS})
         await response.prepare(request)
         while (part := await asyncio.to_thread(next, parts, None)) is not None:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Protocol
 
 from dwcp.crdt import Operation
-from dwcp.wire.backup import Witness
+from dwcp.wire.backup import ResultMarks, Witness
 from dwcp.wire.chain import Entry, Header
 from dwcp.wire.documents.gossip import ClientGossip
 from dwcp.wire.documents.listing import ListQuery
@@ -229,6 +229,10 @@ class Host(Protocol):
         self, after: int, last: Header, records: dict[int, CertifiedRecord]
     ) -> Iterator[Entry] | None:
         """Read entries and their epoch records from disk (RetainedLog.entries). Blocks."""
+        ...
+
+    def results(self, after: int) -> ResultMarks:
+        """The hashes of the machine's results in the entries above this index."""
         ...
 
     def backup(self) -> tuple[Outline, View | None] | None:

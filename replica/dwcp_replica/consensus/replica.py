@@ -313,6 +313,7 @@ class Replica:
             prepare_log_size=len(core.certificates.prepares),
             commit_log_size=len(core.certificates.commits),
             log_base=core.log.base.index,
+            history_base=self._manager.past.history.base.index,
             saved=core.execution.saved,
             has_state=not core.execution.stateless,
             transfer=None if core.execution.transfer is None else core.execution.transfer.index,
@@ -416,7 +417,9 @@ class Replica:
                 if core.execution.saved > core.record.start_index:
                     past, start = self._manager.past, core.record.start_index
                     by_size = past.history.reach_back(start, collection.KEPT_BYTES_MAX)
-                    past.collect(max(by_size, start - core.checkpoints.window))
+                    # Whoever fetches these entries needs their version of the user's machine.
+                    end = core.execution.saved if core.record.settings.machine else start
+                    past.collect(min(start, max(by_size, end - core.checkpoints.window)))
             case TransferBegun(index):
                 state_transfer.on_begun(core, index)
             case Restored(index):

@@ -15,6 +15,7 @@ class EngineStatus(Struct, frozen=True, kw_only=True):
     - `record` is the newest epoch record, and `me` is this replica's number in it, or None.
     - `peers` use the numbers of the record. `outsiders` (learners and former members) use the
       directory's.
+    - `history_base`: the entries of ended epochs above this index are still kept.
     - `sealed`: this epoch has ended here, and the next one is being decided.
     - `waiting`: entries before the epoch's start are being fetched.
     - `waits_since_ms`: since when a request has been its signer's oldest (core time).
@@ -42,6 +43,7 @@ class EngineStatus(Struct, frozen=True, kw_only=True):
     prepare_log_size: int
     commit_log_size: int
     log_base: int
+    history_base: int
     saved: int
     has_state: bool
     transfer: int | None

@@ -10,6 +10,8 @@ from dwcp_runtime.addresses import split_address
 from dwcp_runtime.certificates import TlsFiles
 
 EXIT_STOPPED: Final = 0
+EXIT_MACHINE: Final = 69
+"""The code of the user's machine is missing or wrong. The volume is intact."""
 EXIT_FAULT: Final = 70
 """An invariant was violated or the disk failed, so the process cannot continue."""
 EXIT_LOCKED: Final = 75
@@ -37,7 +39,6 @@ class NodeConfig:
 
     - `stay_on_refusal`: if the data directory cannot be used, stay up and report why
     - `is_copy`: this process runs in a restored Pod, so its volume may have forgotten votes
-    - `machine`: "module:Class" of a custom state machine
     - `log_bytes`: the growth that triggers a cut of the log; None derives it from the quota
     - `log_retention_bytes`: how much truncated log to keep for incremental backups
     - `client_tls_files`: a certificate for the client port, instead of the member's own
@@ -56,7 +57,6 @@ class NodeConfig:
     token: bytes | None = None
     stay_on_refusal: bool = False
     is_copy: bool = False
-    machine: str | None = None
     log_bytes: int | None = None
     log_retention_bytes: int = 0
     client_tls_files: TlsFiles | None = None

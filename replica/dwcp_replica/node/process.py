@@ -18,6 +18,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from dwcp import _tracing
+from dwcp.wire.backup import ResultMarks
 from dwcp.wire.chain import Entry, Header
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.members.rekey import KeyRequest, NextKey
@@ -44,16 +45,23 @@ from dwcp_replica.durable.retained_log import RetainedLog
 from dwcp_replica.net.tls import server_context
 from dwcp_replica.node import process_status, restore_backup
 from dwcp_replica.node.clients.admission import Admission
-from dwcp_replica.node.config import EXIT_LOCKED, EXIT_REFUSED, EXIT_STOPPED, NodeConfig
+from dwcp_replica.node.config import (
+    EXIT_LOCKED,
+    EXIT_MACHINE,
+    EXIT_REFUSED,
+    EXIT_STOPPED,
+    NodeConfig,
+)
 from dwcp_replica.node.documents.document_thread import DocumentThread
 from dwcp_replica.node.engine.runner import DISK_FULL_RETRY_S
 from dwcp_replica.node.genesis import MemberGenesis
 from dwcp_replica.node.hooks import HookMaker
-from dwcp_replica.node.machines import load_machine
+from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
-from dwcp_replica.node.supervisor import TaskSupervisor
+from dwcp_replica.node.supervisor import TaskSupervisor, leaves
 from dwcp_replica.node.temporary_certificate import temporary_context
+from dwcp_replica.store.machine import MachineError
 from dwcp_replica.store.records import View
 from dwcp_runtime.certificates import renewing_context
 
@@ -94,7 +102,7 @@ class ReplicaProcess:
     async def run(self) -> int:
         """Run until SIGTERM or SIGINT; return the exit code.
 
-        Raises an ExceptionGroup for any error, here or in a task.
+        Raises an ExceptionGroup for an unexpected error, here or in a task.
         """
         async with asyncio.TaskGroup() as tasks:
             loop = asyncio.get_running_loop()
@@ -104,6 +112,9 @@ class ReplicaProcess:
                 code = await self._run_phases(tasks)
                 if self._fault is not None:
                     raise self._fault
+            except* MachineError as errors:
+                _log.critical("machine-refused", extra={"detail": str(leaves(errors)[0])})
+                code = EXIT_MACHINE
             finally:
                 if self._directory is not None:
                     self._directory.close()
@@ -249,8 +260,7 @@ class ReplicaProcess:
         directory, genesis = self._directory, self.record
         assert directory is not None, "opened"
         assert genesis is not None, "complete"
-        machine = load_machine(self.config.machine)
-        recovered = await asyncio.to_thread(recover, directory, genesis, machine)
+        recovered = await asyncio.to_thread(recover, directory, genesis)
         if recovered.damage is not None:
             self.metrics.wal_damage.labels(recovered.damage.kind).inc()
             level = logging.WARNING if recovered.damage.harmless else logging.CRITICAL
@@ -394,6 +404,10 @@ class ReplicaProcess:
         return RetainedLog(self._directory.wal_path, self._directory.archive_path).entries(
             after, last, records
         )
+
+    def results(self, after: int) -> ResultMarks:
+        """The hashes of the machine's results in the entries above this index."""
+        return ResultsFile(self.config.data).read(after)
 
     def backup(self) -> tuple[Outline, View | None] | None:
         """The proof of the saved state, and a snapshot of it; None if there is no proof yet."""

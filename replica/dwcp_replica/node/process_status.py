@@ -7,6 +7,7 @@ import os
 import shutil
 from datetime import datetime
 from importlib.metadata import version
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -210,10 +211,21 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "clock_skew_ms": running.engine.clock_skew_ms,
         "clock_ms": running.engine.clock_ms,
         "cluster_version": status.record.version,
+        "machine_version_needed": _machine_version_needed(running),
         "mute": status.mute,
         "evidence": tuple(_summary(status.record, proof) for proof in status.evidence),
         "peers": _peers(running),
     }
+
+
+def _machine_version_needed(running: RunningReplica) -> int | None:
+    """The oldest version that has left the data, or entries that are kept for a replay."""
+    status, records = running.engine.status, running.engine.chain.records
+    if status.record.settings.machine is None or running.store.target is not None:
+        return None
+    kept = (one for one, later in pairwise(records) if later.start_index > status.history_base)
+    machines = [one.settings.machine for one in (*kept, status.record)]
+    return min(one.version for one in (*machines, running.store.machine.latest()[0]) if one)
 
 
 def _modes(running: RunningReplica) -> ModesView:

@@ -29,7 +29,6 @@ from dwcp_replica.durable import DataDirectory
 from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.node.config import NodeConfig
-from dwcp_replica.node.machines import load_machine
 from dwcp_replica.store.backup import BackupFaultError, Importer
 from dwcp_runtime.certificates import TlsFiles, pinning_context
 from dwcp_runtime.files import PIECE_BYTES, pieces_of, replace_file
@@ -58,7 +57,7 @@ async def restore(
     """Fetch the backup at `source`, a path or an https URL, and restore it. Raises RestoreError."""
     pieces = read_source(source, config.restore_tls)
     try:
-        await asyncio.to_thread(_import_backup, directory, signed, pieces, config.machine)
+        await asyncio.to_thread(_import_backup, directory, signed, pieces)
     except (BackupFaultError, BackupDamagedError) as error:
         raise RestoreError(f"{source}: {error}") from None
     except (OSError, DiskFull, DocumentFileError, HTTPException) as error:
@@ -89,16 +88,14 @@ def read_source(source: str, tls: Path | None) -> Iterator[bytes]:
 
 
 def _import_backup(
-    directory: DataDirectory, signed: SignedGenesis, pieces: Iterator[bytes], machine: str | None
+    directory: DataDirectory, signed: SignedGenesis, pieces: Iterator[bytes]
 ) -> None:
     origin = signed.origin
     assert origin is not None, "the genesis names a backup"
     shutil.rmtree(directory.state_path, ignore_errors=True)  # an earlier attempt is incomplete
     state = StateDirectory.open(directory.state_path)
     try:
-        importer = Importer(
-            state.records, Ed25519Verifier(), load_machine(machine), lambda _: origin.revision
-        )
+        importer = Importer(state.records, Ed25519Verifier(), lambda _: origin.revision)
         for part in parts_of(pieces):
             importer.take(part)
         # A valid backup is not enough. It must be the one that the genesis names, or the server

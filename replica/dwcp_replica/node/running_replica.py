@@ -79,6 +79,7 @@ from dwcp_replica.node.startup import Recovered
 from dwcp_replica.node.supervisor import TaskSupervisor, Work
 from dwcp_replica.store import KeyStore, Outcome
 from dwcp_replica.store.lease_voter import POLL_MS, LeaseVoter
+from dwcp_replica.store.machine import load_machine
 
 if TYPE_CHECKING:
     from dwcp_replica.node.member_spans import MemberSpans
@@ -243,10 +244,16 @@ class RunningReplica:
         self.engine.observe(self.supervisor.guard("answers", spans.stepped))
 
     async def start(self, listen: Address) -> None:
-        """Listen for peers. Raises OSError when the address cannot be bound."""
+        """Listen for peers. Raises OSError when the address cannot be bound, and MachineError."""
+        self._check_machine()
         directory = self._directory
         context = server_context(directory.tls_certificate_path, directory.tls_key_path)
         await self.mesh.start(listen, context)
+
+    def _check_machine(self) -> None:
+        """Stop now, and not at the first command. A learner may skip this record's version."""
+        if self.me is not None and (machine := self.record.settings.machine):
+            load_machine(machine)
 
     def start_parts(self, group: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
         """Start all tasks of a member. If a vital task fails, the group ends."""
@@ -391,6 +398,7 @@ class RunningReplica:
         self._directory.note_version(self.record.version)
         self.intake.enter(self.record)
         self.me = event.me
+        self._check_machine()
         self.settled = False
         self.engine.serve(self.record)
         if event.me is not None:
@@ -502,7 +510,7 @@ class RunningReplica:
         self.admission.pulls.catch_up()
 
     def publish(self, events: list[Event]) -> None:
-        """Log and count. Raises StateDivergedError and HaltedError."""
+        """Log and count. Raises StateDivergedError, HaltedError and MachineError."""
         for event in events:
             self._publish(event)
             self.leader_changes.note(event)

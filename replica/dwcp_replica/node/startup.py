@@ -24,9 +24,9 @@ from dwcp_replica.durable import (
 )
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.node.engine.runner import Journal
+from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.store import Store
 from dwcp_replica.store.checkpoint_store import CheckpointStore
-from dwcp_replica.store.machine import RestoreFaultError, StateMachine
 from dwcp_replica.store.store import ForeignStateError
 
 _RANDOM: Final = SystemRandom()
@@ -64,9 +64,7 @@ class Recovered:
     keys: Keys
 
 
-def recover(
-    directory: DataDirectory, genesis: EpochRecord, machine: StateMachine | None = None
-) -> Recovered:
+def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
     """Restore the core from the log and the state. Blocks, and raises the errors of `durable`."""
     keys = Keys(directory.signer, directory.former_keys, directory.next_signer)
     binding = wal_binding(genesis.cluster_id, directory.first_key)
@@ -87,10 +85,12 @@ def recover(
     except DiskFull:
         journal.close()
         raise
+    results = ResultsFile(directory.path)
     try:
-        store = Store(genesis, records=state.records, machine=machine)
-    except (ForeignStateError, RestoreFaultError) as error:
+        store = Store(genesis, records=state.records, results=results)
+    except ForeignStateError as error:
         raise ForeignDirectory(str(error)) from error
+    results.expect(results.read(store.applied_index))
     checkpoints = CheckpointStore(store)
     # the state that a cluster began with is not in its log
     is_blank = genesis.previous != ZERO_HASH and store.is_blank

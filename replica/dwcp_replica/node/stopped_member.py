@@ -24,10 +24,10 @@ from dwcp.wire.signing import Signer
 from dwcp_replica.durable import DataDirectory, ForeignDirectory
 from dwcp_replica.durable.rekey import KEY, MEMBER, MemberFile
 from dwcp_replica.durable.space import SPARE
+from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.node.startup import recover
 from dwcp_replica.store.backup import full_parts
 from dwcp_replica.store.backup.documents import Holding, holdings_of
-from dwcp_replica.store.machine import StateMachine
 
 _DOCUMENTS = "documents.db"
 _NOT_NEEDED = shutil.ignore_patterns("archive", SPARE, f"{_DOCUMENTS}*", "lost+found", "*.tmp")
@@ -68,9 +68,7 @@ def documents_of(volume: Path, rules: Rules) -> tuple[list[Holding], Signer]:
             return holdings_of(file.load(rules).store), Ed25519Signer.load(volume / KEY)
 
 
-def backup_of(
-    volume: Path, genesis: EpochRecord, machine: StateMachine | None
-) -> Generator[BackupPart, None, None]:
+def backup_of(volume: Path, genesis: EpochRecord) -> Generator[BackupPart, None, None]:
     """Generate an unverified backup: the saved state, and the final entries after it.
 
     It needs room for a copy of the volume in the temporary directory. Raises OSError and the
@@ -84,15 +82,16 @@ def backup_of(
         signed = stack.enter_context(closing(directory)).genesis
         if signed is None or signed.record != genesis:
             raise ForeignDirectory("it does not belong to this cluster")
-        recovered = recover(directory, genesis, machine)
+        recovered = recover(directory, genesis)
         stack.callback(recovered.state.close)
         if recovered.wal is not None:
             stack.callback(recovered.wal.close)
         outline = recovered.core.outline(recovered.checkpoints.saved)
         if outline is None or recovered.store.target is not None:
             raise ForeignDirectory("it has no certified state")
+        results = ResultsFile(copy).read(recovered.checkpoints.saved)
         head = BackupHead(
-            FORMAT, signed, recovered.core.certified, outline.checkpoint, outline.body
+            FORMAT, signed, recovered.core.certified, outline.checkpoint, outline.body, results
         )
         yield from full_parts(
             head, outline, None if outline.is_empty else recovered.checkpoints.view()

@@ -56,13 +56,14 @@ class TaskSupervisor:
 
     def note(self, part: str, error: Exception) -> None:
         """Log and count an error, unless the disk failed: then the process must stop."""
-        if _is_local_fault(error):
+        if any(isinstance(leaf, LocalFault) for leaf in leaves(error)):
             raise error
         self._failures.labels(part).inc()
         _log.error("background-failure", exc_info=error, extra={"part": part})
 
 
-def _is_local_fault(error: Exception) -> bool:
-    if isinstance(error, ExceptionGroup):
-        return error.subgroup(LocalFault) is not None
-    return isinstance(error, LocalFault)
+def leaves(error: BaseException) -> list[BaseException]:
+    """The exceptions in a group and its subgroups, or this one if it is no group."""
+    if isinstance(error, BaseExceptionGroup):
+        return [leaf for inner in error.exceptions for leaf in leaves(inner)]
+    return [error]

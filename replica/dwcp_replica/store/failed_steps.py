@@ -37,7 +37,11 @@ class OverruledError(Exception):
     """A quorum has confirmed that a step failed, and here it had another result."""
 
 
-FATAL: Final = (MemoryError, RecursionError, OSError, lmdb.Error, OverruledError)
+class MachineError(Exception):
+    """The code of a user's machine is missing here, or is not the one that the log needs."""
+
+
+FATAL: Final = (MemoryError, RecursionError, OSError, lmdb.Error, OverruledError, MachineError)
 """Exceptions that depend on the member, and not on the log. They stop that member."""
 
 

@@ -50,8 +50,7 @@ ACCESS_TOO_LARGE: Final = Failure(
 ACCOUNTS_CHANGED: Final = Failure(Code.ABORTED, "users or roles were changed at the same time")
 NO_MACHINE: Final = Failure(
     Code.UNIMPLEMENTED,
-    "this cluster runs no state machine of its own, only the key store: start every replica with "
-    "--machine module:Class",
+    "this cluster runs no state machine of its own, only the key store: set spec.machine",
 )
 ANSWER_TOO_LARGE: Final = Failure(
     Code.RESOURCE_EXHAUSTED,

@@ -1,270 +1,187 @@
-"""The interface for a state machine of your own: apply, snapshot, restore (Schneider 1990).
+"""Executes the commands of a user's machine (dwcp.machine), and checks replays of them.
 
-Every replica receives the same commands in the same order, and each command exactly once. A client
-accepts an answer if f+1 replicas gave the same one.
-
-Your machine must be *deterministic*: answers and changes may depend only on the state, the command
-and the `Moment`. Don't use a clock, random numbers, floating-point operations that differ between
-platforms, the order of a set, or any other input. If a replica deviates, its digest differs from
-the others at the next checkpoint, and it stops.
-
-There are two ways to write a machine:
-
-- `RecordsMachine`: keep the state in `self.records`, an ordered map from bytes to bytes, and write
-  only `apply`. The cost depends on the changes, and the state can be larger than memory.
-- `StateMachine`: keep the state in any form and write all four methods. The whole state is compared
-  and stored at every checkpoint, so the cost depends on its size.
-
-The machine's state counts towards the store's quota. If the store is full, a command that enlarges
-the state is undone and fails with NOSPACE. Other commands still work.
-
-The machine's state and the client sessions are stored, digested and transferred together. A
-restored state therefore still knows which commands were executed.
+The record of an entry's epoch names the machine and its version. That is only a promise of the
+code's author, so the state also has a running hash of all answers and writes. `Results` remembers
+this hash for recent entries, outside the state, which is saved only at checkpoints. A replay that
+gets another hash stops before it answers, signs a checkpoint or saves anything.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from typing import Final, Protocol, runtime_checkable
+from collections.abc import Callable, Iterable
+from hashlib import sha256
+from importlib import import_module
+from itertools import islice
+from typing import Final
 
-import msgspec
-
-from dwcp.wire.codes import Code
+from dwcp import machine as public
+from dwcp.wire.backup import RESULTS_HASH_BYTES, ResultMark
 from dwcp.wire.operations import Failure
+from dwcp.wire.records import MachineSetting
 from dwcp_replica.store import failures
+from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_replica.store.layout import RECORD_OVERHEAD_BYTES, record_bytes
-from dwcp_replica.store.meter import Meter
-from dwcp_replica.store.records import Records, Section
+from dwcp_replica.store.layout import after, decoder, encode
+from dwcp_replica.store.records import Records
 from dwcp_replica.store.undo import UndoRecords
 
-Piece = tuple[bytes, bytes]
-"""A part of a state: a key of 1 to 479 bytes, and a value of at most 8 MiB."""
+__all__ = ["Embedded", "MachineError", "Results", "load_machine"]
 
-
-@dataclass(frozen=True, slots=True)
-class Moment:
-    """When and for whom a command is executed. The values are the same on every replica.
-
-    - `index`: the index of the log entry
-    - `stamp_ms`: the agreed time: for how long the cluster has run. It never goes back.
-    - `client`: the public key that signed the command (32 bytes)
-    """
-
-    index: int
-    stamp_ms: int
-    client: bytes
-
-
-class CommandRefusedError(Exception):
-    """Raise this in `apply` to answer with an error. The machine must not have changed anything.
-
-    `code` is a gRPC status `Code`, such as NOT_FOUND or FAILED_PRECONDITION.
-    """
-
-    def __init__(self, message: str, code: int = Code.INVALID_ARGUMENT) -> None:
-        super().__init__(message)
-        self.code = code
-
-
-@runtime_checkable
-class StateMachine(Protocol):
-    """A deterministic state machine. A new instance must be in the initial state."""
-
-    def apply(self, command: bytes, moment: Moment) -> bytes:
-        """Execute a command and return its answer. Raises CommandRefusedError.
-
-        After any other exception, the command is undone and answered with `Internal`.
-        """
-        ...
-
-    def snapshot(self) -> Iterator[Piece]:
-        """Return the whole state in pieces with different keys, in any order."""
-        ...
-
-    def restore(self, pieces: Iterable[Piece]) -> None:
-        """Replace the state by the one in these pieces of a snapshot."""
-        ...
-
-    def digest(self) -> bytes:
-        """32 bytes that are equal if and only if the states are equal."""
-        ...
-
-
-class RecordsMachine:
-    """A machine that keeps all its state in `records`. Subclasses write `apply`.
-
-    A subclass can keep a cache elsewhere, and must rebuild it in `loaded`.
-    """
-
-    records: Records
-
-    def attach(self, records: Records) -> None:
-        """Use these records from now on."""
-        self.records = records
-        self.loaded()
-
-    def loaded(self) -> None:
-        """Called when the records were replaced. Drop everything that you derived from them."""
-
-    def apply(self, command: bytes, moment: Moment) -> bytes:
-        """See StateMachine."""
-        raise NotImplementedError
-
-    def snapshot(self) -> Iterator[Piece]:
-        """See StateMachine."""
-        return self.records.scan(b"")
-
-    def restore(self, pieces: Iterable[Piece]) -> None:
-        """See StateMachine."""
-        for key in [key for key, _ in self.records.scan(b"")]:
-            self.records.remove(key)
-        for key, value in pieces:
-            self.records.set(key, value)
-        self.loaded()
-
-    def digest(self) -> bytes:
-        """See StateMachine."""
-        return self.records.digest()
-
-
-_ABOUT: Final = b"\x03"
-_PIECES: Final = b"\x04"
+_LATEST: Final = b"\x03"
+_DATA: Final = b"\x04"
 """The kinds of records that this module uses. store.py lists all kinds."""
-UNSAVED_COMMANDS_MAX: Final = 4096
-"""A `StateMachine` is saved after this many commands, because undoing one repeats the others."""
-UNMEASURED_BYTES_MIN: Final = 64 * 1024
-"""Measuring a `StateMachine` takes a snapshot. So that waits until the commands since the last time
-have this size, and an eighth of the machine's."""
+_decode_latest: Callable[[bytes], tuple[MachineSetting, bytes]] = decoder(
+    tuple[MachineSetting, bytes]
+)
 
 
-class RestoreFaultError(Exception):
-    """The machine's `restore` does not match its `snapshot`, or another machine wrote the state."""
+def load_machine(setting: MachineSetting) -> type[public.Machine]:
+    """Import the class, which must have this version. Raises MachineError.
+
+    An import runs code, so the setting must come from a verified record or from the user.
+    """
+    module, _, name = setting.name.partition(":")
+    try:
+        found = getattr(import_module(module), name)
+        if not (isinstance(found, type) and issubclass(found, public.Machine)):
+            problem = "it is not a subclass of dwcp.machine.Machine"
+        elif setting.version not in found.versions:
+            problem = f"its code has only the versions {list(found.versions)}"
+        else:
+            return found
+    except Exception as error:  # noqa: BLE001 - a module can raise anything
+        problem = f"it cannot be loaded ({type(error).__name__}: {error})"
+    raise MachineError(
+        f"version {setting.version} of the machine {setting.name} is needed, but {problem}. "
+        "The data is unchanged: use an image or a PYTHONPATH that has this version"
+    )
+
+
+class Results:
+    """The hashes that entries had when they were first executed. A member keeps them in a file."""
+
+    def __init__(self) -> None:
+        self._marks: dict[int, ResultMark] = {}
+        self.expected: ResultMark | None = None
+        """The current entry's mark, until it has matched. Nobody may see a result before that."""
+
+    def expect(self, marks: Iterable[ResultMark]) -> None:
+        """Add marks for entries that are executed later."""
+        self._marks.update((mark.index, mark) for mark in marks)
+
+    def begin_entry(self, index: int, failed_places: Iterable[int]) -> None:
+        """Start an entry. A quorum has reported that its steps at these places failed."""
+        mark = self.expected = self._marks.pop(index, None)
+        # Such a step had succeeded here, so the quorum has overruled all results from there on.
+        if mark is not None and any(place <= mark.place for place in failed_places):
+            self.clear()
+
+    def reached(self, mark: ResultMark, *, is_certain: bool) -> None:
+        """Check or keep the hash after a step. Raises MachineError.
+
+        While a failed step is not confirmed, nothing is answered and the results may still change.
+        """
+        if self.expected is None:
+            if is_certain:
+                self.keep(mark)
+        elif mark == self.expected:
+            self.expected = None
+        elif mark.place == self.expected.place:
+            raise MachineError(
+                f"the machine gives other results than before at entry {mark.index}: its code has "
+                "changed, or is not deterministic. The data is unchanged: go back to the previous "
+                "code, and make the change in a new version"
+            )
+
+    def keep(self, mark: ResultMark) -> None:
+        """Remember a mark for the next start, if there is one."""
+
+    def clear(self) -> None:
+        """Forget all marks."""
+        self._marks, self.expected = {}, None
+
+
+class _StoredRecords(public.Records):
+    """The machine's part of the state, for one command."""
+
+    def __init__(self, records: Records) -> None:
+        super().__init__()
+        self._records = records
+
+    def get(self, key: bytes) -> bytes | None:
+        return self._records.get(_DATA + key)
+
+    def set(self, key: bytes, value: bytes | None) -> None:
+        super().set(key, value)
+        if value is None:
+            self._records.remove(_DATA + key)
+        else:
+            self._records.set(_DATA + key, value)
+
+    def scan(
+        self, low: bytes = b"", high: bytes | None = None, limit: int | None = None
+    ) -> list[tuple[bytes, bytes]]:
+        found = self._records.scan(_DATA + low, after(_DATA) if high is None else _DATA + high)
+        return [(key[1:], value) for key, value in islice(found, limit)]
+
+    def written(self) -> list[tuple[bytes, bytes | None]]:
+        """The keys that were set, sorted: a refactoring may change the order of the writes."""
+        return sorted(self._written.items())
 
 
 class Embedded:
-    """Connects a user's machine to the replicated state."""
+    """Connects a user's machine to the replicated state. Code is imported only for a command."""
 
-    def __init__(self, machine: StateMachine, records: Records) -> None:
-        self._machine = machine
-        self._name = type(machine).__qualname__
-        self._records = records
-        self._undoable = UndoRecords(records)
-        self._section = Section(self._undoable, _PIECES)
-        self._has_records = isinstance(machine, RecordsMachine)
-        self._initial = () if self._has_records else tuple(machine.snapshot())
-        self._unsaved: list[tuple[bytes, Moment]] = []
-        self._marks: list[int] = []
+    def __init__(self, records: Records) -> None:
+        self.records = UndoRecords(records)
 
-    def apply(self, command: bytes, moment: Moment, keys: KeyStore) -> bytes | Failure:
+    def latest(self) -> tuple[MachineSetting | None, bytes]:
+        """The machine that executed the last command, and the hash of all results so far."""
+        data = self.records.get(_LATEST)
+        return (None, bytes(RESULTS_HASH_BYTES)) if data is None else _decode_latest(data)
+
+    def apply(
+        self, setting: MachineSetting, command: bytes, moment: public.Moment, keys: KeyStore
+    ) -> bytes | Failure:
         """Execute a command. Returns the answer, or why the command was refused.
 
         The machine shares the quota of `keys`. After an exception, nothing has changed.
         """
         if not keys.access.may_command(moment.client):
             return failures.PERMISSION_DENIED
-        head = keys.keys.head
-        unmeasured_bytes = head.unmeasured_bytes + len(command) + RECORD_OVERHEAD_BYTES
-        is_due = unmeasured_bytes > max(head.machine_bytes // 8, UNMEASURED_BYTES_MIN)
-        measures = self._has_records or is_due or head.refuses_writes or keys.quota.machine_overflow
-        before_bytes = self._size_bytes(keys.meter) if measures else 0
-        self.mark()
-        self._unsaved.append((command, moment))
+        kind, records = load_machine(setting), self.records
+        (latest, results), before_bytes = self.latest(), records.size_bytes
+        migrated = _StoredRecords(records)
+        records.mark()
         try:
-            answer = self._apply(command, moment)
-            added_bytes = self._size_bytes(keys.meter) - before_bytes if measures else 0
+            if latest != setting:
+                kind(migrated, setting.version).migrate(latest.version if latest else 0)
+            answer, written = self._run(kind, setting.version, command, moment)
+            added_bytes = records.size_bytes - before_bytes
+            results = sha256(encode((results, migrated.written(), written, answer))).digest()
+            records.set(_LATEST, encode((setting, results[:RESULTS_HASH_BYTES])))
         except Exception:
-            self.undo()
+            records.undo()
             raise
-        if not measures:
-            head.set_machine_sizes(head.machine_bytes, unmeasured_bytes)
-        elif failure := keys.quota.resize_machine(
-            head.machine_bytes if self._has_records else before_bytes, added_bytes
-        ):
-            self.undo()
+        if failure := keys.quota.resize_machine(added_bytes):
+            records.undo()
             return failure
-        self.keep()
+        records.keep()
         return answer
 
-    def _size_bytes(self, meter: Meter) -> int:
-        """The size of a StateMachine. For a RecordsMachine, only differences have a meaning."""
-        if self._has_records:
-            return self._undoable.size_bytes
-        sizes = [record_bytes(_PIECES + key, value) for key, value in self._machine.snapshot()]
-        meter.charge(len(sizes), sum(sizes))
-        return sum(sizes)
-
-    def _apply(self, command: bytes, moment: Moment) -> bytes | Failure:
+    def _run(
+        self, kind: type[public.Machine], version: int, command: bytes, moment: public.Moment
+    ) -> tuple[bytes | Failure, list[tuple[bytes, bytes | None]]]:
+        """The answer and the writes. A refusal undoes the command, but not the migration."""
+        stored = _StoredRecords(self.records)
+        self.records.mark()
         try:
-            answer = self._machine.apply(command, moment)
-        except CommandRefusedError as refused:
-            return Failure(refused.code, str(refused))
-        assert isinstance(answer, bytes | bytearray), f"{self._name}.apply must return bytes"
-        return answer
-
-    def mark(self) -> None:
-        """Start changes that `keep` or `undo` must end. Marks nest."""
-        self._undoable.mark()
-        self._marks.append(len(self._unsaved))
-
-    def keep(self) -> None:
-        """Keep the changes since the last `mark`."""
-        self._undoable.keep()
-        self._marks.pop()
-        if not self._marks and self._has_records:
-            self._unsaved.clear()
-        elif not self._marks and len(self._unsaved) >= UNSAVED_COMMANDS_MAX:
-            self.save()
-
-    def undo(self) -> None:
-        """Undo the commands since the last `mark`, also in the machine's memory."""
-        self._undoable.undo()
-        if (kept := self._marks.pop()) == len(self._unsaved):
-            return
-        del self._unsaved[kept:]
-        if isinstance(self._machine, RecordsMachine):
-            self._machine.loaded()
-            return
-        is_saved = self._records.get(_ABOUT) is not None
-        self._machine.restore(self._section.scan() if is_saved else self._initial)
-        for command, moment in self._unsaved:
-            self._apply(command, moment)
-
-    def save(self) -> None:
-        """Write a state that the machine keeps elsewhere into the records."""
-        state = b""
-        self._unsaved.clear()
-        if not isinstance(self._machine, RecordsMachine):
-            pieces = dict(self._machine.snapshot())
-            for key in [key for key, _ in self._section.scan() if key not in pieces]:
-                self._section.remove(key)
-            for key, value in pieces.items():
-                if self._section.get(key) != value:
-                    self._section.set(key, value)
-            state = self._machine.digest()
-        about = msgspec.msgpack.encode((self._name, state))
-        if self._records.get(_ABOUT) != about:
-            self._records.set(_ABOUT, about)
-
-    def load(self) -> None:
-        """Restore the machine's state from the records. Raises RestoreFaultError."""
-        machine, about = self._machine, self._records.get(_ABOUT)
-        name, state = self._name, b""
-        self._unsaved.clear()
-        if about is not None:
-            name, state = msgspec.msgpack.decode(about, type=tuple[str, bytes])
-        if name != self._name:
-            raise RestoreFaultError(
-                f"the state is that of a machine named {name}, not of {self._name}: "
-                "start this replica with the machine that its cluster runs"
-            )
-        if isinstance(machine, RecordsMachine):
-            machine.attach(self._section)
-        elif about is not None:
-            machine.restore(self._section.scan())
-            if machine.digest() != state:
-                raise RestoreFaultError(
-                    f"{name}.restore does not give the state that {name}.snapshot was taken of: "
-                    "their digests differ"
-                )
+            answer = kind(stored, version).apply(command, moment)
+            assert isinstance(answer, bytes), f"{kind.__name__}.apply must return bytes"
+        except Exception as error:
+            self.records.undo()
+            if isinstance(error, public.CommandRefusedError):
+                return Failure(error.code, str(error)), []
+            raise
+        self.records.keep()
+        return answer, stored.written()

@@ -25,10 +25,9 @@ from sortedcontainers import SortedDict
 
 from dwcp.wire.members.state import StateRange
 from dwcp.wire.operations import MAX_KEY_BYTES
-from dwcp_replica.consensus.state_ranges import RangeTable, listing_hash, listing_of
+from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.consensus.state_tree import RangeReader
 from dwcp_replica.store.digest import EMPTY, LISTING, RangeDigest
-from dwcp_replica.store.layout import after
 
 KEY_BYTES_MAX: Final = MAX_KEY_BYTES + 16
 """The maximum size of a record's key: a client's key and a prefix."""
@@ -334,46 +333,3 @@ class MemoryRecords:
         """See StateRecords."""
         self._digest.flush()
         return self._digest
-
-
-class Section:
-    """The records whose keys start with a prefix. Their owner sees the keys without the prefix."""
-
-    def __init__(self, records: Records, prefix: bytes) -> None:
-        self._records = records
-        self._prefix = prefix
-        self._end = after(prefix)
-
-    def get(self, key: bytes) -> bytes | None:
-        """See Reading."""
-        return self._records.get(self._prefix + key)
-
-    def scan(
-        self, low: bytes = b"", high: bytes | None = None, *, reverse: bool = False
-    ) -> Iterator[tuple[bytes, bytes]]:
-        """See Reading."""
-        end = self._end if high is None else self._prefix + high
-        skip = len(self._prefix)
-        for key, value in self._records.scan(self._prefix + low, end, reverse=reverse):
-            yield key[skip:], value
-
-    def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
-        """See Reading."""
-        skip = len(self._prefix)
-        return (key[skip:] for key in self._records.keys(self._prefix + low, self._prefix + high))
-
-    def set(self, key: bytes, value: bytes) -> None:
-        """See Records. The prefix uses up some of the maximum length of a key."""
-        self._records.set(self._prefix + key, value)
-
-    def update(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """See Records."""
-        self._records.update({self._prefix + key: value for key, value in changes.items()})
-
-    def remove(self, key: bytes) -> None:
-        """See Records."""
-        self._records.remove(self._prefix + key)
-
-    def digest(self) -> bytes:
-        """The digest of these records, computed from scratch."""
-        return listing_hash(listing_of(self.scan()))

@@ -13,7 +13,7 @@ failed_steps.py.
 
 The whole state is in `Records`. The first byte of a key is the kind of record:
 
-    00  index, agreed time and counters      03  which machine a user embeds
+    00  index, agreed time and counters      03  a user's machine, and a hash of its results
     01  a session                            04  the state of that machine
     02  a stored answer                      05  the mode, network reports, the wanted leader
     06  steps that failed
@@ -32,6 +32,8 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.limits import Limit
+from dwcp.machine import Moment
+from dwcp.wire.backup import ResultMark
 from dwcp.wire.chain import Entry
 from dwcp.wire.envelope import (
     Batch,
@@ -66,7 +68,7 @@ from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import FATAL, FailedSteps
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.limits import StoreLimits
-from dwcp_replica.store.machine import Embedded, Moment, StateMachine
+from dwcp_replica.store.machine import Embedded, Results
 from dwcp_replica.store.member_operations import MemberOperations
 from dwcp_replica.store.meter import WRITE_UNITS
 from dwcp_replica.store.modes import ModeTable
@@ -139,9 +141,8 @@ class ForeignStateError(Exception):
 class Store:
     """The state of the cluster as of log entry `applied_index`.
 
-    It is loaded from the records. Raises ForeignStateError and machine.RestoreFaultError. During a
-    state transfer, `target` is the checkpoint that is being fetched, and nothing can be executed or
-    read.
+    It is loaded from the records. Raises ForeignStateError. During a state transfer, `target` is
+    the checkpoint that is being fetched, and nothing can be executed or read.
     """
 
     def __init__(
@@ -149,7 +150,7 @@ class Store:
         genesis: EpochRecord,
         limits: StoreLimits | None = None,
         records: StateRecords | None = None,
-        machine: StateMachine | None = None,
+        results: Results | None = None,
     ) -> None:
         self._limits = limits or StoreLimits()
         self._first_record = genesis
@@ -176,7 +177,7 @@ class Store:
         self.in_entry = False
         """True while entry `applied_index` is being executed."""
         self.storage: StateRecords = MemoryRecords() if records is None else records
-        self._machine = None if machine is None else Embedded(machine, self.storage)
+        self.machine, self._results = Embedded(self.storage), results or Results()
         self._load()
 
     @property
@@ -209,7 +210,7 @@ class Store:
 
     def enter(self, record: EpochRecord) -> None:
         """Start an epoch. Its members and clients are valid for the following entries."""
-        self.record = record
+        self.record, self._machine_setting = record, record.settings.machine
         self.modes.enter(record)
         self._sessions.enter(record)
         self._keys.enter(record)
@@ -248,13 +249,14 @@ class Store:
         self.wall_ms = batch.wall_ms
         keys.begin_entry(now_ms)
         self._place, self._known_failures = 0, self.failed.take_known_failures(index)
+        self._results.begin_entry(index, self._known_failures)
         advance = partial(keys.advance, now_ms, is_idle=not batch.envelopes)
         self._housekeep("keys", advance, is_due=keys.is_due(now_ms))
         self._housekeep(
             "sessions", partial(sessions.collect, now_ms), is_due=sessions.has_expired(now_ms)
         )
-        for envelope in batch.envelopes:
-            yield self._attempt(partial(self._execute, envelope)) or self._fail(envelope)
+        outcomes = map(self._answer, batch.envelopes)
+        yield from outcomes if self._results.expected is None else list(outcomes)  # checked first
         is_behind = self.modes.state.mode is not self.modes.mode
         self._housekeep("modes", self.modes.end_entry, is_due=is_behind)
         # It depends on this entry's quota, and members enter the next epoch at different times.
@@ -268,7 +270,7 @@ class Store:
         otherwise. This replica may be behind, so only facts are returned that no later entry can
         change.
         """
-        if self.storage.target is not None:
+        if self.storage.target is not None or self._results.expected is not None:
             return None
         if not self._keys.access.knows(envelope.client):
             return self.check(envelope, body) or self.members.stale(envelope, body)
@@ -371,8 +373,6 @@ class Store:
                 self.storage.remove(key)
             else:
                 self.storage.set(key, record)
-        if self._machine is not None:
-            self._machine.save()
         root = self._root()
         if self.storage.get(ROOT) != root:
             self.storage.set(ROOT, root)
@@ -409,8 +409,6 @@ class Store:
             self.stamp_ms, self.start_ms, self.wall_ms = root.stamp_ms, root.start_ms, root.wall_ms
             self._spent = dict(root.spent)
             self._sessions.load(self.storage, root.next_session, root.sessions_known_from_ms)
-        if self._machine is not None:
-            self._machine.load()
 
     def _check_size(self, envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
         if len(envelope.body) > self._limits.envelope_bytes:
@@ -421,6 +419,13 @@ class Store:
                 f"{len(body.operations)} operations in one envelope, {most} at most: split it"
             )
         return None
+
+    def _answer(self, envelope: Envelope) -> Outcome:
+        outcome = self._attempt(partial(self._execute, envelope)) or self._fail(envelope)
+        if self._machine_setting and (latest := self.guarded(self.machine.latest)):
+            mark = ResultMark(self.applied_index, self._place, latest[1])
+            self._results.reached(mark, is_certain=self.failed.is_certain(self.applied_index))
+        return outcome
 
     def _attempt(self, step: Callable[[], _Result]) -> _Result | None:
         """Execute the entry's next step. If it fails, undo it, note the failure and return None."""
@@ -433,7 +438,7 @@ class Store:
         return None
 
     def _all_or_nothing(self, step: Callable[[], _Result]) -> _Result:
-        parts = (self._keys,) if self._machine is None else (self._keys, self._machine)
+        parts = (self._keys, self.machine.records) if self._machine_setting else (self._keys,)
         modes_before, failed_before = self.modes.state, self.failed.state
         self._sessions.mark()
         for part in parts:
@@ -613,10 +618,10 @@ class Store:
                 return self._keys.execute(operation, answer_bytes, client, budget)
 
     def _command(self, payload: bytes, client: bytes) -> tuple[Result, int]:
-        if self._machine is None:
+        if self._machine_setting is None:
             return failures.NO_MACHINE, 0
         moment = Moment(self.applied_index, self.stamp_ms, client)
-        answer = self._machine.apply(payload, moment, self._keys)
+        answer = self.machine.apply(self._machine_setting, payload, moment, self._keys)
         if isinstance(answer, Failure):
             return answer, 0
         self._keys.meter.charge(WRITE_UNITS, written_bytes=len(answer))

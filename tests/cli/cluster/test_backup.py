@@ -39,7 +39,7 @@ _MAIN = "from dwcp_cli import main; main()"
 
 def dwcp(*words: object, code: int = 0) -> str:
     """Run a command. A new process is slow, so only starts and custom state machines get one."""
-    if not {"up", "restore"} & {*words[:2]} and "DWCP_MACHINE" not in os.environ:
+    if not {"up", "restore"} & {*words[:2]} and "PYTHONPATH" not in os.environ:
         result = CliRunner().invoke(group.dwcp, list(map(str, words)), catch_exceptions=False)
         assert result.exit_code == code, (words, result.output)
         return result.stdout + result.stderr
@@ -144,9 +144,9 @@ def _lose_two(data: Path) -> None:
 
 
 ENDLESS = """
-from dwcp_replica.store.machine import RecordsMachine
+from dwcp.machine import Machine
 
-class Endless(RecordsMachine):
+class Endless(Machine):
     def apply(self, command, moment):
         while command == b"loop":
             pass
@@ -161,11 +161,11 @@ def test_the_data_survives_an_entry_that_never_ends(
 ) -> None:
     (tmp_path / "endless.py").write_text(ENDLESS)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
-    monkeypatch.setenv("DWCP_MACHINE", "endless:Endless")
+    machine = {"name": "endless:Endless", "version": 1}
     old, new = tmp_path / "old", tmp_path / "new"
     try:
         # With one member, its volume proves that the endless entry is final.
-        file = manifest(tmp_path / "first.yaml", replicas=1, trust="Crash")
+        file = manifest(tmp_path / "first.yaml", replicas=1, trust="Crash", machine=machine)
         dwcp("up", "--detach", "-f", file, "--data", old)
         running = pids(old)
         with SyncClient.from_directory(old) as client:

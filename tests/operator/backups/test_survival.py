@@ -31,16 +31,17 @@ from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.store.layout import FROM_KEY
 from support.backups.history import rows, run
 from support.client.documents import typed
-from support.replica.harness import Place, RawClient, Tasks
+from support.replica.harness import QUICK, Place, RawClient, Tasks
 from support.replica.membership import catch_up, reach
 from support.replica.wait import until
+from support.store.machines import TALLY
 
 KEPT, CHANGED, DROPPED = "kept byte for byte", "checked through a client", "left behind"
 KINDS = {
     0x00: (CHANGED, "log index and agreed time"),
     0x01: (DROPPED, "sessions"),
     0x02: (DROPPED, "stored answers"),
-    0x03: (KEPT, "the name of the user's machine"),
+    0x03: (KEPT, "the user's machine, and the hash of its results"),
     0x04: (KEPT, "the state of the user's machine"),
     0x05: (DROPPED, "the mode and the members' network reports"),
     0x06: (DROPPED, "steps that failed"),
@@ -60,7 +61,6 @@ KINDS = {
     0x1D: (DROPPED, "the members' reports of their disks"),
     0x1F: (KEPT, "users and roles"),
 }
-MACHINE = "support.store.machines:Tally"
 RIGHTS = Access(grants=(Grant(b"documents/", b"documents0", read=True, write=True),))
 SETTINGS = DocumentSettings((StrategyRule("notes", "Name", (), "MultiValue"),), 1, 10**6)
 OLD_TEXT = "0123456789"
@@ -78,9 +78,9 @@ def test_every_kind_of_record_has_a_fate() -> None:
     assert declared - {FROM_KEY[0]} <= KINDS.keys()
 
 
-class WithMachine(Place):
+class WithRetention(Place):
     def config(self, log_bytes: int = 0) -> NodeConfig:
-        return replace(super().config(), machine=MACHINE, log_retention_bytes=10**8)
+        return replace(super().config(), log_retention_bytes=10**8)
 
 
 class World(Tasks):
@@ -93,7 +93,7 @@ class World(Tasks):
         self.operator.admin.save(root / "admin.key")
         source = None if backup is None else str(backup)
         self.places = [
-            WithMachine(p.name, p.data, p.token_file, restore=source) for p in self.places
+            WithRetention(p.name, p.data, p.token_file, restore=source) for p in self.places
         ]
         if backup is not None:
             sources = Sources(bytes.fromhex(genesis), print)
@@ -101,7 +101,7 @@ class World(Tasks):
         self.raw: RawClient
 
     async def begin(self) -> None:
-        self.raw = await self.bootstrap()
+        self.raw = await self.bootstrap(msgspec.structs.replace(QUICK, machine=TALLY))
         (self.root / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(self.genesis))
 
     def connect(self, key: Ed25519Signer | None = None) -> Client:
@@ -122,7 +122,7 @@ class World(Tasks):
         old, new, members = self.places, [], []
         for number in range(4, 8):
             made = Place.make(self.root / "members", number)
-            new.append(WithMachine(made.name, made.data, made.token_file))
+            new.append(WithRetention(made.name, made.data, made.token_file))
             self.start(new[-1])
             members.append(await self.operator.invite(new[-1], self.genesis, self.raw.records))
         order = self.operator.order(self.raw.records, members, is_learning=True)
@@ -238,10 +238,7 @@ async def check_new_history(world: World, expected: Expected) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
-async def test_everything_survives_new_members_a_restore_and_a_recovery(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("DWCP_MACHINE", MACHINE)
+async def test_everything_survives_new_members_a_restore_and_a_recovery(tmp_path: Path) -> None:
     key, file = tmp_path / "key", tmp_path / "exported"
     run("keygen", key)
     async with started(tmp_path / "first") as world:

@@ -1,141 +1,155 @@
-"""A user-defined state machine: commands in, answers out, and state stored with the sessions."""
+"""A user's machine in the store: commands, versions, and replays with other code."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
 
 import pytest
 
+from dwcp.machine import Machine, Moment
 from dwcp.wire.codes import Code
+from dwcp.wire.envelope import decode_body
 from dwcp.wire.operations import Command, CommandResult, Failure, PutRequest, PutResponse
-from dwcp_replica.store import Outcome, Store
-from dwcp_replica.store.machine import (
-    Moment,
-    Piece,
-    RestoreFaultError,
-    StateMachine,
-)
+from dwcp.wire.records import MachineSetting, Settings, settings_change_problem
+from dwcp_replica.node.results_file import ResultsFile
+from dwcp_replica.store import Store, failures
+from dwcp_replica.store.machine import MachineError, load_machine
 from dwcp_replica.store.records import MemoryRecords
-from support.store.driver import ALICE, GENESIS, NOW_MS, Driver, envelope, results_of
-from support.store.machines import Tally, Total
+from support.store.driver import GENESIS
+from support.store.failing import Log
+from support.store.machines import BANK_1, BANK_2, TALLY, Bank, with_machine
+
+APPLY = Bank.apply
 
 
-class Forgetful(Total):
-    """Restores only a part of what it saved."""
-
-    def restore(self, pieces: Iterable[Piece]) -> None:
-        super().restore(pieces)
-        self.last = b"?"
+def reopened(folder: Path) -> ResultsFile:
+    results = ResultsFile(folder)
+    results.expect(results.read(0))
+    return results
 
 
-class Driven(Driver):
-    """A driver of a store with a machine; it can be stopped and started."""
-
-    def __init__(self, machine: StateMachine, records: MemoryRecords | None = None) -> None:
-        super().__init__()
-        self.store = Store(GENESIS, records=records or MemoryRecords(), machine=machine)
-
-    def restarted(self, machine: StateMachine) -> Driven:
-        self.store.commit()
-        assert isinstance(self.store.storage, MemoryRecords)
-        return Driven(machine, MemoryRecords(self.store.storage.committed))
-
-
-def answer(outcome: Outcome) -> bytes:
-    (result,) = results_of(outcome)
-    assert isinstance(result, CommandResult), result
-    return result.payload
-
-
-def test_commands_and_keys_share_a_log_and_a_state() -> None:
-    driver = Driven(Tally())
-    session = driver.open()
-    before = driver.store.digest()
-    outcome = driver.one(
-        envelope(session, 1, Command(b"a"), PutRequest(b"a", b"key"), Command(b"a"))
-    )
-    assert results_of(outcome) == (
+def test_commands_and_keys_share_a_log() -> None:
+    assert Log(TALLY).run(Command(b"a"), PutRequest(b"a", b"key"), Command(b"a")) == (
         CommandResult(b"1 of 1, entry 2"),
         PutResponse(),
         CommandResult(b"2 of 1, entry 2"),
     )
-    assert driver.store.digest() != before
 
 
 def test_a_repeated_command_is_executed_once_even_after_a_restart() -> None:
-    driver = Driven(Tally())
-    item = envelope(driver.open(), 1, Command(b"a"))
-    first = driver.one(item)
-    again = driver.restarted(Tally()).one(item)
-    assert (answer(again), again.duplicate) == (answer(first), True)
+    log = Log(BANK_1)
+    (first,) = log.apply(request := log.signed(Command(b"5")))
+    log.store.commit()
+    log.store = Store(GENESIS, records=MemoryRecords(log.records.committed))
+    log.store.enter(with_machine(GENESIS, BANK_1))
+    assert log.apply(request)[0].results == first.results
+    assert log.run(Command(b"1")) == (CommandResult(b"6"),)
 
 
-def test_a_refused_command_changes_nothing_and_says_why() -> None:
-    driver = Driven(Tally())
-    session = driver.open()
-    pieces = dict(driver.store.records())
-    (result,) = results_of(driver.one(envelope(session, 1, Command(b""))))
-    assert result == Failure(Code.INVALID_ARGUMENT, "a word has letters")
-    assert {k: v for k, v in driver.store.records() if k.startswith(b"\x04")} == {}
-    assert b"\x03" in pieces
-
-
-def test_without_a_machine_a_command_is_refused_with_advice() -> None:
-    driver = Driver()
-    (result,) = results_of(driver.one(envelope(driver.open(), 1, Command(b"a"))))
-    assert isinstance(result, Failure)
+def test_without_a_machine_a_command_is_refused_and_nothing_is_written(tmp_path: Path) -> None:
+    (result,) = Log(None, ResultsFile(tmp_path)).run(Command(b"a"))
     assert result.code == Code.UNIMPLEMENTED
-    assert "--machine" in result.message
+    assert "spec.machine" in result.message
+    assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("kind", [Tally, Total])
-def test_a_machine_keeps_its_state_across_restarts(kind: type[StateMachine]) -> None:
-    """Restarted after every command, it gives the same answers as one that never stopped."""
-    steady = moving = Driven(kind())
-    session = steady.open()
-    moving = Driven(kind())
-    moving.open()
-    for sequence, command in enumerate((b"5", b"7", b"5", b"5"), 1):
-        item = envelope(session, sequence, Command(command))
-        assert answer(steady.one(item)) == answer(moving.one(item))
-        assert steady.store.digest() == moving.store.digest()
-        moving = moving.restarted(kind())
+def test_an_answer_that_does_not_fit_says_that_it_was_executed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Bank, "apply", lambda *_: bytes(9 * 1024 * 1024))
+    assert "was executed" in Log(BANK_1).run(Command(b"a"))[0].message
 
 
-def test_an_incomplete_restore_is_detected() -> None:
-    driver = Driven(Forgetful())
-    driver.one(envelope(driver.open(), 1, Command(b"5")))
-    with pytest.raises(RestoreFaultError, match="digests differ"):
-        driver.restarted(Forgetful())
+def test_records_behave_in_a_unit_test_as_in_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    def apply(self: Machine, *_: object) -> bytes:
+        for key, value in (b"c", b"3"), (b"", b""), (b"b", b"2"), (b"a", b"1"), (b"b", None):
+            self.records.set(key, value)
+        with pytest.raises(TypeError):
+            self.records.set(b"text", "no bytes")
+        scan = self.records.scan
+        return repr([scan(), scan(b"a", b"c"), scan(b"c", b"a"), scan(b"b", limit=1)]).encode()
+
+    monkeypatch.setattr(Bank, "apply", apply)
+    assert Log(BANK_1).run(Command(b"")) == (CommandResult(Bank().apply(b"", Moment())),)
 
 
-def test_the_state_of_another_machine_is_refused() -> None:
-    driver = Driven(Tally())
-    driver.one(envelope(driver.open(), 1, Command(b"5")))
-    with pytest.raises(RestoreFaultError, match="named Tally, not of Total"):
-        driver.restarted(Total())
+def test_the_state_is_migrated_once_although_commands_fail_or_are_refused() -> None:
+    log = Log(BANK_1)
+    log.run(Command(b"5"))
+    log.store.enter(with_machine(GENESIS, BANK_2))
+    assert log.run(Command(b"no number")) == (failures.INTERNAL,)
+    assert log.store.machine.latest()[0] == BANK_1
+    assert log.run(Command(b"-6")) == (Failure(Code.INVALID_ARGUMENT, "overdrawn"),)
+    assert log.store.machine.latest()[0] == BANK_2
+    assert log.run(Command(b"1")) == (CommandResult(b"600"),)
 
 
-def test_an_answer_that_does_not_fit_says_that_it_was_executed() -> None:
-    class Loud(Tally):
-        def apply(self, command: bytes, moment: Moment) -> bytes:
-            super().apply(command, moment)
-            return bytes(9 * 1024 * 1024)
+@pytest.mark.parametrize(
+    ("name", "says"),
+    [
+        ("nowhere:Machine", "No module named 'nowhere'"),
+        ("os:Nothing", "no attribute"),
+        ("os:abort", "not a subclass"),
+        (BANK_1.name, r"only the versions \[1, 2\]"),
+    ],
+)
+def test_missing_code_stops_the_store_instead_of_failing_the_command(name: str, says: str) -> None:
+    with pytest.raises(MachineError, match=f"{says}.*PYTHONPATH"):
+        Log(MachineSetting(name, 3)).run(Command(b"1"))
+    assert load_machine(BANK_2) is Bank
 
-    driver = Driven(Loud())
-    (result,) = results_of(driver.one(envelope(driver.open(), 1, Command(b"a"))))
-    assert isinstance(result, Failure)
-    assert "was executed" in result.message
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_allowed"),
+    [
+        (None, BANK_2, True),
+        (BANK_1, BANK_2, True),
+        (BANK_2, BANK_1, False),
+        (BANK_1, TALLY, False),
+        (BANK_1, None, False),
+        (None, MachineSetting("pip.__main__:Machine", 1), False),
+    ],
+)
+def test_a_machine_can_only_be_added_or_updated(old: Any, new: Any, is_allowed: bool) -> None:
+    problem = settings_change_problem(with_machine(GENESIS, old), Settings(machine=new).encoded())
+    assert (problem is None) == is_allowed
 
 
-def test_a_records_machine_is_restored_from_its_snapshot() -> None:
-    one, other = Tally(), Tally()
-    one.attach(MemoryRecords())
-    other.attach(MemoryRecords())
-    moment = Moment(1, NOW_MS, ALICE.public_key)
-    for word in (b"x", b"y", b"x"):
-        one.apply(word, moment)
-    other.apply(b"z", moment)
-    other.restore(one.snapshot())
-    assert other.digest() == one.digest()
-    assert (other.words, other.records.get(b"x")) == (2, b"2")
+CHANGES = {
+    "answer": lambda *given: APPLY(*given) + b".00",
+    "write": lambda self, *given: self.records.set(b"more", b"") or APPLY(self, *given),
+    "exception": lambda *_: 1 // 0,
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_replay_with_changed_code_shows_no_result(change: str, tmp_path: Path) -> None:
+    log = Log(BANK_1, ResultsFile(tmp_path))
+    log.apply(first := log.signed(Command(b"1")), log.signed(Command(b"2")))
+    store = Store(GENESIS, results=reopened(tmp_path))
+    store.enter(log.store.record)
+    store.apply(1, log.batches[0])
+    with pytest.MonkeyPatch.context() as code:
+        code.setattr(Bank, "apply", CHANGES[change])
+        with pytest.raises(MachineError, match="other results than before at entry 2"):
+            next(store.steps(2, log.batches[1]))
+    assert store.lookup(first, decode_body(first.body)) is None
+    assert log.replayed(reopened(tmp_path)).digest() == log.store.digest()
+
+
+def test_a_damaged_mark_is_not_taken_for_changed_code(tmp_path: Path) -> None:
+    log, file = Log(BANK_1, ResultsFile(tmp_path)), tmp_path / "results"
+    log.run(Command(b"1"))
+    file.write_bytes(file.read_bytes()[:-8] + b"some damage")
+    assert log.replayed(reopened(tmp_path)).digest() == log.store.digest()
+
+
+def test_a_failed_command_follows_the_quorum_and_not_the_marks(tmp_path: Path) -> None:
+    with pytest.MonkeyPatch.context() as code:
+        code.setattr(Bank, "apply", CHANGES["exception"])
+        log = Log(BANK_1, ResultsFile(tmp_path))
+        log.run(Command(b"1"))
+    assert not log.replayed(reopened(tmp_path)).failed.state.pending, "it was never answered"
+    log.report(0, 1, 2)
+    assert log.replayed(reopened(tmp_path)).digest() == log.store.digest(), "overruled"

@@ -11,10 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dwcp_replica.consensus.state_ranges import listing_hash, listing_of
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store.layout import EVENT
-from dwcp_replica.store.records import MemoryRecords, Section, StateRecords
+from dwcp_replica.store.records import MemoryRecords, StateRecords
 from support.durable.states import read
 
 Make = Callable[[], StateRecords]
@@ -154,23 +153,6 @@ def test_later_writes_do_not_change_a_view(make: Make) -> None:
     assert read(records.view())[b"7"] == b"new"
     assert records.view().table().digest == records.digest() != before
     view.close()
-
-
-def test_a_section_sees_only_the_records_with_its_prefix(make: Make) -> None:
-    records = make()
-    records.set(b"\x03zz", b"below")
-    records.set(b"\x05a", b"above")
-    section = Section(records, b"\x04")
-    section.set(b"k", b"v")
-    section.set(b"l", b"w")
-    section.remove(b"absent")
-    assert list(section.scan()) == [(b"k", b"v"), (b"l", b"w")]
-    assert list(section.scan(b"l", reverse=True)) == [(b"l", b"w")]
-    assert section.get(b"k") == records.get(b"\x04k") == b"v"
-    alone = MemoryRecords()
-    alone.set(b"k", b"v")
-    alone.set(b"l", b"w")
-    assert section.digest() == listing_hash(listing_of(alone.scan(b"")))
 
 
 def test_too_large_a_record_fails_an_assertion(make: Make) -> None:

@@ -35,13 +35,12 @@ from dwcp_replica.store import Store, failures
 from dwcp_replica.store.failed_steps import PAUSE_MS, OverruledError
 from dwcp_replica.store.kv import ranges
 from dwcp_replica.store.kv.mvcc import Mvcc
-from dwcp_replica.store.machine import Moment
 from dwcp_replica.store.modes import ModeTable
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.sessions import Sessions
 from support.store.driver import ALICE, BOB, GENESIS, NOW_MS, open_envelope, results_of
 from support.store.failing import Log, fail_to_put, of_member
-from support.store.machines import Tally, Total
+from support.store.machines import TALLY
 
 EVERYTHING = RangeRequest(b"\0", b"\0")
 LOCK_OUT = AccessSetRequest(ALICE.public_key, Access())
@@ -106,7 +105,7 @@ def test_wherever_an_operation_fails_it_is_as_if_it_was_skipped(
     count = RangeRequest(b"\0", b"\0", count_only=True)
     failed = 0
     for fails_at in itertools.count(1):
-        log = Log(Tally())
+        log = Log(TALLY)
         log.run(LeaseGrantRequest(9, 7), PutRequest(b"k1"), PutRequest(b"k2", lease=7), count)
         log.records.fails_at = fails_at
         log.run(Command(b"word"), operation)
@@ -116,24 +115,8 @@ def test_wherever_an_operation_fails_it_is_as_if_it_was_skipped(
             failed += 1
             log.report(0, 1, 2)
         log.run(count, PutRequest(b"new"), Command(b"other"), LeaseRevokeRequest(7), EVERYTHING)
-        assert log.replayed(Tally()).digest() == log.store.digest(), fails_at
+        assert log.replayed().digest() == log.store.digest(), fails_at
     assert failed > 1
-
-
-def test_a_machine_that_keeps_its_state_in_memory_is_undone() -> None:
-    class Fragile(Total):
-        def apply(self, command: bytes, moment: Moment) -> bytes:
-            answer = super().apply(command, moment)
-            assert command != b"13"
-            return answer
-
-    log, twin = Log(Fragile()), Log(Fragile())
-    for saves in (False, True, False):
-        assert log.run(Command(b"5"), Command(b"13"))[1] == failures.INTERNAL
-        twin.run(Command(b"5"))
-        assert log.run(Command(b"1")) == twin.run(Command(b"1"))
-        if saves:
-            log.store.digest()
 
 
 STEPS: dict[str, tuple[type, str, Callable[[Log], Envelope]]] = {
@@ -150,7 +133,7 @@ def test_an_envelope_that_fails_as_a_whole_is_undone_and_never_executed(
     name: str, bug: pytest.MonkeyPatch
 ) -> None:
     kind, method, make = STEPS[name]
-    log = Log(Tally())
+    log = Log(TALLY)
     fail_after(bug, kind, method)
     request = make(log)
     assert results_of(log.apply(request)[0]) == (WHOLE,)
@@ -159,7 +142,7 @@ def test_an_envelope_that_fails_as_a_whole_is_undone_and_never_executed(
     assert results_of(log.apply(request)[0]) == (WHOLE,), "a lying leader may order it again"
     log.run(PutRequest(b"a"), Command(b"a"))
     assert keys_in(log.store) == [b"a"]
-    assert log.replayed(Tally()).digest() == log.store.digest()
+    assert log.replayed().digest() == log.store.digest()
 
 
 @pytest.mark.parametrize(("kind", "method"), [(Mvcc, "collect"), (Sessions, "collect")])

@@ -11,9 +11,9 @@ from dwcp.client import Client
 from dwcp.crdt import Document, Operation
 from dwcp.documents.doc import Doc
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.records import EpochRecord, Mode, ModePolicy, Protocol
+from dwcp.wire.records import EpochRecord, Mode, ModePolicy, Protocol, Settings
 from support.crdt.people import signers
-from support.replica.harness import Tasks
+from support.replica.harness import QUICK, Tasks
 
 
 class Cluster:
@@ -59,7 +59,7 @@ class Cluster:
 
 @asynccontextmanager
 async def cluster(
-    path: Path, protocol: Protocol = "pbft", mode: Mode | None = None
+    path: Path, protocol: Protocol = "pbft", mode: Mode | None = None, settings: Settings = QUICK
 ) -> AsyncIterator[Cluster]:
     async with Tasks(path) as tasks:
         keys = [tasks.client, Ed25519Signer.generate()]
@@ -67,7 +67,7 @@ async def cluster(
         tasks.operator.protocol = protocol
         first: Mode = mode or ("Datacenter" if protocol == "raft" else "Internet")
         tasks.operator.modes = ModePolicy(first=first)
-        await tasks.bootstrap()
+        await tasks.bootstrap(settings)
         running = tasks.running["test-0"].running
         assert running is not None
         yield Cluster(tasks, running.genesis, keys)

@@ -17,6 +17,7 @@ from dwcp_replica.store import Outcome, Store
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.records import MemoryRecords
 from support.store.driver import GENESIS, NOW_MS, envelope, open_envelope, results_of
+from support.store.machines import with_machine
 
 
 class Flaky(MemoryRecords):
@@ -50,9 +51,10 @@ class Flaky(MemoryRecords):
 class Log:
     """A store with an open session, and the entries that it has executed."""
 
-    def __init__(self, machine: Any = None) -> None:
+    def __init__(self, machine: Any = None, results: Any = None) -> None:
         self.records = Flaky()
-        self.store = Store(GENESIS, records=self.records, machine=machine)
+        self.store = Store(GENESIS, records=self.records, results=results)
+        self.store.enter(with_machine(GENESIS, machine))
         self.errors: list[Exception] = []
         self.store.on_error(self.errors.append)
         self.batches: list[Batch] = []
@@ -76,8 +78,9 @@ class Log:
             assert report is not None
             self.apply(of_member(member, report))
 
-    def replayed(self, machine: Any = None, *, looks_ahead: bool = True) -> Store:
-        store = Store(GENESIS, machine=machine)
+    def replayed(self, results: Any = None, *, looks_ahead: bool = True) -> Store:
+        store = Store(GENESIS, results=results)
+        store.enter(self.store.record)
         for index, batch in enumerate(self.batches if looks_ahead else (), 1):
             header = Header(0, 0, index, bytes(32), bytes(32), bytes(64))
             store.look_ahead(Entry(header, msgspec.msgpack.encode(batch)), GENESIS)

@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "ffcf66aeb3a6aa30bc1951363b0ccbe36eed5670e0ccb2de4f529d745356ff82"
+GOLDEN = "7913ee5e8d467e0086b43ba8f6df25fa52a482ec3187def5ef20477567889122"
 """The digest of the state after `scenario`."""
 
 

@@ -1,56 +1,48 @@
-"""Two small state machines: one keeps its state in records, and one in attributes."""
+"""Small state machines."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterable, Iterator
-from hashlib import sha256
+from msgspec.structs import replace
 
-from dwcp_replica.store.machine import (
-    CommandRefusedError,
-    Moment,
-    Piece,
-    RecordsMachine,
-)
-from support.store.driver import ALICE, NOW_MS
+from dwcp.machine import CommandRefusedError, Machine, Moment
+from dwcp.wire.records import EpochRecord, MachineSetting
 
 
-class Tally(RecordsMachine):
-    """Counts words; an empty one is refused."""
-
-    def loaded(self) -> None:
-        self.words = sum(1 for _ in self.records.scan(b""))
+class Tally(Machine):
+    """Counts words. An empty one deletes them all."""
 
     def apply(self, command: bytes, moment: Moment) -> bytes:
         if not command:
-            raise CommandRefusedError("a word has letters")
+            for key, _ in self.records.scan():
+                self.records.set(key, None)
+            return b""
         count = int(self.records.get(command) or b"0") + 1
-        self.words += count == 1
         self.records.set(command, b"%d" % count)
-        return b"%d of %d, entry %d" % (count, self.words, moment.index)
+        return b"%d of %d, entry %d" % (count, len(self.records.scan()), moment.index)
 
 
-class Total:
-    """A state in one attribute, with its four methods written out."""
+class Bank(Machine):
+    """Adds up amounts. Version 2 converts the total into cents. Tests edit `fee` by mistake."""
 
-    def __init__(self) -> None:
-        self.total = 0
-        self.last = b""
+    versions = (1, 2)
+    fee = 0
+
+    def migrate(self, previous: int) -> None:
+        if previous == 1:
+            self.records.set(b"total", b"%d" % (100 * int(self.records.get(b"total") or b"0")))
 
     def apply(self, command: bytes, moment: Moment) -> bytes:
-        assert moment.client == ALICE.public_key
-        assert moment.stamp_ms == NOW_MS
-        self.total += int(command)
-        self.last = command
-        return b"%d" % self.total
+        amount = int(command) * (1 if self.version == 1 else 100)
+        total = int(self.records.get(b"total") or b"0") + amount - self.fee
+        self.records.set(b"total", b"%d" % total)
+        if total < 0:
+            raise CommandRefusedError("overdrawn")
+        return b"%d" % total
 
-    def snapshot(self) -> Iterator[Piece]:
-        yield b"all", json.dumps([self.total, self.last.decode()]).encode()
 
-    def restore(self, pieces: Iterable[Piece]) -> None:
-        ((_, value),) = pieces
-        self.total, last = json.loads(value)
-        self.last = last.encode()
+TALLY = MachineSetting(f"{__name__}:Tally", 1)
+BANK_1, BANK_2 = (MachineSetting(f"{__name__}:Bank", version) for version in (1, 2))
 
-    def digest(self) -> bytes:
-        return sha256(b"%d/%s" % (self.total, self.last)).digest()
+
+def with_machine(record: EpochRecord, machine: MachineSetting | None) -> EpochRecord:
+    return replace(record, encoded_settings=replace(record.settings, machine=machine).encoded())

@@ -18,6 +18,7 @@ from dwcp_replica.store.records import MemoryRecords
 from dwcp_sim.world.process import reraise
 from support.store.driver import GENESIS, Driver, results_of
 from support.store.failing import Flaky
+from support.store.machines import with_machine
 
 MIB = 1024**2
 SITES = ("paris", "ohio", "tokyo", "perth")
@@ -62,13 +63,17 @@ class SitesStore(Driver):
         super().__init__()
         self.genesis = replace(GENESIS, clients=(ClientIdentity("paris", key_of("paris")),))
         self.records = Flaky()
-        self.store = Store(self.genesis, limits, self.records, machine)
+        self.store = Store(self.genesis, limits, self.records)
+        self._machine = machine
+        self.store.enter(with_machine(self.genesis, machine))
         self.store.on_error(reraise)
         self._sessions: dict[str, int] = {}
         self._sequences: Counter[int] = Counter()
 
     def change(self, *arguments: Any, **fields: Any) -> SitesStore:
-        self.store.enter(with_sites(self.store.record, *arguments, **fields))
+        self.store.enter(
+            with_machine(with_sites(self.store.record, *arguments, **fields), self._machine)
+        )
         return self
 
     def restarted(self) -> Store:

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from dwcp.wire.records import Settings
 from dwcp_replica.store import Store
 from dwcp_replica.store.kv.quota import Quota
-from dwcp_replica.store.machine import StateMachine
 from dwcp_sim.world.process import reraise
 from support.store.driver import GENESIS, Driver, envelope, results_of
 
@@ -17,10 +16,10 @@ MIB = 1024**2
 
 
 class SmallStore(Driver):
-    def __init__(self, machine: StateMachine | None = None, **settings: Any) -> None:
+    def __init__(self, **settings: Any) -> None:
         super().__init__()
         self.genesis = replace(GENESIS, encoded_settings=Settings(**settings).encoded())
-        self.store = Store(self.genesis, machine=machine)
+        self.store = Store(self.genesis)
         self.store.on_error(reraise)
         self._session, self._sequence = self.open(), 0
 

@@ -38,7 +38,6 @@ from dwcp.wire.chain import Certificate, Entry, Header
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.envelope import Batch, batch_digest, decode_batch
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import (
     EpochRecord,
     Origin,
@@ -53,7 +52,7 @@ from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import PART_BYTES, DocumentImporter
 from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.failed_steps import FAILED, OverruledError
-from dwcp_replica.store.machine import StateMachine
+from dwcp_replica.store.machine import MachineError, Results
 from dwcp_replica.store.modes import MODES
 from dwcp_replica.store.records import KEY_BYTES_MAX, VALUE_BYTES_MAX, StateRecords, Target, View
 from dwcp_replica.store.store import ROOT, Root, Store
@@ -87,10 +86,10 @@ def full_parts(head: BackupHead, outline: Outline, view: View | None) -> Iterato
 
 
 def incremental_parts(
-    records: tuple[CertifiedRecord, ...], entries: Iterable[Entry], outline: Outline
+    head: BackupEpochs, entries: Iterable[Entry], outline: Outline
 ) -> Iterator[BackupPart]:
     """Generate the parts of an incremental backup. `entries` end where the outline ends."""
-    yield BackupEpochs(records)
+    yield head
     group: list[Entry] = []
     size = 0
     for entry in entries:
@@ -146,7 +145,6 @@ class Importer:
         self,
         records: StateRecords,
         verifier: Verifier,
-        machine: StateMachine | None = None,
         jump: Callable[[int], int] = lambda revision: revision + 1,
     ) -> None:
         self._jump = jump
@@ -154,7 +152,7 @@ class Importer:
         self.images: dict[str, bytes] = {}
         self._records = records
         self._verifier = verifier
-        self._machine = machine
+        self._results = Results()
         self._head: BackupHead | None = None
         self._chain: RecordChain | None = None
         self._store: Store | None = None
@@ -228,8 +226,8 @@ class Importer:
             case BackupEntries(entries):
                 for entry in entries:
                     self._queue(entry)
-            case BackupEpochs(records):
-                self._take_epochs(records)
+            case BackupEpochs():
+                self._take_epochs(part)
             case BackupLinks(headers):
                 self.flush()
                 self._cut = self._cut or (self._index, self._top)
@@ -271,7 +269,7 @@ class Importer:
         self._head = head
         self._chain = RecordChain(head.genesis.record, self._verifier, keeps_all=True)
         self._documents = DocumentImporter(self._chain, self._verifier)
-        self._take_epochs(head.records)
+        self._take_epochs(head)
         self._top = head.genesis.record.start_hash
         if head.checkpoint is not None:
             self._check_checkpoint(head)
@@ -303,14 +301,15 @@ class Importer:
         record = self.record(epoch)
         return Membership(record, scope_of(self.record(0), record), self._verifier)
 
-    def _take_epochs(self, records: tuple[CertifiedRecord, ...]) -> None:
+    def _take_epochs(self, head: BackupHead | BackupEpochs) -> None:
         if self._chain is None:
             raise BackupFaultError("this is an incremental backup: use `dwcp backup export` first")
-        if (problem := self._chain.extend(records)) is not None:
+        if (problem := self._chain.extend(head.records)) is not None:
             raise BackupFaultError(f"the backup's epoch records are not valid: {problem}")
         if problem := version_problem(self._chain.current.version):
             raise BackupFaultError(problem)
         self.documents.follow_epochs()
+        self._results.expect(head.results)
 
     def _end_documents(self) -> None:
         if self._documents is not None and self._documents.is_reading:
@@ -354,7 +353,7 @@ class Importer:
         if self._store is None:
             self._check_state(self._head)
             self._store = Store(
-                self._chain.genesis, records=_WithoutTarget(self._records), machine=self._machine
+                self._chain.genesis, records=_WithoutTarget(self._records), results=self._results
             )
             if self._store.applied_index != self._index:
                 raise BackupFaultError("the backup's state belongs to another log index")
@@ -430,6 +429,8 @@ class Importer:
             store.apply(header.index, batch_of(entry))
         except OverruledError as error:
             raise BackupFaultError(f"{error}: use the version that made the backup") from None
+        except MachineError as error:
+            raise BackupFaultError(str(error)) from error
         self.documents.log(store.key_store.take_documents())
         if header.index % REBALANCE_EVERY == 0:
             store.digest()  # this also writes everything to the records that was still in memory
@@ -490,6 +491,7 @@ class Importer:
             keys.quota.data_bytes,
             keys.quota.size_bytes,
             sum(map(len, self.images.values())),
+            machine=store.machine.latest()[0],
         )
 
     def _restart_documents(self) -> dict[str, Frontier]:

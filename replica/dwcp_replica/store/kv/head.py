@@ -16,8 +16,7 @@ class KeyHead(Struct, array_like=True):
     - `compacted` is the last compacted revision, or -1. Events below `collected` have been deleted.
     - `marks` are pairs of an agreed time and the revision at that time, see compaction.py.
     - `size_bytes` and `history_bytes` are the size of the records when the head was last saved.
-    - `machine_bytes` is the size of a user's machine, not counting the effect of its latest
-      commands, which have `unmeasured_bytes`.
+    - `machine_bytes` is the size of a user's machine.
     - `history` is the hash of all changes so far.
     - `full` means that the store raised NOSPACE itself. `raised` lists alarms that an administrator
       raised.
@@ -34,7 +33,6 @@ class KeyHead(Struct, array_like=True):
     size_bytes: int = 0
     history_bytes: int = 0
     machine_bytes: int = 0
-    unmeasured_bytes: int = 0
     history: bytes = bytes(32)
     full: bool = False
     raised: tuple[str, ...] = ()
@@ -68,9 +66,9 @@ class KeyHead(Struct, array_like=True):
         """Note the size of the records, and its part that is history."""
         self.size_bytes, self.history_bytes = size_bytes, history_bytes
 
-    def set_machine_sizes(self, machine_bytes: int, unmeasured_bytes: int = 0) -> None:
+    def set_machine_size(self, machine_bytes: int) -> None:
         """Note the size of a user's machine."""
-        self.machine_bytes, self.unmeasured_bytes = machine_bytes, unmeasured_bytes
+        self.machine_bytes = machine_bytes
 
     def add_mark(self, stamp_ms: int) -> None:
         """Note that the current revision existed at this agreed time."""

@@ -133,18 +133,16 @@ class Quota:
         self.head.set_full(full=full)
         self.update_alarm()
 
-    @property
-    def machine_overflow(self) -> Failure | None:
-        """The failure if there are sites, and the prefix of a user's machine is above its quota."""
-        return None if self.sites is None else self.sites.overflow(MACHINE_KEY)
-
-    def resize_machine(self, before_bytes: int, added_bytes: int) -> Failure | None:
+    def resize_machine(self, added_bytes: int) -> Failure | None:
         """Count a command of a user's machine. After a Failure, the caller must undo it."""
-        self.head.set_machine_sizes(before_bytes + added_bytes)
-        failure = self.machine_overflow if self.admit() else failures.NO_SPACE
+        before_bytes = self.head.machine_bytes
+        self.head.set_machine_size(before_bytes + added_bytes)
+        failure = None if self.admit() else failures.NO_SPACE
+        if failure is None and self.sites is not None:
+            failure = self.sites.overflow(MACHINE_KEY)
         if failure is None or added_bytes <= 0:
             return None
-        self.head.set_machine_sizes(before_bytes)
+        self.head.set_machine_size(before_bytes)
         self.refuse(full=self.head.full)
         return failure
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from itertools import count, starmap
 from typing import Any
 
@@ -33,7 +33,6 @@ from dwcp.wire.operations import (
 from dwcp_replica.store import Store, failures
 from dwcp_replica.store.kv.quota import REQUEST_BYTES
 from dwcp_replica.store.layout import HISTORY, record_bytes
-from dwcp_replica.store.machine import Moment, Piece, RecordsMachine
 from dwcp_replica.store.sessions import BUDGET_BYTES_MIN
 from support.store.driver import (
     ALICE,
@@ -47,6 +46,7 @@ from support.store.driver import (
 )
 from support.store.key_store import START_MS, STEPS, make, run
 from support.store.lease_clock import pass_time
+from support.store.machines import TALLY
 from support.store.small_store import MIB, SmallStore
 
 QUOTA_BYTES = 200_000
@@ -205,43 +205,10 @@ def test_one_client_cannot_use_up_the_room_for_sessions() -> None:
     assert log.open(BOB)
 
 
-class InRecords(RecordsMachine):
-    """Stores each command. An empty one deletes them all."""
-
-    def apply(self, command: bytes, moment: Moment) -> bytes:
-        if command:
-            self.records.set(command[:8], command)
-        else:
-            self.restore(())
-        return b""
-
-
-class InMemory:
-    """The same machine, with its state in an attribute."""
-
-    def __init__(self) -> None:
-        self.pieces: dict[bytes, bytes] = {}
-
-    def apply(self, command: bytes, moment: Moment) -> bytes:
-        self.pieces = self.pieces | {command[:8]: command} if command else {}
-        return b""
-
-    def snapshot(self) -> Iterator[Piece]:
-        return iter(self.pieces.items())
-
-    def restore(self, pieces: Iterable[Piece]) -> None:
-        self.pieces = dict(pieces)
-
-    def digest(self) -> bytes:
-        return len(self.pieces).to_bytes(32, "big")
-
-
-@pytest.mark.parametrize("kind", [InRecords, InMemory])
-def test_a_users_machine_shares_the_quota(kind: Any) -> None:
-    machine, numbers = kind(), count()
-    log = SmallStore(machine, quota_bytes=MIB)
-    taken = fill(log, lambda _: Command((b"%8d" % next(numbers)).ljust(10_000)))
+def test_a_users_machine_shares_the_quota() -> None:
+    log, numbers = SmallStore(machine=TALLY, quota_bytes=MIB), count()
+    taken = fill(log, lambda _: Command((b"%8d" % next(numbers)).ljust(5000)))
     assert 90 < taken < 110
-    assert len(list(machine.snapshot())) == taken
+    assert len(list(log.store.storage.scan(b"\x04", b"\x05"))) == taken
     assert log.run(PUT) == (failures.NO_SPACE,)
     assert log.run(Command(b""), PUT) == (CommandResult(b""), PutResponse())

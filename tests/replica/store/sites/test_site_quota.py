@@ -18,7 +18,7 @@ from dwcp_replica.store.sites import prefix_usage
 from dwcp_replica.store.sites.site_quota import WINDOW_MS
 from support.store.driver import results_of
 from support.store.failing import of_member
-from support.store.machines import Tally
+from support.store.machines import TALLY
 from support.store.sites import MIB, PREFIXES, SITES, SitesStore
 
 DONE = op.PutResponse()
@@ -91,7 +91,7 @@ def test_a_single_operator_can_use_the_state_of_sites_and_grow_again() -> None:
 
 
 def test_a_machine_counts_towards_its_prefix() -> None:
-    log = SitesStore(machine=Tally()).change((*PREFIXES, Prefix("machine/", 1000, SITES)))
+    log = SitesStore(machine=TALLY).change((*PREFIXES, Prefix("machine/", 1000, SITES)))
     words = [op.Command(b"%d" % n) for n in range(20)]
     assert log.run("perth", *words) == failures.prefix_full("machine/", 1000)
     assert isinstance(log.run("perth", words[0]), op.CommandResult)

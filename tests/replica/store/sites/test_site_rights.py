@@ -15,7 +15,7 @@ from dwcp.wire.members.modes import HandOverRequest
 from dwcp.wire.sites import Prefix
 from dwcp_replica.store import KeyLimits, StoreLimits
 from dwcp_replica.store.failures import PERMISSION_DENIED as DENIED
-from support.store.machines import Tally
+from support.store.machines import TALLY
 from support.store.sites import MIB, SITES, SitesStore, client, key_of
 
 DONE = op.PutResponse()
@@ -42,7 +42,7 @@ DONE = op.PutResponse()
     ids=lambda operation: type(operation).__name__,
 )
 def test_a_former_administrator_has_only_the_rights_of_its_site(operation: Any) -> None:
-    log = SitesStore(machine=Tally())
+    log = SitesStore(machine=TALLY)
     everything = op.Access(admin=True, grants=(op.Grant(b"\0", b"\0", read=True, write=True),))
     log.run("paris", op.AccessSetRequest(key_of("paris"), everything), op.RangeRequest(b"a"))
     assert log.change().run("paris", op.PutRequest(b"paris/a"), operation) == DENIED
@@ -64,7 +64,7 @@ def test_a_site_can_only_narrow_the_rights_of_its_clients() -> None:
 
 
 def test_the_empty_prefix_covers_all_keys_and_the_machine() -> None:
-    log = SitesStore(machine=Tally()).change((Prefix("", MIB, ("ohio",)),))
+    log = SitesStore(machine=TALLY).change((Prefix("", MIB, ("ohio",)),))
     assert log.run("ohio", op.PutRequest(b"\0")) == log.run("ohio", op.PutRequest(b"\xff")) == DONE
     assert log.run("ohio", op.DeleteRangeRequest(b"\0", b"\0")).deleted == 2
     assert isinstance(log.run("ohio", op.Command(b"word")), op.CommandResult)

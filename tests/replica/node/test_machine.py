@@ -1,0 +1,169 @@
+"""A user's machine on real members: restarts, updates and backups, with right and wrong code."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from pathlib import Path
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from dwcp import Client
+from dwcp.wire.members.admin_orders import signed_order
+from dwcp.wire.operations import Command
+from dwcp.wire.records import MachineSetting, Settings
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.replay import Replay
+from dwcp_operator.backups.volumes import Volumes
+from dwcp_replica.node.config import EXIT_MACHINE
+from support.replica.backups import from_backup, take
+from support.replica.harness import PATIENT, Http, Operator, Place, Processes, RawClient, Tasks
+from support.replica.membership import catch_up, reach
+from support.replica.wait import until
+from support.store.machines import BANK_1, BANK_2, Bank
+
+BANK = """
+from dwcp.machine import Machine
+
+class Bank(Machine):
+    def apply(self, command, moment):
+        total = b"%d" % (int(self.records.get(b"total") or b"0") + int(command))
+        self.records.set(b"total", total)
+        return total
+"""
+
+
+async def deposit(cluster: Tasks, client: RawClient, places: list[Place]) -> int:
+    (result,) = client.agreed(await cluster.http.post_all(places, client.envelope(Command(b"1"))))
+    return int(result.payload)
+
+
+async def update(
+    cluster: Tasks, client: RawClient, places: list[Place], machine: MachineSetting
+) -> None:
+    record = client.records.current
+    settings = replace(record.settings, machine=machine).encoded()
+    order = signed_order(client.records, cluster.operator.admin, encoded_settings=settings)
+    await cluster.operator.post(places, msgspec.msgpack.encode(order))
+    await reach(cluster.http, places, record.epoch + 1)
+    await client.follow(cluster.http, places[0])
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGKILL])
+async def test_missing_or_changed_code_loses_no_acknowledged_command(
+    tmp_path: Path, stop: signal.Signals
+) -> None:
+    def start(code: str) -> None:
+        (tmp_path / "bank.py").write_text(code)
+        for place in processes.places:
+            processes.start(place, PYTHONPATH=str(tmp_path))
+
+    with Processes(tmp_path) as processes:
+        start(BANK)
+        async with Http() as http:
+            settings = Settings(machine=MachineSetting("bank:Bank", 1))
+            genesis = await Operator(http, [processes.client]).bootstrap(processes.places, settings)
+        async with Client.connect(genesis, processes.client) as client:
+            assert [await client.command(b"100") for _ in range(10)][-1] == b"1000"
+        for place in processes.places:
+            processes.signal(place, stop)
+        for place in processes.places:
+            processes.wait(place)
+        with_fee = BANK.replace("int(command)", "int(command) * 99 // 100")
+        for code, advice in ("", "PYTHONPATH"), (with_fee, "go back to the previous code"):
+            start(code)
+            for place in processes.places:
+                assert processes.wait(place, 60) == EXIT_MACHINE
+                assert advice in processes.log(place).read_text()
+        start(BANK)
+        async with Client.connect(genesis, processes.client) as client:
+            assert await client.command(b"0", timeout_ms=60_000) == b"1000"
+
+
+@pytest.mark.slow
+async def test_an_update_with_an_absent_member_and_the_removal_of_the_old_version(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def needed() -> set[int | None]:
+        return {one.status().machine_version_needed for one in cluster.running.values()}
+
+    async with Tasks(tmp_path) as cluster:
+        client = await cluster.bootstrap(PATIENT)
+        everybody, (*others, absent) = cluster.places, cluster.places
+        await update(cluster, client, everybody, BANK_1)
+        assert await deposit(cluster, client, everybody) == 1
+        await cluster.stop(absent)
+        assert await deposit(cluster, client, others) == 2
+        await update(cluster, client, others, BANK_2)
+        assert await deposit(cluster, client, others) == 300
+        with monkeypatch.context() as code:
+            code.setattr(Bank, "versions", (1,))
+            cluster.start(absent)
+            assert await asyncio.wait_for(cluster.ended(absent), 30) == EXIT_MACHINE
+        cluster.start(absent)
+        await reach(cluster.http, everybody, 2)
+        assert await deposit(cluster, client, everybody) == 400
+        assert needed() == {1}
+        for _ in range(40):
+            await deposit(cluster, client, everybody)
+        await until(lambda: needed() == {2}, what="version 1 is no longer needed")
+
+        monkeypatch.setattr(Bank, "versions", (2,))
+        await cluster.stop(absent)
+        cluster.start(absent)
+        await reach(cluster.http, everybody, 2)
+        assert needed() == {2}
+        assert await deposit(cluster, client, everybody) == 4500
+        place, member = await cluster.invite(client.records)
+        members = (*client.records.current.members, member)
+        order = cluster.operator.order(client.records, members, is_learning=True)
+        await cluster.operator.post(everybody, order)
+        await catch_up(cluster.http, place, cluster.running[absent.name].status().applied_index)
+
+
+@pytest.mark.slow
+async def test_backups_that_span_an_update_need_the_same_code(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def replayed(*files: bytes) -> Replay:
+        replay = Replay(genesis.hash())
+        for data in files:
+            replay.take("file", [data])
+        return replay
+
+    async with Tasks(tmp_path / "old") as cluster:
+        client = await cluster.bootstrap(Settings(machine=BANK_1))
+        places, genesis = cluster.places, cluster.genesis.record
+        empty = await take(cluster, places[0])
+        await deposit(cluster, client, places)
+        await update(cluster, client, places, BANK_2)
+        assert await deposit(cluster, client, places) == 200
+        incremental = await take(cluster, places[0], after=replayed(empty).index)
+        full = await take(cluster, places[0])
+        for place in places:
+            await cluster.stop(place)
+
+    file = tmp_path / "backup"
+    for name, value, says in ("fee", 1, "other results"), ("versions", (2,), "version 1 of"):
+        with monkeypatch.context() as code:
+            code.setattr(Bank, name, value)
+            for files in (full,), (empty, incremental):
+                with pytest.raises(BackupError, match=says):
+                    replayed(*files)
+            with pytest.raises(BackupError, match=says):
+                Volumes(tmp_path / "old", None, 60, "--until", pytest.fail).take(genesis, file)
+
+    assert replayed(empty, incremental).finish().origin.machine == BANK_2
+    origin = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail).take(genesis, file).origin
+    async with from_backup(tmp_path / "new", file, origin) as cluster:
+        await cluster.http.all_up(cluster.places)
+        older = await cluster.operator.make_genesis(cluster.places, Settings(machine=BANK_1))
+        assert (
+            b"belongs to version 2" in (await cluster.operator.offer(cluster.places[0], older))[1]
+        )
+        client = await cluster.bootstrap(Settings(machine=BANK_2))
+        assert await deposit(cluster, client, cluster.places) == 300
