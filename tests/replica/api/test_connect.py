@@ -20,7 +20,9 @@ from dwcp_replica.api.connect import (
     ServerHello,
     client_hello_signing_bytes,
 )
+from dwcp_replica.store.admission_rules import SPARE_PLACES
 from support.replica.harness import Answer, Place, Tasks, decode_answer
+from support.replica.wait import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -223,20 +225,23 @@ async def test_a_full_queue_answers_busy_until_it_drains(tmp_path: Path) -> None
         place = cluster.places[0]
         async with _connection(cluster, place, client.signer) as ws:
             envelopes = [client.put(b"k%d" % n) for n in range(600)]
-            for envelope in envelopes:
+            fitting, surplus = envelopes[:512], envelopes[512:]
+            for envelope in fitting:
                 await _send(ws, envelope)
-            busy = await _receive(ws)
-            assert isinstance(busy, Busy)
-            assert busy.request in {e.digest() for e in envelopes}
-            assert busy.retry_after_ms > 0
+            # Requests count once the engine has taken them, so a burst can exceed the limit.
+            engine = cluster.running[place.name].running.engine
+            await until(lambda: not engine.has_room(surplus[0], SPARE_PLACES), what="it is full")
+            for envelope in surplus:
+                await _send(ws, envelope)
+                busy = await _receive(ws)
+                assert isinstance(busy, Busy)
+                assert busy.request == envelope.digest()
+                assert busy.retry_after_ms > 0
             for stopped in cluster.places[2:]:
                 cluster.start(stopped)
-            answers = [await _receive(ws) for _ in envelopes[1:]]
-            replies = [answer for answer in answers if isinstance(answer, Reply)]
-            assert len(replies) == 512
-            again = await cluster.http.post(
-                place, next(e for e in envelopes if e.digest() == busy.request)
-            )
+            await until(lambda: not engine.status.pending, what="the queue has drained")
+            assert {(await _reply(ws)).request for _ in fitting} == {e.digest() for e in fitting}
+            again = await cluster.http.post(place, surplus[0])
             assert isinstance(again, Reply)
 
 
