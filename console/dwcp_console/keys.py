@@ -118,6 +118,8 @@ class LeaseRow(Struct, frozen=True, rename="camel"):
     granted_ttl_s: int
     keys: tuple[bytes, ...]
     more_keys: bool
+    holder: Row | None
+    """Its key in a lock or an election, whose value names the program."""
 
 
 class Leases(Struct, frozen=True):
@@ -197,7 +199,11 @@ async def _lease(backend: Backend, lease: int) -> LeaseRow | None:
     if one.ttl < 0:
         return None
     first = one.keys[:LEASE_KEYS_MAX]
-    return LeaseRow(_lease_id(one.id), one.ttl, one.granted_ttl, first, first != one.keys)
+    holder = None
+    if queued := [key for key in first if key.endswith(b"/%x" % lease)]:
+        _, found = await backend.ask(RangeRequest(queued[0]), RangeResponse)
+        holder = next((_row(kv, len(kv.value)) for kv in found.kvs if kv.value), None)
+    return LeaseRow(_lease_id(one.id), one.ttl, one.granted_ttl, first, first != one.keys, holder)
 
 
 async def revoke(backend: Backend, lease: str) -> None:

@@ -3,6 +3,7 @@
 import { useEffect, useState } from "preact/hooks";
 import { call, useLoaded } from "./api";
 import { brief, bytesOf, count, duration, keyText, plural } from "./format";
+import { Value } from "./key";
 import { Loading, Notice, Panel, Scroll, Sign } from "./parts";
 import { may } from "./rights";
 import type { Lease, Session } from "./types";
@@ -44,6 +45,7 @@ export function Leases({ session }: { session: Session | null }) {
                 <th scope="col">Lease</th>
                 <th scope="col">Time left</th>
                 <th scope="col">Keys</th>
+                <th scope="col">Program</th>
                 <th scope="col">
                   <span class="hidden">Action</span>
                 </th>
@@ -76,6 +78,7 @@ function LeaseRow({ lease, revoke }: { lease: Lease; revoke: (() => void) | null
         {lease.keys.length === 0 ? "–" : lease.keys.map((key) => <div key={key}>{brief(keyText(key))}</div>)}
         {lease.moreKeys && <small>and more</small>}
       </td>
+      <td>{lease.holder ? <Value row={lease.holder} /> : "–"}</td>
       <td class="number">
         {revoke && !sure && (
           <button type="button" class="quiet" onClick={() => setSure(true)}>

@@ -170,6 +170,7 @@ export interface Lease {
   grantedTtlS: number;
   keys: string[];
   moreKeys: boolean;
+  holder: Row | null;
 }
 
 export interface Everybody {

@@ -29,6 +29,13 @@ async def test_a_url_can_contain_two_of_the_longest_keys(tmp_path: Path) -> None
         assert [row["value"] for row in page["rows"]] == [b64("value")]
 
 
+async def test_the_lease_of_a_lock_or_election_names_its_program(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as members, members.admin.election("post", "ann", ttl_s=600):
+        await members.admin.put("plain", "value", lease=(await members.admin.lease_grant(900)).id)
+        queued, plain = (await get(await members.gateway(), "leases"))["rows"]
+        assert (queued["holder"]["value"], plain["holder"]) == (b64("ann"), None)
+
+
 async def test_a_panel_costs_what_it_shows(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
         gateway, lease = await members.gateway(), await members.admin.lease_grant(600)

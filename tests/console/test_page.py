@@ -175,14 +175,15 @@ def test_keys_of_16_kib_can_be_listed_and_opened(
 
 
 def test_leases_are_shown_and_revoked(page: Page, console: str, store: SyncClient) -> None:
-    store.put("locks/deploy", "ci-7", lease=store.lease_grant(600).id)
+    store.put("locks/deploy/2a", "ci-7", lease=store.lease_grant(600, 0x2A).id)
     page.goto(f"{console}#/data?view=leases")
     leases = page.get_by_role("region", name="Leases")
     expect(leases.get_by_role("row")).to_have_count(2)
+    expect(leases).to_contain_text("ci-7")
     leases.get_by_role("button", name="Revoke").click()
     leases.get_by_role("button", name="Revoke and delete 1 key").click()
     expect(leases).to_contain_text("There are no leases")
-    assert store.get("locks/deploy") is None
+    assert store.get("locks/deploy/2a") is None
 
 
 def test_two_windows_edit_one_document(
