@@ -169,11 +169,31 @@ spec:
                     maximum: 1000000000000
                     minimum: 1
               image:
-                description: 'Container image of the members (default: the operator''s own image). Kubernetes
-                  only.'
+                description: 'Container image of the members (default: the operator''s own image). With
+                  spec.machine or spec.site, backups and restores use it too. Kubernetes only.'
                 type: string
                 maxLength: 512
                 minLength: 1
+              machine:
+                description: A state machine of your own, which runs beside the keys. A change restarts
+                  members one at a time, and takes effect once all of them have the code.
+                type: object
+                required:
+                - name
+                - version
+                properties:
+                  name:
+                    description: Its module and class, such as ledger:Ledger. It cannot change once the
+                      members use it.
+                    type: string
+                    pattern: ^([A-Za-z][A-Za-z0-9_]*[.])*[A-Za-z][A-Za-z0-9_]*:[A-Za-z][A-Za-z0-9_]*$
+                    maxLength: 253
+                  version:
+                    description: The version that executes new commands. It cannot be lowered once the
+                      members use it.
+                    type: integer
+                    maximum: 9007199254740992
+                    minimum: 1
               resources:
                 description: Compute resources of each member. Kubernetes only.
                 type: object
@@ -6414,6 +6434,26 @@ spec:
                     description: 'How long old revisions are kept. Absent: 1h. Default: "1h".'
                     type: string
                     pattern: ^[0-9]{1,6}[smh]$
+                  machine:
+                    description: Like spec.machine. A site approves a new version once its own members
+                      have the code.
+                    type: object
+                    required:
+                    - name
+                    - version
+                    properties:
+                      name:
+                        description: Its module and class, such as ledger:Ledger. It cannot change once
+                          the members use it.
+                        type: string
+                        pattern: ^([A-Za-z][A-Za-z0-9_]*[.])*[A-Za-z][A-Za-z0-9_]*:[A-Za-z][A-Za-z0-9_]*$
+                        maxLength: 253
+                      version:
+                        description: The version that executes new commands. It cannot be lowered once
+                          the members use it.
+                        type: integer
+                        maximum: 9007199254740992
+                        minimum: 1
                   founder:
                     description: The site that has the cluster, if an existing cluster grows to several
                       sites.
@@ -6557,6 +6597,9 @@ spec:
               message: 'spec.mode cannot be set by one site: remove it, and see spec.policy'
               fieldPath: .mode
               reason: FieldValueInvalid
+            - rule: '!has(self.policy) || !has(self.machine)'
+              message: 'spec.machine cannot be set by one site: remove it, and see spec.policy'
+              reason: FieldValueInvalid
             - rule: '!has(self.policy) || self.policy.sites.map(s, has(s.members) ? s.members : 1).sum()
                 >= 3 && self.policy.sites.map(s, has(s.members) ? s.members : 1).sum() <= 13'
               message: spec.policy needs 3 to 13 members
@@ -6628,6 +6671,29 @@ spec:
               clusterVersion:
                 description: The cluster version. The members raise it once all of them support a higher
                   one.
+                type: integer
+              machine:
+                description: The state machine that executes new commands.
+                type: object
+                required:
+                - name
+                - version
+                properties:
+                  name:
+                    description: Its module and class, such as ledger:Ledger. It cannot change once the
+                      members use it.
+                    type: string
+                    pattern: ^([A-Za-z][A-Za-z0-9_]*[.])*[A-Za-z][A-Za-z0-9_]*:[A-Za-z][A-Za-z0-9_]*$
+                    maxLength: 253
+                  version:
+                    description: The version that executes new commands. It cannot be lowered once the
+                      members use it.
+                    type: integer
+                    maximum: 9007199254740992
+                    minimum: 1
+              oldestMachineVersion:
+                description: The oldest version that the machine's code must keep. Absent unless all members
+                  answer.
                 type: integer
               policy:
                 description: The policy of a cluster of sites.

@@ -112,6 +112,31 @@ def test_the_sites_guide_works(here: Path) -> None:
         assert "user name is empty" in call("kv/range", key=b64("shared/a"))
 
 
+def test_the_state_machine_guide_works(here: Path) -> None:
+    with Page("how-to/state-machine.md", here) as page:
+        page.save("tickets.py", "class Tickets")
+        page.save("test_tickets.py", "def test_")
+        page.save("tickets.yaml", "kind: DWCPCluster")
+        page.save("take.py", "SyncClient")
+        page.run("python -m pytest")
+        assert "PYTHONPATH" in page.sh("dwcp up -f tickets.yaml", code=1)
+        assert not (here / ".dwcp").exists()
+        page.callback(page.sh, "dwcp down")
+        page.run("PYTHONPATH=$PWD dwcp up", "python take.py")
+
+        page.sh("cp tickets.yaml old.yaml; sed 's/version: 1/version: 2/' old.yaml > tickets.yaml")
+        assert "Nothing was changed" in page.sh("dwcp up -f tickets.yaml", code=1)
+        page.save("tickets.py", "versions = (1, 2)")
+        page.sh("python -m pytest test_tickets.py")
+        page.run("dwcp up", "python take.py", "dwcp status")
+        assert "belongs to version 2" in page.sh("dwcp up -f old.yaml", code=1)
+
+        page.sh("dwcp down")
+        assert "Nothing was changed" in page.sh("dwcp up", code=1)
+        page.sh("PYTHONPATH=$PWD dwcp up --detach")
+        assert page.sh("python take.py") == "desk-3\n"
+
+
 def test_the_members_guide_works(here: Path) -> None:
     with Page("how-to/members.md", here) as page:
         up(page)

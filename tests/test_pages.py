@@ -46,6 +46,7 @@ NOT_RUN = {
     ],
     "how-to/kubectl-plugin.md": ["pipx install"],  # it changes the home directory
     "how-to/backup.md": ["export AWS_ACCESS", "export AWS_ENDPOINT"],  # the test sets its own
+    "how-to/state-machine.md": ["docker build"],  # kube/changes/test_machine.py uses buildah
     "how-to/systemd.md": ["python3 -m venv", "ln", "useradd", "cp"],  # they change the machine
     "how-to/gateway.md": [
         "for file in",  # needs a Secret on Kubernetes, and test_how_to.py runs this page locally

@@ -23,16 +23,13 @@ if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     collect_rarely()  # otherwise, garbage collection takes a tenth of the startup time
 
+from dwcp.wire.records import MachineSetting
 from dwcp_replica.lies import STRATEGIES
-from dwcp_replica.node.config import (
-    EXIT_FAULT,
-    EXIT_REFUSED,
-    Address,
-    NodeConfig,
-)
+from dwcp_replica.node.config import EXIT_FAULT, EXIT_MACHINE, EXIT_REFUSED, Address, NodeConfig
 from dwcp_replica.node.hooks import HookMaker
 from dwcp_replica.node.process import ReplicaProcess
 from dwcp_replica.node.supervisor import leaves
+from dwcp_replica.store.machine import MachineError, load_machine
 from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.json_log import LogFormat, configure_logging
 
@@ -70,6 +67,17 @@ def _is_restored_pod(namespace: str) -> bool:
     """True in a Pod that Velero has restored, or that was copied to another namespace."""
     has_moved = os.environ.get("DWCP_POD_NAMESPACE", namespace) != namespace
     return has_moved or bool(os.environ.get("DWCP_POD_RESTORED_BY"))
+
+
+def _require(context: click.Context, _: click.Parameter, machine: tuple[str, int] | None) -> None:
+    """Exit unless this code is there. Only epoch records decide what is executed."""
+    try:
+        if machine is not None:
+            load_machine(MachineSetting(*machine))
+    except MachineError as error:
+        configure_logging()
+        _log.critical("machine-refused", extra={"detail": str(error)})
+        context.exit(EXIT_MACHINE)
 
 
 def _hook_maker(strategy: str | None, strategies: Mapping[str, HookMaker]) -> HookMaker | None:
@@ -138,6 +146,14 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
 )
 @click.option("--site-key", type=bytes.fromhex, metavar="HEX", help="Public key of its site.")
 @click.option("--metrics-listen", type=_AddressType(), help="HOST:PORT that serves only /metrics.")
+@click.option(
+    "--require",
+    type=(str, int),
+    callback=_require,
+    is_eager=True,
+    expose_value=False,
+    help="Start only if this machine (MODULE:CLASS) has this version.",
+)
 @click.option("--test-strategy", hidden=True)
 def _command(
     data: Path,

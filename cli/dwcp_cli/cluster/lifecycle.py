@@ -122,7 +122,7 @@ def up(
 
     In the foreground, it prints one line per event. Ctrl-C stops the members, and keeps the data.
     """
-    from dwcp_operator.local.control import run_here
+    from dwcp_operator.local.control import check_machine, run_here
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
 
     # A restore that was interrupted must not end as an empty cluster.
@@ -134,11 +134,14 @@ def up(
     may_create = file is None and (create or data_dir == Path(".dwcp"))
     if is_default := may_create and not (data_dir / "cluster.json").exists():
         file = DEFAULT_MANIFEST
+    wanted = _load_manifest(file, data_dir)
+    with exit_on(EXIT_REFUSED, LocalError):
+        check_machine(data_dir, wanted)
     if dry_run:
-        _preview(file, data_dir)
+        _preview(wanted, data_dir)
         return
     try:
-        layout, lock = _prepare(file, data_dir)
+        layout, lock = _prepare(wanted, data_dir)
     except AlreadyRunningError as running:
         source = click.get_current_context().get_parameter_source("gateway_port")
         if source is click.core.ParameterSource.COMMANDLINE:
@@ -146,7 +149,7 @@ def up(
         elif file is None:
             fail(EXIT_REFUSED, running)
         if file is not None:
-            _apply(file, data_dir, timeout_s)
+            _apply(file, wanted, data_dir, timeout_s)
         return
     gateway_port = _keep_gateway_port(layout, gateway_port)
     if not layout.genesis.exists() and _print_policy_lines(layout):
@@ -186,21 +189,21 @@ def _keep_gateway_port(layout: Layout, port: int | None) -> int | None:
     return port
 
 
-def _prepare(file: Path | None, data_dir: Path) -> tuple[Layout, Lock]:
+def _prepare(wanted: DWCPCluster, data_dir: Path) -> tuple[Layout, Lock]:
     """Create or open the cluster's directory, and lock it. Raises AlreadyRunningError."""
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
     from dwcp_operator.local.layout import prepare
     from dwcp_operator.local.ports import NoFreePortsError
 
     try:
-        return prepare(data_dir, _load_manifest(file, data_dir), partial(_announce, data_dir))
+        return prepare(data_dir, wanted, partial(_announce, data_dir))
     except AlreadyRunningError:
         raise
     except (LocalError, NoFreePortsError) as error:
         fail(EXIT_REFUSED, error)
 
 
-def _apply(file: Path, data_dir: Path, timeout_s: float) -> None:
+def _apply(file: Path, wanted: DWCPCluster, data_dir: Path, timeout_s: float) -> None:
     """Apply the manifest to the cluster that runs in this directory."""
     from dwcp_operator.local.changes import follow
     from dwcp_operator.local.control import waits_for_sites
@@ -211,7 +214,7 @@ def _apply(file: Path, data_dir: Path, timeout_s: float) -> None:
 
     layout = Layout(data_dir.absolute())
     with exit_on(EXIT_REFUSED, LocalError):
-        apply(layout, _load_manifest(file, data_dir), partial(_announce, data_dir))
+        apply(layout, wanted, partial(_announce, data_dir))
         with if_interrupted(CHANGE_CONTINUES):
             applied = follow(layout, lambda now: now.is_applied, timeout_s, _print_event)
     status = ClusterStatus.model_validate(applied.status)
@@ -279,12 +282,12 @@ def _await_gateway(layout: Layout, port: int) -> bool:
     return False
 
 
-def _preview(file: Path | None, data_dir: Path) -> None:
+def _preview(wanted: DWCPCluster, data_dir: Path) -> None:
     """Show what `up` would do."""
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.layout import Layout, Update, check_new, preview
 
-    layout, wanted = Layout(data_dir.absolute()), _load_manifest(file, data_dir)
+    layout = Layout(data_dir.absolute())
     with exit_on(EXIT_REFUSED, LocalError):
         if layout.cluster_file.exists():
             update = preview(layout, wanted)
@@ -525,6 +528,8 @@ def _print_status(tree: Mapping[str, Any]) -> None:
         ("tolerates", tree.get("tolerates")),
         ("mode", tree.get("modeReason", "").replace(":", ",", 1)),
         ("store", tree.get("store") and _describe_store(tree["store"])),
+        ("machine", tree.get("machine") and "{name}, version {version}".format(**tree["machine"])),
+        ("oldest machine version needed", tree.get("oldestMachineVersion")),
         ("joining or leaving", ", ".join(tree.get("learners", ()))),
         ("retained volumes", ", ".join(tree.get("retainedVolumes", ()))),
     ):

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import yaml
+from msgspec.structs import asdict
 
 from dwcp import system
 from dwcp._client.directory import data_flag
@@ -98,13 +99,14 @@ def claim(new_dir: Path) -> Iterator[Path]:
 
 
 def spec_of(record: EpochRecord) -> ClusterSpec:
-    """A spec with a record's number of members, trust, mode, clients and quota."""
+    """A spec with a record's number of members, trust, mode, clients, quota and machine."""
     quota_mib, policy = -(-record.settings.quota_bytes // _MIB), record.settings.modes
     fields: dict[str, Any] = {
         "replicas": max(len(record.members), SIZES[record.trust][0]),  # sites can have three
         "trust": record.trust,
         # The order counts: commands and the gateway use the key of the first client.
         "clients": [one.name for one in record.clients],
+        "machine": record.settings.machine and asdict(record.settings.machine),
         "quota": f"{quota_mib}Mi",
         "storage": {"size": f"{max(1024, 4 * quota_mib)}Mi"},
     }

@@ -32,6 +32,7 @@ from dwcp_operator.cluster.rights import (
     wanted_rights,
 )
 from dwcp_operator.errors import ActionError, StoreError
+from dwcp_operator.plan.desired_state import rollout
 from dwcp_operator.plan.settings import protocol_for, setting_changes, settings_of
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.access import AccessStatus, rotation_annotation, rotations
@@ -160,8 +161,9 @@ class Clients:
         """
         chain, spec = self._chain, self._platform.state.cluster.spec
         held, present = clients_of(chain.current), chain.current.settings
-        settings, wanted = settings_of(spec, chain.current, self._observer.replicas()), self._keys()
-        others = list(setting_changes(present, settings))
+        stable = rollout(self._platform.state.cluster, self._platform.state.status).stable
+        settings = settings_of(spec, chain.current, self._observer.replicas(), stable)
+        wanted, others = self._keys(), list(setting_changes(present, settings))
         if wanted == held and not others:
             await self._remove_former()
         elif settled:

@@ -197,6 +197,7 @@ def _report(status: StatusView, now: str) -> Report | None:
         clock_skew_ms=status.clock_skew_ms,
         clock_ms=status.clock_ms,
         version=plain(status.version, 32),
+        machine_version_needed=status.machine_version_needed,
         round_trips_us={
             peer.name: peer.rtt_us
             for peer in status.peers[:64]

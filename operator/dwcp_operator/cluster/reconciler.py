@@ -34,7 +34,7 @@ from dwcp_operator.cluster.request_check import RequestCheck
 from dwcp_operator.cluster.site import SiteAgent
 from dwcp_operator.errors import RefusedError, StoreError, UndecidedError, UnreadableError
 from dwcp_operator.plan.change import wanted_change
-from dwcp_operator.plan.desired_state import Rollout, desired, rollout
+from dwcp_operator.plan.desired_state import Rollout, desired, machine_problem, rollout
 from dwcp_operator.plan.observation import Desired, Observed, RequestResult
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.roll import may_drain
@@ -63,7 +63,7 @@ from dwcp_operator.status.grouping import grouped
 from dwcp_operator.status.readiness import Readiness
 from dwcp_operator.status.sites import policy_status, site_concerns, with_sites
 from dwcp_operator.status.transitions import Transition, transitions
-from dwcp_operator.status.upgrade import upgrade_status
+from dwcp_operator.status.upgrade import machine_status, upgrade_status
 from dwcp_operator.status.warning_events import Warnings, votes_needed
 from dwcp_runtime.expiry import Validity
 
@@ -344,7 +344,8 @@ class Reconciler:
         asked = replace(asked, adopt=adopt, restore=asked.restore or state.is_recovered)
         if (standing := self._genesis.standing) is not None:
             asked = standing.desired(asked)
-        wanted = with_settings(asked, record, cluster.spec, self._observer.replicas())
+        replicas = self._observer.replicas()
+        wanted = with_settings(asked, record, cluster.spec, replicas, target.template)
         pending = (*self._executor.clients.pending(), *self._admin_key.pending())
         return replace(wanted, settings=(*wanted.settings, *pending))
 
@@ -391,6 +392,8 @@ class Reconciler:
         before, after = self._platform.state.status, self._status(seen, target, trouble)
         if before is None or before.membership != after.membership:
             self._stale = True  # what is created for new members is looked up by name
+        elif seen.desired.settings and before.upgrade != after.upgrade:
+            self._stale = True  # a machine's new version may be due
         self._unconfirmed = self._quorum_loss.is_unconfirmed(before, after, seen.quorum)
         if self._unconfirmed:
             return
@@ -452,6 +455,7 @@ class Reconciler:
             first = chain.genesis  # it may be newer than the observation
             ids = {"cluster_id": first.cluster_id.hex(), "genesis_hash": first.hash().hex()}
             status = status.model_copy(update={**ids, "cluster_version": chain.current.version})
+            status = status.model_copy(update=machine_status(chain.current, seen))
         if self._site.notices is not None:
             notices = self._site.notices
             policy = policy_status(notices, state.cluster_id, self._genesis.origin)
@@ -459,7 +463,10 @@ class Reconciler:
             status = status.model_copy(update={"policy": policy})
         expiring = certificate_concerns(certificates, time.time())
         lost = self._losses(seen)
-        refused = [Concern(EventReason.SPEC_REFUSED, "Spec refused", r) for r in state.refusals]
+        # The sites' status says how a site's policy differs from the agreed one.
+        misfit = None if seen.desired.has_policy else machine_problem(state.cluster, status)
+        refusals = filter(None, (*state.refusals, misfit))
+        refused = [Concern(EventReason.SPEC_REFUSED, "Spec refused", r) for r in refusals]
         concerns = (*self._admin_key.concerns(admin_key), *refused, *lost, *expiring)
         for concern in (*concerns, *state.concerns):
             status = _with_trouble(before, status, concern.message, concern.reason)

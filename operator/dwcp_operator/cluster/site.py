@@ -46,8 +46,10 @@ from dwcp_operator.cluster.probe import Probe, remote_probe
 from dwcp_operator.errors import StoreError
 from dwcp_operator.plan.agreement import cluster_clock_ms, verified_reports
 from dwcp_operator.plan.change import next_own_members
+from dwcp_operator.plan.desired_state import rollout
 from dwcp_operator.plan.notices import Heard, Notices
 from dwcp_operator.plan.observation import Desired, Observed
+from dwcp_operator.plan.settings import LACKS_CODE, machine_obstacle
 from dwcp_operator.plan.site import ListContent, Standing, own_changes
 from dwcp_operator.plan.steps import WaitFor, WaitReason
 from dwcp_operator.platform import Platform
@@ -173,17 +175,23 @@ class SiteAgent:
         standing, policy = notices.standing, notices.standing.pending
         if policy is None or notices.lists() is None:
             return replace(notice, obstacle=plain("; ".join(notices.obstacles())))
+        target = rollout(self._platform.state.cluster, self._platform.state.status)
         if standing.genesis is None:
+            up = (m.identity and m.revision == target.template.revision for m in observed.members)
+            if policy.settings.machine and not all(up):  # a typo must not reach the genesis
+                return replace(notice, obstacle=LACKS_CODE)
             proposal, origin = notices.proposal(), self._genesis.origin
             if proposal and policy.origin != (origin and origin.hash()):
                 return replace(notice, obstacle="it has not verified the backup in the policy")
             return replace(notice, genesis=proposal.hash() if proposal else None)
-        if not standing.is_founded or not (standing.listed or standing.is_admin):
+        if not (standing.record and standing.is_founded and (standing.listed or standing.is_admin)):
             return notice
+        own = self._observer.replicas()
+        if obstacle := machine_obstacle(standing.record, policy.settings, own, target.stable):
+            return replace(notice, obstacle=plain(obstacle))
         ready = {member.name for member in observed.members if member.ready}
         if notices.clock_ms is None or not notices.keeps_quorum(ready):
-            members = standing.record.members if standing.record else ()
-            silent = ", ".join(one.name for one in members if one.name not in ready)
+            silent = ", ".join(one.name for one in standing.record.members if one.name not in ready)
             return replace(notice, obstacle=plain(f"it waits to see {silent or 'a quorum'} vote"))
         try:
             key = self._genesis.admin_key() if standing.is_admin else self._platform.site_key()

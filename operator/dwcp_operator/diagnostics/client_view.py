@@ -166,6 +166,7 @@ def status_of(
         **known,
         "summary": summary,
         "clusterVersion": record.version,
+        "machine": record.settings.machine and msgspec.structs.asdict(record.settings.machine),
         "seenByClient": True,
         "members": [
             member.model_dump(mode="json", by_alias=True)

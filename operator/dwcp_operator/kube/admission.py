@@ -97,6 +97,7 @@ class Admission:
 
     async def job(self, claim: str | None = None) -> None:
         """Check a Pod that writes or serves a backup, and the claim with the backups."""
+        self._image(self._spec.job_image, "spec.image")
         await self._template(self._spec.job_pod_template, _JOB)
         if claim is not None:
             await self._claim(claim, "the backup claim")

@@ -17,7 +17,9 @@ from typing import Any, Final
 from dwcp_operator.kube.api import CLAIM, POD, ApiError, Kind, KubeApi
 from dwcp_operator.kube.objects import gateway
 from dwcp_operator.kube.objects.names import Object
+from dwcp_operator.kube.objects.pod import CONTAINER
 from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.plan.backoff import EXIT_MACHINE, machine_cause
 from dwcp_operator.plan.observation import Cause, CauseReason
 
 EVENT: Final = Kind("v1", "Event")
@@ -111,7 +113,7 @@ def _of_containers(pod: Object) -> Iterator[Cause]:
         elif reason not in _NORMAL:
             text = f"the container {name} cannot start: {reason}: {detail}"
             yield Cause(CauseReason.CONTAINER, text)
-        elif not one.get("started") and not one.get("ready"):
+        elif not one.get("ready"):
             yield from _of_exit(one)
 
 
@@ -119,7 +121,10 @@ def _of_exit(container: Object) -> Iterator[Cause]:
     """Why a container has ended, if it has not finished starting since."""
     name, state = container.get("name"), container.get("state", {})
     ended = state.get("terminated") or container.get("lastState", {}).get("terminated")
-    if not ended:
+    # A member may replay its log for a while before it refuses again.
+    if ended and (name, ended.get("exitCode")) == (CONTAINER, EXIT_MACHINE):
+        yield machine_cause(ended.get("message") or "")
+    if not ended or container.get("started"):
         return
     backs_off = state.get("waiting", {}).get("reason") == "CrashLoopBackOff"
     if ended.get("reason") == "OOMKilled":

@@ -29,6 +29,7 @@ from dwcp_operator.local.layout import Layout, Lock, open_layout, read_superviso
 from dwcp_operator.local.member_processes import STOP_S_MAX, MemberProcesses
 from dwcp_operator.local.platform import LocalPlatform
 from dwcp_operator.local.processes import (
+    REPLICA_MODULE,
     SUPERVISOR_MODULE,
     find_members,
     find_supervisor,
@@ -38,8 +39,10 @@ from dwcp_operator.local.processes import (
 )
 from dwcp_operator.local.status_file import forget_health, read_status, status_tree
 from dwcp_operator.local.supervisor import Supervisor
+from dwcp_operator.plan.backoff import EXIT_MACHINE, machine_cause
+from dwcp_operator.plan.desired_state import machine_problem, rollout
 from dwcp_operator.plan.steps import WaitReason
-from dwcp_operator.resource.cluster import ClusterStatus
+from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.status.cluster_status import available_reason, has_quorum
 from dwcp_operator.status.conditions import Reason
 from dwcp_operator.status.readiness import unusable
@@ -162,6 +165,26 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
 
 
 # --- up --------------------------------------------------------------------------------------
+
+
+def check_machine(path: Path, wanted: DWCPCluster) -> None:
+    """Raise RefusedChangeError if members could not start with the manifest's machine."""
+    layout = Layout(path.absolute())
+    status = read_status(layout) if layout.cluster_file.exists() else None
+    if wanted.spec.site is None and (problem := machine_problem(wanted, status)):
+        raise RefusedChangeError(f"{problem}. Nothing was changed")
+    if (template := rollout(wanted, status).template).machine is None:
+        return
+    # Members inherit the PYTHONPATH of a running supervisor. With --help, a replica only checks.
+    parent = find_supervisor(read_supervisor(layout)) if status else None
+    command = [sys.executable, "-P", "-m", REPLICA_MODULE, *template.arguments(), "--help"]
+    with suppress(psutil.Error, OSError):  # then the first member finds out
+        env, cwd = (parent.environ(), parent.cwd()) if parent else (None, None)
+        done = subprocess.run(command, env=env, cwd=cwd, capture_output=True, check=False)  # noqa: S603
+        if done.returncode == EXIT_MACHINE:
+            why = machine_cause(done.stderr.decode(errors="replace")).text
+            advice = f". For another PYTHONPATH, run `dwcp down {layout.flag}` first"
+            raise RefusedChangeError(f"{why}. Nothing was changed{advice if parent else ''}")
 
 
 class _Start:

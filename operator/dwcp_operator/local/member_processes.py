@@ -11,6 +11,8 @@ from dwcp_operator.local import ports
 from dwcp_operator.local.files import last_lines
 from dwcp_operator.local.layout import Layout, MemberPorts
 from dwcp_operator.local.processes import MemberProcess, find_members, kill, terminate
+from dwcp_operator.plan.backoff import EXIT_MACHINE, machine_cause
+from dwcp_operator.plan.observation import Cause
 
 STEADY_S: Final = 30.0
 """A member's restart backoff is reset after it has been ready for this long."""
@@ -31,6 +33,7 @@ class Run:
     stopped_at: float = 0.0
     ready_since: float | None = None
     stop_asked_at: float | None = None
+    cause: Cause | None = None
 
 
 class MemberProcesses:
@@ -59,7 +62,11 @@ class MemberProcesses:
             attempts = run.attempts if run.stop_asked_at is not None else run.attempts + 1
             run = self._runs[name] = Run(None, attempts, code, now)
             self._emit(f"{name} stopped ({_describe(code)})")
-            if code is not None and code > 0:
+            if code == EXIT_MACHINE:
+                run.attempts = min(attempts, 4)  # corrected code is picked up within 8 s
+                run.cause = machine_cause("\n".join(last_lines(self._layout.log(name), 20)))
+                self._emit(f"{name} said: {run.cause.text}")
+            elif code is not None and code > 0:
                 for line in last_lines(self._layout.log(name), 3):
                     self._emit(f"{name} said: {line[:400]}")
         return run
@@ -70,7 +77,7 @@ class MemberProcesses:
         if not ready:
             run.ready_since = None
         elif run.ready_since is None:
-            run.ready_since = now
+            run.ready_since, run.cause = now, None
         elif now - run.ready_since >= STEADY_S:
             run.attempts = 0
 

@@ -248,6 +248,7 @@ class LocalPlatform:
             endpoint="" if place is None else place.client_url,
             attempts=run.attempts,
             last_exit=run.last_exit,
+            cause=run.cause,
             stopped_for_ms=0 if running else _ms_since(run.stopped_at),
             revision="" if run.process is None else run.process.revision,
             serving=run.ready_since is not None,

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from dwcp.limits import Backoff
+from dwcp.wire.status import plain
+from dwcp_operator.plan.observation import Cause, CauseReason
 
 DELAY: Final = Backoff(1_000, 60_000)
 EXIT_DO_NOT_RESTART: Final = 78
 """The replica's exit code (sysexits EX_CONFIG) for a data directory it cannot use."""
+EXIT_MACHINE: Final = 69
+"""The replica's exit code for the wrong code of a state machine. Its volume is intact."""
 AFTER_ERROR: Final = Backoff(500, 10_000)
 """The wait after a round of the reconcile loop has failed."""
 
@@ -23,3 +28,10 @@ def restart_delay_ms(attempts: int, last_exit: int | None) -> int | None:
     if last_exit == EXIT_DO_NOT_RESTART:
         return None
     return DELAY.wait_ms(attempts - 1) if attempts else 0
+
+
+def machine_cause(log: str) -> Cause:
+    """Why a member has ended with EXIT_MACHINE, from the end of its log."""
+    details = re.findall(r'"machine-refused".*?"detail": "(.*?)(?<!\\)"', log)
+    text = details[-1] if details else "it refuses the machine's code: its log says why"
+    return Cause(CauseReason.MACHINE, plain(text, 600))

@@ -8,7 +8,8 @@ one by one. If there are to be fewer members, those that do not vote leave first
 
 A member also leaves if its volume ties it to a drained node, or for a better spread (placement.py).
 
-A member that fails while a new revision is rolled out stays: its successor would fail too.
+A member stays if it fails while a new revision is rolled out, or has the wrong code of a state
+machine: its successor would fail too.
 """
 
 from __future__ import annotations
@@ -131,7 +132,8 @@ def is_stranded(desired: Desired, member: MemberObserved) -> bool:
 
 def _has_failed(desired: Desired, member: MemberObserved) -> bool:
     """True for a member that has failed for long, and not because of a new revision."""
-    if not 0 < desired.replace_after_ms <= member.failing_for_ms:
+    lacks_code = member.cause is not None and member.cause.reason is CauseReason.MACHINE
+    if lacks_code or not 0 < desired.replace_after_ms <= member.failing_for_ms:
         return False
     return desired.rolling.settled or not member.running
 

@@ -10,10 +10,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+from dwcp.wire.records import machine_change_problem
 from dwcp_operator.plan.observation import Desired, MemberObserved, Rolling
 from dwcp_operator.plan.window import Opening, opens_in_ms
 from dwcp_operator.resource.cluster import HAND_OVER_ANNOTATION, ClusterStatus, DWCPCluster
-from dwcp_operator.resource.pods import DAYS, PodTemplate, Window
+from dwcp_operator.resource.pods import DAYS, PodTemplate, Window, machine_setting
 from dwcp_operator.resource.rules import size_bytes
 
 
@@ -34,10 +35,18 @@ class Rollout:
         return self.stable is None or self.stable.revision == self.template.revision
 
 
+def machine_problem(cluster: DWCPCluster, status: ClusterStatus | None) -> str | None:
+    """Why the resource's machine cannot follow the one that the members use, or None."""
+    agreed = machine_setting(status.machine if status else None)
+    return machine_change_problem(agreed, machine_setting(cluster.template.machine))
+
+
 def rollout(cluster: DWCPCluster, status: ClusterStatus | None) -> Rollout:
     """The revision that members should run, given the resource and its last status."""
     known = status.upgrade if status is not None else None
     written = cluster.template
+    if status is not None and machine_problem(cluster, status):
+        written = written.model_copy(update={"machine": status.machine})
     if known is None:
         return Rollout(written, None, None)
     gone_back = known.failed == written.revision and known.stable is not None

@@ -56,6 +56,7 @@ class CauseReason(StrEnum):
     MEMORY = "OutOfMemory"
     CRASH = "CrashLoop"
     CONTAINER = "ContainerCannotStart"
+    MACHINE = "MachineRefused"
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,6 +217,7 @@ class Report:
     disk: DiskView | None = None
     refusing: frozenset[str] = frozenset()
     version: str = ""
+    machine_version_needed: int | None = None
     round_trips_us: Mapping[str, int] = field(default_factory=dict)
     clock_ms: int | None = None
     age_ms: int = 0

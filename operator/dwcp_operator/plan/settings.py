@@ -6,9 +6,9 @@ admin key, and begins a new epoch.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -19,25 +19,51 @@ from dwcp.wire.records import (
     Protocol,
     Settings,
     decode_settings,
+    machine_change_problem,
 )
 from dwcp_operator.plan.growth import has_grown
 from dwcp_operator.plan.observation import Desired, MemberObserved
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import ClusterSpec
+from dwcp_operator.resource.pods import PodTemplate, machine_setting
 from dwcp_operator.resource.store import quota_bytes as largest_quota
+
+LACKS_CODE: Final = "its members have not started with the machine's new code"
+
+
+def machine_obstacle(
+    record: EpochRecord,
+    wanted: Settings,
+    members: Collection[MemberObserved],
+    template: PodTemplate | None,
+) -> str | None:
+    """Why the next epoch cannot have the wanted machine yet, or None.
+
+    All members have voted with `template`, so those that still run it have its machine's code.
+    """
+    old, new = record.settings.machine, wanted.machine
+    if template and machine_setting(template.machine) == new:
+        members = [member for member in members if member.revision != template.revision]
+    waits = LACKS_CODE if members else None
+    return None if old == new else machine_change_problem(old, new) or waits
 
 
 def settings_of(
-    spec: ClusterSpec, record: EpochRecord, members: Iterable[MemberObserved]
+    spec: ClusterSpec,
+    record: EpochRecord,
+    members: Collection[MemberObserved],
+    template: PodTemplate | None = None,
 ) -> Settings:
     """The settings for the epoch after `record`.
 
     A setting waits for its cluster version. The quota does not rise while one of `members` has a
-    smaller volume than the spec asks for.
+    smaller volume than the spec asks for. For `template`, see `machine_obstacle`.
     """
     if spec.policy is not None:
         return record.settings  # only the policy changes them
     wanted = decode_settings(spec.settings.encoded(record.version))
+    if machine_obstacle(record, wanted, members, template):
+        wanted = msgspec.structs.replace(wanted, machine=record.settings.machine)
     volume_bytes = rules.size_bytes(spec.storage.size) or 0
     if all(has_grown(member, volume_bytes) for member in members):
         return wanted
@@ -66,7 +92,9 @@ def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
                 f"for {bytes_max // MIB} MiB: use the spec.storage.size and spec.quota of the "
                 "cluster that was backed up, or larger ones"
             )
-    return None
+    if spec.site and not spec.policy:
+        return None  # its first policy will name the machine
+    return machine_change_problem(origin.machine, machine_setting((spec.policy or spec).machine))
 
 
 def protocol_for(record: EpochRecord, wanted: Settings) -> Protocol:
@@ -95,6 +123,8 @@ def setting_changes(before: Settings, after: Settings) -> Iterator[str]:
 
 def _phrase(name: str, value: Any) -> str:
     """Such as "request timeout 700 ms". The name of a setting ends with its unit."""
+    if name == "machine":
+        return f"machine {value.name} version {value.version}" if value else "no machine"
     words = name.replace("keep_", "history_").replace("_", " ")
     what, _, unit = words.rpartition(" ")
     if unit == "bytes":
@@ -106,12 +136,13 @@ def with_settings(
     desired: Desired,
     record: EpochRecord | None,
     spec: ClusterSpec,
-    members: Iterable[MemberObserved] = (),
+    members: Collection[MemberObserved] = (),
+    template: PodTemplate | None = None,
 ) -> Desired:
     """`desired` plus the settings that the record lacks. Unchanged before the genesis."""
     if record is None:
         return desired
-    wanted = settings_of(spec, record, members)
+    wanted = settings_of(spec, record, members, template)
     due = () if desired.has_policy else tuple(setting_changes(record.settings, wanted))
     return replace(
         desired, settings=due, mode=(record.settings if record.has_sites else wanted).modes

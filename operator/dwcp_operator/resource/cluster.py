@@ -52,6 +52,7 @@ from dwcp_operator.resource.fields import (
 from dwcp_operator.resource.metadata import ExtraMetadata
 from dwcp_operator.resource.modes import Modes
 from dwcp_operator.resource.pods import (
+    Machine,
     Monitoring,
     Placement,
     PodTemplate,
@@ -59,6 +60,7 @@ from dwcp_operator.resource.pods import (
     StoredTemplate,
     Tracing,
     Upgrade,
+    machine_setting,
 )
 from dwcp_operator.resource.problems import is_notable
 from dwcp_operator.resource.sites import (
@@ -123,6 +125,7 @@ _SHARED: Final = (
     "compaction",
     "requestTimeout",
     "documents",
+    "machine",
 )
 """The fields that affect all members, so that no site can set them alone."""
 
@@ -220,7 +223,11 @@ class ClusterSpec(Model):
     """How much history the store keeps. Absent: one hour. Whatever you set, the store compacts
     earlier if it needs the space."""
     image: Annotated[str, Field(min_length=1, max_length=512)] | None = None
-    """Container image of the members (default: the operator's own image). Kubernetes only."""
+    """Container image of the members (default: the operator's own image). With spec.machine or
+    spec.site, backups and restores use it too. Kubernetes only."""
+    machine: Machine | None = None
+    """A state machine of your own, which runs beside the keys. A change restarts members one at a
+    time, and takes effect once all of them have the code."""
     resources: Resources = Field(default_factory=Resources, json_schema_extra=EMPTY)
     """Compute resources of each member. Kubernetes only."""
     placement: Placement = Field(default_factory=Placement, json_schema_extra=EMPTY)
@@ -302,7 +309,16 @@ class ClusterSpec(Model):
             quota_bytes=self.quota_bytes,
             keep_ms=compaction.keep_ms,
             keep_revisions=compaction.revisions or 0,
+            machine=machine_setting(self.machine),
         )
+
+    @property
+    def job_image(self) -> str | None:
+        """The image for backups and restores, which replay a machine's commands.
+
+        A site that recovers has no policy yet, so it may have a machine without naming one.
+        """
+        return self.image if self.machine or self.site else None
 
     @model_validator(mode="after")
     def _quota_fits_the_volume(self) -> Self:
@@ -502,6 +518,10 @@ class ClusterStatus(Model):
     """Hash of the genesis record, on which every client's trust is based: 64 hex digits."""
     cluster_version: int | None = None
     """The cluster version. The members raise it once all of them support a higher one."""
+    machine: Machine | None = None
+    """The state machine that executes new commands."""
+    oldest_machine_version: int | None = None
+    """The oldest version that the machine's code must keep. Absent unless all members answer."""
     policy: PolicyStatus | None = None
     """The policy of a cluster of sites."""
     sites: Annotated[tuple[SiteStatus, ...], Field(strict=False)] | None = None
@@ -632,4 +652,5 @@ class DWCPCluster(Model):
             log_retention=self.spec.log_retention,
             tracing=self.spec.tracing,
             restart=restart and restart[:253],
+            machine=(self.spec.policy or self.spec).machine,
         )

@@ -395,6 +395,7 @@ def _site_rules() -> Iterator[Schema]:
     for field in ("replicas", "mode"):
         rule = f"!has(self.policy) || self.{field} == {_literal(defaults[field])}"
         yield _rule(rule, f"spec.{field} {sites.NOT_ALONE}", f".{field}")
+    yield _rule("!has(self.policy) || !has(self.machine)", f"spec.machine {sites.NOT_ALONE}")
     counts = "self.policy.sites.map(s, has(s.members) ? s.members : 1)"
     size, most = f"{counts}.sum()", f"{counts}.max()"
     allows = "!has(self.policy) || has(self.policy.{0}) && self.policy.{0}".format

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from functools import cached_property
 from typing import Annotated, Final, Literal, Self
 
 from pydantic import Field, WithJsonSchema, model_validator
 
+from dwcp.wire.records import MACHINE_NAME, MachineSetting
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.fields import (
     DURATION,
@@ -150,6 +152,27 @@ def tracing_variables(tracing: Tracing | None, service: str) -> dict[str, str]:
     }
 
 
+def _problem(name: str) -> str | None:
+    is_valid = re.fullmatch(MACHINE_NAME, name)
+    return None if is_valid else "is not MODULE:CLASS, such as ledger:Ledger"
+
+
+class Machine(Model):
+    """A state machine of your own (docs/how-to/state-machine.md)."""
+
+    name: Annotated[
+        str, Field(max_length=253, json_schema_extra={"pattern": MACHINE_NAME}), checked(_problem)
+    ]
+    """Its module and class, such as ledger:Ledger. It cannot change once the members use it."""
+    version: Annotated[int, Field(ge=1, le=2**53)]
+    """The version that executes new commands. It cannot be lowered once the members use it."""
+
+
+def machine_setting(machine: Machine | None) -> MachineSetting | None:
+    """The machine as an epoch record names it."""
+    return None if machine is None else MachineSetting(machine.name, machine.version)
+
+
 class PodTemplate(Model):
     """The settings of the members' Pods, exactly as the user wrote them."""
 
@@ -165,11 +188,14 @@ class PodTemplate(Model):
     """Where members send traces."""
     restart: Annotated[str, Field(max_length=253)] | None = None
     """The value of the annotation dwcp.dev/restart."""
+    machine: Machine | None = None
+    """Members start only if they have this code. The epoch record decides what they execute."""
 
     def arguments(self) -> list[str]:
         """The command-line options of a member."""
-        size = self.log_retention
-        return [] if size is None else ["--log-retention-bytes", str(rules.size_bytes(size))]
+        size, machine = self.log_retention, self.machine
+        words = [] if size is None else ["--log-retention-bytes", str(rules.size_bytes(size))]
+        return [*words, "--require", machine.name, str(machine.version)] if machine else words
 
     @cached_property
     def revision(self) -> str:

@@ -1,11 +1,23 @@
-"""Records the members' revisions in the status."""
+"""Records the members' revisions, and their state machine, in the status."""
 
 from __future__ import annotations
 
+from dwcp.wire.records import EpochRecord
 from dwcp_operator.plan.desired_state import Rollout
 from dwcp_operator.plan.steps import ReportRollFailed
 from dwcp_operator.resource.cluster import DWCPCluster, UpgradeStatus
+from dwcp_operator.resource.pods import Machine
 from dwcp_operator.status.conditions import Situation
+
+
+def machine_status(record: EpochRecord, seen: Situation) -> dict[str, object]:
+    """The machine's fields in the status. A liar can only make the user keep older code."""
+    if (agreed := record.settings.machine) is None:
+        return {}
+    needed = [m.report.machine_version_needed for m in seen.observed.members if m.report]
+    oldest = min([agreed.version, *filter(None, needed)]) if len(needed) == seen.n else None
+    machine = Machine(name=agreed.name, version=agreed.version)
+    return {"machine": machine, "oldest_machine_version": oldest}
 
 
 def upgrade_status(cluster: DWCPCluster, target: Rollout, seen: Situation) -> UpgradeStatus:

@@ -15,6 +15,8 @@ from support.kube.subjects import UID, resource
 OLD = {"name": "p", "namespace": "shop", "uid": "p", "creationTimestamp": now(-60)}
 KILLED = {"terminated": {"exitCode": 137, "reason": "OOMKilled"}}
 FAILED = {"terminated": {"exitCode": 2, "message": "Traceback\nno such option"}}
+LOG = '{"event": "machine-refused", "detail": "no version 2", "more": "x"}\n{"detail": "bye"}'
+REFUSED = {"terminated": {"exitCode": 69, "message": LOG}}
 
 
 def container(key: str = "containerStatuses", **fields: Any) -> Object:
@@ -49,6 +51,8 @@ async def test_each_cause_is_named_and_a_pod_that_only_starts_has_none() -> None
         (waiting("CrashLoopBackOff", lastState=KILLED), "OutOfMemory"),
         (waiting("CrashLoopBackOff", lastState=FAILED), "exit code 2: no such option"),
         (container(restartCount=2, lastState=FAILED), "CrashLoop"),
+        (container(lastState=REFUSED, started=True), "MachineRefused'>, text='no version 2'"),
+        (container(lastState=REFUSED, started=True, ready=True), "None"),
         (unscheduled("1 Insufficient cpu. preemption: no"), "Pod: 1 Insufficient cpu'"),
     ]
     async with serving() as (server, api):

@@ -52,6 +52,21 @@ asyncio.run(main())
 """
 
 
+def start_in_pod(cluster: Cluster, program: str, *arguments: str) -> subprocess.Popen[str]:
+    """Start a Python program in the client's pod, with pipes."""
+    pod = cluster.sandbox.get("pod", f"{cluster.name}-app", cluster.where)
+    waiting = victims.in_pod(pod["metadata"]["uid"], "sleep", "infinity")
+    enter = ["nsenter", f"--target={waiting.pid}", "--mount", "--net", "--pid", "--"]
+    return subprocess.Popen(
+        [*enter, "/opt/dwcp/bin/python", "-c", program, *arguments],
+        env=waiting.environ(),
+        text=True,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+    )
+
+
 @dataclass(frozen=True)
 class Written:
     """The acknowledged writes, how many of them were lost, and the longest pause."""
@@ -67,23 +82,13 @@ class Load:
     """Writes while the block runs, then sets `result`. The client's pod must exist."""
 
     def __init__(self, cluster: Cluster, folder: str = "load") -> None:
-        pod = cluster.sandbox.get("pod", f"{cluster.name}-app", cluster.where)
-        waiting = victims.in_pod(pod["metadata"]["uid"], "sleep", "infinity")
-        enter = ["nsenter", f"--target={waiting.pid}", "--mount", "--net", "--pid", "--"]
-        self._command = [*enter, "/opt/dwcp/bin/python", "-c", _PROGRAM, folder]
-        self._environment = waiting.environ()
+        self._cluster = cluster
+        self._folder = folder
         self._process: subprocess.Popen[str] | None = None
         self.result: Written | None = None
 
     def __enter__(self) -> Self:
-        self._process = subprocess.Popen(
-            self._command,
-            env=self._environment,
-            text=True,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-        )
+        self._process = start_in_pod(self._cluster, _PROGRAM, self._folder)
         assert self._process.stdout is not None
         first = self._process.stdout.readline()
         if first.strip() != "writing":

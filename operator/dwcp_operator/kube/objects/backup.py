@@ -196,6 +196,7 @@ def restore_hash(subject: Subject) -> str:
     """Names the fields of the spec from which the restore Pod is made."""
     fields = {"bootstrap", "job_pod_template", "resources"}
     text = subject.cluster.spec.model_dump_json(include=fields, exclude_defaults=True)
+    text += subject.cluster.spec.job_image or ""
     return hashlib.sha256(f"{text}{revision_option(subject)}".encode()).hexdigest()[:16]
 
 
@@ -291,7 +292,7 @@ def _pod(
     """A Pod that runs the command line, without any rights."""
     container: Object = {
         "name": CONTAINER,
-        **settings.image_fields(),
+        **settings.image_fields(subject.cluster.spec.job_image),
         "command": ["dwcp"],
         "args": arguments,
         "resources": of_job(subject.cluster.spec.resources),

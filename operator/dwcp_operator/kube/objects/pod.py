@@ -173,6 +173,7 @@ def _container(
         "env": [*environment({"DWCP_STAY_ON_REFUSAL": "1", **tracing}), *_copy_checks()],
         "ports": [{"name": name, "containerPort": port} for name, port in ports.items()],
         "resources": with_defaults(template.resources, MEMBER_REQUESTS),
+        "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": container_security(),
         **probes(next(iter(ports)), CLIENT_PORT, "/healthz", tls=True),
         "volumeMounts": mounts,
