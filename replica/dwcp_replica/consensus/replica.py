@@ -137,6 +137,16 @@ class Replica:
         self._started = False
         self._use_driver()
         self._replay(records, own)
+        if own is not None and own.applied is not None:
+            self._drop_old_commands(own.applied)
+
+    def _drop_old_commands(self, saved: int) -> None:
+        """Stop serving old epochs' entries: whoever fetches them needs the machine of that time."""
+        core = self._core
+        if core.record.settings.machine is not None:
+            self._manager.past.collect(
+                min(core.record.start_index, saved - core.checkpoints.window)
+            )
 
     def _create_core(self, setup: Setup) -> Core:
         """Create an epoch's core, with the state of the protocol that its record names."""
@@ -417,9 +427,8 @@ class Replica:
                 if core.execution.saved > core.record.start_index:
                     past, start = self._manager.past, core.record.start_index
                     by_size = past.history.reach_back(start, collection.KEPT_BYTES_MAX)
-                    # Whoever fetches these entries needs their version of the user's machine.
-                    end = core.execution.saved if core.record.settings.machine else start
-                    past.collect(min(start, max(by_size, end - core.checkpoints.window)))
+                    past.collect(max(by_size, start - core.checkpoints.window))
+                self._drop_old_commands(index)
             case TransferBegun(index):
                 state_transfer.on_begun(core, index)
             case Restored(index):
