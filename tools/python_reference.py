@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 import dwcp
-from dwcp import crdt
+from dwcp import crdt, machine
 from dwcp.crdt.conflicts import Candidate
 from dwcp.wire import operations
 
@@ -41,6 +41,9 @@ TOPICS: Final = {
         "access set_access Access Grant compact store_status StatusResult command EpochRecord "
         "SignedGenesis"
     ),
+    "Your own state machine": (
+        "machine.Machine machine.Records machine.Moment machine.CommandRefusedError"
+    ),
     "Requests and responses of etcd": (
         "Compare PutRequest RangeRequest DeleteRangeRequest TxnRequest wire.PutResponse "
         "wire.RangeResponse wire.DeleteRangeResponse wire.TxnResponse wire.StatusResponse"
@@ -61,14 +64,15 @@ def _named(name: str) -> Any:
     if last == "Candidate":
         return Candidate
     homes = {"": dwcp if name in dwcp.__all__ else dwcp.Client, "crdt": crdt, "wire": operations}
-    return getattr(homes[home], last)
+    return getattr((homes | {"machine": machine})[home], last)
 
 
 _LISTED: Final = [_named(name) for names in TOPICS.values() for name in names.split()]
 CLASSES: Final[tuple[type, ...]] = tuple(
     one
     for one in _LISTED
-    if isinstance(one, type) and not one.__module__.startswith(("dwcp.wire", "dwcp.crdt.conflicts"))
+    if isinstance(one, type)
+    and not one.__module__.startswith(("dwcp.wire", "dwcp.crdt.conflicts", "dwcp.machine"))
 )
 """The classes that are written for applications, with complete docstrings."""
 FUNCTIONS: Final = (dwcp.prefix_end,)
@@ -156,7 +160,7 @@ def _class(cls: type) -> Iterator[str]:
     if "Args" in sections_of(cls) or hasattr(cls, "__match_args__"):
         yield _code(f"class {cls.__name__}", _parameters(cls), "")
     yield from _described(cls)
-    if cls is dwcp.SyncClient or cls not in CLASSES:
+    if cls is dwcp.SyncClient or cls not in (*CLASSES, machine.Machine, machine.Records):
         return
     yield from _properties(cls)
     for name, member in members_of(cls).items():

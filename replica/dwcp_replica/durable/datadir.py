@@ -13,6 +13,7 @@ a new name.
 - `wal/`, `genesis.msgpack`
 - `log-opened`: shows that `wal/` must not be empty any more
 - `cluster-version-N`: keeps older code from reading files that it would take for damaged
+- `results`: only with a user's machine, see node/results_file.py
 - `invitation.msgpack`: only if the member joined later
 - `removed.json`: only if the member was removed. It names the first epoch without the member.
 """
