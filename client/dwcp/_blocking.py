@@ -2,38 +2,42 @@
 
 The asynchronous objects live on an event loop in a thread of their own. A `Twin` stands for one of
 them in other threads, and lets that loop do everything, even reading an attribute.
+
+Callers share no lock, because a fork or a signal handler could find it held. The classes of `queue`
+and `threading` are looked up at each use, because gevent may replace them after the import.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
+import os
+import queue
 import re
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import CancelledError, Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial, wraps
-from queue import Empty, SimpleQueue
 from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
 from dwcp import errors, system
+from dwcp._client.place import CLOSED, ELSEWHERE
+from dwcp.client import DEADLINE_MS
 
 JOIN_S_MAX: Final = 10.0
+CHECK_S: Final = 0.25
+"""How often a waiting caller checks the loop. On Windows, Ctrl-C takes effect only then."""
+BUSY_S_MAX: Final = 1.0
+"""How long a busy loop may delay a fork, or the report of a timeout."""
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
-_Jobs = SimpleQueue[Callable[[], None] | None]
+_Jobs = queue.SimpleQueue[Callable[[], object] | None]
 
 
 def _work_off(jobs: _Jobs) -> None:
-    while True:
-        try:
-            job = jobs.get(timeout=system.BLOCK_S_MAX)
-        except Empty:
-            continue
-        if job is None:
-            return
+    while (job := jobs.get()) is not None:
         job()
 
 
@@ -44,43 +48,103 @@ def _complete(future: Future[_T], function: Callable[[], _T]) -> None:
         future.set_exception(error)
 
 
-class LoopThread:
-    """An event loop in a thread of its own. Any other thread may give it work."""
+class _Loop:
+    """The loop of a `LoopThread` in one process."""
+
+    running: ClassVar[set[_Loop]] = set()
+    _forks: ClassVar[dict[int, threading.Event]] = {}
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()  # so that no work arrives after the loop was told to stop
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: threading.Thread | None = None
-        self._stopping = asyncio.Event()
+        self.pid, self.loop, self._stopping = os.getpid(), asyncio.new_event_loop(), asyncio.Event()
+        self.thread = threading.Thread(target=self._serve, name="dwcp", daemon=True)
+        self.running.add(self)
+        self.thread.start()
+
+    def _serve(self) -> None:
+        try:
+            with asyncio.Runner(loop_factory=lambda: self.loop) as runner:  # cancels what is left
+                runner.run(self._stopping.wait())
+        finally:
+            self.running.discard(self)
+
+    def schedule(self, *job: Any) -> None:
+        with suppress(RuntimeError):  # the loop has ended, which `wait` reports
+            self.loop.call_soon_threadsafe(*job)
+
+    def stop(self) -> None:
+        self.schedule(self._stopping.set)
+        self.thread.join(JOIN_S_MAX)
+
+    def wait(self, future: Future[_T], jobs: _Jobs, timeout_ms: float) -> _T:
+        """Do the jobs until the result is there. Give up if the loop is silent for the timeout."""
+        future.add_done_callback(lambda _: jobs.put(None))
+        silent_s = 0.0  # counted, because the clock also runs while the whole process is paused
+        while True:
+            has_ended = self not in self.running or self.pid != os.getpid()
+            try:
+                job, silent_s = jobs.get(not has_ended, CHECK_S), 0.0
+            except queue.Empty:
+                if has_ended:
+                    raise errors.ClientClosed("the client's thread has ended") from None
+                if (silent_s := silent_s + CHECK_S) >= timeout_ms / 1000 + BUSY_S_MAX:
+                    message = "the client's thread is blocked: check your logging handlers"
+                    raise errors.ClientFailed(message) from None
+                job = partial(self.schedule, jobs.put, lambda: None)  # asks for a sign of life
+            if job is None:
+                return future.result()
+            job()
+
+    @classmethod
+    def before_fork(cls) -> None:
+        """Pause each loop where it holds no lock: of an import, of OpenSSL or of SQLite.
+
+        In the child it stays paused. That matters under gevent, whose threads survive a fork.
+        """
+        forked = cls._forks[threading.get_ident()] = threading.Event()
+        for one in list(cls.running):
+            if one.pid == os.getpid() and one.thread is not threading.current_thread():
+                paused = threading.Event()
+                one.schedule(lambda paused=paused: paused.set() or forked.wait())
+                paused.wait(BUSY_S_MAX)
+
+    @classmethod
+    def after_fork(cls) -> None:
+        cls._forks.pop(threading.get_ident()).set()
+
+
+system.at_fork(before=_Loop.before_fork, after_in_parent=_Loop.after_fork)
+
+
+class LoopThread:
+    """An event loop in a thread of its own, in each process. Other threads may give it work."""
+
+    def __init__(self, deadline_ms: int = DEADLINE_MS) -> None:
+        self._deadline_ms = deadline_ms
+        self._by_pid: dict[int, _Loop] = {}
+        self._is_stopped = False
         self._local = threading.local()
 
     @property
     def is_running(self) -> bool:
-        """Whether the loop accepts work."""
-        return self._loop is not None
+        """Whether the loop has started in this process, and accepts work."""
+        return not self._is_stopped and self._by_pid.get(os.getpid()) in _Loop.running
 
-    def start(self) -> None:
-        """Start the thread. Raises ClientClosed if it was started before."""
-        if self._thread is not None:
-            raise errors.ClientClosed("a client can be started only once: create a new one")
-        self._loop = loop = asyncio.new_event_loop()
-
-        def serve() -> None:
-            with asyncio.Runner(loop_factory=lambda: loop) as runner:  # cancels what is left
-                runner.run(self._stopping.wait())
-
-        self._thread = threading.Thread(target=serve, name="dwcp", daemon=True)
-        self._thread.start()
+    def start(self) -> _Loop:
+        """Start the thread, unless this process has done so. Raises ClientClosed after `stop`."""
+        if self._is_stopped:
+            raise errors.ClientClosed(CLOSED)
+        if (pid := os.getpid()) not in self._by_pid:
+            new = _Loop()
+            if self._by_pid.setdefault(pid, new) is not new or self._is_stopped:
+                new.stop()  # another thread was faster
+        return self._by_pid[pid]
 
     def stop(self) -> None:
         """End the thread. Calls that still wait raise ClientClosed."""
         self._check_is_free()
-        with self._lock:
-            loop, self._loop = self._loop, None
-        if loop is not None and self._thread is not None:
-            loop.call_soon_threadsafe(self._stopping.set)
-            self._thread.join(JOIN_S_MAX)
-            assert not self._thread.is_alive(), "the client's event loop did not stop"
+        self._is_stopped = True
+        if (own := self._by_pid.get(os.getpid())) is not None:
+            own.stop()
 
     def run(self, function: Callable[..., Awaitable[_T]], /, *args: Any, **kwargs: Any) -> _T:
         """Await a function on the loop. If the caller is interrupted, it is cancelled.
@@ -89,7 +153,8 @@ class LoopThread:
         client. The function gets them as `async def`.
         """
         self._check_is_free()
-        jobs, running = _Jobs(), threading.Lock()
+        jobs: _Jobs = queue.SimpleQueue()
+        own, running = self.start(), threading.Lock()
 
         async def in_caller(callback: Callable[..., Any], *values: Any) -> Any:
             outcome, done = Future[Any](), Future[None]()
@@ -107,50 +172,51 @@ class LoopThread:
                 named = {name: passed(value) for name, value in kwargs.items()}
                 return await function(*map(passed, args), **named)
 
-        with self._lock:
-            if self._loop is None:
-                raise errors.ClientClosed("the client is not running: use it inside `with`")
-            future = asyncio.run_coroutine_threadsafe(awaited(), self._loop)
         try:
-            future.add_done_callback(lambda _: jobs.put(None))
-            _work_off(jobs)
-            return future.result()
+            future = asyncio.run_coroutine_threadsafe(coroutine := awaited(), own.loop)
+        except RuntimeError:  # the loop has ended
+            coroutine.close()
+            raise errors.ClientClosed(CLOSED) from None
+        try:
+            return own.wait(future, jobs, kwargs.get("timeout_ms") or self._deadline_ms)
         except CancelledError:
             raise errors.ClientClosed("the client was closed during this call") from None
-        finally:
+        except errors.DWCPError:
+            future.cancel()  # a blocked loop cannot clean up now
+            raise
+        except BaseException:
             # Let it clean up, before the caller closes the client: a waiter has to leave its queue.
-            if future.cancel() and running.acquire(timeout=JOIN_S_MAX):
+            if own.pid == os.getpid() and future.cancel() and running.acquire(timeout=JOIN_S_MAX):
                 running.release()
+            raise
 
     def call(self, function: Callable[..., _T], /, *args: Any, **kwargs: Any) -> _T:
-        """Call a function on the loop. Without a running loop, nothing competes with the caller."""
+        """Call a function on the loop. After `stop`, nothing competes with the caller."""
         future = Future[_T]()
         job = partial(_complete, future, partial(function, *args, **kwargs))
         if (jobs := getattr(self._local, "jobs", None)) is not None:
             jobs.put(job)
-        elif threading.current_thread() is self._thread or not self._schedule(job):
-            job()
-        return future.result()
+            return future.result()
+        if self._is_stopped or self._is_holding_loop():
+            return function(*args, **kwargs)
+        own = self.start()
+        own.schedule(job)
+        return own.wait(future, queue.SimpleQueue(), self._deadline_ms)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Let the loop do nothing but this thread's `call`s while a block runs."""
-        jobs = _Jobs()
-        if self._is_holding_loop() or not self._schedule(partial(_work_off, jobs)):
+        jobs: _Jobs = queue.SimpleQueue()
+        if self._is_holding_loop():
             yield
             return
+        self.start().schedule(_work_off, jobs)
         try:
             self._local.jobs = jobs
             yield
         finally:
             self._local.jobs = None
             jobs.put(None)
-
-    def _schedule(self, job: Callable[[], None]) -> bool:
-        with self._lock:
-            if self._loop is not None:
-                self._loop.call_soon_threadsafe(job)
-            return self._loop is not None
 
     def _check_is_free(self) -> None:
         if self._is_holding_loop():
@@ -161,11 +227,16 @@ class LoopThread:
 
     def _is_holding_loop(self) -> bool:
         is_pausing = getattr(self._local, "jobs", None) is not None
-        return is_pausing or threading.current_thread() is self._thread
+        own = self._by_pid.get(os.getpid())
+        return is_pausing or (own is not None and own.thread is threading.current_thread())
 
 
 class Twin:
-    """The blocking form of the class `of`. Each annotated name reads that class's attribute."""
+    """The blocking form of the class `of`. Each annotated name reads that class's attribute.
+
+    A forked child never touches its parent's object. It gets one of its own from `again`, which
+    repeats the call that returned it.
+    """
 
     _by_class: ClassVar[dict[type, type[Twin]]] = {}
 
@@ -176,22 +247,39 @@ class Twin:
         for name in inspect.get_annotations(cls):
             setattr(cls, name, _attribute(name, getattr(of, name, None)))
 
-    def __init__(self, inner: Any, thread: LoopThread) -> None:
-        self._inner, self._thread = inner, thread
+    def __init__(
+        self, inner: Any, thread: LoopThread, again: Callable[[], Any] | None = None
+    ) -> None:
+        self._by_pid, self._thread, self._again = {os.getpid(): inner}, thread, again
+        self._entered_in: int | None = None
 
-    def _twin_of(self, value: Any) -> Any:
+    @property
+    def _inner(self) -> Any:
+        if (pid := os.getpid()) not in self._by_pid:
+            # A new lock would not count as lost, although the child does not hold it.
+            if self._again is None or self._entered_in is not None:
+                raise errors.ClientClosed(ELSEWHERE)
+            self._by_pid.setdefault(pid, self._again())
+        return self._by_pid[pid]
+
+    def _twin_of(self, value: Any, again: Callable[[], Any] | None = None) -> Any:
         twin = next(filter(None, map(self._by_class.get, type(value).__mro__)), None)
-        return value if twin is None else twin(value, self._thread)
+        # An iterator that started again would repeat its items.
+        is_iterator = hasattr(twin, "__next__") and not hasattr(twin, "__enter__")
+        return value if twin is None else twin(value, self._thread, None if is_iterator else again)
 
 
 class ContextTwin(Twin):
     """Offers `with` for `async with`."""
 
     def __enter__(self) -> Self:
+        if self._entered_in != os.getpid():
+            self._entered_in = None
         entered = threading.Event()
 
         async def enter() -> None:
             await self._inner.__aenter__()
+            self._entered_in = os.getpid()
             entered.set()
 
         try:
@@ -203,6 +291,9 @@ class ContextTwin(Twin):
         return self
 
     def __exit__(self, *error: object) -> None:
+        if self._entered_in != os.getpid():
+            return  # a child leaves its parent's block
+        self._entered_in = None
         if self._thread.is_running:
             self._thread.run(lambda: self._inner.__aexit__(*error))
 
@@ -259,7 +350,8 @@ def _forwarding(method: Callable[..., Any]) -> Any:
     def call(self: Twin, /, *args: Any, **kwargs: Any) -> Any:
         positional = [_inner_of(value) for value in args]
         named = {name: _inner_of(value) for name, value in kwargs.items()}
-        return self._twin_of(execute(self._thread, method, self._inner, *positional, **named))
+        forward = partial(execute, self._thread, method, self._inner, *positional, **named)
+        return self._twin_of(forward(), forward)
 
     return call
 

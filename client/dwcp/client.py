@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
@@ -12,6 +13,7 @@ from dwcp._arguments import check_created, checked
 from dwcp._client.admin_calls import AdminCalls
 from dwcp._client.directory import CLIENT_KEY_FILE, ClientFiles, read_directory, verified_genesis
 from dwcp._client.driver import Driver
+from dwcp._client.drivers import Drivers
 from dwcp._session.operation_queue import Limits
 from dwcp.identity import Ed25519Signer
 from dwcp.keys import as_bytes, key_range
@@ -36,9 +38,9 @@ DOCUMENTS_FILE: Final = "documents.db"
 class Client(AdminCalls):
     """A connection to a whole cluster. It accepts only answers that enough members have signed.
 
-    Create a client with `from_directory` or `connect`, and use it in `async with`. It belongs to
-    one event loop, where any number of tasks may share it. It reconnects and retries by itself, and
-    the cluster executes each call at most once.
+    Create a client with `from_directory` or `connect`, in `async with` or at module level. It
+    connects at its first use in each process and event loop. A forked child inherits no lock or
+    lease. It reconnects and retries by itself, and the cluster executes each call at most once.
 
     Every method that sends a request can raise these errors, besides those that it lists:
 
@@ -58,7 +60,7 @@ class Client(AdminCalls):
 
     def __new__(cls, *arguments: object, **_named: object) -> Self:
         """Raises TypeError unless `connect` or `from_directory` calls it."""
-        check_created(cls, arguments, Driver)
+        check_created(cls, arguments, Drivers)
         return super().__new__(cls)
 
     @classmethod
@@ -75,7 +77,7 @@ class Client(AdminCalls):
         records: tuple[CertifiedRecord, ...] = (),
         short_lived: bool = False,
     ) -> Self:
-        """Create a client from a genesis record and a key. It connects when `async with` begins.
+        """Create a client from a genesis record and a key. It connects at its first use.
 
         Args:
             genesis: The cluster's first epoch record. A `SignedGenesis` is verified. A bare
@@ -94,7 +96,7 @@ class Client(AdminCalls):
                 at the first change of epoch.
 
         Returns:
-            A client that has not started yet.
+            A client that has not connected yet.
 
         Raises:
             BadCluster: If `genesis` or `records` are invalid, or `key` is not a client's key in
@@ -107,7 +109,8 @@ class Client(AdminCalls):
         """
         if isinstance(genesis, SignedGenesis):
             genesis = verified_genesis(genesis)
-        driver = Driver(
+        create = partial(
+            Driver,
             genesis,
             key,
             deadline_ms=deadline_ms,
@@ -115,10 +118,9 @@ class Client(AdminCalls):
             authority=authority,
             document_file=None if documents_dir is None else Path(documents_dir, DOCUMENTS_FILE),
             via=via,
-            records=records,
             short_lived=short_lived,
         )
-        return cls(driver)
+        return cls(Drivers(create, records))
 
     @classmethod
     def from_directory(
@@ -132,7 +134,7 @@ class Client(AdminCalls):
         key_file: str = CLIENT_KEY_FILE,
         short_lived: bool = False,
     ) -> Self:
-        """Create a client from the files in a directory. It connects when `async with` begins.
+        """Create a client from the files in a directory. It connects at its first use.
 
         Args:
             data_dir: The directory of `dwcp up`, or a mounted client Secret. It contains
@@ -149,7 +151,7 @@ class Client(AdminCalls):
                 at the first change of epoch.
 
         Returns:
-            A client that has not started yet.
+            A client that has not connected yet.
 
         Raises:
             BadCluster: If a file is missing or invalid, or the key is not a client's key.
@@ -159,7 +161,7 @@ class Client(AdminCalls):
             ...     await client.put("colour", "blue")
         """
         files = read_directory(Path(data_dir), key_file)
-        return cls.connect(
+        client = cls.connect(
             files.genesis,
             files.key,
             deadline_ms=deadline_ms,
@@ -170,6 +172,8 @@ class Client(AdminCalls):
             records=files.records,
             short_lived=short_lived,
         )
+        client._drivers.directory = Path(data_dir).absolute()
+        return client
 
     async def __aenter__(self) -> Self:
         self._driver.start()
@@ -187,7 +191,7 @@ class Client(AdminCalls):
         """Close the session and all connections. The end of `async with` does this, too.
 
         Waiting calls and open watches end with `ClientClosed`. A client cannot be started again.
-        Closing it twice does nothing.
+        Closing it twice does nothing. Other processes, such as the parent, are not affected.
 
         Without `documents_dir`, it waits up to 3 s for edits of documents that are not safe yet,
         and logs a warning if some remain.
@@ -200,12 +204,10 @@ class Client(AdminCalls):
             ...     await client.close()
             ...     await client.get("colour")
             Traceback (most recent call last):
-            dwcp.errors.ClientClosed: the client is not running: ...
+            dwcp.errors.ClientClosed: the client is closed: create a new one
         """
-        try:
-            await self._driver.flush_documents()
-        finally:
-            await self._driver.close()
+        self._drivers.is_closed = True
+        await self._drivers.release()
 
     def watch(
         self,
@@ -252,7 +254,7 @@ class Client(AdminCalls):
             prev_kv=prev_kv,
             progress=progress,
         )
-        return Watch(subscription)
+        return Watch(subscription, self._driver)
 
     def lock(self, name: str | bytes, *, ttl_s: int = TTL_S, timeout_ms: int | None = None) -> Lock:
         """Hold a lock while a block runs. `dwcp lock` and `etcdctl lock` use the same locks.

@@ -6,11 +6,14 @@ tests/client/test_sync.py compares each class here with its asynchronous origina
 from __future__ import annotations
 
 import asyncio
+import atexit
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from types import AsyncGeneratorType
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, cast, overload
 
+from dwcp import errors
 from dwcp._arguments import check_created, checked
 from dwcp._blocking import (
     ContextTwin,
@@ -22,7 +25,7 @@ from dwcp._blocking import (
     plain,
     returning,
 )
-from dwcp.client import Client
+from dwcp.client import DEADLINE_MS, Client
 from dwcp.crdt import Document, Transaction
 from dwcp.documents.doc import Change, Doc
 from dwcp.lease import Lease
@@ -36,6 +39,13 @@ from dwcp.wire.operations import KeyValue
 from dwcp.wire.records import EpochRecord
 
 _P = ParamSpec("_P")
+_OPEN: set[SyncClient] = set()
+
+
+@atexit.register  # at the import, so that it runs after the application's handlers
+def _close_all() -> None:
+    for client in list(_OPEN):
+        client.close()
 
 
 @checked
@@ -103,8 +113,8 @@ class SyncElection(SyncLock, of=Election):
     observe = returning(IteratorTwin[KeyValue | None], Election.observe)
 
 
-class SyncMirror(ContextTwin, of=Mirror):
-    """A `Mirror`, for `with`."""
+class SyncMirror(Twin, of=Mirror):
+    """A `Mirror`. Without `with`, and in a forked child, it starts at its first use."""
 
     age_ms: int
     get = plain(Mirror.get)
@@ -112,6 +122,25 @@ class SyncMirror(ContextTwin, of=Mirror):
     snapshots = returning(IteratorTwin[Snapshot], Mirror.snapshots)
     wait_for_change = blocking(Mirror.wait_for_change)
     catch_up = blocking(Mirror.catch_up)
+
+    def __init__(self, inner: Mirror, thread: LoopThread, again: Callable[[], Mirror]) -> None:
+        super().__init__(inner, thread)
+        self._create, self._started = again, dict[int, ContextTwin]()
+
+    @property
+    def _inner(self) -> Any:
+        return self.__enter__()._started[os.getpid()]._inner
+
+    def __enter__(self) -> Self:
+        if os.getpid() not in self._started:
+            new = ContextTwin(self._create(), self._thread).__enter__()
+            if self._started.setdefault(os.getpid(), new) is not new:  # another thread was faster
+                new.__exit__(None, None, None)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        if (own := self._started.get(os.getpid())) is not None:
+            own.__exit__(*error)
 
 
 class SyncDoc(Twin, of=Doc):
@@ -150,7 +179,10 @@ class SyncDoc(Twin, of=Doc):
 def _creating(create: Callable[_P, Client]) -> Callable[Concatenate[Any, _P], SyncClient]:
     @like(getattr(create, "__func__"))  # noqa: B009 - type checkers see no bound method here
     def created(cls: type[SyncClient], /, *args: _P.args, **kwargs: _P.kwargs) -> SyncClient:
-        return cls(create(*args, **kwargs), LoopThread())
+        inner = create(*args, **kwargs)
+        thread = LoopThread(cast("int", kwargs.get("deadline_ms", DEADLINE_MS)))
+        _OPEN.add(client := cls(inner, thread, lambda: inner))
+        return client
 
     return created
 
@@ -189,7 +221,6 @@ class SyncClient(Twin, of=Client):
         return super().__new__(cls)
 
     def __enter__(self) -> Self:
-        self._thread.start()
         try:
             self._thread.run(self._inner.__aenter__)
         except BaseException:
@@ -205,9 +236,12 @@ class SyncClient(Twin, of=Client):
         """Also end the thread."""
         try:
             if self._thread.is_running:
-                self._thread.run(self._inner.close)
+                with suppress(errors.ClientClosed):  # another thread is closing it, too
+                    self._thread.run(self._inner.close)
         finally:
             self._thread.stop()
+            self._inner._drivers.is_closed = True
+            _OPEN.discard(self)
 
     if TYPE_CHECKING:  # `blocking` would keep only the first overload
 

@@ -11,6 +11,7 @@ import os
 import socket
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -24,8 +25,11 @@ with suppress(ImportError):  # Windows has neither
 IS_LINUX: Final = sys.platform == "linux"
 TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None) if IS_LINUX else None
 """The socket option that returns Linux's statistics of a connection."""
-BLOCK_S_MAX: Final = 0.2 if sys.platform == "win32" else None
-"""How long to wait on a queue at a time. On Windows, Ctrl-C does not interrupt such a wait."""
+
+at_fork: Final[Callable[..., None]] = getattr(os, "register_at_fork", lambda **_hooks: None)
+"""`os.register_at_fork`, which Windows does not have or need."""
+private_files: Final[dict[object, Callable[[], int]]] = {}
+"""By owner, the descriptors that a forked child must not share. -1 stands for a closed one."""
 
 _EPHEMERAL_DEFAULT: Final = 32_768  # macOS begins higher
 _MACOS_OPEN_MAX: Final = 10_240
@@ -84,6 +88,18 @@ def lock(fd: int, *, wait: bool = False) -> None:
             raise BlockingIOError(errno.EAGAIN, "the file is locked") from None
     else:
         fcntl.flock(fd, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def _detach_private_files() -> None:
+    """Keep a child from writing into its parent's connections, and from holding its file locks."""
+    for owner, fileno in private_files.items():
+        private_files[owner] = lambda: -1
+        # Replace it. If it were closed, its owner could use the next file that gets this number.
+        with suppress(OSError), Path(os.devnull).open("rb") as nothing:
+            os.dup2(nothing.fileno(), fileno(), inheritable=False)
+
+
+at_fork(after_in_child=_detach_private_files)
 
 
 def allocate(file: BinaryIO, size_bytes: int) -> None:
@@ -147,6 +163,13 @@ def thread_ms() -> float:
     except OSError:
         waited_ns = 0
     return (time.thread_time_ns() + waited_ns) / 1e6
+
+
+def leak(value: object) -> None:
+    """Keep an object from being finalized, even when the interpreter exits."""
+    from ctypes import py_object, pythonapi
+
+    pythonapi.Py_IncRef(py_object(value))
 
 
 def _sysctl(name: str, *arguments: int) -> bytes:

@@ -8,6 +8,8 @@ from typing import Self
 
 from dwcp import errors
 from dwcp._arguments import checked
+from dwcp._client import place
+from dwcp._client.driver import Driver
 from dwcp._watches.subscription import Subscription
 from dwcp.results import WatchResponse
 
@@ -36,10 +38,11 @@ class Watch:
         b'red'
     """
 
-    def __init__(self, subscription: Subscription) -> None:
-        self._subscription = subscription
+    def __init__(self, subscription: Subscription, driver: Driver) -> None:
+        self._subscription, self._driver = subscription, driver
 
     async def __aenter__(self) -> Self:
+        self._driver.start()
         await self._subscription.__aenter__()
         return self
 
@@ -56,6 +59,7 @@ class Watch:
         return self
 
     async def __anext__(self) -> WatchResponse:
+        place.check(self._driver.place)
         return await anext(self._subscription)
 
     @property
@@ -82,7 +86,7 @@ class Watch:
         """
         try:
             async with asyncio.timeout(timeout_ms / 1000):
-                return await anext(self._subscription)
+                return await anext(self)
         except TimeoutError:
             return None
 
@@ -100,4 +104,5 @@ class Watch:
             ...     print((await anext(watch)).events)
             ()
         """
+        place.check(self._driver.place)
         self._subscription.request_progress()

@@ -261,11 +261,10 @@ async def test_a_failed_background_task_reaches_every_caller(
         await client.get("a")
 
 
-async def test_a_client_that_is_not_running_raises_client_closed() -> None:
+async def test_a_closed_client_raises_client_closed() -> None:
     async with Loopback(time.time_ns() // 1_000_000) as loopback:
         client = client_of(loopback)
-        with pytest.raises(errors.ClientClosed, match="async with"):
-            await client.get("a")
+        assert await client.get("a") is None
         async with client:
             await client.put("a", "1")
             for node in loopback.nodes:
@@ -276,7 +275,7 @@ async def test_a_client_that_is_not_running_raises_client_closed() -> None:
             await waiting
         with pytest.raises(errors.ClientClosed):
             await client.get("a")
-        with pytest.raises(errors.ClientClosed, match="once"):
+        with pytest.raises(errors.ClientClosed, match="is closed"):
             await client.__aenter__()
 
 
@@ -290,8 +289,7 @@ async def test_close_closes_the_session() -> None:
 async def test_the_sync_client_answers_calls_and_ends_its_thread(loopback: Loopback) -> None:
     def use() -> None:
         client = SyncClient.connect(loopback.members.genesis, loopback.members.client)
-        with pytest.raises(errors.ClientClosed):
-            client.get("a")
+        assert client.get("a") is None
         with client:
             assert client.put("a", "1").revision == 2
             assert client.get("a") == KeyValue(b"a", 2, 2, 1, b"1")
@@ -302,7 +300,7 @@ async def test_the_sync_client_answers_calls_and_ends_its_thread(loopback: Loopb
             assert set(client.connected) == {"test-0", "test-1", "test-2", "test-3"}
         with pytest.raises(errors.ClientClosed):
             client.get("a")
-        with pytest.raises(errors.ClientClosed, match="once"), client:
+        with pytest.raises(errors.ClientClosed, match="is closed"), client:
             pass
         assert "dwcp" not in {thread.name for thread in threading.enumerate()}
 

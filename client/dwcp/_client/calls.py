@@ -10,6 +10,7 @@ from typing import overload
 
 from dwcp._arguments import checked
 from dwcp._client.driver import Driver
+from dwcp._client.drivers import Drivers
 from dwcp.keys import as_bytes, key_range
 from dwcp.lease import Lease
 from dwcp.results import (
@@ -56,8 +57,12 @@ from dwcp.wire.operations import (
 class Calls:
     """The calls that most programs need. `Client` inherits them."""
 
-    def __init__(self, driver: Driver) -> None:
-        self._driver = driver
+    def __init__(self, drivers: Drivers) -> None:
+        self._drivers = drivers
+
+    @property
+    def _driver(self) -> Driver:
+        return self._drivers.current()
 
     # --- keys --------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import secrets
 import ssl
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
@@ -21,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from dwcp import _rights, _tracing, errors
+from dwcp._client import place
 from dwcp._net.connection import Connection, Incoming
 from dwcp._net.tls import pinned
 from dwcp._session.deadlines import Deadlines
@@ -82,6 +84,8 @@ class Driver:
             import_module("dwcp._net.http")
         self.on_busy: Callable[[Owner | None], None] = lambda _owner: None
         """Called for each call that fails with errors.Busy."""
+        self.place: place.Place = (os.getpid(), None)
+        """Where it may run. `Drivers` adds the loop."""
         self._genesis = genesis
         self._deadline_ms = deadline_ms
         verifier, seed = Ed25519Verifier(), secrets.token_bytes(SEED_BYTES)
@@ -113,7 +117,7 @@ class Driver:
         self._waiters: dict[int, Waiter] = {}
         self._deadlines = Deadlines(self._on_timeout)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._running = False
+        self._running = self._is_closed = False
         self._failure: BaseException | None = None
         self._loop: asyncio.AbstractEventLoop
         self._is_step_scheduled = False
@@ -134,13 +138,19 @@ class Driver:
     # --- lifecycle -------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Connect to the members, on the running event loop."""
-        if self._tasks:
-            raise errors.ClientClosed("a client can be started only once: create a new one")
-        self._running = True
-        self._loop = asyncio.get_running_loop()
-        self._start(self._follower.run(), "dwcp-epochs")
-        self._connect()
+        """Connect at the first use. Raises ClientClosed or ClientFailed if it cannot work here."""
+        place.check(self.place)
+        if self._is_closed:
+            raise errors.ClientClosed(place.CLOSED)
+        if self._failure is not None:
+            raise self._failed()
+        if not self._running:
+            if (loop := self.place[1]) is None:
+                raise errors.ClientClosed("use an open client: in a coroutine, or a `SyncClient`")
+            self._loop, self._running = loop, True
+            self._start(place.until_cancelled(self._stop), "dwcp-loop")
+            self._start(self._follower.run(), "dwcp-epochs")
+            self._connect()
 
     def _connect(self) -> None:
         """Connect to exactly the members of the newest record."""
@@ -156,7 +166,21 @@ class Driver:
 
     async def close(self) -> None:
         """Close the session and all connections. See Client.close."""
-        if not self._running:
+        try:
+            if self._running and self._documents is not None:
+                await self._documents.flush()
+        finally:
+            self._stop()
+        if self._tasks:
+            await asyncio.wait(self._tasks)  # each connection sends what is left, and closes
+
+    def close_soon(self) -> None:
+        """Close in the background."""
+        self._closing = asyncio.create_task(self.close())
+
+    def _stop(self) -> None:
+        self._is_closed = True
+        if not self._running or self.place[0] != os.getpid():
             return
         for ticket in list(self._waiters):
             self._fail(
@@ -176,17 +200,14 @@ class Driver:
                 self._timer.cancel()
             for task in self._tasks:
                 task.cancel()
-            await asyncio.wait(self._tasks)  # each connection sends what is left, and closes
-            if self._documents is not None:
-                self._documents.close()
+            self.close_documents()
 
     def doc(self, name: str) -> Doc:
         """Open a document. See Client.doc."""
         from dwcp.documents._sync.synchronizer import Documents
         from dwcp.documents.doc import Doc
 
-        if not self._running:
-            raise errors.ClientClosed("the client is not running: use it inside `async with`")
+        self.start()
         if not 1 <= len(name) <= 256 or name.encode(errors="replace").decode() != name:
             problem = "a document's name must be valid Unicode of 1 to 256 characters"
             raise errors.Refused(Code.INVALID_ARGUMENT, problem)
@@ -194,11 +215,6 @@ class Driver:
             self._documents = Documents(self._hooks(), self._document_file, self._via)
         self._documents.open(name)
         return Doc(self._documents, name)
-
-    async def flush_documents(self) -> None:
-        """Wait briefly for the edits that closing would lose."""
-        if self._running and self._documents is not None:
-            await self._documents.flush()
 
     def close_documents(self) -> None:
         """Drop all documents from memory. `doc` then starts again, as after a restart.
@@ -216,8 +232,7 @@ class Driver:
         """See Client.list_documents."""
         from dwcp.documents._sync.list_names import list_names
 
-        if not self._running:
-            raise errors.ClientClosed("the client is not running: use it inside `async with`")
+        self.start()
         deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms
         return await list_names(self._hooks(), self._via, prefix, after, limit, deadline_ms)
 
@@ -236,6 +251,8 @@ class Driver:
             answer=self._sign_hello,
             heard_of=self._follower.heard_of,
             ask=self.ask,
+            check_running=self.start,
+            place=self.place,
         )
 
     def watch(
@@ -311,10 +328,7 @@ class Driver:
 
         Returns a ticket for `withdraw`. Raises errors.DWCPError or TypeError if nothing started.
         """
-        if self._failure is not None:
-            raise self._failed()
-        if not self._running:
-            raise errors.ClientClosed("the client is not running: use it inside `async with`")
+        self.start()
         if self._revoked is not None:
             raise self._revoked
         deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms

@@ -8,17 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-import os
 import socket
 import threading
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any
 
+from dwcp import system
+
 _Question = tuple[str, int, int]
 _running: dict[_Question, Future[Any]] = {}
-if hasattr(os, "register_at_fork"):  # a child process has none of the threads
-    os.register_at_fork(after_in_child=_running.clear)
+system.at_fork(after_in_child=_running.clear)  # a child process has none of the threads
 
 
 async def resolve(host: str, port: int, flags: int = 0) -> list[tuple[str, int]]:

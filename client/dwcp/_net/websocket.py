@@ -19,6 +19,7 @@ from websockets.frames import Close, Frame, Opcode
 from websockets.protocol import State
 from websockets.uri import parse_uri
 
+from dwcp import system
 from dwcp._net import frame_rules
 from dwcp._net.frame_rules import FrameError
 from dwcp._net.resolve import resolve
@@ -67,6 +68,8 @@ class WebSocket(asyncio.Protocol):
             self._core = ClientProtocol(uri, max_size=MAX_FRAME_BYTES)
             tls = client_context() if isinstance(trust, bytes) else trust
             transport = await self._open(uri.host, uri.port, tls)
+            if self._transport is not None and (socket := transport.get_extra_info("socket")):
+                system.private_files[self] = socket.fileno
             # Before anything is sent: an impostor could otherwise read keys and values.
             if isinstance(trust, bytes):
                 shown = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
@@ -185,6 +188,7 @@ class WebSocket(asyncio.Protocol):
     def connection_lost(self, _exc: Exception | None) -> None:
         """See asyncio.Protocol. The frames that have arrived can still be received."""
         self._transport = None
+        system.private_files.pop(self, None)
         self._lost.set()
         self._changed.set()
 

@@ -10,6 +10,7 @@ from typing import Any, Literal
 
 from dwcp import errors
 from dwcp._arguments import checked
+from dwcp._client import place
 from dwcp.crdt import Conflict, Document, Transaction, conflict_at, conflicts, settle, show
 from dwcp.crdt.values import Value
 from dwcp.documents._sync.synchronizer import FOLLOW_MS, Documents
@@ -44,7 +45,12 @@ class Doc:
 
     def __init__(self, owner: Documents, name: str) -> None:
         self.name = name
-        self._owner = owner
+        self._documents = owner
+
+    @property
+    def _owner(self) -> Documents:
+        place.check(self._documents.place)
+        return self._documents
 
     @property
     def document(self) -> Document:
@@ -332,8 +338,9 @@ class Doc:
                     yield Change(heads, self.view())
                 else:
                     await event.wait()
+            self._owner.check_running()
         finally:
-            self._owner.unlisten(self.name, event)
+            self._documents.unlisten(self.name, event)
 
     def _is_synced(self, seen: set[int]) -> bool:
         if self._owner.is_forbidden(self.name):
@@ -360,4 +367,4 @@ class Doc:
                 f"({self._owner.describe_connections()}){kept}"
             ) from None
         finally:
-            self._owner.unlisten(self.name, event)
+            self._documents.unlisten(self.name, event)

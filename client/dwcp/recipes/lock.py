@@ -6,7 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator
 from types import TracebackType
-from typing import Final, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from dwcp import _rights, errors
 from dwcp._arguments import checked
@@ -30,13 +30,15 @@ class _RetryingStore:
     """A store that repeats each request until the cluster answers."""
 
     def __init__(self, calls: Calls) -> None:
-        self._driver = driver_of(calls)
-        self.watch = self._driver.watch
+        self._calls = calls
+
+    def watch(self, *keys: Any, **options: Any) -> Any:
+        return driver_of(self._calls).watch(*keys, **options)
 
     async def ask(self, operation: Operation, kind: type[_Response]) -> tuple[Header, _Response]:
         while True:
             try:
-                return await self._driver.ask(operation, kind)
+                return await driver_of(self._calls).ask(operation, kind)
             except lock_queue.NO_ANSWER as error:
                 _log.warning("a lock or election is waiting for the cluster: %s", error)
                 await asyncio.sleep(RETRY_S)

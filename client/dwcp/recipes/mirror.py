@@ -17,6 +17,7 @@ from typing import Final, Self
 
 from dwcp import errors
 from dwcp._arguments import checked
+from dwcp._client import place
 from dwcp._client.calls import Calls, driver_of
 from dwcp._watches.subscription import Subscription
 from dwcp.keys import as_bytes, key_range
@@ -98,7 +99,7 @@ class Mirror:
         while self._watch is None:
             with suppress(errors.Compacted):  # between two pages
                 await self._load()
-        self._failure = None
+        self._failure, self._place = None, place.here()
         self._tasks = [
             asyncio.create_task(self._repeat(step), name="dwcp-mirror")
             for step in (self._follow, self._confirm)
@@ -244,6 +245,7 @@ class Mirror:
                 self._watch.request_progress(revision)
 
     async def _wait_until(self, holds: Callable[[], bool], timeout_ms: int | None) -> bool:
+        self._check_running()
         with suppress(TimeoutError):
             async with asyncio.timeout(None if timeout_ms is None else timeout_ms / 1000):
                 while self._failure is None and not holds():
@@ -322,6 +324,7 @@ class Mirror:
     def _check_running(self) -> None:
         if self._failure is not None:
             raise self._failure.with_traceback(None)
+        place.check(self._place)
 
     def _check_current(self) -> None:
         self._check_running()

@@ -67,7 +67,8 @@ class DocumentFile:
         """Open or create the file. Raises DocumentFileError."""
         self.path = path
         self._write_lock = threading.Lock()
-        self._lock = _locked(path.with_name(path.name + ".lock"))
+        self._lock_path = path.resolve().with_name(path.name + ".lock")
+        self._lock = _locked(self._lock_path)
         with ExitStack() as on_failure, _as_file_errors(path):
             on_failure.callback(os.close, self._lock)
             self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
@@ -81,6 +82,7 @@ class DocumentFile:
             self._db.execute("PRAGMA synchronous=FULL")
             self._db.executescript(_SCHEMA)
             on_failure.pop_all()
+        system.private_files[self._lock_path] = lambda: self._lock
 
     def load(self, rules: Rules) -> Loaded:
         """All documents. Raises DocumentFileError."""
@@ -204,6 +206,7 @@ class DocumentFile:
         """Close the file. Waits for a write that another thread has started."""
         with self._write_lock:
             self._db.close()
+        del system.private_files[self._lock_path]
         os.close(self._lock)
 
     @contextmanager
@@ -242,6 +245,9 @@ def _locked(path: Path) -> int:
         raise DocumentFileError(f"cannot open {path}: {error}") from error
     try:
         system.lock(fd)
+        # It was open when this process was forked. SQLite would reuse the parent's outdated index.
+        if path in system.private_files and system.private_files[path]() < 0:
+            raise BlockingIOError  # noqa: TRY301
     except BlockingIOError:
         os.close(fd)
         raise DocumentFileBusy(

@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
+from dwcp._client.place import Place
 from dwcp._net.tls import Trust
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.results import Header
@@ -47,3 +48,5 @@ class Hooks:
     answer: Callable[[ServerHello], ClientHello]
     heard_of: Callable[[int], None]
     ask: Ask
+    check_running: Callable[[], None]
+    place: Place

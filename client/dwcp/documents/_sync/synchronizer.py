@@ -78,7 +78,7 @@ class Documents:
 
     def __init__(self, hooks: Hooks, path: Path | None, via: frozenset[str] | None) -> None:
         self._hooks = hooks
-        self.signer = hooks.signer
+        self.signer, self.place, self.check_running = hooks.signer, hooks.place, hooks.check_running
         self.resolutions = Resolutions()
         self.strategies = StrategyFollower(self.resolutions, hooks)
         self._fetcher = ImageFetcher(lambda member, ask: self._send(member, encode_gossip(ask)))
@@ -225,8 +225,8 @@ class Documents:
 
     @staticmethod
     def now_ms() -> int:
-        """The loop's clock in milliseconds."""
-        return int(asyncio.get_running_loop().time() * 1000)
+        """A monotonic clock in milliseconds."""
+        return int(time.monotonic() * 1000)
 
     @property
     def sync_quorum(self) -> int:
@@ -278,10 +278,12 @@ class Documents:
 
     def check_outbox(self, name: str) -> None:
         """Raise OutboxFull if too many operations already wait for receipts."""
+        self.check_running()
         self.outbox(name).check_capacity()
 
     def publish(self, name: str, operations: list[Operation]) -> None:
         """Store our own operations durably, then send them."""
+        self.check_running()  # a child must never send edits under its parent's session
         hashes = [operation.hash() for operation in operations]
         # Save before sending. After a crash, the client would otherwise sign another operation with
         # the same counter, which looks like an attack.

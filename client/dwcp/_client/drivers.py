@@ -1,0 +1,109 @@
+"""Gives a client one `Driver` in each process and event loop that uses it.
+
+A driver owns everything that runs: the session, connections, leases, watches and documents. None of
+it can move to another loop. A forked child must not even close its copy, because the members could
+not tell it from the parent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NoReturn
+from weakref import WeakSet
+
+import msgspec
+
+from dwcp import system
+from dwcp._client.directory import stored_records
+from dwcp._client.driver import Driver
+from dwcp._client.place import Place, here
+from dwcp.wire.epochs import CertifiedRecord
+
+EVERY: Final[WeakSet[Drivers]] = WeakSet()
+"""The drivers of every client."""
+
+
+class Drivers:
+    """The drivers of one client. Any thread may ask for its own."""
+
+    def __init__(self, create: Callable[..., Driver], records: tuple[CertifiedRecord, ...]) -> None:
+        self.is_closed = False
+        self.directory: Path | None = None
+        self._create = create
+        # Created now, so that a wrong key is reported now. The first loop takes it.
+        self._latest = create(records=records)
+        self._by_place: dict[Place, Driver] = {(os.getpid(), None): self._latest}
+        EVERY.add(self)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(
+            "a client cannot be pickled or copied, because it holds a private key: "
+            "create it at module level, and import it where you need it"
+        )
+
+    def current(self) -> Driver:
+        """The driver of this process and loop. Without a loop, one that only shows its status."""
+        pid, loop = place = here()
+        if (driver := self._by_place.get(place)) is not None:
+            return driver
+        if loop is not None and not self.is_closed:
+            driver = self._by_place.pop((pid, None), None) or self._create(records=self._records())
+            driver.place = place
+            self._by_place[place] = self._latest = driver
+            self._forget(lambda other: other.is_closed())
+        return driver or self._latest
+
+    async def release(self) -> None:
+        """Close this process's drivers. Unless `is_closed`, the next call gets a new one."""
+        for loop, driver in self._own():
+            if driver.place != here() and not loop.is_closed():
+                # Don't wait: that loop may be paused, or blocked.
+                loop.call_soon_threadsafe(driver.close_soon)
+        if (own := self._by_place.get(here())) is not None:
+            await own.close()
+        if not self.is_closed:
+            self._forget(lambda _: True)
+
+    def _own(self) -> list[tuple[asyncio.AbstractEventLoop, Driver]]:
+        drivers = self._by_place.copy().items()
+        return [(loop, driver) for (pid, loop), driver in drivers if loop and pid == os.getpid()]
+
+    def _forget(self, has_ended: Callable[[asyncio.AbstractEventLoop], bool]) -> None:
+        for loop, _ in self._own():
+            if has_ended(loop):
+                self._by_place.pop((os.getpid(), loop), None)
+
+    def _records(self) -> tuple[CertifiedRecord, ...]:
+        """The newest records. A worker may be forked when all the first members are long gone."""
+        chain = self._latest.chain
+        with suppress(OSError, msgspec.DecodeError):  # a worker may run as another user
+            stored = stored_records(self.directory) if self.directory else ()
+            if stored and stored[-1].record.epoch > chain.current.epoch:
+                return stored
+        return tuple(chain.certified)
+
+
+def _keep_forever() -> None:
+    """Never collect the parent's drivers in a child, not even at exit.
+
+    That would run their `finally` blocks, and let SQLite clean up the parent's file.
+    """
+    for drivers in EVERY:
+        system.leak(drivers)
+
+
+@atexit.register
+def _close_in_paused_loops() -> None:
+    """For programs that use `run_until_complete`, and never end their loop."""
+    for drivers in list(EVERY):
+        for loop, driver in drivers._own():
+            if not loop.is_running() and not loop.is_closed():
+                loop.run_until_complete(driver.close())
+
+
+system.at_fork(after_in_child=_keep_forever)

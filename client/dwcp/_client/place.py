@@ -1,0 +1,49 @@
+"""Where a client's driver runs: in one process, on one event loop, until that loop ends."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Callable
+from typing import Final
+
+from dwcp import errors
+
+Place = tuple[int, asyncio.AbstractEventLoop | None]
+"""A process ID, and the event loop that is running in a thread."""
+
+CLOSED: Final = "the client is closed: create a new one"
+ELSEWHERE: Final = (
+    "this object belongs to another process or event loop, or its client is closed: "
+    "get a new one from an open client"
+)
+
+
+def here() -> Place:
+    """The caller's place. This needs no fork hook, which some servers don't call."""
+    try:
+        return os.getpid(), asyncio.get_running_loop()
+    except RuntimeError:
+        return os.getpid(), None
+
+
+def check(place: Place) -> None:
+    """Raise ClientClosed in another process or loop. Threads without a loop may read a mirror."""
+    if here() not in (place, (place[0], None)):
+        raise errors.ClientClosed(ELSEWHERE)
+
+
+async def until_cancelled(on_cancel: Callable[[], None]) -> None:
+    """Call a function at the moment when this task is cancelled, before any other task runs.
+
+    At its end, `asyncio.run` cancels all tasks in no particular order. A `finally` block could
+    find the connections already closed, and could no longer end the session.
+    """
+
+    class Notifying(asyncio.Future[None]):
+        def cancel(self, msg: object = None) -> bool:
+            is_cancelled = super().cancel(msg)
+            on_cancel()
+            return is_cancelled
+
+    await Notifying()
