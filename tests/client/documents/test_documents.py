@@ -243,9 +243,7 @@ async def test_a_protocol_switch_during_editing_loses_no_edit(
             typed(mine, f"a{number} ")
             typed(other, f"b{number} ")
             if number == 20:
-                await here.tasks.operator.post(
-                    here.tasks.places, "orders", msgspec.msgpack.encode(order)
-                )
+                await here.tasks.operator.post(here.tasks.places, msgspec.msgpack.encode(order))
             await asyncio.sleep(0.02)  # simulate typing speed
         await asyncio.gather(mine.safe(), other.safe())
 

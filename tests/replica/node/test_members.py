@@ -279,9 +279,7 @@ async def rotate(cluster: Tasks, raw: RawClient, place: Place) -> int:
     await until(lambda: running.record == raw.records.current, what="the epoch is on its disk")
     shown = await cluster.operator.next_key(place, raw.records)
     members = with_key(raw.records, place.name, shown.identity)
-    await cluster.operator.post(
-        cluster.places, "orders", cluster.operator.order(raw.records, members)
-    )
+    await cluster.operator.post(cluster.places, cluster.operator.order(raw.records, members))
     epoch = raw.records.current.epoch + 1
     await reach(cluster.http, cluster.places, epoch)
     assert await raw.follow(cluster.http, place) == epoch
