@@ -284,9 +284,9 @@ class ContextTwin(Twin):
 
         try:
             self._thread.run(enter)
-        except BaseException:
+        except BaseException as error:
             if entered.is_set():  # Ctrl-C came too late to cancel it, and `with` will not exit
-                self.__exit__(None, None, None)
+                self.__exit__(type(error), error, None)
             raise
         return self
 
@@ -294,8 +294,13 @@ class ContextTwin(Twin):
         if self._entered_in != os.getpid():
             return  # a child leaves its parent's block
         self._entered_in = None
-        if self._thread.is_running:
+        with suppress(errors.ClientClosed):
             self._thread.run(lambda: self._inner.__aexit__(*error))
+            return
+        self._exit_after_close(error[1])
+
+    def _exit_after_close(self, error: BaseException | None) -> None:
+        """End the block without the loop."""
 
 
 class IteratorTwin(Twin, Generic[_T]):

@@ -190,6 +190,9 @@ class Client(AdminCalls):
     async def close(self) -> None:
         """Close the session and all connections. The end of `async with` does this, too.
 
+        It releases the locks, elections and leases of running blocks, and waits up to 10 s for
+        that. Those blocks end with `LockLost`. Leases from `lease_grant` stay.
+
         Waiting calls and open watches end with `ClientClosed`. A client cannot be started again.
         Closing it twice does nothing. Other processes, such as the parent, are not affected.
 
@@ -271,6 +274,7 @@ class Client(AdminCalls):
             leaves the queue.
 
         Raises:
+            LockLost: When the block ends, if the lock was lost meanwhile.
             NotAcquired: When the block begins, if `timeout_ms` has passed.
             Refused: When the block begins, if this client may not read and write the lock's keys,
                 or one of them has no lease.
@@ -297,6 +301,7 @@ class Client(AdminCalls):
         Args:
             name: The election's name. It uses all keys that start with `name/`.
             value: What others see while this candidate is the leader, such as its address.
+                Empty means its host and process ID.
             ttl_s: How long a leader that has crashed stays the leader, in seconds. At least 2.
             timeout_ms: How long to wait until this candidate is elected, as in `lock`.
 
@@ -304,7 +309,7 @@ class Client(AdminCalls):
             An `Election`. Use it in `async with` to be a candidate.
 
         Raises:
-            DWCPError: When the block begins, any error of `lock`.
+            DWCPError: When the block begins or ends, any error of `lock`.
 
         Example:
             >>> async with client.election("elections/scheduler", "10.0.0.7") as election:
@@ -339,7 +344,7 @@ class Client(AdminCalls):
 
         Raises:
             Conflict: If other callers changed one of `keys` during every attempt.
-            LockLost: If `guard` does not hold.
+            LockLost: If `guard` does not hold. This call has written nothing.
             Indeterminate: If a write got no answer. It is not retried, so it takes effect at most
                 once.
             DWCPError: Any other error of `txn`.

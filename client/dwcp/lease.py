@@ -5,12 +5,23 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Callable
 from types import TracebackType
-from typing import Final, Protocol, Self
+from typing import Final, Self
 
 from dwcp import errors
-from dwcp.results import Header, LeaseResult
+from dwcp._client.driver import Driver
+from dwcp._session.outcomes import Answered
 from dwcp.wire.codes import Code
+from dwcp.wire.operations import (
+    Failure,
+    LeaseGrantRequest,
+    LeaseGrantResponse,
+    LeaseKeepAliveRequest,
+    LeaseKeepAliveResponse,
+    LeaseRevokeRequest,
+    LeaseRevokeResponse,
+)
 
 RENEWALS_PER_TTL: Final = 3
 SAFE_SHARE: Final = 0.9
@@ -18,23 +29,8 @@ SAFE_SHARE: Final = 0.9
 REVOKE_S_MAX: Final = 10
 RETRY_S: Final = 0.1
 
+_UNCONFIRMED: Final = "the cluster has not confirmed it in time"
 _log = logging.getLogger("dwcp")
-
-
-class _LeaseCalls(Protocol):
-    """The calls of a client that this module needs."""
-
-    async def lease_grant(self, ttl_s: int) -> LeaseResult:
-        """Create a lease."""
-        ...
-
-    async def lease_keep_alive(self, lease_id: int, *, timeout_ms: int) -> LeaseResult:
-        """Renew a lease."""
-        ...
-
-    async def lease_revoke(self, lease_id: int, *, timeout_ms: int) -> Header:
-        """End a lease and delete its keys."""
-        ...
 
 
 class LostSignal(asyncio.Event):
@@ -65,51 +61,82 @@ class LeaseKeeper:
     one time to live from then, which the client can measure without hearing from anybody.
     """
 
-    def __init__(self, calls: _LeaseCalls, ttl_s: int, lost: LostSignal) -> None:
+    def __init__(self, driver: Driver, ttl_s: int, lost: LostSignal, lock: str = "") -> None:
         self.id = 0
         self.ttl_s = ttl_s
-        self._calls = calls
-        self._lost = lost
+        self._driver, self._lost = driver, lost
+        self._lock = lock
+        """The name of the lock or election whose key it has, if any."""
         self._loop = asyncio.get_running_loop()
         self._renewed_s = -math.inf
         self._task: asyncio.Task[None] | None = None
+        self._revoked: asyncio.Future[Answered] = self._loop.create_future()
+        self._why_lost = ""
 
     @property
     def is_fresh(self) -> bool:
         """True if the lease is certain to last long enough for another renewal."""
-        return self._loop.time() < self._renewed_s + self.ttl_s * (1 - 1 / RENEWALS_PER_TTL)
+        until_s = self._renewed_s + self.ttl_s * (1 - 1 / RENEWALS_PER_TTL)
+        return self._task is not None and self._loop.time() < until_s
 
     async def start(self) -> None:
-        """Grant a new lease, and renew it until `stop`."""
+        """Grant the lease, and renew it until it is revoked or the client is closed."""
         sent_s = self._loop.time()
-        granted = await self._calls.lease_grant(self.ttl_s)
-        self.id, self.ttl_s = granted.id, granted.ttl_s
+        _, granted = await self._driver.ask(LeaseGrantRequest(self.ttl_s), LeaseGrantResponse)
+        self._driver.start()  # raises if the client began to close meanwhile
+        self.id, self.ttl_s = granted.id, granted.ttl
+        self._lost.clear()
         self._extend(sent_s)
         self._task = asyncio.create_task(self._keep_alive(), name=f"dwcp-lease-{self.id}")
+        self._driver.releases.add(self._on_close)
+
+    def revoke(self) -> None:
+        """Stop renewing the lease, if there is one, and revoke it in the background."""
+        task, self._task = self._task, None
+        if task is None:
+            return
+        task.cancel()
+        if self._lost.is_set():
+            self._why_lost = self._why_lost or _UNCONFIRMED
+        self._lost.set_at(None)
+        self._revoked.add_done_callback(self._on_revoked)
+        timeout_ms = min(self.ttl_s, REVOKE_S_MAX) * 1000
+        try:
+            self._driver.submit((LeaseRevokeRequest(self.id),), self._revoked, timeout_ms)
+        except errors.DWCPError as failed:
+            self._revoked.set_exception(failed)
 
     async def stop(self) -> None:
-        """Revoke the lease, if there is one, even if the caller is cancelled meanwhile."""
-        task, self._task = self._task, None
-        if task is not None:
-            task.cancel()
-            self._lost.set_at(None)
-            await asyncio.shield(self._revoke(self.id))
+        """Revoke the lease, and wait for that. It continues if the caller is cancelled."""
+        if self._task is not None:
+            self.revoke()
+            await asyncio.wait([self._revoked])
+
+    def report_loss(self, error: BaseException | None) -> None:
+        """After `stop`: raise LockLost if it was lost, or add a note to the block's own `error`."""
+        if self._why_lost:
+            self._lost.set()
+            name = self._lock or f"lease {self.id}"
+            message = f"{name} was lost during its block: {self._why_lost}"
+            if error is None:
+                raise errors.LockLost(f"{message}. Check the block's work before you repeat it")
+            error.add_note(message)
 
     async def renew(self) -> bool:
         """Try to renew the lease now. Returns False if it has ended."""
-        sent_s = self._loop.time()
+        sent_s, request = self._loop.time(), LeaseKeepAliveRequest(self.id)
         try:
-            renewed = await self._calls.lease_keep_alive(self.id, timeout_ms=self.ttl_s * 1000)
+            _, renewed = await self._driver.ask(request, LeaseKeepAliveResponse, self.ttl_s * 1000)
         except errors.DWCPError as failed:
             _log.warning("lease %d was not renewed, trying again: %s", self.id, failed)
             await asyncio.sleep(RETRY_S)
             return True
-        if not renewed.ttl_s:
+        if not renewed.ttl:
             _log.warning("lease %d has ended", self.id)
             self._lost.set()
         elif sent_s > self._renewed_s:
             self._extend(sent_s)
-        return bool(renewed.ttl_s)
+        return bool(renewed.ttl)
 
     def _extend(self, sent_s: float) -> None:
         self._renewed_s = sent_s
@@ -124,13 +151,25 @@ class LeaseKeeper:
             if not await self.renew():
                 return
 
-    async def _revoke(self, lease_id: int) -> None:
-        try:
-            timeout_ms = min(self.ttl_s, REVOKE_S_MAX) * 1000
-            await self._calls.lease_revoke(lease_id, timeout_ms=timeout_ms)
-        except errors.DWCPError as failed:
-            if not (isinstance(failed, errors.Refused) and failed.code == Code.NOT_FOUND):
-                _log.warning("lease %d was not revoked and will expire: %s", lease_id, failed)
+    def _on_close(self) -> asyncio.Future[Answered]:
+        if self._task is not None:
+            self._why_lost = "the client was closed"
+            self._lost.set()
+            self.revoke()
+        return self._revoked
+
+    def _on_revoked(self, revoked: asyncio.Future[Answered]) -> None:
+        self._driver.releases.discard(self._on_close)
+        match revoked.exception() or revoked.result().results[0]:
+            case LeaseRevokeResponse(deleted=0) if self._lock:
+                self._why_lost = "its key was deleted"
+            case LeaseRevokeResponse():
+                if self._why_lost == _UNCONFIRMED:  # it has lasted, so `lost` was only a warning
+                    self._why_lost = ""
+            case Failure(code=Code.NOT_FOUND):
+                self._why_lost = "the lease has expired or was revoked"
+            case failed:
+                _log.warning("lease %d was not revoked and will expire: %s", self.id, failed)
 
 
 class Lease:
@@ -138,6 +177,8 @@ class Lease:
 
     It is renewed three times per time to live. A failed renewal is logged and retried. If the
     revocation at the end fails, that is logged, too, and the lease expires by itself.
+
+    The end of the block raises `LockLost` if the lease was lost, as for a `Lock`.
 
     Attributes:
         id: The lease's ID, for `put`. It is 0 before the block begins.
@@ -152,15 +193,15 @@ class Lease:
         10 False
     """
 
-    def __init__(self, calls: _LeaseCalls, ttl_s: int) -> None:
+    def __init__(self, driver: Callable[[], Driver], ttl_s: int) -> None:
         self.id = 0
         self.ttl_s = ttl_s
         self.lost = LostSignal()
-        self._calls = calls
+        self._driver = driver
         self._keeper: LeaseKeeper
 
     async def __aenter__(self) -> Self:
-        self._keeper = LeaseKeeper(self._calls, self.ttl_s, self.lost)
+        self._keeper = LeaseKeeper(self._driver(), self.ttl_s, self.lost)
         await self._keeper.start()
         self.id, self.ttl_s = self._keeper.id, self._keeper.ttl_s
         return self
@@ -172,3 +213,4 @@ class Lease:
         trace: TracebackType | None,
     ) -> None:
         await self._keeper.stop()
+        self._keeper.report_loss(error)

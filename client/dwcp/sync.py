@@ -88,7 +88,12 @@ class SyncWatch(ContextTwin, IteratorTwin[WatchResponse], of=Watch):
     request_progress = plain(Watch.request_progress)
 
 
-class SyncLease(ContextTwin, of=Lease):
+class _Held(ContextTwin):
+    def _exit_after_close(self, error: BaseException | None) -> None:
+        self._inner._keeper.report_loss(error)
+
+
+class SyncLease(_Held, of=Lease):
     """A `Lease`, for `with`."""
 
     id: int
@@ -96,7 +101,7 @@ class SyncLease(ContextTwin, of=Lease):
     lost: SyncEvent
 
 
-class SyncLock(ContextTwin, of=Lock):
+class SyncLock(_Held, of=Lock):
     """A `Lock`, for `with`."""
 
     token: int

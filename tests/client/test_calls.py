@@ -122,11 +122,12 @@ async def test_a_lease_lives_as_long_as_its_block(loopback: Loopback, client: Cl
 
 @pytest.mark.slow
 async def test_a_revoked_lease_is_reported_as_lost(client: Client) -> None:
-    async with client.lease(2) as lease:
-        await client.put("here", "me", lease=lease.id)
-        await client.lease_revoke(lease.id)
-        async with asyncio.timeout(10):
-            await lease.lost.wait()
+    lease = await client.lease(2).__aenter__()
+    await client.lease_revoke(lease.id)
+    async with asyncio.timeout(10):
+        await lease.lost.wait()
+    with pytest.raises(errors.LockLost):
+        await lease.__aexit__(None, None, None)
 
 
 @pytest.mark.slow

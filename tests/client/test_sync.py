@@ -105,7 +105,8 @@ def test_scans_watches_and_leases_block(client: SyncClient) -> None:
 
 
 def test_locks_elections_updates_and_mirrors_block(client: SyncClient) -> None:
-    with client.mirror("k/") as mirror, client.election("post", "ann") as election:
+    lost = pytest.raises(dwcp.LockLost, match="key was deleted")
+    with lost, client.mirror("k/") as mirror, client.election("post", "ann") as election:
         snapshots, leaders = mirror.snapshots(), election.observe()
         assert (dict(next(snapshots)), next(leaders).value) == ({}, b"ann")
         client.update("k/a", lambda _: {"k/a": election.leader().value}, guard=election.guard)
@@ -137,7 +138,8 @@ def test_the_client_pauses_during_an_edit(client: SyncClient) -> None:
 
 
 def test_closing_ends_the_calls_of_other_threads(client: SyncClient) -> None:
-    with ThreadPoolExecutor() as pool, client.lease(60) as lease:
+    lost = pytest.raises(dwcp.LockLost, match="client was closed")
+    with lost, ThreadPoolExecutor() as pool, client.lease(60) as lease:
         changes = client.doc("notes").changes()
         waiting = pool.submit(list, changes)
         client.put("k", "v", lease=lease.id)

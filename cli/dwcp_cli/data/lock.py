@@ -15,6 +15,7 @@ from dwcp import errors
 from dwcp.client import Client
 from dwcp.lease import SAFE_SHARE
 from dwcp.recipes.lock import TTL_S, Lock
+from dwcp_cli.common.exit_codes import print_error
 from dwcp_cli.common.options import Duration
 from dwcp_cli.common.output import serialize
 from dwcp_cli.data.keys import Source, options, with_client
@@ -94,7 +95,7 @@ def lock(
 
 
 def _report(code: int, problem: str) -> int:
-    click.echo(f"Error: {problem}", err=True)
+    print_error(problem)
     return code
 
 

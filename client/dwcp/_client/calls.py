@@ -422,6 +422,7 @@ class Calls:
             A `Lease`, to be used in `async with`.
 
         Raises:
+            LockLost: When the block ends, if the lease has ended before.
             DWCPError: When the block begins, any error of `lease_grant`.
 
         Example:
@@ -430,7 +431,7 @@ class Calls:
             >>> await client.get("workers/me") is None
             True
         """
-        return Lease(self, ttl_s)
+        return Lease(self._drivers.current, ttl_s)
 
     async def lease_grant(
         self, ttl_s: int, lease_id: int = 0, *, timeout_ms: int | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shlex
 import ssl
 from collections.abc import Mapping
@@ -91,6 +92,13 @@ def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
         return ClientFiles(decode_genesis(files[GENESIS_FILE]), key, authority, records)
     except (KeyError, ValueError, msgspec.DecodeError, ssl.SSLError):
         raise errors.BadCluster("the client's Secret is damaged: restore it") from None
+
+
+def status_advice(directory: Path) -> str:
+    """How a client's user can check the cluster. `dwcp status` needs the cluster's directory."""
+    if os.access(directory / "cluster.json", os.R_OK):
+        return f"Check `dwcp status {data_flag(directory)}`"
+    return "Check the cluster's status, and the network between here and its members"
 
 
 def stored_records(directory: Path) -> tuple[CertifiedRecord, ...]:

@@ -58,7 +58,6 @@ if TYPE_CHECKING:  # loaded when a program uses them: most never do
     from dwcp.documents.doc import Doc
 
 _Response = TypeVar("_Response")
-_ADVICE: Final = "Check `dwcp status`"
 _REFUSALS: Final = (Busy, Rejected)
 _decode_pull: Final = decoder_of(Pull)
 _log = logging.getLogger("dwcp")
@@ -86,6 +85,9 @@ class Driver:
         """Called for each call that fails with errors.Busy."""
         self.place: place.Place = (os.getpid(), None)
         """Where it may run. `Drivers` adds the loop."""
+        self.releases: set[Callable[[], asyncio.Future[Answered]]] = set()
+        """`close` calls each, and waits for the answer to the request that it has submitted."""
+        self.advice = "Check `dwcp status`"
         self._genesis = genesis
         self._deadline_ms = deadline_ms
         verifier, seed = Ed25519Verifier(), secrets.token_bytes(SEED_BYTES)
@@ -169,6 +171,9 @@ class Driver:
         try:
             if self._running and self._documents is not None:
                 await self._documents.flush()
+            if self._running and (answers := [release() for release in self.releases]):
+                self._is_closed = True  # or a waiter would join its queue again
+                await asyncio.wait(answers)
         finally:
             self._stop()
         if self._tasks:
@@ -448,11 +453,10 @@ class Driver:
         # Only a call that never left this client is safe to repeat. One that was sent can still be
         # executed, however late.
         if self._core.cancel(ticket):
-            return self._fail(ticket, errors.TimedOut(f"{progress}. Nothing was sent. {_ADVICE}"))
-        message = (
-            f"{progress}. It was sent and may be executed: read before you repeat it. {_ADVICE}"
-        )
-        return self._fail(ticket, errors.NotEnoughReplies(message))
+            self._fail(ticket, errors.TimedOut(f"{progress}. Nothing was sent. {self.advice}"))
+        else:
+            progress += ". It was sent and may be executed: read before you repeat it"
+            self._fail(ticket, errors.NotEnoughReplies(f"{progress}. {self.advice}"))
 
     def _start(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         task = asyncio.create_task(coroutine, name=name)

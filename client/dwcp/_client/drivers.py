@@ -19,7 +19,7 @@ from weakref import WeakSet
 import msgspec
 
 from dwcp import system
-from dwcp._client.directory import stored_records
+from dwcp._client.directory import status_advice, stored_records
 from dwcp._client.driver import Driver
 from dwcp._client.place import Place, here
 from dwcp.wire.epochs import CertifiedRecord
@@ -54,6 +54,8 @@ class Drivers:
         if loop is not None and not self.is_closed:
             driver = self._by_place.pop((pid, None), None) or self._create(records=self._records())
             driver.place = place
+            if self.directory is not None:
+                driver.advice = status_advice(self.directory)
             self._by_place[place] = self._latest = driver
             self._forget(lambda other: other.is_closed())
         return driver or self._latest

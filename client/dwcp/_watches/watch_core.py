@@ -71,7 +71,7 @@ EMPTY_PAGES_MAX: Final = 128
 """The empty pages that a member may send between two calls of `tick`, plus one per watch."""
 COMPACTION_TICKS_MAX: Final = 3
 """For this many calls of `tick`, other members may take a watch past a reported compaction."""
-TOO_MANY_LIARS: Final = "too many members sent wrong events: check `dwcp status`, and watch again"
+TOO_MANY_LIARS: Final = "too many members sent wrong events: check the cluster, and watch again"
 
 RevisionEvents = tuple[int, bytes]
 """A revision and its encoded events."""

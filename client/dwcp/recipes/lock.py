@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import socket
 from collections.abc import AsyncIterator
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
@@ -54,10 +56,15 @@ class Lock:
     interrupts the block then. Protect writes to the cluster with `guard`, and other writes with
     `token`.
 
+    The end of the block raises `LockLost` if the lock was lost, or if `lost` is set and the cluster
+    does not confirm that the lock has lasted. If the block raises an exception of its own, that
+    exception gets a note instead.
+
     Attributes:
         token: The fencing token: a number that is higher for each later holder. It is 0 before the
             block begins.
         key: The holder's key, `name/` and the ID of its lease. It is empty before the block begins.
+            Its value names the holder's host and process.
         lost: An `asyncio.Event` that is set when the lease has ended or the key was deleted. If the
             cluster cannot be reached, it is set before the lease can have expired.
 
@@ -84,7 +91,7 @@ class Lock:
         self._timeout_s = None if timeout_ms is None else max(timeout_ms, 0) / 1000
         self._own: KeyValue | None = None
         self._monitor: asyncio.Task[None] | None = None
-        self._lease: LeaseKeeper
+        self._keeper: LeaseKeeper
         self._is_entered = False
 
     @property
@@ -96,13 +103,15 @@ class Lock:
     async def __aenter__(self) -> Self:
         if self._is_entered:
             raise RuntimeError(f"{self._label} is in use: get a new object for each block")
-        self._is_entered = True
-        self._lease = LeaseKeeper(self._calls, self._ttl_s, self.lost)
+        self._keeper, self._is_entered = self._new_keeper(), True
         try:
             async with asyncio.timeout(self._timeout_s or None):
                 while not await self._acquire():
-                    await self._lease.stop()
+                    await self._keeper.stop()
+                    self._keeper = self._new_keeper()
         except BaseException as error:
+            if isinstance(error, TimeoutError):
+                self._keeper.revoke()  # the caller has no time left to wait for this
             await self._release()
             if isinstance(error, TimeoutError):
                 message = f"{self._label} was not acquired within {self._timeout_s:g} s"
@@ -121,6 +130,10 @@ class Lock:
         trace: TracebackType | None,
     ) -> None:
         await self._release()
+        self._keeper.report_loss(error)
+
+    def _new_keeper(self) -> LeaseKeeper:
+        return LeaseKeeper(driver_of(self._calls), self._ttl_s, self.lost, self._label)
 
     def _held(self) -> KeyValue:
         if self._own is None:
@@ -130,9 +143,10 @@ class Lock:
     async def _acquire(self) -> bool:
         """Wait in the queue with a new lease. Returns False if the place in the queue was lost."""
         store = driver_of(self._calls) if self._timeout_s == 0 else self._store
-        await self._lease.start()
+        value = self._value or os.fsencode(f"{socket.gethostname()}, pid {os.getpid()}")
+        await self._keeper.start()
         try:
-            own = await lock_queue.join(store, self._name, self._lease.id, self._value)
+            own = await lock_queue.join(store, self._name, self._keeper.id, value)
         except errors.Refused as refused:
             if refused.code == Code.NOT_FOUND:  # the lease has already expired
                 return False
@@ -144,10 +158,10 @@ class Lock:
             if before is not own:
                 self._check_can_wait_for(before)
                 await lock_queue.wait_for_change(store, before.key, after=revision)
-            elif self._lease.is_fresh:
+            elif self._keeper.is_fresh:
                 break
             else:  # after a pause or an outage, the answer may be older than the lease's end
-                await self._lease.renew()
+                await self._keeper.renew()
         # The token is what etcdctl passes as ETCD_LOCK_REV. A key's create revision could be below
         # the token of an etcdctl that held the lock before.
         self._own, self.key, self.token = own, own.key, revision
@@ -182,7 +196,7 @@ class Lock:
         if self._monitor is not None:
             self._monitor.cancel()
         try:
-            await self._lease.stop()
+            await self._keeper.stop()
         finally:
             self._is_entered = False
 

@@ -334,7 +334,7 @@ class Mirror:
     def _stale(self) -> errors.Stale:
         return errors.Stale(
             f"{self._label} may lack the changes of the last {self.age_ms / 1000:.1f} s, because "
-            "the cluster has not confirmed them in time. Check `dwcp status`"
+            f"the cluster has not confirmed them in time. {driver_of(self._calls).advice}"
         )
 
     def _not_running(self) -> errors.ClientClosed:

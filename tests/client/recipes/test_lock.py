@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 
 import pytest
 
@@ -18,6 +22,12 @@ async def queued(client: Client, count: int) -> None:
         async for keys in queue.snapshots():
             if len(keys) == count:
                 return
+
+
+@asynccontextmanager
+async def lost(why: str = "was lost") -> AsyncIterator[None]:
+    with pytest.raises(errors.LockLost, match=why):
+        yield
 
 
 async def take(client: Client) -> int:
@@ -47,6 +57,7 @@ async def test_a_caller_can_give_up(client: Client, timeout_ms: int) -> None:
     async with client.lock("door", timeout_ms=0) as holder:
         with pytest.raises(errors.NotAcquired, match="'door'"):
             await client.lock("door", timeout_ms=timeout_ms).__aenter__()
+        await until(lambda: len(driver_of(client).releases) == 1, what="it has left")
         assert [kv.key for kv in await client.get(prefix="door/")] == [holder.key]
 
 
@@ -68,7 +79,7 @@ async def test_a_cancelled_caller_leaves_no_key_and_no_task(client: Client) -> N
 
 @pytest.mark.parametrize("how", ["deleted", "revoked", "closed"])
 async def test_a_holder_learns_that_it_has_lost_the_lock(client: Client, how: str) -> None:
-    async with client.lock("door", ttl_s=3600) as lock:
+    async with lost(), client.lock("door", ttl_s=3600) as lock:
         if how == "closed":
             await client.close()
         elif how == "deleted":
@@ -78,6 +89,64 @@ async def test_a_holder_learns_that_it_has_lost_the_lock(client: Client, how: st
             await client.lease_revoke((await client.leases()).ids[0])
         await lock.lost.wait()
         assert how == "closed" or not await client.txn([lock.guard])
+
+
+@pytest.mark.parametrize("kind", ["lock", "election"])
+async def test_the_release_discovers_a_deleted_key(
+    client: Client, loopback: Loopback, kind: str
+) -> None:
+    lock = getattr(client, kind)("door", ttl_s=3600)
+    async with loopback.watches_held(), lost("'door' .* key was deleted"), lock:
+        await client.delete(lock.key)
+        assert not lock.lost.is_set()
+    assert lock.lost.is_set()
+    async with lock:
+        holder = (await client.get(lock.key)).value.decode()
+        assert holder == f"{socket.gethostname()}, pid {os.getpid()}"
+
+
+async def test_the_release_discovers_an_ended_lease(client: Client) -> None:
+    async with lost("expired or was revoked"), client.lease(3600) as lease:
+        await client.lease_revoke(lease.id)
+        assert not lease.lost.is_set()
+
+
+async def test_a_loss_does_not_hide_the_blocks_own_exception(client: Client) -> None:
+    async def fail() -> None:
+        async with client.lock("door") as lock:
+            await client.delete(lock.key)
+            raise KeyError
+
+    with pytest.raises(KeyError, match="'door' was lost"):  # in a note
+        await fail()
+
+
+@pytest.mark.slow
+async def test_without_an_answer_the_holders_clock_decides(
+    client: Client, loopback: Loopback
+) -> None:
+    async with (
+        lost("'late' .* not confirmed"),
+        client.lock("late", ttl_s=2),
+        client.lock("early", ttl_s=5),
+    ):
+        for node in loopback.nodes:
+            node.deaf = True
+
+
+async def test_closing_releases_all_that_blocks_hold_or_wait_for(
+    client: Client, loopback: Loopback
+) -> None:
+    other = Client.connect(loopback.members.genesis, loopback.members.client)
+    granted = await other.lease_grant(600)
+    async with lost("closed"), other.lease(600), lost("closed"), other.lock("door") as lock:
+        waiting = asyncio.create_task(take(other))
+        await queued(client, 2)
+        await asyncio.gather(other.close(), other.close())
+        assert lock.lost.is_set()
+        assert (await client.leases()).ids == (granted.id,)
+        with pytest.raises(errors.ClientClosed):
+            await waiting
 
 
 @pytest.mark.slow
@@ -127,7 +196,7 @@ async def test_a_compaction_ends_a_wait_without_reporting_a_deletion(client: Cli
 async def test_holder_and_waiter_survive_a_compaction_of_their_watches(
     client: Client, loopback: Loopback
 ) -> None:
-    async with client.election("door", "0", ttl_s=3600) as holder:
+    async with lost(), client.election("door", "0", ttl_s=3600) as holder:
         waiting = asyncio.create_task(take(client))
         await queued(client, 2)
         async with loopback.watches_held():

@@ -33,7 +33,7 @@ async def main(directory: str, mode: str) -> None:
     logging.disable()
     async with dwcp.Client.from_directory(directory) as client:
         while True:
-            with suppress(dwcp.TimedOut, dwcp.Indeterminate):
+            with suppress(dwcp.LockLost, dwcp.TimedOut, dwcp.Indeterminate):
                 await hold(client, is_guarded=mode == "guarded")
 
 
