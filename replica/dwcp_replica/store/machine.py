@@ -53,7 +53,7 @@ def load_machine(setting: MachineSetting) -> type[public.Machine]:
         problem = f"it cannot be loaded ({type(error).__name__}: {error})"
     raise MachineError(
         f"version {setting.version} of the machine {setting.name} is needed, but {problem}. "
-        "The data is unchanged: use an image or a PYTHONPATH that has this version"
+        "Use an image or a PYTHONPATH that has this version"
     )
 
 
@@ -88,9 +88,8 @@ class Results:
             self.expected = None
         elif mark.place == self.expected.place:
             raise MachineError(
-                f"the machine gives other results than before at entry {mark.index}: its code has "
-                "changed, or is not deterministic. The data is unchanged: go back to the previous "
-                "code, and make the change in a new version"
+                f"the machine gives other results than before at entry {mark.index}: go back to "
+                "the previous code, and put your change in a new version. The data is intact"
             )
 
     def keep(self, mark: ResultMark) -> None:
