@@ -55,7 +55,7 @@ class Ledger(Machine):
     def apply(self, command: bytes, moment: Moment) -> bytes:  # noqa: ARG002 - needs no time
         """Execute a command. Raises CommandRefusedError if it is invalid or cannot be paid."""
         try:
-            asked = _commands.decode(command)
+            asked: Deposit | Move | Balance = _commands.decode(command)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise CommandRefusedError("not a Deposit, Move or Balance") from error
         match asked:
