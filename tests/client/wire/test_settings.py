@@ -37,6 +37,7 @@ def test_version_1_has_exactly_these_settings() -> None:
         "checkpoint_interval",
         "keep_ms",
         "keep_revisions",
+        "machine",
         "modes",
         "quota_bytes",
         "request_timeout_ms",
