@@ -336,8 +336,8 @@ class Client(AdminCalls):
                 so it should have no other effects. If it raises an error, nothing is written.
             guard: The `guard` of a lock or an election, without which nothing is written.
             attempts: How often to try. The random pause between attempts grows up to 1 s.
-            timeout_ms: How long to wait for each request, in milliseconds. None uses the client's
-                `deadline_ms`.
+            timeout_ms: How long all attempts may take together, in milliseconds. None uses the
+                client's `deadline_ms` for each request.
 
         Returns:
             The dict that was written.

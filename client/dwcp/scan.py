@@ -78,7 +78,7 @@ class Scan:
         self,
         ask: Callable[..., Awaitable[tuple[Header, Any]]],
         request: RangeRequest,
-        timeout_ms: int | None,
+        timeout_ms: Callable[[], int | None],
     ) -> None:
         self.revision = max(request.revision, 0)
         self._ask, self._timeout_ms = ask, timeout_ms
@@ -100,11 +100,11 @@ class Scan:
     async def _read_page(self) -> None:
         request = self._request
         try:
-            header, page = await self._ask(request, PageResponse, self._timeout_ms)
+            header, page = await self._ask(request, PageResponse, self._timeout_ms())
             revision, kvs = self.revision or header.revision, decode_kvs(page.kvs)
             if page.next_key:
                 rest = next_page(request, page, revision)
-                _, page = await self._ask(rest, PageResponse, self._timeout_ms)
+                _, page = await self._ask(rest, PageResponse, self._timeout_ms())
                 kvs += decode_kvs(page.kvs)
         except errors.Refused as refused:
             if refused.code != Code.OUT_OF_RANGE:
@@ -121,7 +121,7 @@ class Scan:
         self._request = replace(request, key=page.next_key, revision=revision)
 
     async def _check_compaction(self) -> None:
-        _, status = await self._ask(StatusRequest(), StatusResponse, self._timeout_ms)
+        _, status = await self._ask(StatusRequest(), StatusResponse, self._timeout_ms())
         if self.revision < status.compact_revision:
             advice = f"the keys can no longer be read at revision {self.revision}: start a new scan"
             raise errors.Compacted(status.compact_revision, advice) from None

@@ -11,6 +11,7 @@ from typing import overload
 from dwcp._arguments import checked
 from dwcp._client.driver import Driver
 from dwcp._client.drivers import Drivers
+from dwcp._session.deadlines import countdown
 from dwcp.keys import as_bytes, key_range
 from dwcp.lease import Lease
 from dwcp.results import (
@@ -140,7 +141,8 @@ class Calls:
             prefix: Instead of `key`: read all keys that start with this. "" means all keys.
             revision: Read the keys as they were at this revision. 0 means the newest.
             serializable: Whether to accept a value that may be stale. See `range`.
-            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
+            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`,
+                with a prefix for each page.
 
         Returns:
             The key's `KeyValue`, or None if the key does not exist. For a prefix, a list of
@@ -164,7 +166,7 @@ class Calls:
         span = key_range(key, b"", prefix)
         request = RangeRequest(*span, revision=revision, serializable=serializable)
         if prefix is not None:
-            return [kv async for kv in Scan(self._driver.ask, request, timeout_ms)]
+            return [kv async for kv in Scan(self._driver.ask, request, countdown(timeout_ms))]
         _, result = await self._driver.ask(request, RangeResponse, timeout_ms)
         return result.kvs[0] if result.kvs else None
 
@@ -212,7 +214,7 @@ class Calls:
         request = RangeRequest(
             *span, revision=revision, keys_only=keys_only, serializable=serializable
         )
-        return Scan(self._driver.ask, request, timeout_ms)
+        return Scan(self._driver.ask, request, lambda: timeout_ms)
 
     async def range(
         self,

@@ -4,11 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections.abc import Callable
 from typing import Final
 
+from dwcp import errors
+
 APART_S_MIN: Final = 0.01
 """Each check looks at all calls, so checks are at least this far apart."""
+
+
+def countdown(timeout_ms: int | None) -> Callable[[], int | None]:
+    """What is left of a call's timeout for its next request. Raises TimedOut if nothing is."""
+    began_s = time.monotonic()
+
+    def left_ms() -> int | None:
+        used_ms = int((time.monotonic() - began_s) * 1000)
+        if timeout_ms is not None and used_ms >= timeout_ms:
+            raise errors.TimedOut(f"not done within {timeout_ms} ms: allow more time")
+        return timeout_ms and timeout_ms - used_ms
+
+    return left_ms
 
 
 class Deadlines:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from dwcp import errors
 from dwcp._client.calls import Calls
+from dwcp._session.deadlines import countdown
 from dwcp.keys import as_bytes
 from dwcp.limits import Backoff
 from dwcp.txn import Condition, Delete, Get, Key, Txn
@@ -38,10 +39,12 @@ async def update(
     guards = () if guard is None else (guard,)
     # If the write fails, this tells a lost lock from a conflict.
     check_guard = [Txn(guards)] if guards else []
+    left_ms = countdown(timeout_ms)
     for attempt in range(attempts):
         if attempt:
-            await asyncio.sleep(random.uniform(0, BACKOFF.wait_s(attempt - 1)))  # noqa: S311 jitter
-        read = await calls.txn(then=[Get(key) for key in names.values()], timeout_ms=timeout_ms)
+            pause_ms = min(BACKOFF.wait_ms(attempt - 1), left_ms() or BACKOFF.longest_ms)
+            await asyncio.sleep(random.uniform(0, pause_ms / 1000))  # noqa: S311 jitter
+        read = await calls.txn(then=[Get(key) for key in names.values()], timeout_ms=left_ms())
         old = {kv.key: kv for kv in read.kvs}
         changes = modify({name: old[key].value for name, key in names.items() if key in old})
         if inspect.isawaitable(changes):
@@ -55,7 +58,7 @@ async def update(
         ]
         # Indeterminate must reach the caller. Nothing can tell whether this write or an equal one
         # of another caller has changed the keys, so a retry could apply the change twice.
-        done = await calls.txn([*guards, *unchanged], writes, check_guard, timeout_ms=timeout_ms)
+        done = await calls.txn([*guards, *unchanged], writes, check_guard, timeout_ms=left_ms())
         if done.succeeded:
             return changes
         if any(isinstance(one, TxnResponse) and not one.succeeded for one in done.responses):
