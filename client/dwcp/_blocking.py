@@ -16,7 +16,7 @@ import queue
 import re
 import threading
 from collections.abc import Awaitable, Callable, Iterator
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
@@ -25,6 +25,7 @@ from dwcp import errors, system
 from dwcp._client.place import CLOSED, ELSEWHERE
 from dwcp.client import DEADLINE_MS
 
+THREAD_NAME: Final = "dwcp-client-loop"
 JOIN_S_MAX: Final = 10.0
 CHECK_S: Final = 0.25
 """How often a waiting caller checks the loop. On Windows, Ctrl-C takes effect only then."""
@@ -34,6 +35,10 @@ BUSY_S_MAX: Final = 1.0
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _Jobs = queue.SimpleQueue[Callable[[], object] | None]
+_loops: Final[dict[int, asyncio.AbstractEventLoop]] = {}
+"""By process ID."""
+_forks: Final[dict[int, threading.Event]] = {}
+"""By the ID of a thread that is forking, the signal that it has done so."""
 
 
 def _work_off(jobs: _Jobs) -> None:
@@ -48,103 +53,63 @@ def _complete(future: Future[_T], function: Callable[[], _T]) -> None:
         future.set_exception(error)
 
 
-class _Loop:
-    """The loop of a `LoopThread` in one process."""
+def _loop() -> asyncio.AbstractEventLoop:
+    """This process's loop. All clients share it, because only one can run under gevent."""
 
-    running: ClassVar[set[_Loop]] = set()
-    _forks: ClassVar[dict[int, threading.Event]] = {}
+    def serve() -> None:
+        # Asyncio lets these two end a loop, for example when a logging handler raises them.
+        while _loops.setdefault(pid, new) is new:
+            with suppress(SystemExit, KeyboardInterrupt):
+                new.run_forever()
+        new.close()  # another thread was faster
 
-    def __init__(self) -> None:
-        self.pid, self.loop, self._stopping = os.getpid(), asyncio.new_event_loop(), asyncio.Event()
-        self.thread = threading.Thread(target=self._serve, name="dwcp", daemon=True)
-        self.running.add(self)
-        self.thread.start()
-
-    def _serve(self) -> None:
-        try:
-            with asyncio.Runner(loop_factory=lambda: self.loop) as runner:  # cancels what is left
-                runner.run(self._stopping.wait())
-        finally:
-            self.running.discard(self)
-
-    def schedule(self, *job: Any) -> None:
-        with suppress(RuntimeError):  # the loop has ended, which `wait` reports
-            self.loop.call_soon_threadsafe(*job)
-
-    def stop(self) -> None:
-        self.schedule(self._stopping.set)
-        self.thread.join(JOIN_S_MAX)
-
-    def wait(self, future: Future[_T], jobs: _Jobs, timeout_ms: float) -> _T:
-        """Do the jobs until the result is there. Give up if the loop is silent for the timeout."""
-        future.add_done_callback(lambda _: jobs.put(None))
-        silent_s = 0.0  # counted, because the clock also runs while the whole process is paused
-        while True:
-            has_ended = self not in self.running or self.pid != os.getpid()
-            try:
-                job, silent_s = jobs.get(not has_ended, CHECK_S), 0.0
-            except queue.Empty:
-                if has_ended:
-                    raise errors.ClientClosed("the client's thread has ended") from None
-                if (silent_s := silent_s + CHECK_S) >= timeout_ms / 1000 + BUSY_S_MAX:
-                    message = "the client's thread is blocked: check your logging handlers"
-                    raise errors.ClientFailed(message) from None
-                job = partial(self.schedule, jobs.put, lambda: None)  # asks for a sign of life
-            if job is None:
-                return future.result()
-            job()
-
-    @classmethod
-    def before_fork(cls) -> None:
-        """Pause each loop where it holds no lock: of an import, of OpenSSL or of SQLite.
-
-        In the child it stays paused. That matters under gevent, whose threads survive a fork.
-        """
-        forked = cls._forks[threading.get_ident()] = threading.Event()
-        for one in list(cls.running):
-            if one.pid == os.getpid() and one.thread is not threading.current_thread():
-                paused = threading.Event()
-                one.schedule(lambda paused=paused: paused.set() or forked.wait())
-                paused.wait(BUSY_S_MAX)
-
-    @classmethod
-    def after_fork(cls) -> None:
-        cls._forks.pop(threading.get_ident()).set()
+    if (pid := os.getpid()) not in _loops:
+        new = asyncio.new_event_loop()
+        threading.Thread(target=serve, name=THREAD_NAME, daemon=True).start()
+        _loops.setdefault(pid, new)
+    return _loops[pid]
 
 
-system.at_fork(before=_Loop.before_fork, after_in_parent=_Loop.after_fork)
+def _pause_for_fork() -> None:
+    """Pause the loop where it holds no lock: of an import, of OpenSSL or of SQLite.
+
+    In the child it stays paused. That matters under gevent, whose threads survive a fork.
+    """
+    paused = threading.Event()
+    forked = _forks[threading.get_ident()] = threading.Event()
+    if os.getpid() in _loops:
+        _loop().call_soon_threadsafe(lambda: [step() for step in (paused.set, forked.wait)])
+        paused.wait(BUSY_S_MAX)
+
+
+system.at_fork(
+    before=_pause_for_fork, after_in_parent=lambda: _forks.pop(threading.get_ident()).set()
+)
 
 
 class LoopThread:
-    """An event loop in a thread of its own, in each process. Other threads may give it work."""
+    """One client's access to the thread that runs the event loop. Any other thread may use it."""
 
     def __init__(self, deadline_ms: int = DEADLINE_MS) -> None:
         self._deadline_ms = deadline_ms
-        self._by_pid: dict[int, _Loop] = {}
         self._is_stopped = False
         self._local = threading.local()
 
     @property
     def is_running(self) -> bool:
         """Whether the loop has started in this process, and accepts work."""
-        return not self._is_stopped and self._by_pid.get(os.getpid()) in _Loop.running
+        return not self._is_stopped and os.getpid() in _loops
 
-    def start(self) -> _Loop:
+    def start(self) -> asyncio.AbstractEventLoop:
         """Start the thread, unless this process has done so. Raises ClientClosed after `stop`."""
         if self._is_stopped:
             raise errors.ClientClosed(CLOSED)
-        if (pid := os.getpid()) not in self._by_pid:
-            new = _Loop()
-            if self._by_pid.setdefault(pid, new) is not new or self._is_stopped:
-                new.stop()  # another thread was faster
-        return self._by_pid[pid]
+        return _loop()
 
     def stop(self) -> None:
-        """End the thread. Calls that still wait raise ClientClosed."""
+        """Accept no more work. Calls that still wait raise ClientClosed."""
         self._check_is_free()
         self._is_stopped = True
-        if (own := self._by_pid.get(os.getpid())) is not None:
-            own.stop()
 
     def run(self, function: Callable[..., Awaitable[_T]], /, *args: Any, **kwargs: Any) -> _T:
         """Await a function on the loop. If the caller is interrupted, it is cancelled.
@@ -154,7 +119,7 @@ class LoopThread:
         """
         self._check_is_free()
         jobs: _Jobs = queue.SimpleQueue()
-        own, running = self.start(), threading.Lock()
+        pid, loop, running = os.getpid(), self.start(), threading.Lock()
 
         async def in_caller(callback: Callable[..., Any], *values: Any) -> Any:
             outcome, done = Future[Any](), Future[None]()
@@ -172,21 +137,15 @@ class LoopThread:
                 named = {name: passed(value) for name, value in kwargs.items()}
                 return await function(*map(passed, args), **named)
 
+        future = asyncio.run_coroutine_threadsafe(awaited(), loop)
         try:
-            future = asyncio.run_coroutine_threadsafe(coroutine := awaited(), own.loop)
-        except RuntimeError:  # the loop has ended
-            coroutine.close()
-            raise errors.ClientClosed(CLOSED) from None
-        try:
-            return own.wait(future, jobs, kwargs.get("timeout_ms") or self._deadline_ms)
-        except CancelledError:
-            raise errors.ClientClosed("the client was closed during this call") from None
+            return self._wait(future, jobs, kwargs.get("timeout_ms") or self._deadline_ms)
         except errors.DWCPError:
             future.cancel()  # a blocked loop cannot clean up now
             raise
         except BaseException:
             # Let it clean up, before the caller closes the client: a waiter has to leave its queue.
-            if own.pid == os.getpid() and future.cancel() and running.acquire(timeout=JOIN_S_MAX):
+            if pid == os.getpid() and future.cancel() and running.acquire(timeout=JOIN_S_MAX):
                 running.release()
             raise
 
@@ -199,9 +158,8 @@ class LoopThread:
             return future.result()
         if self._is_stopped or self._is_holding_loop():
             return function(*args, **kwargs)
-        own = self.start()
-        own.schedule(job)
-        return own.wait(future, queue.SimpleQueue(), self._deadline_ms)
+        _loop().call_soon_threadsafe(job)
+        return self._wait(future, queue.SimpleQueue(), self._deadline_ms)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -210,13 +168,32 @@ class LoopThread:
         if self._is_holding_loop():
             yield
             return
-        self.start().schedule(_work_off, jobs)
+        self.start().call_soon_threadsafe(_work_off, jobs)
         try:
             self._local.jobs = jobs
             yield
         finally:
             self._local.jobs = None
             jobs.put(None)
+
+    def _wait(self, future: Future[_T], jobs: _Jobs, timeout_ms: float) -> _T:
+        """Do the jobs until the result is there. Give up if the loop is silent for the timeout."""
+        future.add_done_callback(lambda _: jobs.put(None))
+        # Count the silence, because the clock also runs while the whole process is paused.
+        pid, silent_s = os.getpid(), 0.0
+        while True:
+            try:
+                job, silent_s = jobs.get(timeout=CHECK_S), 0.0
+            except queue.Empty:
+                if self._is_stopped or pid != os.getpid():  # a callback may have forked
+                    raise errors.ClientClosed("the client was closed during this call") from None
+                if (silent_s := silent_s + CHECK_S) >= timeout_ms / 1000 + BUSY_S_MAX:
+                    message = "the client's thread is blocked: check your logging handlers"
+                    raise errors.ClientFailed(message) from None
+                job = partial(_loop().call_soon_threadsafe, jobs.put, lambda: None)  # a ping
+            if job is None:
+                return future.result()
+            job()
 
     def _check_is_free(self) -> None:
         if self._is_holding_loop():
@@ -227,8 +204,7 @@ class LoopThread:
 
     def _is_holding_loop(self) -> bool:
         is_pausing = getattr(self._local, "jobs", None) is not None
-        own = self._by_pid.get(os.getpid())
-        return is_pausing or (own is not None and own.thread is threading.current_thread())
+        return is_pausing or (threading.current_thread().name == THREAD_NAME)
 
 
 class Twin:

@@ -226,11 +226,7 @@ class SyncClient(Twin, of=Client):
         return super().__new__(cls)
 
     def __enter__(self) -> Self:
-        try:
-            self._thread.run(self._inner.__aenter__)
-        except BaseException:
-            self.close()
-            raise
+        self._thread.run(self._inner.__aenter__)
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -238,7 +234,7 @@ class SyncClient(Twin, of=Client):
 
     @like(Client.close)
     def close(self) -> None:
-        """Also end the thread."""
+        """Also end the calls that wait for a signal."""
         try:
             if self._thread.is_running:
                 with suppress(errors.ClientClosed):  # another thread is closing it, too

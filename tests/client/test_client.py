@@ -286,7 +286,7 @@ async def test_close_closes_the_session() -> None:
         await until(lambda: loopback.operations() == 3, what="open, put, close")
 
 
-async def test_the_sync_client_answers_calls_and_ends_its_thread(loopback: Loopback) -> None:
+async def test_the_sync_client_answers_calls_until_it_is_closed(loopback: Loopback) -> None:
     def use() -> None:
         client = SyncClient.connect(loopback.members.genesis, loopback.members.client)
         assert client.get("a") is None
@@ -302,7 +302,7 @@ async def test_the_sync_client_answers_calls_and_ends_its_thread(loopback: Loopb
             client.get("a")
         with pytest.raises(errors.ClientClosed, match="is closed"), client:
             pass
-        assert "dwcp" not in {thread.name for thread in threading.enumerate()}
+        assert sum(thread.name == "dwcp-client-loop" for thread in threading.enumerate()) == 1
 
     await asyncio.to_thread(use)
 

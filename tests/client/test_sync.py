@@ -207,7 +207,7 @@ def test_a_lock_counts_as_lost_if_an_edit_holds_up_its_renewals(client: SyncClie
     with client.lock("door", ttl_s=600) as lock, client.lease(600) as lease:
         assert not lock.lost.is_set()
         with client.doc("notes").edit(), pytest.MonkeyPatch.context() as patch:
-            patch.setattr(client._thread.start().loop, "time", lambda: time.monotonic() + 600)
+            patch.setattr(client._thread.start(), "time", lambda: time.monotonic() + 600)
             assert (lock.lost.is_set(), lease.lost.is_set()) == (True, True)
 
 
