@@ -7,6 +7,8 @@ from typing import Any, Final, TypeVar
 
 from msgspec import Struct, structs
 
+from dwcp.errors import Refused
+from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
     MAX_TXN_DEPTH,
     DeleteRangeRequest,
@@ -36,6 +38,7 @@ def prefix_end(prefix: str | bytes) -> bytes:
 
     Raises:
         TypeError: If `prefix` is neither a string nor bytes.
+        Refused: If it is a string that is not valid Unicode.
 
     Example:
         >>> dwcp.prefix_end("users/")
@@ -76,9 +79,13 @@ def intervals_used(operation: Operation) -> Iterator[tuple[bytes, bytes, bool]]:
 
 
 def as_bytes(text: str | bytes) -> bytes:
-    """Encode a key or value that is a string. Raises TypeError unless it is a string or bytes."""
+    """Encode a key or value that is a string. Raises TypeError, or Refused for invalid Unicode."""
     if isinstance(text, str):
-        return text.encode()
+        try:
+            return text.encode()
+        except UnicodeEncodeError:
+            problem = "a key or value has half of a surrogate pair: pass valid Unicode, or bytes"
+            raise Refused(Code.INVALID_ARGUMENT, problem) from None
     if isinstance(text, (bytes, bytearray, memoryview)):
         return bytes(text)
     raise TypeError(f"a key or value must be str or bytes, not {type(text).__name__}")
@@ -102,7 +109,7 @@ def with_bytes(message: _T, depth: int = 0) -> _T:
     changes: dict[str, Any] = {}
     for name in message.__struct_fields__:
         if name in _TEXTS and isinstance(text := getattr(message, name), str):
-            changes[name] = text.encode()
+            changes[name] = as_bytes(text)
         elif name in _PARTS and isinstance(parts := getattr(message, name), (tuple, list)):
             changes[name] = tuple(with_bytes(part, depth + 1) for part in parts)
     return structs.replace(message, **changes) if changes else message

@@ -76,3 +76,25 @@ def test_a_client_that_is_given_an_address_says_how_to_create_one(cls: Any) -> N
     for args, named in ((["host"], {}), (["host", 2379], {}), ([], {"host": "a"}), ([], {})):
         with pytest.raises(TypeError, match=rf"no address: use {cls.__name__}\.from_directory"):
             cls(*args, **named)
+
+
+async def test_half_a_surrogate_pair_is_refused_everywhere(client: Client) -> None:
+    half = "a\ud800"
+    rule = dwcp.StrategyRule(half, "Name", path=(half,), strategy="MultiValue")
+    calls: list[Any] = [
+        lambda: client.put(half, "v"),
+        lambda: client.put("k", half),
+        lambda: client.get(half),
+        lambda: client.delete(prefix=half),
+        lambda: client.txn([], [dwcp.Put("k", half)]),
+        lambda: client.watch(half).__aenter__(),
+        lambda: client.lock(half).__aenter__(),
+        lambda: client.doc(half),
+        lambda: client.list_documents(half),
+        lambda: client.list_documents(after=half),
+        lambda: client.set_document_settings(dwcp.DocumentSettings(rules=(rule,))),
+    ]
+    for call in calls:
+        with pytest.raises(dwcp.Refused) as refused:
+            await call()
+        assert refused.value.code == dwcp.Code.INVALID_ARGUMENT

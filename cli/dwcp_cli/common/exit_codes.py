@@ -31,13 +31,16 @@ def fail(code: int, message: object) -> NoReturn:
 
 @contextmanager
 def exit_on_os_errors() -> Iterator[None]:
-    """Fail with a sentence instead of a traceback if a file or a socket cannot be used."""
+    """Fail with a sentence instead of a traceback if a file, socket or text cannot be used."""
     try:
         yield
     except BrokenPipeError:
         raise  # the reader of our output has ended, and click exits quietly
     except OSError as error:
         fail(EXIT_REFUSED, describe(error))
+    except UnicodeEncodeError as error:  # Python keeps an argument's invalid bytes as surrogates
+        text = error.object[max(0, error.start - 20) : error.start + 20]
+        fail(EXIT_BAD_INPUT, f"{text!a} is not valid {error.encoding}: check it, and your locale")
     except click.ClickException as error:
         vars(error)["message"] = explain(error.message)
         raise
