@@ -334,11 +334,9 @@ class OpenDocument:
             self._version += 1
             root, graph = self.doc.document.state.root, self.doc.document.graph
             self._texts[self._version] = {
-                path: _Seen(
-                    tuple(value.elements.runs(0, len(value.elements))), value.elements, graph
-                )
-                for path, value in _objects((), root)
-                if isinstance(value, SequenceObject) and len(value.elements)
+                path: _Seen(tuple((at, len(run)) for at, run in text.runs(0, size)), text, graph)
+                for path, item, _ in _objects((), root, root.view())
+                if isinstance(item, SequenceObject) and (size := len(text := item.elements))
             }
             while len(self._texts) > VERSIONS_MAX:
                 self._texts.popitem(last=False)
@@ -355,19 +353,20 @@ class OpenDocument:
             for conflict in conflicts(document)
         }
         fields = (
-            Field(path, value.kind, value.view(), choices.get(path, ()))
-            for path, value in _objects((), document.state.root)
+            Field(path, item.kind if item else "lww", value, choices.get(path, ()))
+            for path, item, value in _objects((), document.state.root, document.view())
         )
         return DocumentView(version, tuple(fields))
 
 
-def _objects(path: tuple[str, ...], parent: MapObject) -> Iterator[tuple[tuple[str, ...], Any]]:
-    """Everything in a map except maps, with its path."""
-    for key, value in parent.items():
-        if isinstance(value, MapObject):
-            yield from _objects((*path, key), value)
+def _objects(path: Path, parent: MapObject, view: Any) -> Iterator[tuple[Path, Any, Any]]:
+    """All that a map shows except maps: (path, object, value). A dict's field has no object."""
+    for key, value in sorted(view.items()):
+        *_, item = None, *parent.kinds(key)
+        if isinstance(item, MapObject):
+            yield from _objects((*path, key), item, value)
         else:
-            yield (*path, key), value
+            yield (*path, key), item, value
 
 
 def _elements(runs: Runs) -> Iterator[int]:

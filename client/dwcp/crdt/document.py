@@ -202,8 +202,7 @@ class Document:
 
     def get(self, path: str | tuple[str, ...], kind: Kind) -> Value:
         """Return one object as JSON, or None if it does not exist."""
-        item = self.find(path, kind)
-        return None if item is None else item.view()
+        return self._state.get((path,) if isinstance(path, str) else path, kind)
 
     def find(self, path: str | tuple[str, ...], kind: Kind) -> Object | None:
         """Return the object itself, or None if it does not exist."""
@@ -469,10 +468,10 @@ class Document:
         self._editing = True
         try:
             yield transaction
-            if transaction._edited:
+            if transaction._edits:
                 transaction.operation = self._commit(transaction, signer, epoch)
         except BaseException:
-            if transaction._edited and transaction.operation is None:
+            if transaction.operation is None and not transaction._roll_back():
                 self._rebuild()
             raise
         finally:

@@ -20,10 +20,11 @@ from dwcp.crdt.objects import (
     Register,
     SequenceObject,
     SetObject,
-    find,
+    builds_on,
+    layered,
 )
 from dwcp.crdt.sequence import ROOT_ELEMENT, ElementSequence
-from dwcp.crdt.values import BadValue, Value, check_text, check_value
+from dwcp.crdt.values import Value, check_value, plain
 from dwcp.errors import NotExecuted
 from dwcp.wire.documents.operations import (
     ROOT,
@@ -45,7 +46,7 @@ Concurrent = Callable[[], Container[int]]
 
 
 class BadEdit(NotExecuted, ValueError):  # noqa: N818 - the name says what happened
-    """An invalid edit, which no honest author makes. The message says what is wrong."""
+    """An edit that is invalid, or does not fit the document. The message says what is wrong."""
 
 
 class DocumentState:
@@ -61,7 +62,22 @@ class DocumentState:
 
     def find(self, path: tuple[str, ...], kind: Kind) -> Object | None:
         """Return the object at a path, or None if it was never created."""
-        return find(self.root, path, kind)
+        place = self.root
+        for key in path[:-1]:
+            if not isinstance(inner := place.children.get(key, {}).get("map"), MapObject):
+                return None
+            place = inner
+        return place.children.get(path[-1], {}).get(kind)
+
+    def get(self, path: tuple[str, ...], kind: Kind) -> Value:
+        """One object as JSON, or None. A plain value and what builds on it count as one."""
+        *_, (objects, values) = self.root.along(path)
+        shown = start = plain(values[-1]) if values and builds_on(kind, values[-1]) else None
+        for item in objects:
+            is_part = item.kind == kind or (kind == "lww" and builds_on(item.kind, start))
+            if is_part and item.present:
+                shown = layered(item, shown)
+        return shown
 
     def object_at(self, path: tuple[str, ...], kind: Kind) -> Object:
         """Return the object at a path. It is created if it is missing."""
@@ -102,11 +118,8 @@ class DocumentState:
     def _check_insert(self, edit: Insert, names: Sequence[int], own: int) -> None:
         if isinstance(edit.content, str) != (edit.kind == "text") or not edit.content:
             raise BadEdit("insert a string into a text, or values into a list; never nothing")
-        if isinstance(edit.content, str):
-            check_text(edit.content)
-        else:
-            for value in edit.content:
-                check_value(value)
+        for value in (edit.content,) if edit.kind == "text" else edit.content:
+            check_value(value)
         if edit.after is not None and edit.after[0] != ROOT:
             _check_references(edit.after[:1], names)
         reference, offset = edit.parent
@@ -272,5 +285,3 @@ _APPLY: dict[type, Callable[..., None]] = {
     Insert: DocumentState._insert,
     Delete: DocumentState._delete,
 }
-
-__all__ = ["BadEdit", "BadValue", "Concurrent", "DocumentState"]

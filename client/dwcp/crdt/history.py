@@ -219,7 +219,7 @@ def show(document: Document, resolutions: Resolutions, now_ms: int) -> Value:
 
     A multi-value register shows all its values, unless a strategy was chosen for it.
     """
-    view = document.view()
+    resolved: dict[Any, Value] = {}
     strategies = resolutions.strategies
     paths, custom = set(), 0
     for conflict in conflicts(document):
@@ -229,18 +229,9 @@ def show(document: Document, resolutions: Resolutions, now_ms: int) -> Value:
         is_custom = isinstance(strategies.of(document.name, conflict.path), Custom)
         custom += is_custom
         resolve = resolutions.give_up if is_custom and custom > KNOWN_MAX else resolutions.resolve
-        _put(view, conflict.path, resolve(conflict, now_ms))
+        resolved[document.find(conflict.path, conflict.kind)] = resolve(conflict, now_ms)
     resolutions.keep(document.name, paths)
-    return view
-
-
-def _put(view: Value, path: Path, value: Value) -> None:
-    """Replace the value at a path, if the view contains this path."""
-    place: Any = view
-    for key in path[:-1]:
-        place = place.get(key) if isinstance(place, dict) else None
-    if isinstance(place, dict) and path[-1] in place:
-        place[path[-1]] = value
+    return document.state.root.view(resolved=resolved)
 
 
 def describe(resolutions: Resolutions, readable: Callable[[str], bool]) -> dict[str, Any]:

@@ -12,20 +12,27 @@ contribution disappears in one of three ways, and all replicas decide this alike
 A dropped contribution never comes back, and dropping it twice changes nothing. See Shapiro et al.
 2011, "A comprehensive study of Convergent and Commutative Replicated Data Types", sections 3.2 to
 3.4.
+
+A key can hold one object of each kind, and shows them as layers (`LAYERS`). A counter adds to the
+number below it, and a map changes the fields of the dict below it. So a plain value is never
+converted, which two authors could do at the same time, and it counts once. An `lww` register
+without a write marks a field of such a dict as removed.
 """
 
 from __future__ import annotations
 
 import heapq
 from array import array
-from collections.abc import Callable, Collection, Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
+from contextlib import ExitStack
+from copy import copy
 from dataclasses import dataclass
 from itertools import chain
-from typing import Any, Final, Literal, assert_never, cast
+from typing import Any, Final, Literal, assert_never, get_args
 
 from dwcp.crdt.sequence import ElementSequence, Ranker, SequenceImage
 from dwcp.crdt.values import Value, canonical, plain
-from dwcp.wire.documents.operations import Kind
+from dwcp.wire.documents.operations import Add, Discard, Edit, Kind, Remove
 
 Orderer = Callable[[int], Any]
 """Maps an operation's local number to its position in the total order."""
@@ -39,6 +46,15 @@ class Orders:
 
     order: Orderer
     rank: Ranker
+
+
+def _save_entry(undo: ExitStack, table: dict[Any, Any], key: object) -> None:
+    """Make `undo` restore one entry of a dict. Until then, changes go to a copy of its value."""
+    if key in table:
+        undo.callback(table.update, {key: table[key]})
+        table[key] = copy(table[key])
+    else:
+        undo.callback(table.pop, key, None)
 
 
 class Object:
@@ -77,6 +93,16 @@ class Object:
         """Like `retain`, for the content. True if content remains that `touched` does not list."""
         raise NotImplementedError
 
+    def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:  # noqa: ARG002
+        """Make `undo` restore what a local edit is about to change, at about that edit's cost.
+
+        This covers attributes that are replaced and arrays that grow. Each type adds the rest.
+        """
+        undo.callback(vars(self).update, dict(vars(self)))
+        for numbers in vars(self).values():
+            if isinstance(numbers, array):
+                undo.callback(numbers.__delitem__, slice(len(numbers), None))
+
     def view(self) -> Value:
         """The object as JSON."""
         raise NotImplementedError
@@ -94,12 +120,24 @@ class Register(Object):
         self.history: dict[int, tuple[Value, set[int]]] = {}
         """Also the replaced writes, each with the operations whose writes it replaced."""
 
+    @property
+    def present(self) -> bool:
+        """False for the mark of a removed field, too."""
+        return bool(self.writes if self.kind == "lww" else self.touched)
+
+    def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:
+        """Also the writes."""
+        super().save(undo, edit, operation)
+        self.writes = dict(self.writes)
+        undo.callback(self.history.pop, operation, None)
+
     def assign(self, operation: int, value: Value, over: Collection[int]) -> None:
         """Write a value and drop the writes of the operations in `over`."""
+        # A write that its own operation has removed must leave no trace: other replicas skip it.
+        earlier = self.history[operation][1] if operation in self.writes else set()
         for replaced in over:
             self.writes.pop(replaced, None)
         self.writes[operation] = value
-        _, earlier = self.history.get(operation) or (None, set())
         earlier.update(number for number in over if number != operation)
         self.history[operation] = value, earlier
 
@@ -130,6 +168,8 @@ class Register(Object):
 
     def ordered(self) -> list[tuple[int, Value]]:
         """The remaining writes as (operation, value). The last write comes last."""
+        if len(self.writes) == 1:  # it may be that of an open transaction, which has no order yet
+            return list(self.writes.items())
         return sorted(self.writes.items(), key=lambda item: self._orders.order(item[0]))
 
     def contributors(self) -> Iterator[int]:
@@ -190,6 +230,9 @@ class _Member:
     added: dict[int, None]
     removed: dict[int, None]
 
+    def __copy__(self) -> _Member:
+        return _Member(self.value, dict(self.added), dict(self.removed))
+
 
 class SetObject(Object):
     """A set of JSON values. Values with the same canonical JSON are equal."""
@@ -201,6 +244,14 @@ class SetObject(Object):
 
     def _member(self, value: Value) -> _Member:
         return self._members.setdefault(canonical(value), _Member(value, {}, {}))
+
+    def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:
+        """Also the value that the edit names, or all for a removal."""
+        super().save(undo, edit, operation)
+        if isinstance(edit, Add | Discard):
+            _save_entry(undo, self._members, canonical(edit.value))
+        elif isinstance(edit, Remove):
+            self._members = {name: copy(member) for name, member in self._members.items()}
 
     def add(self, operation: int, value: Value) -> None:
         """Add a value."""
@@ -223,7 +274,7 @@ class SetObject(Object):
     def additions(self, value: Value) -> list[int]:
         """The operations that added this value and were not removed."""
         member = self._members.get(canonical(value))
-        return [] if member is None else list(member.added)
+        return [] if member is None or member.removed else list(member.added)
 
     def contributions(self) -> Iterator[tuple[Value, list[int], list[int]]]:
         """All values with their operations: (value, additions, removals)."""
@@ -243,9 +294,10 @@ class SetObject(Object):
         member.added.update(dict.fromkeys(added))
         member.removed.update(dict.fromkeys(removed))
 
-    def __contains__(self, value: Value) -> bool:
+    def is_barred(self, value: Value) -> bool:
+        """True if the value was removed from a 2P-set."""
         member = self._members.get(canonical(value))
-        return member is not None and bool(member.added) and not member.removed
+        return member is not None and bool(member.removed)
 
     def _retain(self, operations: Container[int]) -> bool:
         for name, member in list(self._members.items()):
@@ -285,6 +337,14 @@ class SequenceObject(Object):
             self._unloaded = None
         return self._elements
 
+    def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:
+        """Also the elements that a removal deletes."""
+        elements = self.elements  # loading is never undone
+        super().save(undo, edit, operation)
+        if isinstance(edit, Remove) and elements:
+            for run in elements.runs(0, len(elements)):
+                undo.callback(elements.undelete, *run)
+
     def _retain(self, operations: Container[int]) -> bool:
         for operation in self.touched:
             if operation not in operations:
@@ -297,19 +357,8 @@ class SequenceObject(Object):
         return content if self.kind == "text" else plain(content)
 
 
-VIEW_PRECEDENCE: Final[tuple[Kind, ...]] = (
-    "map",
-    "text",
-    "list",
-    "or-set",
-    "2p-set",
-    "g-set",
-    "pn-counter",
-    "g-counter",
-    "mv",
-    "lww",
-)
-"""The kind that the JSON view shows if concurrent edits created several kinds under one key."""
+LAYERS: Final[tuple[Kind, ...]] = get_args(Kind)
+"""The order of the objects under one key, from the bottom to the top."""
 
 
 class MapObject(Object):
@@ -349,26 +398,50 @@ class MapObject(Object):
             child = kinds[kind] = make_object(kind, self._orders)
         return child
 
-    def items(self) -> Iterator[tuple[str, Object]]:
-        """The existing objects as (key, object), sorted by key.
-
-        VIEW_PRECEDENCE chooses among kinds.
-        """
-        for key in sorted(self._used):
-            existing = self.kinds(key)
-            if existing:
-                yield key, existing[0]
-
     def kinds(self, key: str) -> list[Object]:
-        """The existing objects under a key, in the order of VIEW_PRECEDENCE."""
+        """The existing objects under a key, in the order of LAYERS."""
         return [child for child in self.ordered(key) if child.present]
 
     def ordered(self, key: str) -> Collection[Object]:
         """Like `kinds`, but with the objects that were removed."""
         kinds = self.children.get(key, {})
-        if len(kinds) == 1:
+        if len(kinds) <= 1:
             return kinds.values()
-        return [kinds[kind] for kind in VIEW_PRECEDENCE if kind in kinds]
+        return [kinds[kind] for kind in LAYERS if kind in kinds]
+
+    def along(self, path: tuple[str, ...]) -> Iterator[tuple[Collection[Object], list[Value]]]:
+        """For each key of a path: its `ordered` objects, and the plain values at their bottom.
+
+        There are several values if they are in conflict. The last write comes last.
+        """
+        place: Object | None = self
+        values: list[Value] = []
+        for key in path:
+            objects = place.ordered(key) if isinstance(place, MapObject) else ()
+            values = [one[key] for one in values if isinstance(one, dict) and key in one]
+            for place in objects or (None,):  # a map comes last
+                if isinstance(place, Register) and place.kind == "lww" and place.touched:
+                    values = [value for _, value in place.ordered()]
+            yield objects, values
+
+    def save_path(self, undo: ExitStack, edit: Edit, operation: int, depth: int = 0) -> None:
+        """`save` the objects at the path of an edit, and the keys that lead to them."""
+        key = edit.path[depth]
+        _save_entry(undo, self.children, key)
+        _save_entry(undo, self._used, key)
+        for child in self.ordered(key):
+            if depth + 1 == len(edit.path):
+                child.save(undo, edit, operation)
+            elif isinstance(child, MapObject):
+                child.save_path(undo, edit, operation, depth + 1)
+
+    def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:
+        """For a removal, also everything in the map."""
+        super().save(undo, edit, operation)
+        if isinstance(edit, Remove):
+            self._used = dict(self._used)
+            for child in chain.from_iterable(map(self.ordered, self._used)):
+                child.save(undo, edit, operation)
 
     def remove(self, key: str, operations: Container[int]) -> None:
         """Remove a key. Changes by these concurrent operations are kept."""
@@ -383,20 +456,44 @@ class MapObject(Object):
         self._used = dict.fromkeys(list(self._used))  # a dict skips its deleted entries one by one
         return bool(self._used)
 
-    def view(self) -> Value:
-        """All existing objects as a dict of their JSON."""
-        view: dict[str, Value] = {}
+    def view(self, below: Value = None, resolved: Mapping[Object, Value] = {}) -> Value:
+        """The map as a dict. If `below` is a dict, that is changed and returned.
+
+        `resolved` has the values to show for registers that are in conflict.
+        """
+        view = below if isinstance(below, dict) else {}
         for key in sorted(self._used):
             for child in self.ordered(key):
                 # Asking a map for `present` would search its content again at every level.
                 if isinstance(child, MapObject):
-                    if (content := child.view()) or child.touched:
+                    if (content := child.view(view.get(key), resolved)) or child.touched:
                         view[key] = content
-                        break
                 elif child.present:
-                    view[key] = child.view()
-                    break
+                    view[key] = layered(child, view.get(key))
+                    # A counter or a map cannot build on a list of all values, for example.
+                    if child in resolved and (
+                        type(resolved[child]) is type(view[key]) or child is self.kinds(key)[-1]
+                    ):
+                        view[key] = plain(resolved[child])
+                elif child.touched:
+                    view.pop(key, None)
         return view
+
+
+def layered(item: Object, below: Value) -> Value:
+    """What an object shows on top of a value, which it may change."""
+    if isinstance(item, Counter) and type(below) is int:
+        return below + item.total
+    return item.view(below) if isinstance(item, MapObject) else item.view()
+
+
+def builds_on(kind: Kind, value: Value) -> bool:
+    """True if an object of this kind would hide nothing of a plain value below it."""
+    if kind in ("g-counter", "pn-counter"):
+        return type(value) is int
+    if kind == "map":
+        return isinstance(value, dict)
+    return kind == "lww" or value == ("" if kind == "text" else [])
 
 
 def make_object(kind: Kind, orders: Orders) -> Object:
@@ -413,14 +510,3 @@ def make_object(kind: Kind, orders: Orders) -> Object:
         case "list" | "text":
             return SequenceObject(kind, orders)
     assert_never(kind)
-
-
-def find(root: MapObject, path: tuple[str, ...], kind: Kind) -> Object | None:
-    """Return the object at a path, or None if it was never created."""
-    place = root
-    for key in path[:-1]:
-        inner = place.children.get(key, {}).get("map")
-        if inner is None:
-            return None
-        place = cast("MapObject", inner)
-    return place.children.get(path[-1], {}).get(kind)

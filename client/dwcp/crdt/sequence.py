@@ -185,15 +185,15 @@ class ElementSequence:
             return left, True
         return self._next(left), False
 
-    def runs(self, position: int, count: int) -> Iterator[tuple[int, int]]:
-        """Return `count` visible elements from `position` on, as runs (first element, length)."""
+    def runs(self, position: int, count: int) -> Iterator[tuple[int, Content]]:
+        """Return `count` visible elements from `position` on, as runs (first element, content)."""
         span: Span | None
         span, offset = self._spans.find(position)
         while count > 0:
             assert span is not None, "fewer elements than counted"
             if span.content is not None:
                 taken = min(count, span.length - offset)
-                yield span.start + offset, taken
+                yield span.start + offset, span.content[offset : offset + taken]
                 count -= taken
             offset = 0
             span = self._spans.following(span)
@@ -231,20 +231,47 @@ class ElementSequence:
         """Delete `count` elements, beginning with this number. Some may already be deleted."""
         end = element + count
         while (element := self._visible.find(1, element, end)) >= 0:
-            span = self._span(element)
-            if element > span.start:
-                span = self._cut(span, element - span.start)
-            if end < span.end:
-                self._cut(span, end - span.start)
+            span = self._replace(element, end, None)
             element = span.end
-            self._visible[span.start : element] = bytes(span.length)
-            self._spans.hide(span)
             self._join_deleted(span)
+
+    def _replace(self, element: int, end: int, content: Content | None) -> Span:
+        """Delete visible elements, or restore deleted ones, up to `end` or their span's end."""
+        span = self._span(element)
+        if element > span.start:
+            span = self._cut(span, element - span.start)
+        if end < span.end:
+            self._cut(span, end - span.start)
+        span.content = content and content[: span.length]
+        self._visible[element : span.end] = (b"\x01" if content else b"\x00") * span.length
+        self._spans.grow(span.leaf, span.length if content else -span.length)
+        return span
 
     def drop(self, operation: int) -> None:
         """Delete all elements that an operation inserted."""
         if count := self.count_of(operation):
             self.delete(self.element(operation, 0), count)
+
+    # undoing the edits of a transaction, from the last to the first
+
+    def undelete(self, element: int, content: Content) -> None:
+        """Bring back a run that `runs` returned before it was deleted."""
+        while content:
+            span = self._replace(element, element + len(content), content)
+            element, content = span.end, content[span.length :]
+
+    def uninsert(self, first: int) -> None:
+        """Forget the newest run. `place` must have chosen its parent, so that it has no sibling."""
+        element, end = first, len(self._span_of)
+        while element < end:
+            span = self._replace(element, end, None)
+            self._spans.remove(span)
+            element = span.end
+        del self._span_of[first:], self._visible[first:]
+        if self._first[-1] == first:
+            del self._first[-1], self._owner[-1]
+        if first in self._parents:
+            del self._first_child[self._parents.pop(first)]
 
     # images
 

@@ -228,10 +228,26 @@ class Spans:
             self._split_leaf(leaf)
         return right
 
-    def hide(self, span: Span) -> None:
-        """Delete the elements of a span."""
-        span.content = None
-        self.grow(span.leaf, -span.length)
+    def remove(self, span: Span) -> None:
+        """Take a deleted span out of the list, and with it the nodes that become empty."""
+        leaf = span.leaf
+        if len(leaf.spans) == 1:
+            if leaf.after is not None:
+                leaf.after.before = leaf.before
+            if leaf.before is not None:
+                leaf.before.after = leaf.after
+            else:
+                self.first = leaf.after or Leaf()
+        node: Any = span
+        parent: Any = leaf
+        while parent is not None:
+            if node is span or not _below(node):
+                _below(parent).remove(node)
+            if rest := _below(parent):
+                parent.lefts, parent.rights = _shallowest(rest)
+            node, parent = parent, parent.parent
+        if not self.first.spans:
+            self._root = self.first
 
     @staticmethod
     def grow(leaf: Leaf, count: int) -> None:

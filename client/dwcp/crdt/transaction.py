@@ -3,21 +3,30 @@
 Each edit is applied to the document at once. The user works with positions and values, and the
 operation refers to earlier operations. Text that is typed letter by letter becomes a single
 insertion, and letters deleted one after another become a single range.
+
+An edit either shows, or is refused before it changes anything. Each one notes how to undo it, so a
+block that fails costs about as much as one that succeeds, however long the history is.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import ExitStack
+from itertools import chain
 from typing import Any, Literal, cast
+
+import msgspec
 
 from dwcp._arguments import checked
 from dwcp.crdt.coverage import make_dot, session_of
 from dwcp.crdt.document_state import BadEdit, DocumentState
 from dwcp.crdt.graph import Graph
-from dwcp.crdt.objects import MapObject, Register, SequenceObject, SetObject
+from dwcp.crdt.objects import Object, Register, SequenceObject, SetObject, builds_on
 from dwcp.crdt.sequence import ROOT_ELEMENT
-from dwcp.crdt.values import Value, check_value, plain
+from dwcp.crdt.values import Value, check_text, check_value, plain
+from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.operations import (
+    KEY_MAX,
     MAX_DEPTH,
     ROOT,
     Add,
@@ -36,6 +45,7 @@ from dwcp.wire.documents.operations import (
 )
 
 Path = str | tuple[str, ...]
+_decode_edits = decoder_of(tuple[Edit, ...])
 
 
 def path_of(path: Path) -> tuple[str, ...]:
@@ -43,7 +53,11 @@ def path_of(path: Path) -> tuple[str, ...]:
     keys = (path,) if isinstance(path, str) else tuple(path)
     if not keys or len(keys) > MAX_DEPTH:
         raise BadEdit(f"a path has 1 to {MAX_DEPTH} keys, this one {len(keys)}")
-    return keys
+    for key in keys:
+        check_text(key)
+        if len(key) > KEY_MAX:
+            raise BadEdit(f"a key has at most {KEY_MAX} characters, this one {len(key)}")
+    return tuple(map(str.__str__, keys))  # without subclasses, as other replicas see them
 
 
 def _checked(value: Value) -> Value:
@@ -55,25 +69,15 @@ def _checked(value: Value) -> Value:
 class _Run:
     """An insertion that can still grow."""
 
-    def __init__(
-        self, path: tuple[str, ...], kind: Any, parent: tuple[int, int], last: int
-    ) -> None:
-        self.path = path
-        self.kind = kind
-        self.parent = parent
-        self.position = 0
-        self.after: tuple[int, int] | None = None
+    def __init__(self, start: Insert) -> None:
+        self.start = start
         self.parts: list[Any] = []
-        self.last = last
+        self.end = start.position
 
     def edit(self) -> Insert:
-        content: Any
-        if self.kind == "text":
-            content = "".join(self.parts)
-        else:
-            content = tuple(item for part in self.parts for item in part)
-        right = self.after is None
-        return Insert(self.path, self.kind, self.parent, right, content, self.position, self.after)
+        is_text = self.start.kind == "text"
+        content = "".join(self.parts) if is_text else tuple(chain.from_iterable(self.parts))
+        return msgspec.structs.replace(self.start, content=content)
 
 
 class _Cut:
@@ -107,6 +111,11 @@ class Transaction:
     A path is a key, or a tuple of keys in nested maps. Objects and the maps above them are created
     when they are first changed. A transaction cannot be used after its block.
 
+    `set` and `remove` replace whatever a key holds. The other methods raise `BadEdit` if it holds
+    another type, and all do if a key above it is not a map. A path has 1 to 32 keys, each of at
+    most 256 characters. A key that is not valid Unicode raises `BadValue`. A call that raises one
+    of these errors changes nothing.
+
     Attributes:
         operation: After the block, the signed edit. None if nothing was changed.
     """
@@ -125,28 +134,34 @@ class Transaction:
         self._numbers = list(self._references)
         self._names: list[bytes] = []
         self._edits: list[Edit | _Run | _Cut] = []
+        self._undo = ExitStack()
+        self._is_half_done = False
         self._open = True
 
     def _close(self) -> None:
         """End the transaction. Later edits fail, because no operation would contain them."""
         self._open = False
+        self._undo.pop_all()
 
-    @property
-    def _edited(self) -> bool:
-        """True if there are edits."""
-        return bool(self._edits)
+    def _roll_back(self) -> bool:
+        """Undo all edits. False if one was interrupted, as by a signal, and cannot be undone."""
+        if self._is_half_done or len(self._graph) != self._number:
+            return False
+        self._undo.close()
+        return True
 
     def set(self, path: Path, value: Value, kind: Literal["lww", "mv"] = "lww") -> None:
-        """Write a value. It replaces all values that this client has seen at the path.
+        """Write a value. It replaces everything that this client has seen at the path.
 
         Args:
             path: The value's path.
-            value: Any JSON value. It is merged as a whole, even if it is a list or an object.
+            value: Any JSON value. Concurrent writes conflict as a whole. Later edits can increment
+                an integer, change the fields of a dict, and fill an empty string or list.
             kind: What concurrent writes show: `"lww"` the last one, `"mv"` a list of all.
 
         Raises:
             BadValue: If `value` is not JSON.
-            BadEdit: If the path is empty or has more than 32 keys.
+            BadEdit: If the path is invalid.
 
         Example:
             >>> doc = client.doc("set")
@@ -156,10 +171,14 @@ class Transaction:
             {'window': {'size': [800, 600]}}
         """
         keys, value = path_of(path), _checked(value)
+        objects, _ = self._at(keys)
         register = self._state.find(keys, kind)
-        over = tuple(register.writes) if isinstance(register, Register) else ()
-        references = tuple(self._reference(number) for number in over)
-        self._apply(Assign(keys, kind, value, references))
+        over = register.writes if isinstance(register, Register) else ()
+        write = Assign(keys, kind, value, tuple(map(self._reference, over)))
+        if any(item.present for item in objects if item is not register):
+            self._apply(self._removal(keys), write)
+        else:
+            self._apply(write)
 
     def increment(
         self,
@@ -167,7 +186,9 @@ class Transaction:
         amount: int = 1,
         kind: Literal["g-counter", "pn-counter"] = "pn-counter",
     ) -> None:
-        """Add to a counter, which starts at 0. Concurrent changes add up.
+        """Add to a counter, which starts at 0 or at the integer that was set.
+
+        Concurrent changes add up.
 
         Args:
             path: The counter's path.
@@ -185,7 +206,8 @@ class Transaction:
             >>> doc.view()
             {'stock': 7}
         """
-        self._apply(Increment(path_of(path), kind, amount))
+        self._at(keys := path_of(path), kind)
+        self._apply(Increment(keys, kind, int(amount)))
 
     def add(
         self, path: Path, value: Value, kind: Literal["g-set", "2p-set", "or-set"] = "or-set"
@@ -200,7 +222,7 @@ class Transaction:
 
         Raises:
             BadValue: If `value` is not JSON.
-            BadEdit: If the path is empty or has more than 32 keys.
+            BadEdit: If the path is invalid, or the value was removed from this `"2p-set"`.
 
         Example:
             >>> doc = client.doc("add")
@@ -210,7 +232,12 @@ class Transaction:
             >>> doc.view()
             {'tags': ['draft']}
         """
-        self._apply(Add(path_of(path), kind, _checked(value)))
+        keys, value = path_of(path), _checked(value)
+        self._at(keys, kind)
+        members = self._state.find(keys, kind)
+        if isinstance(members, SetObject) and members.is_barred(value):
+            raise BadEdit("a value that was removed from a 2p-set cannot return: use an or-set")
+        self._apply(Add(keys, kind, value))
 
     def discard(
         self, path: Path, value: Value, kind: Literal["2p-set", "or-set"] = "or-set"
@@ -225,7 +252,7 @@ class Transaction:
 
         Raises:
             BadValue: If `value` is not JSON.
-            BadEdit: If the path is empty or has more than 32 keys.
+            BadEdit: If the path is invalid.
 
         Example:
             >>> doc = client.doc("discard")
@@ -237,12 +264,11 @@ class Transaction:
             {'tags': ['urgent']}
         """
         keys, value = path_of(path), _checked(value)
+        self._at(keys, kind)
         members = self._state.find(keys, kind)
-        if not isinstance(members, SetObject) or value not in members:
-            return
-        over = members.additions(value) if kind == "or-set" else []
-        references = tuple(self._reference(number) for number in over)
-        self._apply(Discard(keys, kind, value, references))
+        if isinstance(members, SetObject) and (additions := members.additions(value)):
+            over = tuple(map(self._reference, additions)) if kind == "or-set" else ()
+            self._apply(Discard(keys, kind, value, over))
 
     def make(self, path: Path, kind: Kind) -> None:
         """Create an empty object, unless it exists. Other changes don't need this first.
@@ -252,7 +278,7 @@ class Transaction:
             kind: Its type, such as `"map"`, `"text"` or `"list"`.
 
         Raises:
-            BadEdit: If the path is empty or has more than 32 keys.
+            BadEdit: If the path is invalid.
 
         Example:
             >>> doc = client.doc("make")
@@ -261,7 +287,11 @@ class Transaction:
             >>> doc.view()
             {'body': ''}
         """
-        self._apply(Make(path_of(path), kind))
+        _, values = self._at(keys := path_of(path), kind)
+        if kind != "lww":
+            self._apply(Make(keys, kind))
+        elif not values:
+            self.set(keys, None)
 
     def remove(self, path: Path) -> None:
         """Remove a key of a map, with everything below it. Concurrent changes below it stay.
@@ -270,7 +300,7 @@ class Transaction:
             path: The key's path.
 
         Raises:
-            BadEdit: If the path is empty or has more than 32 keys.
+            BadEdit: If the path is invalid.
 
         Example:
             >>> doc = client.doc("remove")
@@ -282,8 +312,14 @@ class Transaction:
             {'title': 'Plan'}
         """
         keys = path_of(path)
-        self._refer_to_contributors(keys)
-        self._apply(Remove(keys))
+        parent = self._state.find(keys[:-1], "map") if keys[:-1] else None
+        was_present = parent and parent.present
+        self._apply(self._removal(keys))
+        *_, (_, values) = self._state.root.along(keys)
+        if values:  # a field of a plain dict
+            self._apply(Make(keys[:-1], "map"), Make(keys, "lww"))
+        elif parent and was_present and not parent.present:  # a map stays when its last key goes
+            self._apply(Make(keys[:-1], "map"))
 
     def insert(self, path: Path, position: int, content: str | Sequence[Value]) -> None:
         """Insert a string into a text, or values into a list.
@@ -308,30 +344,32 @@ class Transaction:
             {'body': 'Hello world', 'sizes': [1, 2]}
         """
         kind: Literal["text", "list"] = "text" if isinstance(content, str) else "list"
-        run: Any = content if kind == "text" else tuple(_checked(item) for item in content)
+        run: Any = _checked(content) if kind == "text" else tuple(map(_checked, content))
         keys = path_of(path)
         length = self._length(keys, kind)
         if not 0 <= position <= length:
             raise BadEdit(f"position {position} is outside a {kind} of {length}")
         if not run:
             return
-        self._state.check(
-            (Insert(keys, kind, (ROOT, 0), right=True, content=run),), (self._number,)
-        )
+        self._is_half_done = True
+        growing = self._edits[-1] if self._edits else None
+        if not isinstance(growing, _Run) or (growing.start.path, growing.end) != (keys, position):
+            growing = None
+            self._state.root.save_path(self._undo, Make(keys, kind), self._number)
         sequence = cast("SequenceObject", self._state.object_at(keys, kind))
         sequence.touch(self._number)
         parent, right = sequence.elements.place(position)
-        growing = self._growing_run(keys, kind, parent, right=right)
-        if growing is None:
-            growing = _Run(keys, kind, self._element(sequence, parent), parent)
-            growing.position = position
-            if not right:
-                before = sequence.elements.element_at(position - 1) if position else ROOT_ELEMENT
-                growing.after = self._element(sequence, before)
-            self._edits.append(growing)
         first = sequence.elements.insert(self._number, parent, run, right=right)
+        if growing is None:
+            self._undo.callback(sequence.elements.uninsert, first)
+            before = sequence.elements.element_at(position - 1) if position else ROOT_ELEMENT
+            name = self._element(sequence, parent)
+            after = None if right else self._element(sequence, before)
+            growing = _Run(Insert(keys, kind, name, right, run, position, after))
+            self._edits.append(growing)
         growing.parts.append(run)
-        growing.last = first + len(run) - 1
+        growing.end += len(run)
+        self._is_half_done = False
 
     def delete(
         self, path: Path, position: int, count: int = 1, kind: Literal["list", "text"] = "text"
@@ -362,13 +400,16 @@ class Transaction:
         if not count:
             return
         sequence = cast("SequenceObject", self._state.object_at(keys, kind))
+        self._is_half_done = True
         runs = list(sequence.elements.runs(position, count))
         last = self._edits[-1] if self._edits else None
         if not (isinstance(last, _Cut) and (last.path, last.kind) == (keys, kind)):
             last = _Cut(keys, kind)
             self._edits.append(last)
-        for first, length in runs:
-            self._cut(sequence, last, first, length)
+        for first, content in runs:
+            self._undo.callback(sequence.elements.undelete, first, content)
+            self._cut(sequence, last, first, len(content))
+        self._is_half_done = False
 
     def length(self, path: Path, kind: Literal["list", "text"]) -> int:
         """Get the length of a text or list, including this transaction's changes.
@@ -381,7 +422,7 @@ class Transaction:
             The number of code points or values. 0 if the object does not exist.
 
         Raises:
-            BadEdit: If the path is empty or has more than 32 keys.
+            BadEdit: If the path is invalid.
 
         Example:
             >>> doc = client.doc("length")
@@ -392,23 +433,40 @@ class Transaction:
         """
         return self._length(path_of(path), kind)
 
-    def _refer_to_contributors(self, keys: tuple[str, ...]) -> None:
-        """Name the newest operation of each session that changed something below a key.
+    def _at(
+        self, keys: tuple[str, ...], kind: Kind | None = None
+    ) -> tuple[Collection[Object], list[Value]]:
+        """The objects and plain values at a path, for an edit of this kind (None: it replaces all).
+
+        Raises BadEdit if the edit would be hidden, or would hide something.
+        """
+        assert self._open, "the transaction has ended: begin another"
+        for depth, (objects, values) in enumerate(self._state.root.along(keys), 1):
+            if (wanted := kind if depth == len(keys) else "map") is not None:
+                others = [f"plain {type(v).__name__}" for v in values if not builds_on(wanted, v)]
+                others += [item.kind for item in objects if item.kind != "lww" and item.present]
+                if others and others[-1] != wanted:
+                    raise BadEdit(
+                        f"{'/'.join(keys[:depth])!r} has the type {others[-1]}, not {wanted}: "
+                        "set a new value for it, or remove it first"
+                    )
+        return objects, values
+
+    def _removal(self, keys: tuple[str, ...]) -> Remove:
+        """Prepare a removal: name the newest operation of each session that changed the key.
 
         An image has no edges. These names tell a replica which of its rows the author had seen.
         """
-        place = self._state.find(keys[:-1], "map") if keys[:-1] else self._state.root
-        if isinstance(place, MapObject):
-            numbers = {n for item in place.ordered(keys[-1]) for n in item.contributors()}
-            numbers.discard(self._number)
-            # By stamp, as other replicas compare them. A liar's stamps need not rise.
-            dots = sorted((self._graph.dot(number), number) for number in numbers)
-            newest = {session_of(dot): number for dot, number in dots}
-            for number in newest.values():
-                self._reference(number)
+        objects, _ = self._at(keys)
+        numbers = {number for item in objects for number in item.contributors()} - {self._number}
+        # By stamp, as other replicas compare them. A liar's stamps need not rise.
+        dots = sorted((self._graph.dot(number), number) for number in numbers)
+        for number in {session_of(dot): number for dot, number in dots}.values():
+            self._reference(number)
+        return Remove(keys)
 
-    # The underscores here and on `_close` and `_edited` hide these methods from applications, not
-    # from this package.
+    # The underscores here and on `_close` and `_roll_back` hide these methods from applications,
+    # not from this package.
 
     def _body(
         self, document: str, author: bytes, epoch: int, session: int, now_ms: int
@@ -436,12 +494,19 @@ class Transaction:
             tuple(e.edit() if isinstance(e, _Run | _Cut) else e for e in self._edits),
         )
 
-    def _apply(self, edit: Edit) -> None:
-        """Apply an edit at once. No operation can be concurrent with it."""
-        assert self._open, "the transaction has ended: begin another"
-        self._state.check((edit,), self._numbers)
-        self._state.apply((edit,), self._numbers, frozenset)
-        self._edits.append(edit)
+    def _apply(self, *edits: Edit) -> None:
+        """Apply edits at once, or refuse them all. No operation can be concurrent with them."""
+        try:
+            _decode_edits(msgspec.msgpack.encode(edits))
+        except (msgspec.DecodeError, OverflowError) as error:
+            raise BadEdit(f"the kind or amount is not valid for this edit: {error}") from None
+        self._state.check(edits, self._numbers)
+        self._is_half_done = True
+        for edit in edits:
+            self._state.root.save_path(self._undo, edit, self._number)
+            self._state.apply((edit,), self._numbers, frozenset)
+            self._edits.append(edit)
+        self._is_half_done = False
 
     def _reference(self, number: int) -> int:
         """Return the reference number of an operation. It gets one if it has none yet."""
@@ -453,7 +518,7 @@ class Transaction:
         return known
 
     def _length(self, keys: tuple[str, ...], kind: Kind) -> int:
-        assert self._open, "the transaction has ended: begin another"
+        self._at(keys, kind)
         sequence = self._state.find(keys, kind)
         return len(sequence.elements) if isinstance(sequence, SequenceObject) else 0
 
@@ -462,15 +527,6 @@ class Transaction:
             return ROOT, 0
         operation, offset = sequence.elements.name(element)
         return self._reference(operation), offset
-
-    def _growing_run(
-        self, keys: tuple[str, ...], kind: Kind, parent: int, *, right: bool
-    ) -> _Run | None:
-        """Find the last insertion, if a new one at this place continues it."""
-        last = self._edits[-1] if self._edits else None
-        if isinstance(last, _Run) and right and last.parts and last.last == parent:
-            return last if (last.path, last.kind) == (keys, kind) else None
-        return None
 
     def _cut(self, sequence: SequenceObject, cut: _Cut, first: int, count: int) -> None:
         """Delete elements with consecutive numbers, and record the ranges by operation."""

@@ -93,7 +93,8 @@ class Doc:
             kind: Its type, such as `"lww"`, `"text"`, `"list"`, `"or-set"` or `"pn-counter"`.
 
         Returns:
-            The object as JSON, or None if the path has no object of this type.
+            The object as JSON, or None if the path has no object of this type. A value that
+            was set includes its later increments and changes of fields.
 
         Raises:
             Nothing.
@@ -185,6 +186,8 @@ class Doc:
 
     def settle(self, path: tuple[str, ...], value: Value) -> None:
         """Resolve a conflict, by writing a value over all of its values. This is an edit.
+
+        Like `Transaction.set`, it also replaces later increments and changes of single fields.
 
         Args:
             path: The conflict's path, as a tuple of keys.

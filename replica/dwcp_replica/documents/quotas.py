@@ -19,7 +19,7 @@ import msgspec
 from dwcp.crdt import BadValue, Document, Operation, Store, document_of
 from dwcp.crdt.document import OPERATION_BYTES
 from dwcp.crdt.meter import OverBudget, decode_metered
-from dwcp.wire.documents.operations import Add, Delete, Discard, Edit, Remove
+from dwcp.wire.documents.operations import Add, Delete, Discard, Edit, Make, Remove
 from dwcp.wire.members.volume import MIB, documents_file_bytes
 from dwcp_replica.store import KeyStore
 
@@ -50,6 +50,7 @@ class Quotas:
     """Why `fitting` leaves an operation out."""
 
     def __init__(self, store: Store) -> None:
+        self._store = store
         self._documents: dict[str, Counter[bytes]] = {}
         self._authors: Counter[bytes] = Counter()
         self._sizes: dict[str, int] = {}
@@ -119,7 +120,7 @@ class Quotas:
         limit = FROM_MEMBERS if from_member else 1.0
         limits = []
         for operation in reversed(operations):
-            kinds = _kinds_of_edits(operation)
+            kinds = _kinds_of_edits(operation, self._store.find(document_of(operation) or ""))
             # A new document takes room for good, even if its only edit is a removal.
             frees = kinds and kinds <= {Remove, Delete, Discard}
             limits.append(REMOVALS if frees and document_of(operation) in self._sizes else limit)
@@ -156,7 +157,9 @@ def edits_of(operation: Operation) -> Sequence[Edit]:
         return ()
 
 
-def _kinds_of_edits(operation: Operation) -> set[type]:
+def _kinds_of_edits(operation: Operation, document: Document) -> set[type]:
     edits = edits_of(operation)
+    # The removal of a map's last key comes with a Make that keeps the map, and adds nothing.
+    edits = [e for e in edits if not (isinstance(e, Make) and document.find(e.path, e.kind))]
     # A 2P-set keeps each value that is discarded, even one that it never had.
     return {Add if getattr(edit, "kind", "") == "2p-set" else type(edit) for edit in edits}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import product
 from random import Random
 from typing import Any
@@ -89,14 +90,14 @@ def test_deleted_spans_stay_short_enough_to_cut() -> None:
 def test_removed_keys_add_no_cost() -> None:
     def removed(size: int) -> History:
         texts = [Make(("m", str(at)), "text") for at in range(size)]
-        return [[*texts], [Remove(("m",))], [Make(("m", "new"), "lww")], [Remove(("m",))]]
+        return [[*texts], [Remove(("m",))], [Make(("m", "new"), "mv")], [Remove(("m",))]]
 
     assert cost_of_last(removed(SIZE)) == cost_of_last(removed(1))
 
 
 def test_reading_four_times_the_depth_is_at_most_four_times_the_work() -> None:
     def cost(depth: int) -> int:
-        replica = holding([[Make((str(at),) * depth, "lww") for at in range(10)]])
+        replica = holding([[Make((str(at),) * depth, "mv") for at in range(10)]])
         return lines(lambda: show(replica, Resolutions(), 0))
 
     assert cost(32) < 5 * cost(8)
@@ -197,26 +198,52 @@ class TestConflicts:
         assert (effect.resolved, effect.failed) == (KNOWN_MAX, 5)
 
 
+@pytest.mark.parametrize("is_too_large", [False, True])
+def test_a_refused_edit_costs_the_same_after_a_longer_history(is_too_large: bool) -> None:
+    def change(replica: Document, *, is_refused: bool) -> None:
+        with replica.edit(signers(1)[0], 0) as edit:
+            edit.set(("map", "value"), len(replica.graph))
+            edit.increment("count")
+            edit.add("set", len(replica.graph))
+            edit.insert("text", 0, "abc")
+            edit.delete("text", 1)
+            if is_refused:
+                edit.insert("text", 0 if is_too_large else -1, "\U0001f600" * 270_000)
+
+    def cost(size: int) -> int:
+        replica = document()
+        for _ in range(size):
+            change(replica, is_refused=False)
+        before = replica.view(), replica.generation
+        count = lines(lambda: pytest.raises(BadEdit, change, replica, is_refused=True))  # noqa: RUF061
+        assert (replica.view(), replica.generation) == before
+        return count
+
+    cost(1)  # fills caches
+    assert cost(500) < 1.5 * cost(25)
+
+
 def edit_at_random(edit: Transaction, random: Random) -> None:
-    for _ in range(random.randint(1, 25)):
-        path = tuple(random.choices("ab", k=random.randint(1, 3)))
-        length, value = edit.length(path, "text"), random.randint(0, 2)
-        kind: Any = random.choice(["or-set", "2p-set"])
-        match random.randrange(8):
-            case 0 | 1:
-                edit.remove(path)
-            case 2:
-                edit.set(path, value, "mv")
-            case 3:
-                edit.increment(path)
-            case 4:
-                edit.add(path, value, kind)
-            case 5:
-                edit.discard(path, value, kind)
-            case 6 if length:
-                edit.delete(path, random.randrange(length))
-            case _:
-                edit.insert(path, random.randint(0, length), random.choice(["x", "yz"]))
+    path, value = tuple(random.choices("ab", k=random.randint(1, 3))), random.randint(0, 2)
+    kind: Any = random.choice(["or-set", "2p-set"])
+    match random.randrange(9):
+        case 0 | 1:
+            edit.remove(path)
+        case 2:
+            edit.set(path, value, "mv")
+        case 3:
+            edit.increment(path)
+        case 4:
+            edit.add(path, value, kind)
+        case 5:
+            edit.discard(path, value, kind)
+        case 6:
+            edit.set(path, random.choice([value, {"a": value, "b": {"a": value}}]))
+        case 7 if length := edit.length(path, "text"):
+            edit.delete(path, random.randrange(length))
+        case _:
+            position = random.randint(0, edit.length(path, "text"))
+            edit.insert(path, position, random.choice(["x", "yz"]))
 
 
 def everything(replica: Document) -> list[Any]:
@@ -234,9 +261,12 @@ def test_removing_first_gives_the_same_state_as_editing_in_order(seed: int) -> N
         for replica, signer in zip(pair, signers(2), strict=True):
             with replica.edit(signer, 0) as edit:
                 edit.increment("edits")
-                edit_at_random(edit, random)
+                for _ in range(random.randint(1, 40)):
+                    with suppress(BadEdit):  # the path has another type
+                        edit_at_random(edit, random)
             new_operations.append(edit.operation)
         for replica, other in zip(pair, reversed(new_operations), strict=True):
             assert other is not None
             assert replica.receive(other).outcome == "applied"
         assert everything(pair[0]) == everything(pair[1])
+        assert list(conflicts(pair[0])) == list(conflicts(pair[1]))

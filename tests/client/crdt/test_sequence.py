@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from random import Random
 
@@ -106,6 +107,18 @@ class Session:
         for element in range(first, first + count):
             self.tree.nodes[self.twin(element)].deleted = True
 
+    def edit_and_undo(self, operation: int) -> None:
+        sequence, random = self.sequence, self.random
+        with ExitStack() as undo:
+            for _ in range(random.randint(1, 12)):
+                parent, right = sequence.place(random.choice([0, random.randint(0, len(sequence))]))
+                first = sequence.insert(operation, parent, "xyz", right=right)
+                undo.callback(sequence.uninsert, first)
+                at = random.randrange(len(sequence))
+                for first, content in list(sequence.runs(at, min(2, len(sequence) - at))):
+                    undo.callback(sequence.undelete, first, content)
+                    sequence.delete(first, len(content))
+
     def compare(self) -> None:
         text = self.tree.text()
         assert self.sequence.content() == text
@@ -136,6 +149,8 @@ def test_deep_span_trees_and_images_give_the_same_text_as_fugues_tree(
     monkeypatch.setattr(spans, "FANOUT_MAX", 3)
     session = Session(seed)
     for operation in range(80):
+        if seed % 2:
+            session.edit_and_undo(operation)
         session.step(operation)
         for _ in range(2):  # many siblings under the oldest elements
             parent = session.random.randint(0, min(4, session.sequence.elements))

@@ -9,6 +9,7 @@ failure prints the steps, and a @reproduce_failure decorator that replays them.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from random import Random
 from typing import Any, ClassVar
 
@@ -23,7 +24,7 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from dwcp.crdt import Document, Transaction
+from dwcp.crdt import BadEdit, Document, Transaction
 from dwcp.crdt.replication.sync import SyncState, generate, receive
 from dwcp.wire.documents.operations import Kind, Operation
 from support.crdt.oracle import Oracle
@@ -204,7 +205,8 @@ class TwoPhaseSet(Actors):
 
     def change(self, edit: Transaction, replica: Document, choice: int, where: int) -> None:
         if where % 3:
-            edit.add(PATH, choice % 5, "2p-set")
+            with suppress(BadEdit):  # the value was discarded before
+                edit.add(PATH, choice % 5, "2p-set")
         else:
             edit.discard(PATH, choice % 5, "2p-set")
 

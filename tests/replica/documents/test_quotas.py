@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dwcp.crdt import Operation, Store
-from dwcp.wire.documents.operations import Discard, Remove
+from dwcp.wire.documents.operations import Discard, Make, Remove
 from dwcp.wire.documents.strategies import DocumentSettings, StrategiesSetRequest
 from dwcp_replica.documents.quotas import Quotas
 from dwcp_replica.store import KeyStore
@@ -79,3 +79,17 @@ def test_removals_that_add_content_get_no_room_above_the_share() -> None:
     assert quotas.fitting([removal], from_member=False) == (), "it would create a document"
     quotas.measure(document("notes"))
     assert quotas.fitting([removal, discard], from_member=False) == (removal,)
+
+
+def test_a_full_share_takes_the_removal_of_a_maps_last_key_but_no_new_map() -> None:
+    notes, store = document("notes"), Store(rules())
+    with notes.edit(signers(1)[0], epoch=0) as edit:
+        edit.set(("map", "key"), 1)
+    store.document("notes").receive(edit.operation)
+    with notes.edit(signers(1)[0], epoch=0) as edit:
+        edit.remove(("map", "key"))
+    quotas = Quotas(store)
+    quotas.measure(notes)
+    quotas.used_bytes = quotas.share_bytes * 9 // 8
+    new = operation([Remove(("new", "key")), Make(("new",), "map")])
+    assert quotas.fitting([edit.operation, new], from_member=False) == (edit.operation,)

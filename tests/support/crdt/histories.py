@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+from contextlib import suppress
 from random import Random
 
-from dwcp.crdt import Document
+from dwcp.crdt import BadEdit, Document
 from dwcp.wire.documents.operations import Operation
 from support.crdt.people import document, signers
 
@@ -28,7 +29,8 @@ def random_edit(replica: Document, author: int, random: Random) -> Operation:
                 case "set":
                     edit.add("set", random.randint(0, 3))
                     edit.discard("set", random.randint(0, 3))
-                    edit.add("two", random.randint(0, 3), kind="2p-set")
+                    with suppress(BadEdit):  # the value was discarded before
+                        edit.add("two", random.randint(0, 3), kind="2p-set")
                     edit.discard("two", random.randint(0, 3), kind="2p-set")
                 case "register":
                     edit.set("mv", random.randint(0, 9), kind="mv")

@@ -36,11 +36,13 @@ ROOT: Final = -1
 """A reference to the position before the first element of a sequence."""
 
 Kind = Literal[
-    "lww", "mv", "g-counter", "pn-counter", "g-set", "2p-set", "or-set", "map", "list", "text"
+    "lww", "mv", "g-counter", "pn-counter", "g-set", "2p-set", "or-set", "list", "text", "map"
 ]
+"""If a key holds several kinds, later ones are shown on top of earlier ones."""
 NAME_MAX: Final = 256
 DocumentName = Annotated[str, Meta(min_length=1, max_length=NAME_MAX)]
-Key = Annotated[str, Meta(max_length=256)]
+KEY_MAX: Final = 256
+Key = Annotated[str, Meta(max_length=KEY_MAX)]
 Path = Annotated[tuple[Key, ...], Meta(min_length=1, max_length=MAX_DEPTH)]
 """The keys from the root map down to the object that an edit changes."""
 Reference = Annotated[int, Meta(ge=ROOT, le=MAX_HEADS + MAX_NAMES)]
@@ -129,7 +131,7 @@ class Remove(Struct, frozen=True, array_like=True, tag="remove"):
 
 
 class Make(Struct, frozen=True, array_like=True, tag="make"):
-    """Create an empty object."""
+    """Create an empty object. An empty `lww` register hides that field of a plain dict."""
 
     path: Path
     kind: Kind
