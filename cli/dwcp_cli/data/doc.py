@@ -59,6 +59,15 @@ LOCAL_COPY: Final = click.option(
 )
 
 
+class _InOrder(click.Command):
+    """Notes the order of the options, which click loses when it groups their values by name."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        _, _, order = self.make_parser(ctx).parse_args(list(args))
+        ctx.meta["order"] = [option.name for option in order]
+        return super().parse_args(ctx, args)
+
+
 @click.group()
 def doc() -> None:
     """Read and edit shared documents. Concurrent and offline edits merge."""
@@ -110,9 +119,9 @@ def get(
     _with_client(data_dir, timeout_s, via, run)
 
 
-@doc.command(epilog=EPILOG)
+@doc.command(cls=_InOrder, epilog=EPILOG)
 @click.argument("name")
-@click.option("--set", "sets", multiple=True, metavar="PATH=JSON", help="Write a register.")
+@click.option("--set", "sets", multiple=True, metavar="PATH=JSON", help="Write a value.")
 @click.option("--append", "appends", multiple=True, metavar="PATH=TEXT", help="Add to a text.")
 @click.option("--insert", "inserts", multiple=True, metavar="PATH:POSITION=TEXT")
 @click.option("--delete", "deletes", multiple=True, metavar="PATH:POSITION:COUNT")
@@ -136,7 +145,7 @@ def edit(
     via: tuple[str, ...],
     **edits: tuple[str, ...],
 ) -> None:
-    """Edit document NAME. All edits of one command are one signed operation.
+    """Edit document NAME. The edits apply in the given order, as one signed operation.
 
     PATH is keys joined by "/". Prints "safe" when enough members hold it durably, or "local".
     """
@@ -146,11 +155,11 @@ def edit(
 
     async def run(client: Client) -> None:
         document = client.doc(name)
-        if not offline:  # edit the newest text, if available
+        if _documents_dir() is None:  # a write replaces only the values that it has seen
+            await document.synced(int(timeout_s * 1000))
+        elif not offline:  # edit the newest text, if available
             with suppress(errors.TimedOut, errors.NotEnoughReplies):
                 await document.synced(int(min(timeout_s, SYNC_S_MAX) * 1000))
-        if _documents_dir() is None and not document.heads:  # is it new, or just not here yet?
-            await document.synced(int(timeout_s * 1000))
         keys = list(document.document.state.root.children) if clear else []
         for at in range(0, len(keys), CLEARED_AT_ONCE):
             with document.edit() as transaction:
@@ -322,14 +331,16 @@ async def _until_safe(document: Doc, timeout_s: float) -> None:
 
 
 def _edits(options_by_kind: dict[str, tuple[str, ...]]) -> list[Edit]:
-    """Parse the options into edits, grouped by kind in the order of `--help`."""
-    return [parse(text) for kind, parse in _PARSERS.items() for text in options_by_kind[kind]]
+    """Parse the options into edits, in the order of the command line."""
+    texts = {kind: iter(values) for kind, values in options_by_kind.items()}
+    order = click.get_current_context().meta["order"]
+    return [_PARSERS[kind](next(texts[kind])) for kind in order if kind in texts]
 
 
-def _set(text: str) -> Edit:
+def _with_value(method: Callable[..., None], parse: Callable[[str], Any], text: str) -> Edit:
     path, value = _pair(text)
-    decoded = _json(value)
-    return lambda edit: edit.set(path, decoded)
+    parsed = parse(value)
+    return lambda edit: method(edit, path, parsed)
 
 
 def _append(text: str) -> Edit:
@@ -351,37 +362,19 @@ def _delete(text: str) -> Edit:
     return lambda edit: edit.delete(path, at, count)
 
 
-def _add(text: str) -> Edit:
-    path, value = _pair(text)
-    decoded = _json(value)
-    return lambda edit: edit.add(path, decoded)
-
-
-def _discard(text: str) -> Edit:
-    path, value = _pair(text)
-    decoded = _json(value)
-    return lambda edit: edit.discard(path, decoded)
-
-
-def _increment(text: str) -> Edit:
-    path, value = _pair(text)
-    amount = _number(value)
-    return lambda edit: edit.increment(path, amount)
-
-
 def _remove(text: str) -> Edit:
     path = _path(text)
     return lambda edit: edit.remove(path)
 
 
 _PARSERS: Final[dict[str, Callable[[str], Edit]]] = {
-    "sets": _set,
+    "sets": lambda text: _with_value(Transaction.set, _json, text),
     "appends": _append,
     "inserts": _insert,
     "deletes": _delete,
-    "adds": _add,
-    "discards": _discard,
-    "increments": _increment,
+    "adds": lambda text: _with_value(Transaction.add, _json, text),
+    "discards": lambda text: _with_value(Transaction.discard, _json, text),
+    "increments": lambda text: _with_value(Transaction.increment, _number, text),
     "removes": _remove,
 }
 

@@ -155,3 +155,28 @@ def test_an_offline_edit_causes_a_conflict_that_a_user_settles(
     assert json.loads(sessions.doc("ann", "get", "--offline")) == {}
     sessions.doc("ann", "edit", "--delete", "body:0:5", code=1)
     assert sessions.doc("ann", "token").startswith("Authorization: DWCP ")
+
+
+@pytest.mark.slow
+def test_each_edit_builds_on_the_options_and_commands_before_it(shared: Local) -> None:
+    for edits in (
+        '--append text=old --set count=5 --set dict={"a":1,"b":2}',
+        '--set text="new" --increment count=1 --set dict/a=3 --set k=1 --remove k --set k=2',
+    ):
+        shared.here("doc edit", "dict", *edits.split())
+    assert "has the type" in shared.refused("doc edit", "dict", "--append", "count=x", code=1)
+    shown = json.loads(shared.here("doc get", "dict"))
+    assert shown == {"text": "new", "count": 6, "dict": {"a": 3, "b": 2}, "k": 2}
+
+
+@pytest.mark.slow
+def test_arguments_that_are_not_unicode_are_refused_with_a_sentence(shared: Local) -> None:
+    for code, *words in (
+        (1, "doc edit", "half", "--set", "\udcff=1"),
+        (1, "doc edit", "half", "--set", 'k={"\\ud800":1}'),
+        (1, "doc get", "\udcff"),
+        (2, "doc token", "\udcff"),
+    ):
+        error = shared.refused(*words, code=code)
+        assert "valid" in error
+        assert "Traceback" not in error
