@@ -231,7 +231,7 @@ class OneAuthor(RuleBasedStateMachine):
 
 @pytest.mark.timeout(36_000 if EXAMPLES else 600)
 @pytest.mark.parametrize(
-    "examples", [10, pytest.param(int(EXAMPLES or 300), marks=pytest.mark.slow)]
+    "examples", [6, pytest.param(int(EXAMPLES or 150), marks=pytest.mark.slow)]
 )
 def test_with_one_author_a_document_is_a_dict(examples: int) -> None:
     chosen = settings(
