@@ -19,6 +19,17 @@ from dwcp_console.documents import Assign, OpenDocument, Splice
 from dwcp_gateway.backend import Backend
 from support.client.documents import cluster
 from support.client.members import Members
+from support.crdt.people import document, signers
+
+
+def test_a_window_shows_a_plain_dict_with_its_later_changes() -> None:
+    notes = document()
+    with notes.edit(signers(1)[0], 0) as edit:
+        edit.set("d", {"kept": 1, "count": 5, "gone": 2})
+        edit.increment(("d", "count"))
+        edit.remove(("d", "gone"))
+    fields = documents._objects((), notes.state.root, notes.view())
+    assert {path: value for path, _, value in fields} == {("d", "count"): 6, ("d", "kept"): 1}
 
 
 async def test_a_keystroke_that_crosses_a_compaction_lands_where_it_was_typed() -> None:

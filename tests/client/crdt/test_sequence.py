@@ -118,6 +118,11 @@ class Session:
                 for first, content in list(sequence.runs(at, min(2, len(sequence) - at))):
                     undo.callback(sequence.undelete, first, content)
                     sequence.delete(first, len(content))
+        for span in sequence._spans:
+            node = span.leaf
+            while node is not None:
+                assert (node.lefts, node.rights) == spans._shallowest(spans._below(node))
+                node = node.parent
 
     def compare(self) -> None:
         text = self.tree.text()

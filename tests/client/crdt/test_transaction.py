@@ -305,7 +305,7 @@ def test_a_field_that_only_the_merge_of_a_conflict_shows_can_be_removed() -> Non
 
 def test_a_signal_in_the_middle_of_a_change_leaves_the_document_as_it_was() -> None:
     def interrupt(frame: Any, *_: object) -> None:
-        if frame.f_code.co_name == "insert_after":
+        if frame.f_code.co_name == "grow":  # the new letter is in its leaf, but not counted yet
             raise TimeoutError
 
     replica, before = document(), sys.gettrace()
