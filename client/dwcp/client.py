@@ -367,6 +367,8 @@ class Client(AdminCalls):
 
         Returns:
             A `Mirror`, to be used in `async with`. The block begins when the copy is complete.
+            With `SyncClient`, you can also keep one at module level, without a block. Its first
+            use in each process then waits for the copy, up to `deadline_ms` for each page.
 
         Raises:
             DWCPError: When the block begins, any error of `range`.

@@ -40,7 +40,7 @@ def run(program: str, directory: Path, folder: Path) -> None:
 @pytest.mark.parametrize(
     "program",
     [
-        "preloaded_objects_work_in_each_worker",
+        pytest.param("preloaded_objects_work_in_each_worker", marks=pytest.mark.slow),
         "a_child_leaves_its_parents_blocks",
         pytest.param("a_child_of_a_paused_loop_exits", marks=pytest.mark.slow),
         pytest.param("a_fork_waits_until_the_clients_thread_holds_no_lock", marks=pytest.mark.slow),

@@ -67,6 +67,7 @@ def preloaded_objects_work_in_each_worker() -> None:
     work()
     for worker in workers:
         worker.join()
+    assert [worker.exitcode for worker in workers] == [0, 0]
     assert any(change.view == {"count": 4} for change in doc.changes())
 
 
