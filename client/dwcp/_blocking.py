@@ -22,7 +22,7 @@ from functools import partial, wraps
 from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
 from dwcp import errors, system
-from dwcp._client.place import CLOSED, ELSEWHERE
+from dwcp._net.place import CLOSED, ELSEWHERE
 from dwcp.client import DEADLINE_MS
 
 THREAD_NAME: Final = "dwcp-client-loop"

@@ -29,7 +29,10 @@ TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None) if IS_LINUX else
 at_fork: Final[Callable[..., None]] = getattr(os, "register_at_fork", lambda **_hooks: None)
 """`os.register_at_fork`, which Windows does not have or need."""
 private_files: Final[dict[object, Callable[[], int]]] = {}
-"""By owner, the descriptors that a forked child must not share. -1 stands for a closed one."""
+"""By owner, the descriptors that a forked child must not share. -1 stands for a closed one.
+
+A child keeps the entries, so that it does not collect its parent's connections and their tasks.
+"""
 
 _EPHEMERAL_DEFAULT: Final = 32_768  # macOS begins higher
 _MACOS_OPEN_MAX: Final = 10_240
@@ -163,13 +166,6 @@ def thread_ms() -> float:
     except OSError:
         waited_ns = 0
     return (time.thread_time_ns() + waited_ns) / 1e6
-
-
-def leak(value: object) -> None:
-    """Keep an object from being finalized, even when the interpreter exits."""
-    from ctypes import py_object, pythonapi
-
-    pythonapi.Py_IncRef(py_object(value))
 
 
 def _sysctl(name: str, *arguments: int) -> bytes:

@@ -8,8 +8,8 @@ from typing import Self
 
 from dwcp import errors
 from dwcp._arguments import checked
-from dwcp._client import place
 from dwcp._client.driver import Driver
+from dwcp._net import place
 from dwcp._watches.subscription import Subscription
 from dwcp.results import WatchResponse
 

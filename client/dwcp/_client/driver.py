@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import msgspec
 
 from dwcp import _rights, _tracing, errors
-from dwcp._client import place
+from dwcp._net import place
 from dwcp._net.connection import Connection, Incoming
 from dwcp._net.tls import pinned
 from dwcp._session.deadlines import Deadlines

@@ -8,7 +8,6 @@ not tell it from the parent.
 from __future__ import annotations
 
 import asyncio
-import atexit
 import os
 from collections.abc import Callable
 from contextlib import suppress
@@ -18,10 +17,9 @@ from weakref import WeakSet
 
 import msgspec
 
-from dwcp import system
 from dwcp._client.directory import status_advice, stored_records
 from dwcp._client.driver import Driver
-from dwcp._client.place import Place, here
+from dwcp._net.place import Place, here
 from dwcp.wire.epochs import CertifiedRecord
 
 EVERY: Final[WeakSet[Drivers]] = WeakSet()
@@ -88,24 +86,3 @@ class Drivers:
             if stored and stored[-1].record.epoch > chain.current.epoch:
                 return stored
         return tuple(chain.certified)
-
-
-def _keep_forever() -> None:
-    """Never collect the parent's drivers in a child, not even at exit.
-
-    That would run their `finally` blocks, and let SQLite clean up the parent's file.
-    """
-    for drivers in EVERY:
-        system.leak(drivers)
-
-
-@atexit.register
-def _close_in_paused_loops() -> None:
-    """For programs that use `run_until_complete`, and never end their loop."""
-    for drivers in list(EVERY):
-        for loop, driver in drivers._own():
-            if not loop.is_running() and not loop.is_closed():
-                loop.run_until_complete(driver.close())
-
-
-system.at_fork(after_in_child=_keep_forever)

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from dwcp import errors
 from dwcp._arguments import checked
-from dwcp._client import place
+from dwcp._net import place
 from dwcp.crdt import Conflict, Document, Transaction, conflict_at, conflicts, settle, show
 from dwcp.crdt.values import Value
 from dwcp.documents._sync.synchronizer import FOLLOW_MS, Documents

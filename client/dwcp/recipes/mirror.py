@@ -17,8 +17,8 @@ from typing import Final, Self
 
 from dwcp import errors
 from dwcp._arguments import checked
-from dwcp._client import place
 from dwcp._client.calls import Calls, driver_of
+from dwcp._net import place
 from dwcp._watches.subscription import Subscription
 from dwcp.keys import as_bytes, key_range
 from dwcp.recipes.lock_queue import NO_ANSWER

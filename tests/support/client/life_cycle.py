@@ -100,6 +100,7 @@ def a_child_of_a_paused_loop_exits() -> None:
     before = loop.run_until_complete(write())
     if not (pid := fork()):
         assert asyncio.run(write()) != before
+        gc.collect()
         return
     join(pid)
     assert loop.run_until_complete(write()) == before

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
-from dwcp._client.place import Place
+from dwcp._net.place import Place
 from dwcp._net.tls import Trust
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.results import Header
