@@ -200,9 +200,12 @@ class SyncClient(Twin, of=Client):
     are named like the originals: `SyncLease`, `SyncWatch`, `SyncDoc` and so on. A signal such as
     `lease.lost` has `is_set()` and `wait(timeout_s)`, like a `threading.Event`.
 
-    It runs a `Client` on a thread of its own, which pauses inside `with doc.edit()`. Keep that
+    It runs a `Client` on a background thread, which pauses inside `with doc.edit()`. Keep that
     block short: no lease or lock is renewed meanwhile. A call inside it that needs the cluster
     raises `RuntimeError`.
+
+    All clients of a process share that thread. If something blocks it for 1 s longer than a call's
+    `timeout_ms=`, or else `deadline_ms`, the call raises `ClientFailed`.
 
     Example:
         >>> with dwcp.SyncClient.from_directory(".dwcp") as client:
