@@ -28,6 +28,7 @@ from dwcp_replica.documents import quotas
 from dwcp_replica.node.clients import pending_pulls, read_queue
 from dwcp_replica.store import StoreLimits, admission_rules, sessions
 from dwcp_replica.store.kv import access
+from dwcp_replica.store.kv import frontiers as frontier_table
 from dwcp_runtime import listener, refusals
 
 
@@ -340,6 +341,14 @@ ROWS: Final = (
         "documents-busy",
     ),
     Row(
+        "documents",
+        f"one for each {_size(frontier_table.QUOTA_BYTES_PER_DOCUMENT)} of the quota, at most "
+        f"{frontier_table.DOCUMENTS_MAX:,}. Sites get equal parts",
+        "a document for each order or hour",
+        "A new document stays `local`, and `safe` says why",
+        "`dwcp doc delete`, or raise the quota",
+    ),
+    Row(
         "open documents",
         f"{gossip.OPENED_MAX:,} for each `Client`",
         "programs that visit every document",
@@ -348,9 +357,9 @@ ROWS: Final = (
     ),
     Row(
         "runs of programs that edit one document with one key",
-        f"{coverage.SESSIONS_MAX:,} while an edit is held up",
+        f"{coverage.SESSIONS_MAX:,} while an edit is not safe yet",
         "a program that is offline for long",
-        "Its edit is [dropped](../design/documents.md#known-limitations)",
+        "`safe` says that the edit [may be lost](../design/documents.md#known-limitations)",
         "Give it a key of its own",
     ),
     Row(

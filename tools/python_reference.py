@@ -35,6 +35,7 @@ TOPICS: Final = {
     "Updates and mirrors": "update mirror Mirror Snapshot",
     "Documents": (
         "doc Doc crdt.Transaction Change crdt.Conflict crdt.Candidate list_documents DocumentList "
+        "delete_document "
         "document_settings set_document_settings DocumentSettings StrategyRule"
     ),
     "Administration": (

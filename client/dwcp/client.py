@@ -23,6 +23,7 @@ from dwcp.recipes.update import ATTEMPTS, Changes, Modify, update
 from dwcp.results import DocumentList
 from dwcp.txn import Condition
 from dwcp.watch import Watch
+from dwcp.wire.documents.names import DocumentListRequest, DocumentNames
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import EpochRecord, SignedGenesis
 from dwcp.wire.watch import Filter
@@ -419,7 +420,7 @@ class Client(AdminCalls):
     ) -> DocumentList:
         """List the documents that this client may read, one page at a time.
 
-        A document is listed once f+1 members have it. Pages are not taken at one point in time.
+        This needs a quorum. Pages are not taken at one point in time.
 
         Args:
             prefix: List only the names that start with this.
@@ -432,7 +433,6 @@ class Client(AdminCalls):
 
         Raises:
             Refused: If `limit` is out of range, or `prefix` or `after` has over 256 characters.
-            TimedOut: If too few members answer.
 
         Example:
             >>> doc = client.doc("plans/2027")
@@ -442,7 +442,35 @@ class Client(AdminCalls):
             >>> (await client.list_documents("plans/")).names
             ('plans/2027',)
         """
-        return await self._driver.list_documents(prefix, after, limit, timeout_ms)
+        request = DocumentListRequest(prefix, after, limit)
+        _, page = await self._driver.ask(request, DocumentNames, timeout_ms)
+        return DocumentList(page.names, page.more, page.names[-1] if page.more else "")
+
+    async def delete_document(self, name: str, *, timeout_ms: int | None = None) -> bool:
+        """Delete a document, and free its name and its space. This needs a quorum.
+
+        Edits that are on their way or offline are deleted too. Each `Doc` that has the document
+        open raises `DocumentDeleted` once its client hears of it.
+
+        Args:
+            name: The document's name.
+            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
+
+        Returns:
+            True if the document existed.
+
+        Raises:
+            Refused: If this client may not write the key `documents/NAME`.
+
+        Example:
+            >>> doc = client.doc("cart")
+            >>> with doc.edit() as edit:
+            ...     edit.set("apples", 3)
+            >>> await doc.safe()
+            >>> await client.delete_document("cart"), client.doc("cart").view()
+            (True, {})
+        """
+        return await self._driver.delete_document(name, timeout_ms)
 
     @property
     def liars(self) -> Mapping[str, str]:

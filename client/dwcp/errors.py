@@ -14,6 +14,7 @@ DWCPError
 ├── LockLost               a lock, a leadership or a lease ended before its block did
 ├── BrokenAnswer           f+1 replicas agree on an answer that does not match the request
 ├── Stale                  a mirror could not confirm for too long that it is current
+├── DocumentDeleted        an open document was deleted, with all its edits
 ├── BadCluster             the genesis or the client key is not valid
 ├── ClientClosed           the client was closed, or not started
 └── ClientFailed           a background task of the client ended: it cannot continue
@@ -117,6 +118,10 @@ class BrokenAnswer(DWCPError):
 
 class Stale(DWCPError):
     """A mirror may lack changes that are older than its `max_age_ms`. It recovers by itself."""
+
+
+class DocumentDeleted(DWCPError):
+    """An open document was deleted, with all its edits. `Client.doc` opens the name again."""
 
 
 class BadCluster(DWCPError):

@@ -244,7 +244,7 @@ class DocumentList(Struct, frozen=True):
 
     Attributes:
         names: The names of the documents, in ascending order.
-        more: Whether another page may follow. A page can be shorter than `limit` even then.
+        more: Whether another page follows.
         after: If `more` is true, pass this as `after` to get the next page.
     """
 

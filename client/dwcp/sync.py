@@ -154,7 +154,7 @@ class SyncDoc(Twin, of=Doc):
     name: str
     document: Document
     heads: list[bytes]
-    status: Literal["local", "safe"]
+    status: Literal["local", "safe", "deleted"]
     view = plain(Doc.view)
     get = plain(Doc.get)
     conflicts = plain(Doc.conflicts)
@@ -294,6 +294,7 @@ class SyncClient(Twin, of=Client):
     update = blocking(Client.update)
     mirror = returning(SyncMirror, Client.mirror)
     doc = returning(SyncDoc, Client.doc)
+    delete_document = blocking(Client.delete_document)
     list_documents = blocking(Client.list_documents)
     document_settings = blocking(Client.document_settings)
     set_document_settings = blocking(Client.set_document_settings)

@@ -196,7 +196,8 @@ class Documents:
         client = backend.client
         while name not in (opened := self._open.setdefault(client, {})) and len(opened) >= OPEN_MAX:
             await self._close_all(client, opened)
-        if (document := opened.setdefault(name, None)) is None:
+        if (document := opened.setdefault(name, None)) is None or document.doc.status == "deleted":
+            opened[name] = None
             doc = client.doc(name)
             try:
                 await doc.synced(SYNC_MS)

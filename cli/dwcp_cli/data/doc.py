@@ -99,6 +99,22 @@ def list_(
 
 @doc.command(epilog=EPILOG)
 @click.argument("name")
+@options
+@RESULT
+def delete(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
+    """Delete document NAME, and free its name and its space. Offline edits of it are lost."""
+
+    async def run(client: Client) -> None:
+        client.doc(name)  # so that the offline copy is deleted too
+        if not await client.delete_document(name, timeout_ms=int(timeout_s * 1000)):
+            raise LookupError(f"there is no document {name!r}. See `dwcp doc list`.")
+        show({"status": "deleted"}, "deleted")
+
+    _with_client(data_dir, timeout_s, via, run)
+
+
+@doc.command(epilog=EPILOG)
+@click.argument("name")
 @click.option("--offline", is_flag=True, help="Only show the copy in --documents.")
 @LOCAL_COPY
 @options
@@ -307,7 +323,7 @@ async def _existing(client: Client, name: str, timeout_s: float) -> Doc:
     if document.heads:
         return document
     names: set[str] = set()
-    with suppress(errors.TimedOut):
+    with suppress(errors.DWCPError):
         # If the names fill several pages, look among those that begin like this one.
         for prefix in ("", name[: len(name) // 2], name):
             page = await client.list_documents(prefix, timeout_ms=int(SYNC_S_MAX * 1000))

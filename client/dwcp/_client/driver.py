@@ -36,9 +36,10 @@ from dwcp._session.timeout_message import describe_timeout
 from dwcp._watches.subscription import Subscription, Subscriptions
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.limits import Owner
-from dwcp.results import DocumentList, Header
+from dwcp.results import Header
 from dwcp.wire.codes import Code
 from dwcp.wire.decoders import decoder_of
+from dwcp.wire.documents.names import DocumentDeleteRequest, DocumentNames
 from dwcp.wire.envelope import Busy, ClaimSession, Envelope, Rejected
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
@@ -224,22 +225,19 @@ class Driver:
     def close_documents(self) -> None:
         """Drop all documents from memory. `doc` then starts again, as after a restart.
 
-        One cannot be closed alone: members keep it open until the connection ends, and a new copy
-        needs a new session, or its edits could repeat the counters of the old one.
+        One cannot be closed alone: a new copy needs a new session, or its edits could repeat the
+        counters of the old one.
         """
         documents, self._documents = self._documents, None
         if documents is not None:
             documents.stop()
 
-    async def list_documents(
-        self, prefix: str, after: str, limit: int, timeout_ms: int | None
-    ) -> DocumentList:
-        """See Client.list_documents."""
-        from dwcp.documents._sync.list_names import list_names
-
-        self.start()
-        deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms
-        return await list_names(self._hooks(), self._via, prefix, after, limit, deadline_ms)
+    async def delete_document(self, name: str, timeout_ms: int | None) -> bool:
+        """See Client.delete_document."""
+        _, deleted = await self.ask(DocumentDeleteRequest(name), DocumentNames, timeout_ms)
+        if self._documents is not None:
+            self._documents.discard(name)
+        return bool(deleted.names)
 
     def _hooks(self) -> Hooks:
         """What documents need of this client."""

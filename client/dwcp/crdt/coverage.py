@@ -5,14 +5,21 @@ one before, and has a higher *stamp*. A *dot* is (author, session, stamp). An im
 beginning of each session, so the last stamp of each says exactly which operations it *covers*: a
 version vector (Parker et al. 1983). Any other operation is new, however late it arrives.
 
-Only the SESSIONS_MAX newest sessions of an author are listed. One stamp stands for all older ones,
-as in Liskov, Shrira and Wroclawski 1991, "Efficient at-most-once messages based on synchronized
-clocks". An author that repeats a stamp loses only its own operations.
+Old sessions are forgotten, and one stamp, the author's *floor*, stands for them all (Liskov, Shrira
+and Wroclawski 1991, "Efficient at-most-once messages based on synchronized clocks"). A floor also
+covers operations that the image lacks, so it rises in two steps:
+
+1. An image *closes* the stamps of all but the SESSIONS_MAX newest sessions of an author. Operations
+   with these stamps are *late*. They still merge, but members sign no more receipts for them.
+2. A later image *forgets* these sessions. It needs the vote of every member, and an honest one
+   votes only if the image contains all its late operations: all that it may have confirmed.
+
+An author that repeats a stamp loses only its own operations.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Final
 
 from msgspec import Struct
@@ -66,11 +73,17 @@ class Coverage(Struct, frozen=True, array_like=True):
     """The operations that an image contains.
 
     `sessions` has (the author's floor when the session was listed, its last stamp). `floors` has,
-    by author, the last stamp of the sessions that are no longer listed.
+    by author, the last stamp of the sessions that are no longer listed, and `closed` the stamp up
+    to which operations are late, until the floor has followed.
     """
 
     sessions: dict[bytes, tuple[int, Count]] = {}
     floors: dict[bytes, Count] = {}
+    closed: dict[bytes, Count] = {}
+
+    def is_late(self, dot: bytes) -> bool:
+        """True if the next image may cover this operation without containing it."""
+        return stamp_of(dot) <= self.closed.get(author_of(dot), -1)
 
     def last_stamp(self, dot: bytes) -> int:
         """The highest stamp that is covered in this dot's session, or -1."""
@@ -90,19 +103,28 @@ class Coverage(Struct, frozen=True, array_like=True):
         """The dot's session, or its author if the session is no longer listed."""
         return session_of(dot) if session_of(dot) in self.sessions else author_of(dot)
 
-    def extended(self, dots: Iterable[bytes]) -> Coverage:
-        """The coverage with these operations, too."""
+    def extended(
+        self, dots: Iterable[bytes], retired: Container[bytes] = (), *, forgets: bool = False
+    ) -> Coverage:
+        """The coverage with these operations, too. `retired` authors keep no session open."""
         sessions, floors = dict(self.sessions), dict(self.floors)
         for dot in dots:
             if not self.covers(dot):
                 new = floors.get(author_of(dot), -1), 0
                 floor, last = sessions.get(session_of(dot), new)
                 sessions[session_of(dot)] = floor, max(last, stamp_of(dot))
-        by_author: dict[bytes, list[tuple[int, bytes]]] = {}
-        for session, (_, last) in sessions.items():
-            by_author.setdefault(author_of(session), []).append((last, session))
-        for author, listed in by_author.items():
-            for last, session in sorted(listed)[:-SESSIONS_MAX]:
+        by_author: dict[bytes, list[int]] = {}
+        for session, (floor, last) in list(sessions.items()):
+            author = author_of(session)
+            # A session that has just grown stays, so that its client finds the proof.
+            is_idle = self.sessions.get(session) == (floor, last)
+            if forgets and is_idle and self.is_late(dot_in(session, last)):
                 floors[author] = max(last, floors.get(author, 0))
                 del sessions[session]
-        return Coverage(dict(sorted(sessions.items())), dict(sorted(floors.items())))
+            else:
+                by_author.setdefault(author, []).append(last)
+        closed = {}
+        for author, stamps in sorted(by_author.items()):
+            if old := stamps if author in retired else sorted(stamps)[:-SESSIONS_MAX]:
+                closed[author] = max(old)
+        return Coverage(dict(sorted(sessions.items())), dict(sorted(floors.items())), closed)

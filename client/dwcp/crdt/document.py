@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections import Counter as Tally
 from collections import deque
-from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, Literal, Protocol
@@ -29,7 +29,7 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.crdt.authors import EpochAuthors
-from dwcp.crdt.coverage import dot_of, dots_in, session_of, stamp_of
+from dwcp.crdt.coverage import author_of, dot_of, dots_in, session_of, stamp_of
 from dwcp.crdt.document_state import BadEdit, DocumentState
 from dwcp.crdt.graph import FORGOTTEN, NO_HASH, Graph, Links
 from dwcp.crdt.image import content_bytes, decode_image, encode_image
@@ -53,7 +53,7 @@ from dwcp.wire.documents.operations import (
     decode_operation_header,
     operation_signing_bytes,
 )
-from dwcp.wire.signing import PublicKey, Signer, Verifier
+from dwcp.wire.signing import Signer, Verifier
 
 Outcome = Literal["applied", "known", "held", "refused"]
 FAILED_MAX: Final = 1024
@@ -108,14 +108,14 @@ class Dump(Struct, frozen=True, array_like=True):
     """A document as it is stored on disk.
 
     `image` stands for deleted operations, `operations` are those after the image, `held` could not
-    be applied yet, and `evicted` lists authors whose operations are refused.
+    be applied yet.
     """
 
     name: DocumentName
     image: bytes | None
     operations: tuple[Operation, ...]
     held: tuple[Operation, ...]
-    evicted: tuple[PublicKey, ...]
+    incarnation: int = 0
 
 
 _decode_dump: Callable[[bytes], Dump] = decoder_of(Dump)
@@ -133,9 +133,10 @@ class ImageInput:
     last: bytes | None
     operations: tuple[Operation, ...]
 
-    def image(self) -> bytes:
+    def image(self, *, forgets: bool = False) -> bytes:
         """Compute the image at the frontier. All replicas get the same digest. Raises Refused."""
-        return Document(self.name, self.rules).build_image(self.last, self.operations)
+        scratch = Document(self.name, self.rules)
+        return scratch.build_image(self.last, self.operations, forgets=forgets)
 
 
 class _Unseen:
@@ -165,10 +166,14 @@ class Refused(NotExecuted):
 
 
 class Document:
-    """One replica of one document."""
+    """One replica of one document.
 
-    def __init__(self, name: str, rules: Rules) -> None:
-        self.name = name
+    The log gives a name a new `incarnation` each time it is created. Signatures cover it, so the
+    edits of a deleted document are not valid in the next one. It is 0 until the log has answered.
+    """
+
+    def __init__(self, name: str, rules: Rules, incarnation: int = 0) -> None:
+        self.name, self.incarnation = name, incarnation
         self.graph = Graph()
         self.held = PendingOperations()
         self.refused: Tally[str] = Tally()
@@ -178,7 +183,6 @@ class Document:
         self._state = DocumentState(Orders(self.graph.order, self.graph.rank))
         self._operations: list[Operation] = []
         self._image: bytes | None = None
-        self._evicted: dict[bytes, None] = {}
         self._editing = False
         self.generation = 0
         self.image_bytes = self.operations_bytes = 0
@@ -268,11 +272,21 @@ class Document:
         known = [one for one in self.held.epochs() if one <= epoch]  # a chain may skip epochs
         return self._retry([item for one in known for item in self.held.release(one)])
 
+    def is_signed(self, operation: Operation) -> bool:
+        """True if the author signed the operation for this cluster and incarnation."""
+        message = operation_signing_bytes(self._rules.genesis, operation.body, self.incarnation)
+        return self._rules.verifier.verify(operation.author, message, operation.sig)
+
+    def sign(self, body: OperationBody, signer: Signer) -> Operation:
+        """Sign an operation, without applying it."""
+        encoded = msgspec.msgpack.encode(body)
+        message = operation_signing_bytes(self._rules.genesis, encoded, self.incarnation)
+        return Operation(signer.public_key, encoded, signer.sign(message))
+
     def _read(self, operation: Operation) -> OperationBody:
         """Decode the body and check everything that doesn't depend on other operations."""
         # This comes first, so that a forged operation cannot make us decode a large body.
-        message = operation_signing_bytes(self._rules.genesis, operation.body)
-        if not self._rules.verifier.verify(operation.author, message, operation.sig):
+        if not self.is_signed(operation):
             raise Refused("signature", "the author's signature does not verify")
         try:
             body = decode_metered(operation.body)
@@ -291,8 +305,6 @@ class Document:
 
     def _unresolved(self, operation: Operation, body: OperationHeader) -> bytes | int | None:
         """What is missing to validate the operation: an epoch's record, or a predecessor."""
-        if operation.author in self._evicted:
-            raise Refused("evicted", "the author was evicted, and only earlier operations count")
         # The operation's own epoch decides, and not the current one. Otherwise replicas that
         # receive it before and after the author's removal would differ (documents.md, Signed
         # operations).
@@ -485,7 +497,7 @@ class Document:
     def _may_edit(self, signer: Signer, epoch: int) -> None:
         assert not self._editing, "finish the transaction first"
         allowed = self._rules.authors.may_write(self.name, signer.public_key, epoch)
-        if not allowed or signer.public_key in self._evicted:
+        if not allowed:
             advice = f"use a client's key that may write documents/{self.name}"
             if isinstance(authors := self._rules.authors, EpochAuthors) and authors.policy:
                 advice += ". Both `spec.policy.prefixes` and its site's `spec.access` must allow it"
@@ -504,9 +516,7 @@ class Document:
     def _commit(self, transaction: Transaction, signer: Signer, epoch: int) -> Operation:
         rules = self._rules
         body = transaction._body(self.name, signer.public_key, epoch, rules.session, rules.now_ms())
-        encoded = msgspec.msgpack.encode(body)
-        sig = signer.sign(operation_signing_bytes(self._rules.genesis, encoded))
-        operation = Operation(signer.public_key, encoded, sig)
+        operation = self.sign(body, signer)
         self._check_size(operation)
         numbers = self._predecessors(body)
         links = self._check_links(signer.public_key, body, numbers, self._with_dots(body, numbers))
@@ -557,15 +567,15 @@ class Document:
         scratch.graph.restart()
         return scratch.heads[0], encode_image(scratch.graph, scratch.state)
 
-    def adopt(self, image: bytes | None, without: Container[Operation] = ()) -> None:
+    def adopt(self, image: bytes | None) -> None:
         """Use an agreed image, whose digest the caller has checked.
 
-        The operations that it does not cover stay, except for those in `without`.
+        The operations that it does not cover stay.
         """
         assert not self._editing, "finish the transaction first"
         held = list(self.held)
         self._image, self.held = image, PendingOperations()
-        self._rebuild([one for one in self._operations if one not in without])
+        self._rebuild()
         for operation in held:
             self.receive(operation)
 
@@ -573,50 +583,28 @@ class Document:
         """Drop the operations that wait. Synchronization brings them again."""
         self.held = PendingOperations()
 
-    def build_image(self, last: bytes | None, operations: Iterable[Operation]) -> bytes:
+    def build_image(
+        self, last: bytes | None, operations: Iterable[Operation], *, forgets: bool = False
+    ) -> bytes:
         """Apply validated operations to the last image and return the resulting image."""
         self._image = last
         self._rebuild(operations)
         # Without that operation, our image would differ from those of the other members.
         if self.failed:
             raise Refused("internal", "the image would lack an operation that failed")
-        return encode_image(self.graph, self._state)
-
-    @property
-    def genesis(self) -> bytes:
-        """The hash of the cluster's genesis."""
-        return self._rules.genesis
+        # Otherwise each replaced key would leave its last sessions behind.
+        latest = [self.graph.links(number) for number in self.graph.latest_of_all()]
+        epoch = max((one.epoch for one in latest), default=0)
+        may_write = self._rules.authors.may_write
+        retired = {
+            author_of(one.dot) for one in latest if not may_write(self.name, one.author, epoch)
+        }
+        return encode_image(self.graph, self._state, retired, forgets=forgets)
 
     @property
     def image(self) -> bytes | None:
         """The image that replaces deleted operations, or None if none were deleted yet."""
         return self._image
-
-    def evict(self, author: bytes, frontier: Collection[bytes]) -> list[Operation]:
-        """Evict an author: of its operations, only those up to the frontier still count.
-
-        Returns the operations that are lost: the author's later ones, and all that follow them.
-        Honest authors have to make theirs again. All replicas that know the frontier drop the same
-        operations, and refuse any that arrive later. Raises Refused("unknown") if part of the
-        frontier has not arrived yet.
-        """
-        assert not self._editing, "finish the transaction first"
-        missing = [name for name in frontier if name not in self.graph]
-        if missing:
-            raise Refused("unknown", f"{len(missing)} operations of the frontier are not here yet")
-        graph = self.graph
-        past = graph.past(graph.numbers[name] for name in frontier)
-        lost: set[int] = set()
-        for number in range(graph.floor, len(graph)):
-            own = number not in past and graph.links(number).author == author
-            if own or not lost.isdisjoint(graph.parents[number]):
-                lost.add(number)
-        dropped = list(self.operations(sorted(lost)))
-        if lost:
-            rest = (n for n in range(graph.floor, len(graph)) if n not in lost)
-            self._rebuild(list(self.operations(rest)))
-        self._evicted[author] = None
-        return dropped
 
     def dump(self) -> bytes:
         """Encode the document for the disk, including operations that still wait."""
@@ -625,7 +613,7 @@ class Document:
     def parts(self) -> Dump:
         """The document as a struct, for `dump`."""
         operations, held = tuple(self._operations), tuple(self.held)
-        return Dump(self.name, self._image, operations, held, tuple(self._evicted))
+        return Dump(self.name, self._image, operations, held, self.incarnation)
 
     @classmethod
     def restore(cls, data: bytes, rules: Rules) -> Document:
@@ -634,10 +622,9 @@ class Document:
         Signatures are not verified again, because they were verified before the dump was written.
         """
         dump = _decode_dump(data)
-        document = cls(dump.name, rules)
+        document = cls(dump.name, rules, dump.incarnation)
         document._image = dump.image
         document._rebuild(dump.operations)
-        document._evicted = dict.fromkeys(dump.evicted)
         for operation in dump.held:
             document.receive(operation)
         return document

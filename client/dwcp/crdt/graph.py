@@ -199,6 +199,14 @@ class Graph:
         others = min(self._highest_stamps.get(author_of(dot), -1), _FOLLOWED_STAMP_MAX)
         return max(stamp, others, self.coverage.last_stamp(dot))
 
+    def is_late(self, number: int) -> bool:
+        """True if only an image can confirm this operation (see `coverage`)."""
+        return number >= self.floor and self.coverage.is_late(self.dot(number))
+
+    def late(self) -> set[int]:
+        """The operations for which `is_late` holds."""
+        return set(filter(self.is_late, range(self.floor, len(self))))
+
     def _note_stamp(self, author: bytes, stamp: int) -> None:
         self._highest_stamps[author] = max(stamp, self._highest_stamps.get(author, -1))
 

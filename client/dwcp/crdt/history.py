@@ -165,6 +165,11 @@ class Resolutions:
             if path not in paths:
                 self.settled(name, path)
 
+    def forget(self, document: str) -> None:
+        """Forget the conflicts and the history of a deleted document."""
+        self.keep(document, ())
+        self.history = deque((one for one in self.history if one.document != document), HISTORY_MAX)
+
     def waiting(self) -> list[Conflict]:
         """The conflicts that wait for a person, sorted by document and path."""
         return [self.queue[key] for key in sorted(self.queue)]

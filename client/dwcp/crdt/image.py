@@ -14,7 +14,7 @@ other hashes, and all signatures.
 from __future__ import annotations
 
 from collections import Counter as Tally
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -80,9 +80,12 @@ class Image(Struct, frozen=True, array_like=True):
 _decode: Callable[[bytes], Image] = canonical_decoder_of(Image)
 
 
-def encode_image(graph: Graph, state: DocumentState) -> bytes:
-    """Encode the document's current state as the next image."""
-    coverage = graph.coverage.extended(map(graph.dot, range(graph.floor, len(graph))))
+def encode_image(
+    graph: Graph, state: DocumentState, retired: Container[bytes] = (), *, forgets: bool = False
+) -> bytes:
+    """Encode the document's current state as the next image. See `Coverage.extended`."""
+    dots = map(graph.dot, range(graph.floor, len(graph)))
+    coverage = graph.coverage.extended(dots, retired, forgets=forgets)
     pruner = _Pruner(graph, coverage)
     root = pruner.image(state.root)
     heads = sorted(graph.heads)[-MAX_HEADS:]

@@ -35,7 +35,7 @@ class Store:
         self._documents_max = documents_max
 
     def __iter__(self) -> Iterator[Document]:
-        return (self._documents[name] for name in sorted(self._documents))
+        return iter([self._documents[name] for name in sorted(self._documents)])
 
     def __len__(self) -> int:
         return len(self._documents)
@@ -93,6 +93,11 @@ class Store:
             return Received("refused", (), "store-full")
         self._documents[name] = new
         return received
+
+    def reset(self, name: str, incarnation: int) -> Document:
+        """Replace a document by an empty one of this incarnation. With 0, it is removed."""
+        document = self._documents[name] = Document(name, self._rules, incarnation)
+        return document if incarnation else self._documents.pop(name)
 
     def put(self, document: Document) -> None:
         """Add a document that was read from our own disk."""

@@ -38,6 +38,7 @@ class Doc:
 
     Get one from `Client.doc`, and use it on the client's event loop. Reading and editing use the
     local copy, and never wait for the network. A path is a key, or a tuple of keys in nested maps.
+    Once the document is deleted, reading, editing and waiting raise `DocumentDeleted`.
 
     Attributes:
         name: The document's name.
@@ -46,6 +47,8 @@ class Doc:
     def __init__(self, owner: Documents, name: str) -> None:
         self.name = name
         self._documents = owner
+        self._outbox = owner.outbox(name)
+        self._doubtful = self._outbox.doubtful
 
     @property
     def _owner(self) -> Documents:
@@ -55,6 +58,7 @@ class Doc:
     @property
     def document(self) -> Document:
         """The local copy, as a `dwcp.crdt.Document`. Change it only through `Doc.edit`."""
+        self._check_exists()
         return self._owner.store.document(self.name)
 
     @property
@@ -63,8 +67,10 @@ class Doc:
         return self.document.heads
 
     @property
-    def status(self) -> Literal["local", "safe"]:
-        """`"safe"` if enough members have stored every edit of this client, otherwise `"local"`."""
+    def status(self) -> Literal["local", "safe", "deleted"]:
+        """`"local"` until enough members have every edit of this client, then `"safe"`."""
+        if self._outbox.is_deleted:
+            return "deleted"
         return "local" if self._owner.outbox(self.name).unsafe() else "safe"
 
     def view(self) -> Value:
@@ -74,7 +80,7 @@ class Doc:
             The document as a dictionary of JSON values.
 
         Raises:
-            Nothing.
+            DocumentDeleted: If the document was deleted.
 
         Example:
             >>> doc = client.doc("profile")
@@ -97,7 +103,7 @@ class Doc:
             was set includes its later increments and changes of fields.
 
         Raises:
-            Nothing.
+            DocumentDeleted: If the document was deleted.
 
         Example:
             >>> doc = client.doc("letter")
@@ -116,7 +122,7 @@ class Doc:
             `author`, and the last write comes last.
 
         Raises:
-            Nothing.
+            DocumentDeleted: If the document was deleted.
 
         Example:
             >>> doc, theirs = client.doc("agenda"), other_client.doc("agenda")
@@ -176,7 +182,8 @@ class Doc:
             >>> doc.view(), doc.status
             ({'title': 'Home', 'visits': 1}, 'local')
         """
-        self._owner.check_outbox(self.name)
+        self._owner.check_running()
+        self._outbox.check_capacity()
         document = self.document
         before = len(document.graph)
         with document.edit(self._owner.signer, self._owner.epoch) as transaction:
@@ -290,8 +297,9 @@ class Doc:
         Raises:
             NotEnoughReplies: If that does not happen in time. The client keeps sending the edits,
                 so don't repeat them. Call `safe` again.
-            DWCPError: If edits may be lost, because this client's key has edited the document in
-                1,024 later runs.
+            Indeterminate: If edits may be lost, because they were held up while 1,024 other runs
+                edited the document with this client's key. Read it before you repeat them.
+            DocumentDeleted: If the document was deleted.
 
         Example:
             >>> doc = client.doc("order")
@@ -302,13 +310,13 @@ class Doc:
             'safe'
         """
         what = f"{self._owner.faulty_max + 1} members hold every edit"
+        reported = self._doubtful  # read first: every caller that waits must get the error
         await self._until(lambda: self.status == "safe", timeout_ms, what)
-        outbox = self._owner.outbox(self.name)
-        if count := outbox.doubtful:
-            outbox.doubtful = 0
-            raise errors.DWCPError(
+        self._doubtful = self._outbox.doubtful
+        if count := self._doubtful - reported:
+            raise errors.Indeterminate(
                 f"{count} edits of {self.name!r} are too old to merge, and may be lost: check the "
-                "document and this machine's clock, and give each device a key of its own"
+                "document, and give each device that works offline a key of its own"
             )
 
     async def changes(self) -> AsyncIterator[Change]:
@@ -318,7 +326,7 @@ class Doc:
             An endless asynchronous iterator of `Change`. It skips versions if you read slowly.
 
         Raises:
-            Nothing.
+            DocumentDeleted: If the document was deleted.
 
         Example:
             >>> with other_client.doc("chat").edit() as edit:
@@ -345,6 +353,13 @@ class Doc:
         finally:
             self._documents.unlisten(self.name, event)
 
+    def _check_exists(self) -> None:
+        if self._outbox.is_deleted:
+            raise errors.DocumentDeleted(
+                f"the document {self.name!r} was deleted, and this copy with all its edits: open "
+                "it again to use the name"
+            )
+
     def _is_synced(self, seen: set[int]) -> bool:
         if self._owner.is_forbidden(self.name):
             message = f"{MAY_NOT_READ} {self.name!r}: it needs the right to read the key"
@@ -357,7 +372,8 @@ class Doc:
         event = self._owner.listen(self.name)
         try:
             async with asyncio.timeout(timeout_ms / 1000):
-                while not holds():
+                while self._outbox.is_deleted or not holds():
+                    self._check_exists()
                     if self._owner.is_stopped:
                         raise errors.ClientClosed(f"{self.name!r} was closed: open it again")
                     event.clear()

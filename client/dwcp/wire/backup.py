@@ -156,6 +156,7 @@ class HeldVersion(Struct, frozen=True, array_like=True):
     compactions: Count
     image: Hash
     heads: Annotated[tuple[Hash, ...], Meta(min_length=1, max_length=MAX_HEADS)]
+    incarnation: Count = 0
 
 
 class BackupDocument(Struct, frozen=True, array_like=True, tag="backup-document"):

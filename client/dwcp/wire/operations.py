@@ -14,6 +14,12 @@ from dwcp.wire.documents.frontiers import (
     FrontierVote,
     FrontierVoted,
 )
+from dwcp.wire.documents.names import (
+    DocumentCreateRequest,
+    DocumentDeleteRequest,
+    DocumentListRequest,
+    DocumentNames,
+)
 from dwcp.wire.documents.strategies import (
     StrategiesGetRequest,
     StrategiesResponse,
@@ -341,6 +347,9 @@ KeyOperation = (
     | StrategiesSetRequest
     | StrategiesGetRequest
     | FrontierGetRequest
+    | DocumentCreateRequest
+    | DocumentDeleteRequest
+    | DocumentListRequest
 )
 """Operations that the key-value store executes."""
 MemberOperation = NetworkReport | FrontierVote | LeaseVote | FailureReport | DiskReport
@@ -618,6 +627,7 @@ Result = (
     | DocumentResponse
     | StrategiesResponse
     | FrontierResponse
+    | DocumentNames
     | SessionOpened
     | SessionClosed
     | CommandResult
@@ -656,6 +666,7 @@ _READS: Final = (
     AccountsGetRequest,
     StrategiesGetRequest,
     FrontierGetRequest,
+    DocumentListRequest,
 )
 
 

@@ -37,9 +37,11 @@ from dwcp_replica.store.backup.documents import (
     Versions,
     covers,
     document_parts,
+    follow_log,
     holdings_in,
     holdings_of,
     inventory_of,
+    is_current,
 )
 from dwcp_runtime.files import pieces_of
 
@@ -57,6 +59,7 @@ def union(sources: Collection[tuple[bytes, Source]], replay: Replay) -> Store:
     A source is read up to its first error or forgery.
     """
     store = Store(replay.importer.documents.rules)
+    follow_log(store, replay.importer.frontiers)
     images = _Images(store, replay)
     # A liar's image can take any time and memory, so one without a proof is the last resort.
     steps = images.take_agreed, images.compute_from_proven, images.take_attested, images.compute
@@ -66,7 +69,8 @@ def union(sources: Collection[tuple[bytes, Source]], replay: Replay) -> Store:
         for key, source in sources:
             with suppress(BackupDamagedError, BackupFaultError):
                 for holding in source():
-                    take(key, holding)
+                    if is_current(holding, store):
+                        take(key, holding)
     return store
 
 
@@ -79,7 +83,8 @@ class _Images:
         self._holders: defaultdict[tuple[str, bytes], set[bytes]] = defaultdict(set)
 
     def _wanted(self, name: str) -> Frontier | None:
-        return None if name in self._store else self._frontiers.get(name)
+        frontier = self._frontiers[name]
+        return frontier if frontier.number and self._store.find(name).image is None else None
 
     def _is_attested(self, holding: Holding) -> bool:
         holders = self._holders[holding.name, image_digest(holding.image or b"")]
@@ -106,32 +111,31 @@ class _Images:
         """Members may compact during the backup. Then only the newer image has all edits."""
         known, image = self._store.find(holding.name), holding.image
         if image is not None and image != known.image and self._is_attested(holding):
-            attested = Document(holding.name, self._documents.rules)
+            attested = Document(holding.name, self._documents.rules, known.incarnation)
             attested.adopt(image)
             if attested.compactions > known.compactions:
                 self._store.put(attested)
 
 
 def _merge(store: Store, _key: bytes, holding: Holding) -> None:
-    document = store.find(holding.name)
-    _receive(document, holding)
-    if len(document.graph):
-        store.keep(document)
+    _receive(store.find(holding.name), holding)
 
 
 def _receive(document: Document, holding: Holding) -> None:
     for operation in holding.operations:
         if document.receive(operation).reason in FORGED:
+            if not any(holding.versions):
+                return  # from `split`, without an incarnation: it may have been deleted since
             raise BackupFaultError("an edit is forged")
 
 
 def _next_image(holding: Holding, frontier: Frontier, rules: Rules) -> bytes | None:
     """The image that the member is about to compute. None if that is not the agreed one."""
-    document = Document(holding.name, rules)
+    document = Document(holding.name, rules, frontier.incarnation)
     try:
         document.adopt(holding.image)
         _receive(document, holding)
-        image = document.image_input(frontier.heads).image()
+        image = document.image_input(frontier.heads).image(forgets=frontier.forgets)
     except Exception:  # noqa: BLE001 - a liar's image can cause any error
         return None
     return image if image_digest(image) == frontier.image else None
@@ -157,9 +161,13 @@ def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[
             is_signed = witness.key == key and documents.is_witness(witness)
             if is_signed and inventory_of(versions.items()) == witness.inventory:
                 witnessed[witness] = versions
+    # A witness's signature also covers the documents that were deleted after it had answered.
+    holdings = {name: Holding(name, (), None, ()) for one in witnessed.values() for name in one}
+    holdings |= {holding.name: holding for holding in holdings_of(store)}
+    follow_log(documents.store, replay.importer.frontiers)
     lacking = (
-        _without(holding, documents.store.find(holding.name), witnessed.values())
-        for holding in holdings_of(store)
+        _without(holdings[name], documents.store.find(name), witnessed.values())
+        for name in sorted(holdings)
     )
     others = sum(witness.key not in dict(files) for witness in witnessed)
     return list(document_parts(list(witnessed), lacking, others))
@@ -167,9 +175,11 @@ def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[
 
 def split(documents: DocumentImporter, folder: Path) -> Iterator[tuple[bytes, Path]]:
     """Write a backup's documents as if each of its witnesses had sent them. Raises OSError."""
-    holdings = holdings_of(documents.store)
+    holdings = {holding.name: holding for holding in holdings_of(documents.store)}
     for key, (witness, versions) in documents.witnessed.items():
-        held = (replace(one, versions=(versions.get(one.name),)) for one in holdings)
+        names = sorted({*holdings, *versions})
+        whole = (holdings.get(name, Holding(name, (), None, ())) for name in names)
+        held = (replace(one, versions=(versions.get(one.name),)) for one in whole)
         with NamedTemporaryFile(dir=folder, delete=False) as file:
             file.writelines(map(framed, (*document_parts([witness], held), BackupEnd(None))))
         yield key, Path(file.name)

@@ -280,9 +280,9 @@ class Replay:
             return False
         if self.document_lists > 1:
             return True
-        if any(witness.inventory != ZERO_HASH for witness in part.witnesses):
+        if any(one.inventory != ZERO_HASH for one in part.witnesses) or self.importer.frontiers:
             raise BackupError("it begins after that time")
-        return False  # documents are never deleted, so there were none before either
+        return False  # no document existed at that time either
 
     def _begin_after(self, batch: Batch) -> None:
         self._check_start(batch.wall_ms)

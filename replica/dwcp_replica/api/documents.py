@@ -3,7 +3,6 @@
     GET  connect         a client's WebSocket: the same handshake as connect.py, then it syncs
                          the documents that it opens, and claims receipts
     POST operations      signed operations in (MessagePack of a SyncMessage); receipts out
-    POST list            a ListQuery in; a signed page of the names that the client may read out
     GET  view/NAME       the document as JSON, as this replica shows it
     GET  events/NAME     server-sent events: the same, whenever it changes
     GET  conflicts       open conflicts, resolved conflicts, statistics of strategies
@@ -17,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -27,12 +26,12 @@ from aiohttp import WSCloseCode, web
 
 from dwcp._net.frame_rules import FrameError
 from dwcp.crdt import document_of
-from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.gossip import (
     MAY_NOT_READ,
     OPENED_MAX,
     Claim,
     ClientGossip,
+    Close,
     Denied,
     ImageRequest,
     Open,
@@ -41,7 +40,6 @@ from dwcp.wire.documents.gossip import (
     encode_gossip,
     read_token,
 )
-from dwcp.wire.documents.listing import ListQuery
 from dwcp.wire.documents.operations import (
     MAX_OPERATION_BYTES,
     NAME_MAX,
@@ -70,7 +68,6 @@ OPERATIONS_MAX: Final = 256
 _CHECK_S: Final = 0.0001
 """About what the documents' thread takes to check a signature, which anybody can ask for."""
 TOKEN_MS_MAX: Final = 3_600_000
-QUERY_BYTES_MAX: Final = 4096
 KEEP_ALIVE_S: Final = 15.0
 UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
 """Only refusals can pile up. Other messages wait until the socket has room."""
@@ -78,8 +75,6 @@ QUOTA: Final = (
     "the author's edits exceed spec.documents.clientEditsMib: raise the quota, or wait until "
     "older edits are deleted (keepEditsDays)"
 )
-
-_decode_query: Callable[[bytes], ListQuery] = decoder_of(ListQuery)
 
 
 class _PermissionsChangedError(Exception):
@@ -118,7 +113,6 @@ class DocumentsHandler:
         """Register the routes."""
         app.router.add_get("/dwcp/v1/docs/connect", self.connect)
         app.router.add_post("/dwcp/v1/docs/operations", self.post)
-        app.router.add_post("/dwcp/v1/docs/list", self.names)
         app.router.add_get("/dwcp/v1/docs/conflicts", self.conflicts)
         app.router.add_get("/dwcp/v1/docs/conflicts/{name:.+}", self.conflicts_of)
         app.router.add_get("/dwcp/v1/docs/view/{name:.+}", self.view)
@@ -195,6 +189,9 @@ class DocumentsHandler:
                     return self._deny(socket, name, "too-many-documents", text)
                 opened.add(name)
                 return message
+            case Close():
+                opened.discard(name)
+                return message
             case Claim() | ImageRequest():
                 return message
             case SyncMessage():
@@ -265,24 +262,6 @@ class DocumentsHandler:
         except DocumentsFullError as error:
             return self._problems.json(507, "documents-full", str(error))
         return web.Response(body=msgspec.msgpack.encode(receipts), content_type=MESSAGE_PACK)
-
-    async def names(self, request: web.Request) -> web.Response:
-        """One page of the names of documents."""
-        client = self._client(request, "")
-        if isinstance(client, web.Response):
-            return client
-        try:
-            query = _decode_query(await read_body(request, QUERY_BYTES_MAX))
-        except (BodyTooLargeError, msgspec.DecodeError) as error:
-            return self._problems.json(400, "malformed", f"not a MessagePack ListQuery: {error}")
-        documents = self._host.documents()
-        try:
-            page = None if documents is None else await documents.names(client, query)
-        except DocumentsBusyError:
-            return self._busy()
-        if page is None:
-            return self._not_running()
-        return web.Response(body=page, content_type=MESSAGE_PACK)
 
     async def view(self, request: web.Request) -> web.Response:
         """The document as JSON with its heads; 404 when there is none."""

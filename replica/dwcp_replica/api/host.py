@@ -9,7 +9,6 @@ from dwcp.crdt import Operation
 from dwcp.wire.backup import ResultMarks, Witness
 from dwcp.wire.chain import Entry, Header
 from dwcp.wire.documents.gossip import ClientGossip
-from dwcp.wire.documents.listing import ListQuery
 from dwcp.wire.documents.operations import Receipt
 from dwcp.wire.envelope import Envelope, Rejected
 from dwcp.wire.epochs import CertifiedRecord
@@ -180,10 +179,6 @@ class DocumentService(Protocol):
 
     async def conflicts(self, client: bytes, document: str | None) -> bytes:
         """JSON of open conflicts, history and statistics: of one document, or all readable ones."""
-        ...
-
-    async def names(self, client: bytes, query: ListQuery) -> bytes | None:
-        """A signed NamesPage of readable documents; None while the client's rights are unknown."""
         ...
 
     async def changed(self, client: bytes, document: str, version: bytes | None) -> bytes | None:

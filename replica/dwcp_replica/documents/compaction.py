@@ -51,7 +51,9 @@ def due(
     is_needed = used >= 7 / 8 or (used >= 1 / 2 and size_bytes >= document.image_bytes / 16)
     is_idle = idle_s >= max(IDLE_S, IDLE_S_PER_MIB * document.image_bytes / MIB)
     is_finished = is_idle and size_bytes >= IDLE_WORTH_BYTES
-    count = durable if is_large or is_needed or is_finished else min(old, durable)
+    # The author of a late operation gets no receipt, and waits for the image.
+    is_awaited = graph.coverage.closed and graph.late()
+    count = durable if is_large or is_needed or is_finished or is_awaited else min(old, durable)
     operations = count - graph.floor
     # A failed operation is not in the graph, so our image could differ from those of the others.
     if document.failed or not count or operations < 0 or (not operations and graph.is_minimal):
@@ -81,3 +83,13 @@ def is_acceptable(document: Document, now: Due, heads: Collection[bytes]) -> boo
         return False
     ours = document.numbers_below(proposal(document, now))
     return max(numbers, default=-1) < now.count and 2 * len(numbers) >= len(ours)
+
+
+def may_forget(document: Document, heads: Collection[bytes], rounds: int) -> bool:
+    """True if this member wants the image at these heads to forget the closed sessions.
+
+    That needs all members. If they don't agree soon, the compaction goes ahead without it.
+    """
+    graph = document.graph
+    is_worth = bool(graph.coverage.closed) and rounds <= STALLED_ROUNDS
+    return is_worth and graph.late().issubset(document.numbers_below(heads))

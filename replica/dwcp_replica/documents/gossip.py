@@ -98,10 +98,17 @@ class Gossip:
 
     def close(self, link: Link, name: str) -> None:
         """End a client's subscription to a document."""
-        links = self._open[name]
-        del links[link]
+        links = self._open.get(name, OrderedDict())
+        links.pop(link, None)
         if not links:
-            del self._open[name]
+            self._open.pop(name, None)
+
+    def reset(self, name: str, incarnation: int) -> None:
+        """See Store.reset. The document's clients get a summary, which makes them ask the log."""
+        self.store.reset(name, incarnation)
+        self.parts.remove(name)
+        self.exchanges.reset(name)
+        self.exchanges.announce(name, self.opened(name))
 
     def opened(self, name: str) -> list[Link]:
         """The clients that have opened a document."""
@@ -182,7 +189,8 @@ class Gossip:
 
         Its clients get a summary, which tells them about the image.
         """
-        self.parts.note(self.store.document(name))
+        if len((document := self.store.find(name)).graph):
+            self.parts.note(document)
         self.exchanges.announce(name, self.opened(name))
 
     def _changed(self, update: DocumentUpdate, source: Link | None) -> None:

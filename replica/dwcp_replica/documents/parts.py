@@ -28,6 +28,11 @@ class Parts:
         self._documents[part][document.name] = document
         self._digests[part] = None
 
+    def remove(self, name: str) -> None:
+        """Forget a deleted document."""
+        self._documents[part_of(name)].pop(name, None)
+        self._digests[part_of(name)] = None
+
     def digests(self) -> tuple[bytes, ...]:
         """The digests of all parts, in order."""
         return tuple(self._digest(part) for part in range(PARTS))

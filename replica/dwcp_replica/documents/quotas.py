@@ -30,7 +30,7 @@ BEFORE_REMOVAL: Final = 1.125
 FROM_MEMBERS: Final = 1.25
 REMOVALS: Final = 1.5
 FULL: Final = (
-    "the documents' share of the quota is full: remove content from documents, or raise spec.quota"
+    "the documents' share of the quota is full: remove content or documents, or raise spec.quota"
 )
 
 
@@ -79,6 +79,11 @@ class Quotas:
         for operation in document.operations():
             self.add(document.name, operation)
 
+    def remove(self, name: str) -> None:
+        """Stop counting a deleted document."""
+        self.used_bytes -= self._sizes.pop(name, 0)
+        self._authors -= self._documents.pop(name, Counter())
+
     def used(self, author: bytes) -> int:
         """The size of an author's stored edits, in bytes."""
         return self._authors[author]
@@ -121,7 +126,7 @@ class Quotas:
         limits = []
         for operation in reversed(operations):
             kinds = _kinds_of_edits(operation, self._store.find(document_of(operation) or ""))
-            # A new document takes room for good, even if its only edit is a removal.
+            # A new document takes room, even if its only edit is a removal.
             frees = kinds and kinds <= {Remove, Delete, Discard}
             limits.append(REMOVALS if frees and document_of(operation) in self._sizes else limit)
             if kinds == {Remove}:

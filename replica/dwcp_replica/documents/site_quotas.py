@@ -16,11 +16,10 @@ from dataclasses import dataclass, field
 from itertools import chain, zip_longest
 from typing import Final
 
-from dwcp.crdt import Document, Operation, Rules, Store, document_of
+from dwcp.crdt import Document, Operation, Store, document_of
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.document import DOCUMENT_BYTES, OPERATION_BYTES
 from dwcp.crdt.image import bytes_by_payer, content_bytes
-from dwcp.wire.documents.operations import operation_signing_bytes
 from dwcp_replica.documents.quotas import REMOVALS, Quotas, edits_of
 from dwcp_replica.store import KeyStore
 
@@ -51,8 +50,8 @@ class SiteQuotas(Quotas):
         "one: remove content that the site wrote, or change the policy's prefixes"
     )
 
-    def __init__(self, store: Store, rules: Rules, authors: EpochAuthors) -> None:
-        self._rules, self._owners = rules, authors
+    def __init__(self, store: Store, authors: EpochAuthors) -> None:
+        self._owners = authors
         self._bills: dict[str, _Bill] = {}
         self.by_site: Counter[str] = Counter()
         super().__init__(store)
@@ -108,7 +107,7 @@ class SiteQuotas(Quotas):
             if not (is_vouched or self._owners.site_may_write(site, name)):
                 continue
             bill = self._bills.get(name) or _Bill()
-            if operation.hash() in bill.held or self._is_large_forgery(operation):
+            if operation.hash() in bill.held or self._is_large_forgery(name, operation):
                 kept.append(operation)  # it will change nothing
                 continue
             is_new = site not in bill.total and (site, name) not in paid
@@ -124,11 +123,14 @@ class SiteQuotas(Quotas):
                 kept.append(operation)
         return tuple(kept)
 
-    def _is_large_forgery(self, operation: Operation) -> bool:
-        if len(operation.body) <= _UNCHECKED_BYTES_MAX:
-            return False
-        signed = operation_signing_bytes(self._rules.genesis, operation.body)
-        return not self._rules.verifier.verify(operation.author, signed, operation.sig)
+    def _is_large_forgery(self, name: str, operation: Operation) -> bool:
+        is_large = len(operation.body) > _UNCHECKED_BYTES_MAX
+        return is_large and not self._store.find(name).is_signed(operation)
+
+    def remove(self, name: str) -> None:
+        """See Quotas."""
+        super().remove(name)
+        self.by_site.subtract(self._bills.pop(name, _Bill()).total)
 
     def measure(self, document: Document) -> None:
         """See Quotas."""

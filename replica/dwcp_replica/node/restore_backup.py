@@ -107,7 +107,8 @@ def _import_backup(
         state.close()
     with closing(DocumentFile(directory.documents_path)) as file:
         for name, image in importer.images.items():
-            file.replace(Dump(name, image, (), (), ()))
+            incarnation = importer.documents.store.find(name).incarnation
+            file.replace(Dump(name, image, (), (), incarnation))
     # Written after the state is durable, so that a crash repeats the restore.
     replace_file(directory.path / DONE, msgspec.json.encode(origin))
     extra = {"index": origin.index, "revision": origin.revision, "records": importer.count}

@@ -14,7 +14,8 @@
     17  client key                   Access: a client's permissions
     17  32 zeros, client name        Access: those that a restore has left to this name
     18  (nothing)                    settings for documents
-    19  digest of a document's name  Frontier: up to which its operations are deleted
+    19  (nothing)                    Registry: how many documents there are and were
+    19  a document's name            its Frontier: up to which its operations are deleted
     1a  member key                   Votes: for frontiers
     1b  revision, place in it        a list of deleted keys, see kv/pending_deletes.py
     1c  (nothing)                    Usage: only with sites, see sites/prefix_usage.py

@@ -155,6 +155,9 @@ def test_an_offline_edit_causes_a_conflict_that_a_user_settles(
     assert json.loads(sessions.doc("ann", "get", "--offline")) == {}
     sessions.doc("ann", "edit", "--delete", "body:0:5", code=1)
     assert sessions.doc("ann", "token").startswith("Authorization: DWCP ")
+    assert sessions.doc("bob", "delete") == "deleted\n"
+    assert "was deleted" in sessions.doc("ann", "get", code=1)
+    assert "no document" in sessions.doc("ann", "delete", code=1)
 
 
 @pytest.mark.slow

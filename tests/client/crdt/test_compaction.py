@@ -253,7 +253,7 @@ def test_a_removed_document_leaves_a_few_hundred_bytes() -> None:
 
 def forget(replica: Document) -> None:
     replica.collect(replica.heads)
-    replica.collect(())
+    replica.adopt(replica.image_input(()).image(forgets=True))
 
 
 def test_a_late_edit_merges_where_it_was_made() -> None:
@@ -386,14 +386,14 @@ def test_the_sessions_of_an_author_are_limited(monkeypatch: pytest.MonkeyPatch) 
         assert edit.operation is not None
         outbox.add(edit.operation)
         member.receive(edit.operation)
-        member.collect(member.heads)
+        member.adopt(member.image_input(member.heads).image(forgets=True))
         sizes.append(len(decompress_image(member.image or b"")))
     for operation in outbox.unsafe():
         assert member.receive(operation).outcome == "known"
     assert member.view() == {"runs": 40}
     assert sizes[-1] == sizes[10]
     assert outbox.compacted(Coverage()) == []
-    assert (len(outbox.compacted(member.graph.coverage)), outbox.doubtful) == (40, 36)
+    assert (len(outbox.compacted(member.graph.coverage)), outbox.doubtful) == (40, 35)
 
 
 @pytest.mark.parametrize("now_ms", [0, 1003])

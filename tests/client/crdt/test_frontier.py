@@ -11,9 +11,8 @@ import pytest
 
 from dwcp.crdt import Document, Refused
 from dwcp.crdt.replication.sync import SyncState, generate, receive
-from dwcp.wire.documents.operations import Operation
 from support.crdt.histories import history, merged, random_edit, shuffled_image, typed
-from support.crdt.people import document, rules, signers
+from support.crdt.people import document, rules
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -121,49 +120,6 @@ def test_two_operations_may_be_the_frontier() -> None:
     later = typed(b, 1, "on both ")
     assert a.receive(later).outcome == "applied"
     assert a.view() == b.view()
-
-
-class TestEviction:
-    """A frontier record determines which edits of an evicted author still count."""
-
-    def world(self) -> tuple[Document, list[bytes], Operation, Operation]:
-        """Evicted author 3 wrote once before the frontier and once after. Author 1 built on it."""
-        a = document()
-        typed(a, 3, "early ")
-        frontier = [typed(a, 0, "agreed ").hash()]
-        return a, frontier, typed(a, 3, "late "), typed(a, 1, "after ")
-
-    def test_only_an_evicted_authors_edits_up_to_the_frontier_count(self) -> None:
-        a, frontier, late, after = self.world()
-        assert a.evict(signers(8)[3].public_key, frontier) == [late, after]
-        assert a.view() == {"text": "agreed early "}
-        assert a.receive(late).reason == "evicted"
-        assert a.receive(after).outcome == "held"
-
-    def test_replicas_agree_whenever_they_learn_of_an_eviction(self) -> None:
-        a, frontier, late, after = self.world()
-        b, c = document(), document()
-        for operation in a.operations():
-            if operation not in (late, after):
-                b.receive(operation)
-        b.evict(signers(8)[3].public_key, frontier)
-        for operation in (late, after):
-            b.receive(operation)
-        for operation in a.operations():
-            c.receive(operation)
-        typed(c, 2, "also after ")
-        for replica in (a, c):
-            replica.evict(signers(8)[3].public_key, frontier)
-        again = Document.restore(c.dump(), rules())
-        assert a.view() == b.view() == c.view() == again.view() == {"text": "agreed early "}
-        assert a.heads == b.heads == c.heads == again.heads
-        assert again.receive(late).reason == "evicted"
-
-    def test_an_eviction_is_refused_until_its_frontier_has_arrived(self) -> None:
-        a, frontier, _, _ = self.world()
-        with pytest.raises(Refused, match="not here yet"):
-            document().evict(signers(8)[3].public_key, frontier)
-        assert a.view()["text"].startswith("after")
 
 
 def test_a_collected_document_is_smaller() -> None:

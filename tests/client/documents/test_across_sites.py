@@ -27,11 +27,12 @@ PARIS, OHIO, PERTH = 0, 1, 3
 async def test_a_client_builds_only_on_edits_that_all_honest_members_will_accept() -> None:
     hooks = Client.connect(GENESIS, key("paris"))._driver._hooks()
     documents = Documents(hooks, None, None)
+    documents.store.reset("all/notes", 1)
     documents._open.add("all/notes")
 
     def takes(member: int, operations: tuple[Operation, ...]) -> bool:
         documents.exchanges.add(member)
-        documents._on_message(member, SyncMessage("all/notes", None, operations))
+        documents._on_message(member, SyncMessage("all/notes", None, operations, 1))
         return documents.store.find("all/notes").has(operations[0])
 
     theirs = edits(unchecked(GENESIS), key("perth"))
@@ -70,14 +71,17 @@ async def test_edits_receipts_and_compaction_go_on_after_a_flood(
         here = Cluster(tasks, await found(tasks), [key(site) for site in SITES])
         await until(tasks._is_meshed, what="all connections")
         threads = [here.documents()[number] for number in range(3)]
+        await here.create("all/notes")
         here.cut({0, PERTH}, {1, PERTH}, {2, PERTH})
         for other in range(3):
             here.documents()[PERTH].lost(other)
         for thread in threads:
             flood = edits(unchecked(here.genesis), key("perth"), 100)
-            thread.receive(PERTH, SyncMessage("all/notes", None, flood), 0)
+            thread.receive(PERTH, SyncMessage("all/notes", None, flood, 1), 0)
         stores = [thread.member.store for thread in threads]
-        await until(lambda: all("all/notes" in store for store in stores), what="the floods")
+        await until(
+            lambda: all(store.find("all/notes").heads for store in stores), what="the floods"
+        )
         async with here.client(PARIS) as ann, here.client(OHIO, None, OHIO) as ben:
             mine = ann.doc("all/notes")
             await shows(mine, "x" * 3 * 16 * 2000, 30)

@@ -10,7 +10,7 @@ import pytest
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.crdt import Document
+from dwcp.crdt import Document, coverage
 from dwcp.documents._sync import synchronizer
 from dwcp.wire.documents.frontiers import Frontier, FrontierGetRequest, FrontierResponse
 from dwcp.wire.documents.strategies import DocumentSettings
@@ -32,7 +32,7 @@ def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def frontier_of(client: Client, document: str) -> Frontier | None:
     _, agreed = await client._driver.ask(FrontierGetRequest(document), FrontierResponse)
-    return agreed.frontier
+    return agreed.frontier if agreed.frontier and agreed.frontier.number else None
 
 
 async def collected(here: Cluster, members: tuple[int, ...] = (0, 1, 2, 3)) -> None:
@@ -104,7 +104,7 @@ async def test_a_client_is_not_synced_after_a_failed_download_of_the_image(
         typed(mine, "text")
         await mine.safe()
         with monkeypatch.context() as patch:
-            patch.setattr(mine._owner.frontiers.fetcher, "obtain", fail)
+            patch.setattr(mine._owner._fetcher, "obtain", fail)
             await ann.set_document_settings(DocumentSettings((), 1))
             await until(
                 lambda: failures and not mine._is_synced(set()), what="it waits for the image"
@@ -158,7 +158,7 @@ async def test_a_vote_for_a_false_frontier_does_not_block_the_true_one(tmp_path:
         assert liar is not None
         liar.documents.frontier_voter.check_every_s = 3600
         heads = tuple(sorted(mine.heads))
-        lies = [Frontier(heads, bytes(32)), Frontier((bytes(32),), bytes(32))]
+        lies = [Frontier(heads, bytes(32), 1, 1), Frontier((bytes(32),), bytes(32), 1, 1)]
         for lie in lies:
             liar.documents.frontier_voter.send_vote("notes", lie)
             await until(
@@ -189,7 +189,7 @@ async def test_a_confirmed_edit_survives_compactions_that_its_members_missed(
             typed(bob.doc("notes"), "of bob ")
             await bob.doc("notes").safe()
         liar = here.documents()[2]
-        liar.member.store.put(Document("notes", liar.member._rules))
+        liar.member.store.put(Document("notes", liar.member._rules, 1))
         liar.connected(0)
         here.documents()[0].connected(2)
         for number in range(EDITS):
@@ -260,3 +260,56 @@ async def test_a_full_share_refuses_edits_until_content_is_removed(tmp_path: Pat
         await other.safe()
         await mine.safe(timeout_ms=30_000)
         await until(lambda: other.view() == {"title": "waits"}, what="the refused edit")
+
+
+async def run_worker(here: Cluster, *via: int) -> None:
+    async with here.client(0, None, *via) as worker:
+        with worker.doc("notes").edit() as edit:
+            edit.increment("runs")
+        await worker.doc("notes").safe()
+
+
+@pytest.mark.slow
+async def test_sessions_are_forgotten_only_after_their_confirmed_edits_have_arrived(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Members 2 and 3 confirm a worker's edit. Member 2 loses it, and member 3 is cut off."""
+    monkeypatch.setattr(coverage, "SESSIONS_MAX", 2)
+    for name, value in (("IDLE_WORTH_BYTES", 1), ("IDLE_S", 0), ("IDLE_S_PER_MIB", 0)):
+        monkeypatch.setattr(compaction, name, value)
+    async with cluster(tmp_path) as here, here.client(0, None, 0, 1) as idle:
+        typed(mine := idle.doc("notes"), "before")
+        await mine.safe()
+        await collected_once(here)
+        here.cut({0, 1}, {2}, {3})
+        await run_worker(here, 2, 3)
+        liar = here.documents()[2]
+        liar.member.gossip.reset("notes", 1)
+        liar.connected(0)
+        here.documents()[0].connected(2)
+        for _ in range(5):
+            await run_worker(here, 0, 1)
+            await collected_once(here, 3)
+        assert len(liar.member.store.find("notes").graph.coverage.sessions) == 6
+        here.join()
+        await until(lambda: mine.get("runs", "pn-counter") == 6, what="the edit", seconds=30)
+
+        monkeypatch.setattr(synchronizer, "_unix_ms", lambda: 0)  # far below the floor
+        runs = 6
+        while runs < 10 or len(mine.document.graph.coverage.sessions) > 3:
+            await run_worker(here)
+            await collected_once(here)
+            runs += 1
+        typed(mine, " after")
+        await mine.safe()
+        await until(lambda: mine.view() == {"body": "before after", "runs": runs}, what="all edits")
+
+
+async def collected_once(here: Cluster, count: int = 4) -> None:
+    """Wait until the first `count` members have an image with all their operations."""
+    for store in (here.documents()[member].member.store for member in range(count)):
+        await until(
+            lambda s=store: s.find("notes").image and not s.find("notes").operations_bytes,
+            what="an image",
+            seconds=30,
+        )

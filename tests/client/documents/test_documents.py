@@ -160,6 +160,7 @@ async def test_in_datacenter_mode_edits_go_through_the_log(tmp_path: Path) -> No
 async def test_edits_are_gossiped_while_the_log_has_no_quorum(tmp_path: Path) -> None:
     """Two of four members are left. The log has no quorum, but f+1 members hold the edit."""
     async with cluster(tmp_path, "raft") as here, here.client(0) as ann:
+        await here.create("notes")
         mine = ann.doc("notes")
         await mine.synced()
         for place in here.tasks.places[2:]:

@@ -70,7 +70,7 @@ def test_a_document_with_an_image_is_loaded_after_reopening(tmp_path: Path) -> N
     file = DocumentFile(tmp_path / "documents.db")
     file.append([("notes", write(notes, f"{number} ")) for number in range(20)])
     notes.collect(notes.heads)
-    notes.evict(signers(4)[3].public_key, notes.heads)
+    notes.incarnation = 7
     file.replace(notes.parts())
     file.append([("notes", write(notes, "after "))])
     file.close()
@@ -222,6 +222,6 @@ def test_documents_are_foreign_until_they_are_replaced(tmp_path: Path) -> None:
     with contextlib.closing(DocumentFile(tmp_path / "documents.db")) as file:
         assert file.enter(b"old", ["notes", "plan"]) == set()
         assert file.enter(b"restored", ["notes", "plan"]) == {"notes", "plan"}
-        file.replace(Dump("notes", None, (), (), ()))
+        file.replace(Dump("notes", None, (), ()))
         assert file.enter(b"restored", ["notes", "plan", "later"]) == {"plan"}
         assert file.enter(b"old", ["notes", "plan", "later"]) == {"notes", "later"}

@@ -23,7 +23,7 @@ FAILURES = "dwcp_internal_errors_total"
 
 
 class Trap:
-    """Catches members that merge an increment. The author applies its edits in another way."""
+    """Catches members that merge an increment. Clients merge on the main thread."""
 
     def __init__(self) -> None:
         self.caught = threading.Semaphore(0)
@@ -41,7 +41,8 @@ def trap(monkeypatch: pytest.MonkeyPatch) -> Iterator[Trap]:
 
     def planted(state: DocumentState, edits: Any, names: Any, concurrent: Any) -> None:
         apply(state, edits, names, concurrent)
-        if concurrent is not frozenset and any(isinstance(edit, Increment) for edit in edits):
+        is_member = threading.current_thread() is not threading.main_thread()
+        if is_member and any(isinstance(edit, Increment) for edit in edits):
             trap.caught.release()
             if trap.error is not None:
                 raise trap.error

@@ -52,11 +52,12 @@ KEYS = Members()
 GENESIS = KEYS.genesis.hash()
 RULES = Rules(GENESIS, KEYS.verifier, EpochAuthors([KEYS.genesis]))
 END = BackupEnd(None)
+INCARNATIONS = {"notes": 1, "other": 2}
 
 
 def copy(text: str, name: str = "notes", compacted: int = 0) -> Document:
     """One edit for each letter. Copies with the same first letters have the same first edits."""
-    document = Document(name, RULES)
+    document = Document(name, RULES, INCARNATIONS[name])
     for count, letter in enumerate(text, 1):
         with document.edit(KEYS.client, 0) as edit:
             edit.insert("body", count - 1, letter)
@@ -69,9 +70,11 @@ def state(agreed: str = "", stamp_ms: int = 1) -> list[BackupPart]:
     """A certified state in which the frontier of "notes" is after these letters."""
     store, batch = Store(KEYS.genesis), Batch(stamp_ms, ())
     store.apply(1, batch)
+    for name in INCARNATIONS:
+        store.key_store.frontiers.create(name, b"", len(INCARNATIONS))
     if agreed:
         notes = copy(agreed, compacted=len(agreed))
-        frontier = Frontier(tuple(notes.heads), image_digest(notes.image))
+        frontier = Frontier(tuple(notes.heads), image_digest(notes.image), 1, 1)
         store.key_store.frontiers.restart({"notes": frontier})
     body = msgspec.msgpack.encode(batch)
     header = Header(0, 1, 1, batch_digest(body), KEYS.genesis.start_hash, bytes(64))
@@ -270,13 +273,13 @@ def test_an_incremental_backup_that_lacks_a_new_image_is_noticed(tmp_path: Path)
 def test_an_edit_that_the_log_brought_before_its_epoch_is_merged_later() -> None:
     chain = RecordChain(KEYS.genesis, KEYS.verifier, keeps_all=True)
     later = msgspec.structs.replace(KEYS.genesis, epoch=1)
-    notes = Document("notes", replace(RULES, authors=EpochAuthors([KEYS.genesis, later])))
+    notes = Document("notes", replace(RULES, authors=EpochAuthors([KEYS.genesis, later])), 1)
     for epoch in (0, 1):
         with notes.edit(KEYS.client, epoch) as edit:
             edit.increment("count")
     importer = DocumentImporter(chain, KEYS.verifier)
     importer.log([DocumentRequest("notes", tuple(map(msgspec.msgpack.encode, notes.operations())))])
-    importer.merge_log()
+    importer.merge_log({"notes": Frontier((), b"", 0, 1)})
     assert importer.store.find("notes").view() == {"count": 1}
     chain.records.append(later)
     importer.follow_epochs()
@@ -300,7 +303,7 @@ def test_a_point_in_time_has_the_documents_of_the_last_backup_before_it(tmp_path
 
 
 def test_a_document_with_many_heads_is_restored(tmp_path: Path) -> None:
-    notes = Document("notes", RULES)
+    notes = Document("notes", RULES, 1)
     for letter in "abcdefghijklmnopqrstuvwxyz":
         notes.receive(*copy(letter).operations())
     texts, _ = restore(join(tmp_path, state(), *[has(notes)] * 4))

@@ -22,6 +22,7 @@ from dwcp.crdt import Document, Rules
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.backup import Permit
+from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp.wire.envelope import Rejected
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest
@@ -123,8 +124,9 @@ async def test_an_unfinished_list_is_charged_and_frees_the_sites_place(
         raw = await grow(cluster, Prefix("documents/", 2**20, ("paris",)))
         chain, replica = raw.records, cluster.running["test-paris-0"]
         rules = Rules(chain.genesis.hash(), Ed25519Verifier(), EpochAuthors(chain.records))
-        for name in "ab":
-            document = Document(name, rules)
+        for incarnation, name in enumerate("ab", 1):
+            await cluster.http.post(cluster.places[0], raw.envelope(DocumentCreateRequest(name)))
+            document = Document(name, rules, incarnation)
             with document.edit(raw.signer, chain.current.epoch) as edit:
                 edit.increment("count")
             submit = partial(replica.documents().submit, name, list(document.operations()))

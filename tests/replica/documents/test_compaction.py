@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
-from dwcp.crdt import Document
+from dwcp.crdt import Document, Operation, coverage
 from dwcp.wire.documents.frontiers import FRONTIER_HEADS_MAX
 from dwcp_replica.documents import compaction
-from dwcp_replica.documents.compaction import STALLED_ROUNDS, Due, due, is_acceptable, proposal
+from dwcp_replica.documents.compaction import (
+    STALLED_ROUNDS,
+    Due,
+    due,
+    is_acceptable,
+    may_forget,
+    proposal,
+)
 from support.crdt.histories import merged, typed
-from support.crdt.people import document
+from support.crdt.people import Members, document, rules, signers
 
 
 def edited(count: int) -> Document:
@@ -73,3 +82,61 @@ def test_an_author_with_many_heads_cannot_hold_up_the_others() -> None:
     heads = proposal(notes, Due(len(notes.graph), len(notes.graph)))
     assert len(heads) == FRONTIER_HEADS_MAX
     assert {*honest.heads, *roots[0].heads} <= set(heads)
+
+
+def run_of(member: Document, session: int, author: int = 0, epoch: int = 0) -> Operation:
+    """The only edit of a program that starts with the member's image."""
+    copy = Document("notes", replace(member._rules, session=session, now_ms=lambda: session))
+    copy.adopt(member.image)
+    with copy.edit(signers(8)[author], epoch) as edit:
+        edit.increment("runs")
+    assert edit.operation is not None
+    return edit.operation
+
+
+def compact(member: Document, heads: list[bytes]) -> None:
+    member.adopt(member.image_input(heads).image(forgets=may_forget(member, heads, 1)))
+
+
+def test_a_member_forgets_no_session_while_it_has_an_older_edit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(coverage, "SESSIONS_MAX", 2)
+    member = Document("notes", rules())
+    member.receive(run_of(member, 1))
+    for session in range(2, 10):
+        member.receive(operation := run_of(member, session))
+        compact(member, [operation.hash()])
+    assert member.view() == {"runs": 9}
+    compact(member, member.heads)
+    compact(member, [])
+    assert (member.view(), len(member.graph.coverage.sessions)) == ({"runs": 9}, 2)
+
+
+def test_a_replaced_key_leaves_no_sessions() -> None:
+    member = Document("notes", rules(Members(1, {1: {signers(8)[0].public_key}})))
+    old = [run_of(member, session) for session in range(5)]
+    for operation in (*old, run_of(member, 9, author=1, epoch=1)):
+        member.receive(operation)
+    compact(member, member.heads)
+    compact(member, [])
+    assert {member.receive(operation).outcome for operation in old} == {"known"}
+    assert (member.view(), len(member.graph.coverage.sessions)) == ({"runs": 6}, 1)
+
+
+@pytest.mark.slow
+def test_twenty_thousand_runs_beside_an_idle_author_take_no_more_room_than_four_thousand() -> None:
+    member, sizes = Document("notes", rules()), []
+    member.receive(first := run_of(member, 0))
+    for session in range(1, 20_001):
+        member._rules = replace(member._rules, session=session)
+        with member.edit(signers(8)[0], 0) as edit:
+            edit.increment("runs")
+        if not session % 500:
+            compact(member, member.heads)
+            sizes.append(member.size_bytes)
+    print(f"{sizes[7]} and {sizes[-1]} bytes in memory; the image has {len(member.image or b'')}")
+    assert sizes[-1] < 1.05 * sizes[7]
+    assert member.receive(first).outcome == "known"
+    member.receive(run_of(member, 0))
+    assert member.view() == {"runs": 20_002}

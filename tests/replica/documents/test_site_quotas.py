@@ -10,6 +10,7 @@ import pytest
 
 from dwcp.crdt import Operation, Store, document_of
 from dwcp.crdt.image import bytes_by_payer
+from dwcp.wire.documents.frontiers import Frontier
 from dwcp.wire.documents.gossip import decode_frame
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp.wire.records import EpochRecord
@@ -57,7 +58,8 @@ def member(members: list[MemberDocuments]) -> MemberDocuments:
 def send(member: MemberDocuments, link: int, operations: Sequence[Operation]) -> int:
     """Returns how many of the operations the member has afterwards."""
     name = document_of(operations[0]) or ""
-    member.take(link, SyncMessage(name, None, tuple(operations)), 0)
+    member.follow(name, Frontier((), b"", 0, 1), 1)
+    member.take(link, SyncMessage(name, None, tuple(operations), 1), 0)
     return sum(map(member.store.find(name).has, operations))
 
 
@@ -116,7 +118,7 @@ async def test_neither_new_keys_nor_compaction_nor_a_restart_free_a_share(
     assert 1 < notes.size_bytes / member.quotas.site_bytes < 1.4
     assert shares(member, "ohio") < 0.1
     used = member.quotas.by_site
-    member.quotas = SiteQuotas(Store(member._rules), member._rules, member.authors)
+    member.quotas = SiteQuotas(Store(member._rules), member.authors)
     await member.load()
     assert member.quotas.by_site == used
 
@@ -147,7 +149,7 @@ def test_names_count_even_if_their_waiting_operations_are_dropped(member: Member
         orphan = edits(unchecked(GENESIS, f"all/{number}"), key("perth"), 2, 1, size=1)[1:]
         send(member, PERTH, orphan)
         member.make_room()
-    assert 100 < len(member.store) < 125
+    assert 100 < sum(member.quotas.fullness(one.name) > 0 for one in member.store) < 125
 
 
 def test_an_unknown_key_cannot_wait_for_its_epoch(member: MemberDocuments) -> None:
@@ -162,7 +164,7 @@ def test_an_edit_without_the_right_is_invalid_whoever_sends_it(
 ) -> None:
     assert not send(member, link, fresh("perth", name="paris/plan"))
     assert not send(member, link, edits(unchecked(GENESIS), key("perth", "guest"), epoch=1))
-    assert not len(member.store)
+    assert not any(one.heads or len(one.held) for one in member.store)
     assert send(member, link, fresh("paris", name="paris/plan"))
 
 
@@ -236,3 +238,10 @@ def test_the_charges_for_an_image_add_up_to_about_its_size(seed: int) -> None:
         notes.collect(notes.heads)
         total_bytes = bytes_by_payer(notes.image or b"", lambda _: "all").total()
         assert 0.7 * notes.image_bytes < total_bytes <= notes.image_bytes
+
+
+def test_deleting_a_document_frees_the_share_of_every_site(member: MemberDocuments) -> None:
+    for site in ("ohio", "perth"):
+        assert send(member, CLIENTS, fresh(site))
+    member.follow("all/notes", None, 1)
+    assert shares(member, "ohio") == shares(member, "perth") == 0

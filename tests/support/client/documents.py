@@ -11,9 +11,11 @@ from dwcp.client import Client
 from dwcp.crdt import Document, Operation
 from dwcp.documents.doc import Doc
 from dwcp.identity import Ed25519Signer
+from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp.wire.records import EpochRecord, Mode, ModePolicy, Protocol, Settings
 from support.crdt.people import signers
 from support.replica.harness import QUICK, Tasks
+from support.replica.wait import until
 
 
 class Cluster:
@@ -25,6 +27,13 @@ class Cluster:
     def client(self, person: int, folder: Path | None = None, *via: int) -> Client:
         names = [self.tasks.places[number].name for number in via] or None
         return Client.connect(self.genesis, self.keys[person], documents_dir=folder, via=names)
+
+    async def create(self, name: str) -> None:
+        """Create an empty document, as a first edit would."""
+        async with self.client(0) as client:
+            await client._driver.execute((DocumentCreateRequest(name),), None)
+        stores = [one.member.store for one in self.documents().values()]
+        await until(lambda: all(name in store for store in stores), what="it is created")
 
     async def restart(self) -> None:
         """Stop all members, and start them again."""

@@ -72,7 +72,7 @@ class _Anybody:
 def unchecked(genesis: EpochRecord, name: str = "all/notes") -> Document:
     """An empty replica that lets any key edit."""
     rules = Rules(genesis.hash(), Ed25519Verifier(), _Anybody(), session=next(_SESSIONS))
-    return Document(name, rules)
+    return Document(name, rules, 1)
 
 
 def edits(

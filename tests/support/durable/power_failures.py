@@ -273,7 +273,7 @@ def write_documents(root: Path, promises: Promises) -> None:
             file.keep_ages(f"document {count}", ((0.0, b"x" * 6000),))
             promises["commits"] = count
             if count == 2:  # this also moves SQLite's log into its database
-                file.replace(Dump("other", b"y" * 9000, (), (), ()))
+                file.replace(Dump("other", b"y" * 9000, (), ()))
 
 
 def start_documents(root: Path, promises: Promises) -> None:

@@ -27,6 +27,7 @@ from dwcp.crdt.store import Store
 from dwcp.limits import Backoff, transfer_ms
 from dwcp.wire.documents.gossip import Processed, encode_gossip
 from dwcp.wire.documents.operations import SyncMessage
+from dwcp.wire.signing import ZERO_HASH
 
 Link = int
 """The number of a connection, chosen by the shell."""
@@ -60,6 +61,7 @@ class Exchange:
     since_ms: int | None = None
     sent_bytes: int = 0
     arrival_ms: int = 0
+    their_incarnation: int = 0
 
 
 @dataclass(slots=True)
@@ -151,6 +153,11 @@ class Exchanges:
         exchange.tries = 0
         self._schedule(link, outflow, name)
 
+    def reset(self, name: str) -> None:
+        """Forget the exchanges about a document that was created or deleted."""
+        for outflow in self._links.values():
+            outflow.exchanges.pop(name, None)
+
     def announce(self, name: str, links: Iterable[Link]) -> None:
         """Send the changes of a document over these links."""
         for link in links:
@@ -168,8 +175,12 @@ class Exchanges:
         if outflow is None:  # we cannot answer now, and start a new exchange once we can
             return DocumentUpdate(message.document)
         exchange = self._exchange(outflow, message.document)
-        exchange.received_ms, exchange.tries = now_ms, 0
         document = self.store.find(message.document)
+        exchange.their_incarnation = message.incarnation
+        if message.incarnation != document.incarnation:  # one side has yet to hear from the log
+            exchange.state.their_state = ZERO_HASH
+            return DocumentUpdate(message.document)
+        exchange.received_ms, exchange.tries = now_ms, 0
         is_unconfirmed = exchange.sent_bytes - outflow.confirmed_bytes >= REPORT_BYTES
         is_under_way = is_unconfirmed and now_ms < exchange.arrival_ms
         result = sync.receive(document, exchange.state, message, is_under_way=is_under_way)

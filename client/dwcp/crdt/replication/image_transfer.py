@@ -6,13 +6,12 @@ parts don't match the digest, they are thrown away, and another source is asked.
 
 from __future__ import annotations
 
-from typing import Final
+from weakref import WeakKeyDictionary
 
+from dwcp.crdt.document import Document
 from dwcp.crdt.store import Store
 from dwcp.wire.documents.frontiers import image_digest
 from dwcp.wire.documents.gossip import IMAGE_PART_BYTES, ImagePart, ImageRequest
-
-KNOWN_MAX: Final = 1024
 
 
 class WrongImage(Exception):  # noqa: N818 - the name says what happened
@@ -56,21 +55,18 @@ class Images:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._known: dict[str, tuple[bytes, bytes]] = {}
+        self._known: WeakKeyDictionary[Document, tuple[bytes, bytes]] = WeakKeyDictionary()
 
     def part(self, ask: ImageRequest) -> ImagePart:
         """Return the requested part, or an empty one if the document has no such image."""
-        image = self._store.find(ask.document).image
-        if image is None or self._digest(ask.document, image) != ask.image:
+        image = (document := self._store.find(ask.document)).image
+        if image is None or self._digest(document, image) != ask.image:
             return ImagePart(ask.document, ask.image, ask.offset, 0, b"")
         data = image[ask.offset : ask.offset + IMAGE_PART_BYTES]
         return ImagePart(ask.document, ask.image, ask.offset, len(image), data)
 
-    def _digest(self, document: str, image: bytes) -> bytes:
+    def _digest(self, document: Document, image: bytes) -> bytes:
         known = self._known.get(document)
         if known is None or known[0] is not image:
-            self._known.pop(document, None)
             known = self._known[document] = image, image_digest(image)
-            if len(self._known) > KNOWN_MAX:
-                del self._known[next(iter(self._known))]
         return known[1]

@@ -73,6 +73,7 @@ class Outbox:
     verifier: Verifier
     refused: int = 0
     doubtful: int = 0
+    is_deleted: bool = False
     _waiting: dict[bytes, _Waiting] = field(default_factory=dict)
     _safe: dict[bytes, None] = field(default_factory=dict)
 
@@ -81,9 +82,13 @@ class Outbox:
         self.check_capacity()
         self._waiting.setdefault(operation.hash(), _Waiting(operation))
 
-    def drop(self, operation: bytes) -> None:
-        """Remove an operation, because it was repeated as a new one."""
-        self._waiting.pop(operation, None)
+    def replace(self, old: Sequence[Operation], new: Sequence[Operation]) -> None:
+        """Replace operations that were signed again. Any that are left out add to `doubtful`."""
+        for operation in old:
+            del self._waiting[operation.hash()]
+        for operation in new:
+            self.add(operation)
+        self.doubtful += len(old) - len(new)
 
     def compacted(self, coverage: Coverage) -> list[bytes]:
         """Remove the operations that an agreed image covers, and return their hashes.

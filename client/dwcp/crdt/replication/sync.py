@@ -105,10 +105,10 @@ def generate(document: Document, state: SyncState) -> SyncMessage | None:
     operations = _take_batch(document, state)
     if operations:
         summary = None if state.queue else _summary(document, state)
-        return SyncMessage(document.name, summary, operations)
+        return SyncMessage(document.name, summary, operations, document.incarnation)
     if not _needs_summary(document, state):
         return None
-    return SyncMessage(document.name, _summary(document, state))
+    return SyncMessage(document.name, _summary(document, state), (), document.incarnation)
 
 
 def receive(

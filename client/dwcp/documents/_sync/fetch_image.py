@@ -38,7 +38,8 @@ class ImageFetcher:
         """An agreed image: computed from the document's operations if possible, or else fetched."""
         if frontier.number == document.compactions + 1:
             with suppress(Refused):
-                image = await asyncio.to_thread(document.image_input(frontier.heads).image)
+                compute = document.image_input(frontier.heads).image
+                image = await asyncio.to_thread(compute, forgets=frontier.forgets)
                 if image_digest(image) == frontier.image:
                     return image
         return await self.fetch(sources, document.name, frontier.image)

@@ -18,7 +18,7 @@ import os
 import sqlite3
 import threading
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,7 +35,7 @@ from dwcp.wire.documents.operations import decode_operation
 _WAL_BYTES: Final = 1_048_576
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS documents(
-    name TEXT PRIMARY KEY, image BLOB, evicted BLOB NOT NULL, crc INTEGER NOT NULL);
+    name TEXT PRIMARY KEY, image BLOB, incarnation INTEGER NOT NULL, crc INTEGER NOT NULL);
 CREATE TABLE IF NOT EXISTS operations(
     number INTEGER PRIMARY KEY AUTOINCREMENT,
     name TEXT NOT NULL, operation BLOB NOT NULL, crc INTEGER NOT NULL);
@@ -48,6 +48,7 @@ CREATE TABLE IF NOT EXISTS clusters(name TEXT PRIMARY KEY, genesis BLOB NOT NULL
 
 Marks = tuple[tuple[float, bytes], ...]
 """A member's running times in seconds, each with the newest local operation at that time."""
+_Head = tuple[str, bytes | None, int, int]
 _NO_SPACE: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE)
 
 
@@ -88,8 +89,8 @@ class DocumentFile:
         """All documents. Raises DocumentFileError."""
         store, damaged = Store(rules), 0
         with _as_file_errors(self.path):
-            rows = self._db.execute("SELECT name, image, evicted, crc FROM documents").fetchall()
-            heads = {name: (image, evicted, crc) for name, image, evicted, crc in rows}
+            rows = self._db.execute("SELECT name, image, incarnation, crc FROM documents")
+            heads = {row[0]: row for row in rows}
             names = [row[0] for row in self._db.execute("SELECT DISTINCT name FROM operations")]
             for name in sorted({*names, *heads}):
                 damaged += self._load_one(store, rules, name, heads.get(name))
@@ -110,25 +111,21 @@ class DocumentFile:
             others = db.execute("SELECT name FROM clusters WHERE genesis != ?", (genesis,))
             return {name for (name,) in others}
 
-    def _load_one(
-        self, store: Store, rules: Rules, name: str, head: tuple[bytes | None, bytes, int] | None
-    ) -> int:
+    def _load_one(self, store: Store, rules: Rules, name: str, head: _Head | None) -> int:
         """Load one document into the store. Returns the number of damaged rows."""
-        image: bytes | None = None
-        evicted: tuple[bytes, ...] = ()
-        damaged = 0
-        if head is not None:
-            if zlib.crc32((head[0] or b"") + head[1]) == head[2]:
-                image, evicted = head[0], msgspec.msgpack.decode(head[1], type=tuple[bytes, ...])
-            else:
-                damaged += 1
+        _, image, incarnation, _ = head = head or _head(name, None, 0)
+        if damaged := int(head != _head(name, image, incarnation)):
+            image = None  # if the incarnation is wrong, no operation's signature verifies
         operations, lost = self._operations(name)
         damaged += lost
-        dump = Dump(name, image, () if damaged else operations, (), evicted)
+        dump = Dump(name, image, () if damaged else operations, (), incarnation)
         document = Document.restore(msgspec.msgpack.encode(dump), rules)
         for operation in operations if damaged else ():
             document.receive(operation)
-        store.put(document)
+        if not damaged or len(document.graph) or len(document.held):
+            store.put(document)
+        else:
+            self.replace(Dump(name, None, (), ()))
         return damaged
 
     def _operations(self, name: str) -> tuple[tuple[Operation, ...], int]:
@@ -142,34 +139,42 @@ class DocumentFile:
         return tuple(operations), damaged
 
     def append(
-        self, operations: Iterable[tuple[str, Operation]], waiting: Iterable[bytes] = ()
+        self,
+        operations: Iterable[tuple[str, Operation]],
+        waiting: Iterable[bytes] = (),
+        incarnations: Mapping[str, int] | None = None,
     ) -> None:
         """Add operations by document. They are durable on return.
 
+        `incarnations` are noted for the documents that are new to the file.
         Raises DocumentFileError. After DocumentFileFull, nothing was written.
         """
-        rows = []
-        for name, operation in operations:
-            data = msgspec.msgpack.encode(operation)
-            rows.append((name, data, zlib.crc32(data)))
         with self._transaction() as db:
+            # Read under the lock: before a `replace`, the caller may take operations back.
+            encoded = ((name, msgspec.msgpack.encode(one)) for name, one in list(operations))
+            rows = [(name, data, zlib.crc32(data)) for name, data in encoded]
+            heads = (_head(name, None, number) for name, number in (incarnations or {}).items())
+            db.executemany("INSERT OR IGNORE INTO documents VALUES (?, ?, ?, ?)", heads)
             db.executemany("INSERT INTO operations(name, operation, crc) VALUES (?, ?, ?)", rows)
             db.executemany("INSERT OR IGNORE INTO waiting VALUES (?)", [(h,) for h in waiting])
 
     def replace(
         self, dump: Dump, gone: Iterable[bytes] = (), waiting: Iterable[bytes] = ()
     ) -> None:
-        """Replace a document's rows after a compaction. `gone` leave the outbox, `waiting` join."""
-        evicted = msgspec.msgpack.encode(dump.evicted)
-        crc = zlib.crc32((dump.image or b"") + evicted)
+        """Replace a document's rows. `gone` leave the outbox, and `waiting` join it.
+
+        An empty document without an incarnation leaves no row.
+        """
         with self._transaction() as db:
             db.execute("DELETE FROM operations WHERE name = ?", (dump.name,))
             db.execute("DELETE FROM ages WHERE name = ?", (dump.name,))
             db.execute("DELETE FROM clusters WHERE name = ?", (dump.name,))
             db.executemany("DELETE FROM waiting WHERE hash = ?", [(h,) for h in gone])
             db.executemany("INSERT OR IGNORE INTO waiting VALUES (?)", [(h,) for h in waiting])
-            row = (dump.name, dump.image, evicted, crc)
-            db.execute("INSERT OR REPLACE INTO documents VALUES (?, ?, ?, ?)", row)
+            db.execute("DELETE FROM documents WHERE name = ?", (dump.name,))
+            if dump.image or dump.incarnation:
+                row = _head(dump.name, dump.image, dump.incarnation)
+                db.execute("INSERT INTO documents VALUES (?, ?, ?, ?)", row)
             for operation in dump.operations:
                 data = msgspec.msgpack.encode(operation)
                 db.execute(
@@ -220,6 +225,10 @@ class DocumentFile:
                 if self._db.in_transaction:
                     self._db.execute("ROLLBACK")
                 raise
+
+
+def _head(name: str, image: bytes | None, incarnation: int) -> _Head:
+    return name, image, incarnation, zlib.crc32(image or b"", zlib.crc32(str(incarnation).encode()))
 
 
 @contextmanager

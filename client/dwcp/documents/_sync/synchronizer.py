@@ -30,16 +30,22 @@ from dwcp.crdt.resign import resign
 from dwcp.documents._sync.failures import log_failure
 from dwcp.documents._sync.fetch_image import ImageFetcher
 from dwcp.documents._sync.file import DocumentFile
-from dwcp.documents._sync.frontiers import Followed, FrontierFollower
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents._sync.log_route import LogRoute
 from dwcp.documents._sync.strategies import StrategyFollower
 from dwcp.wire.codes import Code
+from dwcp.wire.documents.frontiers import (
+    Frontier,
+    FrontierGetRequest,
+    FrontierResponse,
+    image_digest,
+)
 from dwcp.wire.documents.gossip import (
     CLAIMS_MAX,
     MAY_NOT_READ,
     OPENED_MAX,
     Claim,
+    Close,
     Denied,
     ImagePart,
     Open,
@@ -47,6 +53,9 @@ from dwcp.wire.documents.gossip import (
     ReplicaGossip,
     decode_replica_gossip,
     encode_gossip,
+)
+from dwcp.wire.documents.names import (
+    DocumentCreateRequest,
 )
 from dwcp.wire.documents.operations import (
     STAMP_MAX,
@@ -56,6 +65,7 @@ from dwcp.wire.documents.operations import (
     encode_document,
 )
 from dwcp.wire.operations import DocumentRequest, DocumentResponse
+from dwcp.wire.quorum import agreed_values
 from dwcp.wire.records import Member, scope_of
 
 PATH: Final = "/dwcp/v1/docs/connect"
@@ -82,7 +92,7 @@ class Documents:
         self.resolutions = Resolutions()
         self.strategies = StrategyFollower(self.resolutions, hooks)
         self._fetcher = ImageFetcher(lambda member, ask: self._send(member, encode_gossip(ask)))
-        self.frontiers = FrontierFollower(self, hooks, self._fetcher)
+        self._fetching = asyncio.Lock()  # a member sends one image at a time
         self._wakeup = asyncio.Event()
         self.denied: Counter[str] = Counter()
         self.last_denial = ""
@@ -93,7 +103,7 @@ class Documents:
         """The numbers of operations that the log confirmed, and of edits gossiped instead."""
         self._authors = EpochAuthors(hooks.checker.records.records)
         # A new session for each start: the file may be a copy, or there may be none.
-        session = secrets.randbelow(STAMP_MAX)
+        session = self._session = secrets.randbelow(STAMP_MAX)
         rules = Rules(
             hooks.genesis.hash(), hooks.verifier, self._authors, log_failure, session, _unix_ms
         )
@@ -109,8 +119,8 @@ class Documents:
         self._open: set[str] = set()
         self._behind: set[str] = set()
         """The documents that may have a newer image."""
-        self._cut_off: dict[str, Followed] = {}
-        """The documents whose image could not be fetched at the last try, and why."""
+        self._without_log: set[str] = set()
+        """The documents about which the log did not answer at the last try."""
         self._unsaved: list[tuple[str, Operation]] = []
         self._saving: list[tuple[str, Operation]] = []
         self._waiting_for_log: Counter[str] = Counter()
@@ -121,7 +131,7 @@ class Documents:
         self.foreign: set[str] = set()
         """The documents that are still those from before a restore.
 
-        They are not synced until `adopt`. It signs their edits again, and an edit that members got
+        They are not synced until `_adopt`. It signs their edits again, and an edit that members got
         in both forms could count twice.
         """
         if self._file is not None and loaded is not None:
@@ -139,7 +149,7 @@ class Documents:
             raise errors.Refused(Code.RESOURCE_EXHAUSTED, message)
         self._open.add(name)
         self._behind.add(name)
-        if len(self._open) == 1:
+        if not self._loops:
             self._loops = (
                 self._hooks.start(self._run(), "dwcp-documents"),
                 self._hooks.start(self._follow_forever(), "dwcp-document-strategies"),
@@ -249,7 +259,7 @@ class Documents:
             exchange = self.exchanges.find(member, name)
             if exchange is not None and sync.is_equal(document, exchange.state):
                 has_image = exchange.state.their_compactions <= document.compactions
-                if has_image or self._cut_off.get(name) is Followed.NO_LOG:
+                if has_image or name in self._without_log:
                     yield member
 
     def is_forbidden(self, name: str) -> bool:
@@ -268,18 +278,13 @@ class Documents:
         text = f"{len(self.connected_members())} of {len(members)} members connected"
         if self.denied:
             text += f"; refused: {dict(self.denied)}"
-        return f"{text}; a member says: {self.last_denial!r}" if self.last_denial else text
+        return f"{text}; {self.last_denial}" if self.last_denial else text
 
     def outbox(self, name: str) -> Outbox:
         """The operations that wait for receipts."""
         if name not in self._outboxes:
             self._outboxes[name] = Outbox(name, self._voters(), self._hooks.verifier)
         return self._outboxes[name]
-
-    def check_outbox(self, name: str) -> None:
-        """Raise OutboxFull if too many operations already wait for receipts."""
-        self.check_running()
-        self.outbox(name).check_capacity()
 
     def publish(self, name: str, operations: list[Operation]) -> None:
         """Store our own operations durably, then send them."""
@@ -298,8 +303,12 @@ class Documents:
         for operation in operations:
             self.outbox(name).add(operation)
         self._changed(name)
-        if name in self.foreign:
-            return
+        if self._is_draft(name):
+            self._ask_log(name)
+        else:
+            self._route(name, operations)
+
+    def _route(self, name: str, operations: list[Operation]) -> None:
         protocol = self._hooks.checker.records.current.protocol
         if protocol == "raft" and self.log_route.is_open(self.now_ms()):
             task = asyncio.create_task(self._send_by_log(name, operations))
@@ -313,41 +322,21 @@ class Documents:
         connections = self._hooks.checker.counted(self._connections)
         return [member for member, connection in connections.items() if connection.up]
 
-    def adopt(self, name: str, image: bytes | None) -> None:
-        """Replace a document's operations by an agreed image. Later ones stay as they are.
-
-        A `foreign` document loses all operations. Those that are not confirmed are repeated.
-        """
-        document, outbox = self.store.document(name), self.outbox(name)
-        foreign = set(document.operations() if name in self.foreign else ())
-        document.adopt(image, foreign)
-        doubtful = outbox.doubtful
-        gone = outbox.compacted(document.graph.coverage)
-        left = [one for one in outbox.unsafe() if not document.has(one)]
-        if count := sum(not document.has(one) for one in foreign.difference(left)):
-            _log.warning(
-                "the cluster was restored from a backup that lacks %d edits of %r", count, name
-            )
-        if left:
-            document.drop_held()
-        repeated = resign(document, left, self.signer, self.epoch)
-        for operation in left:
-            outbox.drop(operation.hash())
-            gone.append(operation.hash())
-        for operation in repeated:
-            outbox.add(operation)
-        outbox.doubtful += len(left) - len(repeated)
-        if outbox.doubtful > doubtful:
-            _log.warning("%d edits of %r came too late, and may be lost", outbox.doubtful, name)
-        self._unsaved = [item for item in self._unsaved if item[0] != name]
-        if self._file is not None:
-            self._file.replace(document.parts(), gone, [one.hash() for one in repeated])
-        if name in self.foreign:
-            self.foreign.remove(name)
-            for member in self.connected_members():
-                self._begin_sync(member, name)
-        self._changed(name)
-        self._gossip(name, outbox.unsafe())
+    def discard(self, name: str) -> None:
+        """Close a deleted document, and remove its copy. Its `Doc`s raise from now on."""
+        outbox = self.outbox(name)
+        outbox.is_deleted = True
+        if gone := [operation.hash() for operation in outbox.unsafe()]:
+            _log.warning("%r was deleted, with %d edits that were not safe", name, len(gone))
+        del self._outboxes[name]
+        self.store.reset(name, 0)
+        self.exchanges.reset(name)
+        self.resolutions.forget(name)
+        for names in (self._open, self._behind, self._without_log, self.foreign):
+            names.discard(name)
+        for member in self._connections:
+            self._send(member, encode_gossip(Close(name)))
+        self._rewrite(name, gone)
 
     def listen(self, name: str) -> asyncio.Event:
         """An event that is set whenever the document's state changes."""
@@ -358,25 +347,119 @@ class Documents:
     def unlisten(self, name: str, event: asyncio.Event) -> None:
         """Stop setting this event."""
         self._listeners[name].discard(event)
+        if not self._listeners[name]:
+            del self._listeners[name]
 
     # --- internals -----------------------------------------------------------------------------
 
     async def _follow_forever(self) -> None:
         while True:
             self._wakeup.clear()
-            await self.strategies.follow(FOLLOW_MS)
-            for name in sorted(self._behind):
-                self._behind.discard(name)
-                followed = await self.frontiers.follow(name, FOLLOW_MS)
-                if followed is Followed.DONE:
-                    self._cut_off.pop(name, None)
-                else:
-                    self._behind.add(name)
-                    self._cut_off[name] = followed
-                    self._changed(name)
+            behind, self._behind = sorted(self._behind), set()
+            await asyncio.gather(self.strategies.follow(FOLLOW_MS), *map(self._follow, behind))
             with suppress(TimeoutError):
                 async with asyncio.timeout(FOLLOW_S):
                     await self._wakeup.wait()
+
+    def _is_draft(self, name: str) -> bool:
+        """True if no member would accept the document's edits as they are signed."""
+        return name in self.foreign or not self.store.find(name).incarnation
+
+    def _ask_log(self, name: str) -> None:
+        if name not in self._behind:  # otherwise the next try is due within a second
+            self._behind.add(name)
+            self._wakeup.set()
+
+    async def _follow(self, name: str) -> None:
+        """Catch up with what the log says about a document. Its first edit creates it."""
+        if name not in self._open:
+            return
+        outbox, document = self.outbox(name), self.store.document(name)
+        try:
+            _, agreed = await self._hooks.ask(FrontierGetRequest(name), FrontierResponse, FOLLOW_MS)
+            if (
+                not (agreed.frontier or document.incarnation or outbox.is_deleted)
+                and outbox.unsafe()
+            ):
+                create = DocumentCreateRequest(name)
+                _, agreed = await self._hooks.ask(create, FrontierResponse, FOLLOW_MS)
+        except errors.DWCPError as error:
+            if not outbox.is_deleted:
+                self._follow_members(name, error)
+            return
+        self._without_log.discard(name)
+        frontier = agreed.frontier or Frontier((), b"", 0)
+        is_deleted = document.incarnation not in (0, frontier.incarnation)
+        image = document.image if frontier.number else None
+        if frontier.number and not is_deleted and image_digest(image or b"") != frontier.image:
+            async with self._fetching:
+                image = await self._fetcher.obtain(self.connected_members(), document, frontier)
+        if outbox.is_deleted:
+            return
+        if is_deleted:
+            self.discard(name)
+        elif frontier.number and image is None:
+            self._behind.add(name)
+        elif agreed.frontier and (image is not document.image or self._is_draft(name)):
+            self._adopt(name, frontier.incarnation, image)
+
+    def _follow_members(self, name: str, error: errors.DWCPError) -> None:
+        """Without the log, take an existing document's incarnation from d+1 members."""
+        self._behind.add(name)
+        self._without_log.add(name)
+        self._changed(name)
+        if not self.store.find(name).incarnation:
+            exchanges = (self.exchanges.find(one, name) for one in self.connected_members())
+            named = agreed_values(
+                (one.their_incarnation for one in exchanges if one), self.faulty_max
+            )
+            if incarnation := max(named, default=0):
+                self._adopt(name, incarnation, None)
+            else:
+                self.last_denial = f"{name!r} is new, and creating it failed: {error}"
+
+    def _adopt(self, name: str, incarnation: int, image: bytes | None) -> None:
+        """Replace a document's operations by an agreed image. Later ones stay as they are.
+
+        A draft loses all operations. Those that are not confirmed are signed again.
+        """
+        old, outbox, is_draft = self.store.document(name), self.outbox(name), self._is_draft(name)
+        document = self.store.reset(name, incarnation) if is_draft else old
+        document.adopt(image)
+        unsafe, doubtful = outbox.unsafe(), outbox.doubtful
+        if is_draft:
+            # No member has the drafts of this run, whatever the image says about their stamps.
+            left = [one for one in unsafe if self._is_of_this_run(one) or not document.has(one)]
+            if count := sum(
+                not document.has(one) for one in set(old.operations()).difference(left)
+            ):
+                _log.warning("the cluster's backup lacked %d edits of %r", count, name)
+            epoch = self.epoch if name in self.foreign else None
+            repeated = resign(document, left, self.signer, epoch, self._session)
+            outbox.replace(left, repeated)
+        outbox.compacted(document.graph.coverage)
+        if outbox.doubtful > doubtful:
+            _log.warning("%d edits of %r came too late, and may be lost", outbox.doubtful, name)
+        self._rewrite(name, [one.hash() for one in unsafe], outbox.unsafe())
+        if is_draft:
+            self.foreign.discard(name)
+            self.exchanges.reset(name)
+            for member in self.connected_members():
+                self._begin_sync(member, name)
+            self._route(name, outbox.unsafe())
+        else:
+            self._gossip(name, outbox.unsafe())
+
+    def _is_of_this_run(self, operation: Operation) -> bool:
+        return decode_operation_header(operation.body).session == self._session
+
+    def _rewrite(self, name: str, gone: list[bytes], waiting: Sequence[Operation] = ()) -> None:
+        # In place: a write that still waits for the file must not bring old rows back.
+        for items in (self._unsaved, self._saving):
+            items[:] = [item for item in items if item[0] != name]
+        if self._file is not None:
+            self._file.replace(self.store.find(name).parts(), gone, [one.hash() for one in waiting])
+        self._changed(name)
 
     def _connection(self, number: int, peer: Member) -> Connection[ReplicaGossip]:
         hooks = self._hooks
@@ -414,7 +497,7 @@ class Documents:
         try:
             return await self._log_each(name, operations)
         finally:
-            self._waiting_for_log[name] -= 1
+            self._waiting_for_log -= Counter([name])
 
     async def _log_each(self, name: str, operations: list[Operation]) -> None:
         for operation in operations:  # send each separately: one operation can fill an envelope
@@ -433,7 +516,7 @@ class Documents:
         return self._request_receipts(name, operations)
 
     def _gossip(self, name: str, operations: Sequence[Operation]) -> None:
-        if name not in self.foreign:
+        if name in self._outboxes and not self._is_draft(name):
             self.exchanges.announce(name, self._connections)
             self._request_receipts(name, operations)
 
@@ -456,7 +539,7 @@ class Documents:
             return
         self.exchanges.add(member)
         self.exchanges.reset_inflow(member)
-        if self._cut_off:  # the log may have named an image before any member was connected
+        if self._open:  # the log may have named an image before any member was connected
             self._wakeup.set()
         for name in sorted(self._open):
             self._begin_sync(member, name)
@@ -487,21 +570,26 @@ class Documents:
                     self._changed(name)
                 # A liar could invent any number of reasons.
                 self.denied[reason if len(self.denied) < REASONS_MAX else "other"] += 1
-                self.last_denial = text
+                self.last_denial = f"a member says: {text!r}"
 
     def _on_sync_message(self, member: int, message: SyncMessage) -> None:
         name = message.document
+        size_bytes = len(encode_gossip(message))  # as the member counts, or its window would close
         # Otherwise a member could fill this client with documents that it never opened.
         if name not in self._open or name in self.foreign:
-            self.denied["unasked"] += 1
+            self.exchanges.dropped(member, size_bytes)
             return
-        size_bytes = len(encode_gossip(message))  # as the member counts, or its window would close
+        document = self.store.find(name)
+        if message.incarnation != document.incarnation:
+            # Only a hint: the log decides.
+            self._ask_log(name)
+        if not document.incarnation:  # a liar may have kept the drafts of a deleted document
+            message = msgspec.structs.replace(message, operations=())
         if self._authors.policy is not None:
             message = msgspec.structs.replace(message, operations=self._vouched(member, message))
         heard = self.exchanges.receive(member, message, size_bytes, self.now_ms())
         self._store_received(name, heard.applied)
         self._changed(name)
-        document = self.store.find(name)
         if message.summary is not None and message.summary.compactions > document.compactions:
             self._behind.add(name)  # only a hint: the log says which image is agreed
         for epoch in document.held.epochs():

@@ -28,12 +28,15 @@ class Frontier(Struct, frozen=True, array_like=True):
     """The version that an image replaces.
 
     `heads` ascend. Without any, the image only forgets more than the one before. `image` is the
-    digest, and `number` counts the document's frontiers from 1.
+    digest, and `number` counts the document's frontiers. A new document has number 0, and no image.
+    An image that `forgets` sessions needs the votes of all members (dwcp.crdt.coverage).
     """
 
     heads: Annotated[tuple[Hash, ...], Meta(max_length=FRONTIER_HEADS_MAX)]
     image: Hash
     number: Count = 1
+    incarnation: Count = 0
+    forgets: bool = False
 
 
 class FrontierVote(Struct, frozen=True, array_like=True, tag="frontier_vote"):
@@ -62,7 +65,7 @@ class FrontierGetRequest(Struct, frozen=True, array_like=True, tag="frontier_get
 
 
 class FrontierResponse(Struct, frozen=True, array_like=True, tag="frontier"):
-    """The agreed frontier, or None if there is none yet."""
+    """The agreed frontier, or None if the document does not exist."""
 
     frontier: Frontier | None = None
 

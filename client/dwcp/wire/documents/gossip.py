@@ -86,6 +86,12 @@ class Open(Struct, frozen=True, array_like=True, tag="doc-open"):
     document: DocumentName
 
 
+class Close(Struct, frozen=True, array_like=True, tag="doc-close"):
+    """A client ends its subscription to a document."""
+
+    document: DocumentName
+
+
 class Claim(Struct, frozen=True, array_like=True, tag="doc-claim"):
     """A client asks for receipts for these operations, sent as soon as they are durable.
 
@@ -141,7 +147,7 @@ GossipMessage = (
     Digests | Versions | Processed | SyncMessage | ImageRequest | ImagePart | Claim | Receipts
 )
 """Sent between members."""
-ClientGossip = Open | SyncMessage | Processed | Claim | ImageRequest
+ClientGossip = Open | Close | SyncMessage | Processed | Claim | ImageRequest
 """Sent by a client to a replica."""
 ReplicaGossip = SyncMessage | Processed | Receipt | Denied | ImagePart
 """Sent by a replica to a client."""

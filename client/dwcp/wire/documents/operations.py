@@ -240,14 +240,16 @@ class SyncMessage(Struct, frozen=True, array_like=True, tag="sync"):
     document: DocumentName
     summary: Summary | None = None
     operations: Annotated[tuple[Operation, ...], Meta(max_length=4096)] = ()
+    incarnation: Count = 0
 
 
-def operation_signing_bytes(genesis: bytes, body: bytes) -> bytes:
+def operation_signing_bytes(genesis: bytes, body: bytes, incarnation: int = 0) -> bytes:
     """The bytes that an author signs.
 
-    The signature is valid in the whole cluster, in every epoch.
+    The signature is valid in every epoch of the cluster, until the document is deleted.
     """
-    return Scope(genesis, ZERO_HASH).signing_bytes("document-operation", body)
+    payload = incarnation.to_bytes(8, "big") + body
+    return Scope(genesis, ZERO_HASH).signing_bytes("document-operation", payload)
 
 
 def receipt_signing_bytes(scope: Scope, receipt: Receipt) -> bytes:

@@ -30,7 +30,6 @@ from dwcp.crdt import Operation
 from dwcp.crdt.replication.exchanges import WINDOW_BYTES, Link
 from dwcp.wire.backup import Witness
 from dwcp.wire.documents.gossip import ClientGossip, GossipMessage, encode_gossip
-from dwcp.wire.documents.listing import ListQuery
 from dwcp.wire.documents.operations import Receipt
 from dwcp.wire.documents.strategies import StrategyRule
 from dwcp.wire.envelope import Envelope
@@ -47,6 +46,7 @@ from dwcp_replica.node.supervisor import TaskSupervisor
 from dwcp_replica.store import KeyStore
 from dwcp_replica.store.backup.documents import Holding, holdings_of, witness_of
 from dwcp_replica.store.kv.access import DOCUMENT_PREFIX
+from dwcp_replica.store.kv.keystore import DocumentChange
 from dwcp_replica.store.layout import encode
 
 SHARE_BYTES: Final = 4 * WINDOW_BYTES
@@ -184,10 +184,17 @@ class DocumentThread:
 
     def enter(self, record: EpochRecord, me: int | None, signer: Signer) -> None:
         """Add an epoch record, for signing receipts and checking authors."""
+        self._read_agreed()  # a new member must know the frontiers before it signs receipts
         _post(self._loop, self.member.enter, record, me, signer)
 
-    def deliver(self, request: DocumentRequest) -> None:
-        """Take operations that came through the log."""
+    def deliver(self, request: DocumentChange) -> None:
+        """Take operations that came through the log, or follow a creation or deletion."""
+        if not isinstance(request, DocumentRequest):
+            if (keys := self._keys()) is not None:
+                name, table = request.document, keys.frontiers
+                newest = table.registry().incarnation
+                _post(self._loop, self.member.follow, name, table.agreed(name), newest)
+            return
         self.member.quotas.follow(self._keys())
         self._offer(_LOG, partial(self.member.deliver, request), sum(map(len, request.operations)))
 
@@ -312,19 +319,6 @@ class DocumentThread:
             self._owner(client), partial(self.member.conflicts, readable, self._rules())
         )
 
-    async def names(self, client: bytes, query: ListQuery) -> bytes | None:
-        """See DocumentService."""
-        if (keys := self._keys()) is None:
-            return None
-        may_read = keys.access.reader(client)
-
-        def readable(name: str) -> bool:
-            return may_read(DOCUMENT_PREFIX + name.encode())
-
-        return await self._run_in_turn(
-            self._owner(client), partial(self.member.names, client, query, readable)
-        )
-
     async def changed(self, client: bytes, document: str, version: bytes | None) -> bytes | None:
         """See DocumentService."""
         return await self._run_in_turn(
@@ -336,6 +330,14 @@ class DocumentThread:
         return None if keys is None else keys.strategies.settings.rules
 
     # --- from the main loop to the documents' loop ----------------------------------------------
+
+    def _read_agreed(self) -> Agreed | None:
+        """Also tells the member, in order with `deliver`: a state transfer skips entries."""
+        if (keys := self._keys()) is None:
+            return None
+        agreed, newest = Agreed.of(keys), keys.frontiers.registry().incarnation
+        _post(self._loop, self.member.follow_all, dict(agreed.frontiers), newest)
+        return agreed
 
     def _open_lane(self, link: Link, wake: Callable[[], None]) -> Job:
         """Make a link's lane. Returns the job that connects it."""
@@ -401,6 +403,7 @@ class DocumentThread:
     async def _run_parts(self) -> None:
         async with asyncio.TaskGroup() as group:
             await self._supervisor.start(group, "documents", self.member.load)
+            await self._agreed()
             for part in (self._work_forever, *self.member.parts()):
                 self._supervisor.start(group, "documents", part)
             self._supervisor.start(group, "collection", self.frontier_voter.run)
@@ -420,8 +423,7 @@ class DocumentThread:
         """Read what the members agreed on, on the loop that owns the store."""
 
         async def read() -> Agreed | None:
-            keys = self._keys()
-            return None if keys is None else Agreed.of(keys)
+            return self._read_agreed()
 
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(read(), self._main_loop))
 

@@ -16,7 +16,7 @@ import logging
 import random
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -66,7 +66,7 @@ class _Attempt:
 
     rounds: int = 0
     proposed: tuple[bytes, ...] | None = None
-    digests: dict[tuple[bytes, ...], bytes] = field(default_factory=dict)
+    digests: dict[tuple[tuple[bytes, ...], bool], bytes] = field(default_factory=dict)
     image: bytes = b""
 
 
@@ -89,6 +89,12 @@ class Ages:
         if version != document.graph.state():
             version, since_s = self._changes[document.name] = document.graph.state(), now_s
         return now_s - since_s
+
+    def keep(self, names: Collection[str]) -> None:
+        """Forget all documents but these."""
+        for notes in (self._marks, self._generations, self._changes):
+            for name in notes.keys() - names:
+                del notes[name]
 
     def _of(self, name: str) -> deque[tuple[float, bytes]]:
         return self._marks.setdefault(name, deque(self._saved.get(name, ())))
@@ -135,7 +141,7 @@ class FrontierVoter:
         self._metrics = metrics
         self.check_every_s = CHECK_EVERY_S
         self._ages = Ages(documents.ages)
-        self._attempts: dict[str, _Attempt] = {}
+        self._attempts: dict[Document, _Attempt] = {}
         self._counter = 0
         self._fetcher = ImageFetcher(documents.gossip.send_control)
         documents.gossip.on_image(self._fetcher.take)
@@ -160,21 +166,23 @@ class FrontierVoter:
         documents, retention_s = self._documents, agreed.retention_s
         behind = {name for name, one in agreed.frontiers if not await self._follow(name, one)}
         documents.make_room()
+        self._ages.keep(documents.store.names())
         dues: dict[Document, compaction.Due] = {}
         for document in documents.store:
             old = self._ages.count_old(document, now_s, retention_s)
             durable = documents.count_durable(document)
-            rounds = self._attempts.get(document.name, _Attempt()).rounds
+            rounds = self._attempts.get(document, _Attempt()).rounds
             idle_s = self._ages.idle_s(document, now_s)
             used = documents.quotas.fullness(document.name)
             due = compaction.due(document, old, durable, used, rounds, idle_s)
             if due is not None and document.name not in behind:
                 dues[document] = due
-            if (marks := self._ages.mark(document, now_s, retention_s)) is not None:
+            marks = self._ages.mark(document, now_s, retention_s)
+            if marks is not None and document.name in documents.store:
                 await documents.keep_ages(document.name, marks)
             await asyncio.sleep(0)
         work = documents.quotas.by_urgency(list(dues))[:DOCUMENTS_AT_ONCE]
-        self._attempts = {one.name: self._attempts.get(one.name, _Attempt()) for one in work}
+        self._attempts = {one: self._attempts.get(one, _Attempt()) for one in work}
         for document in work:
             try:
                 await self._vote(agreed.votes, document, dues[document])
@@ -188,7 +196,7 @@ class FrontierVoter:
     async def _vote(
         self, votes: dict[bytes, Votes], document: Document, due: compaction.Due
     ) -> None:
-        name, attempt = document.name, self._attempts[document.name]
+        name, attempt = document.name, self._attempts[document]
         own = votes.get(self._documents.signer.public_key, Votes(0, ()))
         self._counter = max(self._counter, own.stamp_ms)
         # Only each member's newest vote: a liar must not make us compute any number of images.
@@ -201,13 +209,16 @@ class FrontierVoter:
         if not acceptable or not attempt.rounds % compaction.STALLED_ROUNDS:
             attempt.proposed = compaction.proposal(document, due)
             acceptable.append(attempt.proposed)
-        attempt.digests = {k: v for k, v in attempt.digests.items() if k in acceptable}
+        attempt.digests = {k: v for k, v in attempt.digests.items() if k[0] in acceptable}
         for heads in dict.fromkeys(acceptable):
             # Computed here, and not believed: a liar's image would replace the document for good.
-            if heads not in attempt.digests:
-                attempt.image = await asyncio.to_thread(document.image_input(heads).image)
-                attempt.digests[heads] = image_digest(attempt.image)
-            frontier = Frontier(heads, attempt.digests[heads], document.compactions + 1)
+            forgets = compaction.may_forget(document, heads, attempt.rounds)
+            if (heads, forgets) not in attempt.digests:
+                compute = document.image_input(heads).image
+                attempt.image = await asyncio.to_thread(compute, forgets=forgets)
+                attempt.digests[heads, forgets] = image_digest(attempt.image)
+            image, number = attempt.digests[heads, forgets], document.compactions + 1
+            frontier = Frontier(heads, image, number, document.incarnation, forgets)
             if (name, frontier) not in own.votes:
                 self.send_vote(name, frontier)
                 await asyncio.sleep(VOTE_PAUSE_S)
@@ -223,13 +234,13 @@ class FrontierVoter:
     async def _follow(self, name: str, frontier: Frontier) -> bool:
         """Use the agreed image. Returns False if no member can supply it now."""
         document = self._documents.store.find(name)
-        if document.compactions >= frontier.number:
+        if document.incarnation != frontier.incarnation or document.compactions >= frontier.number:
             return True
-        image: bytes | None = self._attempts.pop(name, _Attempt()).image
+        image: bytes | None = self._attempts.pop(document, _Attempt()).image
         if image_digest(image or b"") != frontier.image:
             members = self._documents.gossip.members()
             image = await self._fetcher.obtain(members, document, frontier)
-        if image is None:
+        if image is None or self._documents.store.find(name) is not document:  # deleted meanwhile
             return False
         await self._documents.adopt(name, image)
         self._metrics.document_collected.inc()

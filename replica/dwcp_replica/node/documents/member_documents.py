@@ -13,7 +13,7 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -42,9 +42,11 @@ from dwcp.documents._sync.file import DocumentFile, Marks
 from dwcp.documents._sync.strategies import choose
 from dwcp.documents.errors import DocumentFileError, DocumentFileFull
 from dwcp.identity import Ed25519Verifier
+from dwcp.wire.documents.frontiers import Frontier
 from dwcp.wire.documents.gossip import (
     Claim,
     ClientGossip,
+    Close,
     Denied,
     Digests,
     GossipMessage,
@@ -52,7 +54,6 @@ from dwcp.wire.documents.gossip import (
     Receipts,
     Versions,
 )
-from dwcp.wire.documents.listing import ListQuery, NamesPage
 from dwcp.wire.documents.operations import Receipt, SyncMessage, decode_operation
 from dwcp.wire.documents.strategies import StrategyRule
 from dwcp.wire.operations import DocumentRequest
@@ -126,8 +127,11 @@ class MemberDocuments:
         self._wasted = peer_allowance()
         """Counts the signature checks of operations that could not be applied."""
         self._held_back: set[Link] = set()
-        self._unsaved: deque[tuple[str, Operation]] = deque()
+        self._unsaved: deque[tuple[Document, Operation]] = deque()
         self._pending: set[bytes] = set()
+        self._deleted: set[str] = set()
+        """The names whose rows in the file belong to a deleted document."""
+        self._agreed_numbers: dict[str, int] = {}
         self._saving = asyncio.Event()
         self.quotas = Quotas(self.store)
         self._receipt_waiters = ReceiptWaiters(self.gossip, self._receipt, self._send_receipt)
@@ -165,7 +169,7 @@ class MemberDocuments:
         self.authors.add(record)
         self._record = record
         if self.authors.policy is not None and not isinstance(self.quotas, SiteQuotas):
-            self.quotas = SiteQuotas(self.store, self._rules, self.authors)
+            self.quotas = SiteQuotas(self.store, self.authors)
         self.quotas.share_bytes = max(1, share_bytes(record.settings.quota_bytes))
         self._chosen: Sequence[StrategyRule] | None = None  # Priority names clients
         keys = [member.identity for member in record.members]
@@ -173,6 +177,40 @@ class MemberDocuments:
         self._me, self.signer = me, signer
         for update in self.gossip.epoch_known(record.epoch):
             self._schedule_save(update)
+
+    def follow_all(self, frontiers: Mapping[str, Frontier], newest: int) -> None:
+        """Have exactly these documents. See `follow`."""
+        for name in {*self.store.names(), *frontiers}:
+            self.follow(name, frontiers.get(name), newest)
+
+    def follow(self, name: str, frontier: Frontier | None, newest: int) -> None:
+        """Create or delete a document as the log says. `newest` is the log's last incarnation."""
+        old, incarnation = self.store.find(name), frontier.incarnation if frontier else 0
+        if old.incarnation > newest:  # after a restart, the file can be ahead of the log
+            return
+        if old.incarnation != incarnation:
+            if name in self.store:
+                self._forget(old)
+            self.gossip.reset(name, incarnation)
+        if frontier is not None:
+            self._agreed_numbers[name] = frontier.number
+
+    def _forget(self, document: Document) -> None:
+        name = document.name
+        self.store.reset(name, 0)  # first, so that `_saved` signs no receipts
+        for operation in self._pending.intersection(document.graph.numbers):
+            self._saved(operation)
+        self.quotas.remove(name)
+        self.resolutions.forget(name)
+        self.ages.pop(name, None)
+        self._agreed_numbers.pop(name, None)
+        self._announce(name)
+        self._deleted.add(name)
+        self._saving.set()
+
+    def _announce(self, name: str) -> None:
+        if (moved := self._changes.pop(name, None)) is not None:
+            moved.set()
 
     def parts(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
         """The background tasks that save and start rounds. Each can be restarted."""
@@ -224,6 +262,8 @@ class MemberDocuments:
                 self._receive_sync(link, message, size_bytes)
             case Open(document):
                 self.gossip.open(link, document, _now_ms())
+            case Close(document):
+                self.gossip.close(link, document)
             case Claim() if link >= CLIENTS:
                 self._receipt_waiters.claim(link, message)
             case Claim() | Digests() | Versions():
@@ -243,8 +283,13 @@ class MemberDocuments:
         """A signed receipt; None if the operation is not durable, or this is not a member."""
         # A client stops resending an edit once it has d+1 receipts. A receipt for an operation that
         # a crash can lose would break that promise.
-        is_durable = operation not in self._pending and operation in self.store.find(document).graph
-        if self._me is None or not is_durable:
+        graph = self.store.find(document).graph
+        if self._me is None or operation in self._pending or operation not in graph:
+            return None
+        # An image may drop a late operation. Only the image before it says which those are, and a
+        # new member may lack that one.
+        is_behind = graph.compactions + 1 < self._agreed_numbers.get(document, 0)
+        if is_behind or graph.is_late(graph.numbers[operation]):
             return None
         return make_receipt(document, operation, self._me, self._voters, self.signer)
 
@@ -256,6 +301,8 @@ class MemberDocuments:
 
         Raises DocumentsFullError, without any change.
         """
+        if document not in self.store:
+            return []
         if len(self._fitting(document, operations)) < len(operations):
             raise DocumentsFullError(self.quotas.refusal)
         for operation in operations:
@@ -281,7 +328,7 @@ class MemberDocuments:
                 self._metrics.document_refused.labels("malformed").inc()
                 continue
             # The log checked the client's permission for the request's document only.
-            if document_of(operation) != request.document:
+            if document_of(operation) != request.document or request.document not in self.store:
                 self._metrics.document_refused.labels("document").inc()
             elif not self.quotas.within([operation]):
                 self._metrics.document_refused.labels("quota").inc()
@@ -310,16 +357,6 @@ class MemberDocuments:
                 await self._resolve(document, rules)
                 show(document, self.resolutions, _now_ms())
         return msgspec.json.encode(describe(self.resolutions, readable))
-
-    async def names(
-        self, client: bytes, query: ListQuery, readable: Callable[[str], bool]
-    ) -> bytes:
-        """See DocumentService. A document whose operations all wait for others is left out."""
-        store = self.store
-        names = query.select(store.names(), lambda n: readable(n) and bool(store.find(n).heads))
-        page = NamesPage(names, self._record.epoch, b"")
-        sig = self.signer.sign(page.signing_bytes(self.genesis.hash(), client, query))
-        return msgspec.msgpack.encode(msgspec.structs.replace(page, sig=sig))
 
     async def _resolve(self, document: Document, rules: Sequence[StrategyRule] | None) -> None:
         """Run custom resolvers on another thread, because they may be slow."""
@@ -370,6 +407,9 @@ class MemberDocuments:
             self._metrics.gossip_dropped.inc()
             self.dropped(link, size_bytes)
             return
+        name = message.document
+        if name not in self.store or self.store.find(name).incarnation != message.incarnation:
+            message = msgspec.structs.replace(message, operations=())
         fitting = self._fitting(message.document, message.operations, link)
         if len(fitting) < len(message.operations):
             author = message.operations[-1].author
@@ -432,33 +472,39 @@ class MemberDocuments:
             operation = document.operation(name)
             if operation is None:
                 continue  # an internal error has undone it since
-            self._unsaved.append((update.document, operation))
+            self._unsaved.append((document, operation))
             self.quotas.add(update.document, operation)
             self._pending.add(name)
-        moved = self._changes.pop(update.document, None)
-        if moved is not None:
-            moved.set()
+        self._announce(update.document)
         self._metrics.document_operations.inc(len(update.applied))
         self._saving.set()
 
     async def _save_forever(self) -> None:
         """Save what is new. Raises DiskFailure."""
-        loop = asyncio.get_running_loop()
         self._saving.set()  # work may be left from before a restart
         while True:
             await self._saving.wait()
             self._saving.clear()
-            while self._unsaved:
+            while self._unsaved or self._deleted:
+                if self._deleted:  # first, or the rows of two incarnations would mix
+                    await self._rewrite(self._deleted.pop())
+                    continue
                 count = min(len(self._unsaved), SAVED_AT_ONCE_MAX)
                 batch = [self._unsaved.popleft() for _ in range(count)]
-                save = partial(loop.run_in_executor, self._disk, self._file.append, batch)
                 try:
-                    await self._retry_if_disk_full(save)
+                    await self._retry_if_disk_full(partial(self._append, batch))
                 except Exception:
                     self._unsaved.extendleft(reversed(batch))
                     raise
-                for _, operation in batch:
-                    self._saved(operation.hash())
+                for document, operation in batch:
+                    if self.store.find(document.name) is document:
+                        self._saved(operation.hash())
+
+    def _append(self, batch: Sequence[tuple[Document, Operation]]) -> asyncio.Future[None]:
+        rows = [(one.name, item) for one, item in batch if self.store.find(one.name) is one]
+        incarnations = {name: self.store.find(name).incarnation for name, _ in rows}
+        loop = asyncio.get_running_loop()
+        return loop.run_in_executor(self._disk, self._file.append, rows, (), incarnations)
 
     def count_durable(self, document: Document) -> int:
         """The number of a document's first operations that are all on disk."""
@@ -478,12 +524,16 @@ class MemberDocuments:
         )
         self.gossip.renewed(name)
         self.quotas.renew(document)
-        if (moved := self._changes.pop(name, None)) is not None:
-            moved.set()
+        self._announce(name)
+        await self._rewrite(name)
+
+    async def _rewrite(self, name: str) -> None:
         loop = asyncio.get_running_loop()
         # Each try takes the newest parts, or it would delete rows that were added in between.
         await self._retry_if_disk_full(
-            lambda: loop.run_in_executor(self._disk, self._file.replace, document.parts())
+            lambda: loop.run_in_executor(
+                self._disk, self._file.replace, self.store.find(name).parts()
+            )
         )
 
     async def keep_ages(self, name: str, marks: Marks) -> None:

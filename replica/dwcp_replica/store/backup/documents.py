@@ -5,6 +5,8 @@
   while the backup was taken, f+1 witnesses have signed the digest instead.
 - *Nothing is missing.* Each witness is a member that has signed the heads of all its documents. A
   head's hash covers its whole history, and the backup must contain every head.
+- *Nothing deleted comes back.* The backup's state says which documents exist. What a witness has of
+  another incarnation is ignored.
 
 An edit is confirmed by d+1 members, so it is in the backup unless more than d members lied or did
 not answer.
@@ -39,6 +41,7 @@ from dwcp.wire.operations import DocumentRequest
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH, Signer, Verifier, digest
 from dwcp_replica.store.backup.errors import BackupFaultError
+from dwcp_replica.store.kv.keystore import DocumentChange
 
 PART_BYTES: Final = 1024 * 1024
 OPERATION_OVERHEAD_BYTES: Final = 120
@@ -70,9 +73,8 @@ def holdings_of(documents: Iterable[Document]) -> list[Holding]:
 
 
 def _version_of(document: Document) -> HeldVersion:
-    return HeldVersion(
-        document.compactions, image_digest(document.image or b""), tuple(document.heads[:MAX_HEADS])
-    )
+    image, heads = image_digest(document.image or b""), tuple(document.heads[:MAX_HEADS])
+    return HeldVersion(document.compactions, image, heads, document.incarnation)
 
 
 def inventory_of(versions: Iterable[tuple[str, HeldVersion | None]]) -> bytes:
@@ -142,10 +144,26 @@ def time_of(witnesses: Sequence[Witness]) -> int:
 
 
 def covers(document: Document, held: HeldVersion) -> bool:
-    """True if the document has a witness's heads, or a later image has replaced its version."""
-    if all(head in document.graph for head in held.heads):
+    """True if the document has a witness's heads, or an image or a deletion has replaced them."""
+    if held.incarnation != document.incarnation or all(one in document.graph for one in held.heads):
         return True
     return document.compactions > held.compactions
+
+
+def is_current(holding: Holding, store: Store) -> bool:
+    """True if a member's document is one that exists in the store, and was not deleted since."""
+    incarnation = store.find(holding.name).incarnation
+    return holding.name in store and all(
+        one.incarnation == incarnation for one in holding.versions if one
+    )
+
+
+def follow_log(store: Store, frontiers: Mapping[str, Frontier]) -> None:
+    """Create and delete documents, so that the store has those of a state."""
+    for name in {*store.names(), *frontiers}:
+        incarnation = frontiers[name].incarnation if name in frontiers else 0
+        if store.find(name).incarnation != incarnation:
+            store.reset(name, incarnation)
 
 
 class DocumentImporter:
@@ -185,9 +203,9 @@ class DocumentImporter:
         """Keep a part for `check`."""
         self._parts.append(part)
 
-    def log(self, requests: Iterable[DocumentRequest]) -> None:
+    def log(self, requests: Iterable[DocumentChange]) -> None:
         """Keep edits that came through the log, until the documents before them are known."""
-        self._logged += requests
+        self._logged += (one for one in requests if isinstance(one, DocumentRequest))
 
     def is_attested(self, keys: Iterable[bytes]) -> bool:
         """True if these keys include one of an honest current member."""
@@ -215,25 +233,28 @@ class DocumentImporter:
             if inventory_of(versions.items()) != witness.inventory:
                 raise BackupFaultError("documents are missing: the members have signed others")
             self.witnessed[witness.key] = witness, versions
-        lost = set(frontiers)
+        follow_log(self.store, frontiers)
+        lost = {name for name, frontier in frontiers.items() if frontier.number}
         for holding in holdings:
-            if self._merge(holding, witnesses, frontiers.get(holding.name)):
+            if holding.name in frontiers and self._merge(
+                holding, witnesses, frontiers[holding.name]
+            ):
                 lost.discard(holding.name)
-        self.merge_log()
+        self.merge_log(frontiers)
         self.at_ms = time_of(first.sources)
         self.warning = self._warning(set(self.witnessed), sorted(lost))
 
-    def _merge(
-        self, holding: Holding, witnesses: Sequence[Witness], frontier: Frontier | None
-    ) -> bool:
+    def _merge(self, holding: Holding, witnesses: Sequence[Witness], frontier: Frontier) -> bool:
         """Merge one document. Returns whether it starts from a proven image."""
         name, document = holding.name, self.store.find(holding.name)
         image = image_digest(holding.image or document.image or b"")
         versions = [
-            (w.key, held) for w, held in zip(witnesses, holding.versions, strict=True) if held
+            (w.key, held)
+            for w, held in zip(witnesses, holding.versions, strict=True)
+            if held and held.incarnation == document.incarnation
         ]
         # An image has no signatures of authors. Only its digest proves it.
-        is_proven = frontier is not None and frontier.image == image
+        is_proven = frontier.image == image
         is_proven |= self.is_attested(key for key, held in versions if held.image == image)
         if holding.image is not None:
             if not is_proven:
@@ -244,21 +265,21 @@ class DocumentImporter:
                 raise BackupFaultError(f"document {name!r} has an invalid edit ({reason})")
         if not all(covers(document, held) for _, held in versions):
             raise BackupFaultError(f"document {name!r} lacks edits that the members had")
-        self.store.put(document)
         return is_proven
 
-    def merge_log(self) -> None:
+    def merge_log(self, frontiers: Mapping[str, Frontier]) -> None:
         """Merge the edits that came through the log. Invalid ones are ignored, as by a member."""
+        follow_log(self.store, frontiers)
         logged, self._logged = self._logged, []
         for request in logged:
-            for data in request.operations:
+            for data in request.operations if request.document in frontiers else ():
                 with suppress(msgspec.DecodeError):
                     if document_of(operation := decode_operation(data)) == request.document:
                         self.store.receive(operation)
 
     def lacking(self, holdings: Iterable[Holding]) -> str | None:
         """Name the first of these documents that has edits which ours lacks, or return None."""
-        for holding in holdings:
+        for holding in (one for one in holdings if is_current(one, self.store)):
             ours = self.store.find(holding.name)
             # Versions are not enough: a later image need not have all edits of an earlier version.
             has_versions = all(covers(ours, held) for held in holding.versions if held)

@@ -496,16 +496,19 @@ class Importer:
 
     def _restart_documents(self) -> dict[str, Frontier]:
         """Make the documents' images. With their frontiers, the state's digest covers them."""
-        self.documents.merge_log()
+        self.documents.merge_log(self.frontiers)
         frontiers = {}
         for document in self.documents.store:
+            frontiers[document.name] = Frontier((), ZERO_HASH, 0, document.incarnation)
             if len(document.graph):
                 try:
                     head, image = document.restored_image()
                 except Refused as error:
                     raise BackupFaultError(f"document {document.name!r}: {error}") from None
                 self.images[document.name] = image
-                frontiers[document.name] = Frontier((head,), image_digest(image))
+                frontiers[document.name] = Frontier(
+                    (head,), image_digest(image), 1, document.incarnation
+                )
         return frontiers
 
 

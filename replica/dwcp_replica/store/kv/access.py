@@ -33,6 +33,11 @@ from itertools import starmap
 from dwcp.keys import interval_read
 from dwcp.wire.accounts import AccountsGetRequest
 from dwcp.wire.documents.frontiers import FrontierGetRequest
+from dwcp.wire.documents.names import (
+    DocumentCreateRequest,
+    DocumentDeleteRequest,
+    DocumentListRequest,
+)
 from dwcp.wire.documents.strategies import StrategiesGetRequest
 from dwcp.wire.operations import (
     Access,
@@ -77,7 +82,13 @@ ENTRIES_BYTES_MAX = 4 * 1024**2
 """The size of all entries. They need a limit of their own, because a full store accepts them."""
 NOTHING = Access()
 """The permissions of anybody who is not a client."""
-_FOR_ALL_CLIENTS = (StatusRequest, AccessGetRequest, AccountsGetRequest, StrategiesGetRequest)
+_FOR_ALL_CLIENTS = (
+    StatusRequest,
+    AccessGetRequest,
+    AccountsGetRequest,
+    StrategiesGetRequest,
+    DocumentListRequest,
+)
 """Any other operation without a rule of its own is for administrators."""
 
 _BY_NAME = ACCESS + bytes(32)
@@ -177,6 +188,15 @@ class AccessTable:
         """True if the client may send commands to a user's machine."""
         return self._sites is None or self.refusal(client, PutRequest(MACHINE_KEY)) is None
 
+    def document_owner(self, client: bytes) -> tuple[bytes, int]:
+        """For whom this client's new documents count, and how many such owners there are."""
+        return (b"", 1) if self._sites is None else (self.lease_owner(client), self._sites.count)
+
+    def may_list(self, client: bytes, document: str) -> bool:
+        """True if the client may see a document's name. The check is metered."""
+        self._meter.charge(1)
+        return not client or self.refusal(client, FrontierGetRequest(document)) is None
+
     def lease_owner(self, client: bytes) -> bytes:
         """Who owns the leases that this client grants: the client, or its site."""
         return client if self._sites is None else self._sites.owners.get(client, client)
@@ -206,7 +226,11 @@ class AccessTable:
                 reads = (_covered(entry, c.key, c.range_end, write=False) for c in compare)
                 inner = (self._allows(client, entry, one) for one in (*success, *failure))
                 return all(reads) and all(inner)
-            case DocumentRequest(document=document):
+            case (
+                DocumentRequest(document)
+                | DocumentCreateRequest(document)
+                | DocumentDeleteRequest(document)
+            ):
                 return _covered(entry, DOCUMENT_PREFIX + document.encode(), b"", write=True)
             case FrontierGetRequest(document=document):
                 return _covered(entry, DOCUMENT_PREFIX + document.encode(), b"", write=False)

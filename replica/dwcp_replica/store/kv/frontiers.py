@@ -1,4 +1,7 @@
-"""Votes about which document operations can be deleted, and the frontiers that a quorum agreed on.
+"""The documents that exist, their agreed frontiers, and the votes for the next ones.
+
+A deleted document leaves no record. Its edits cannot come back, because they are signed for an
+incarnation that no document gets again.
 
 Only members vote, each for any number of frontiers. The first with a quorum becomes the document's
 next one. Each member's latest VOTES_MAX votes count. This limits the space that a lying member can
@@ -7,28 +10,48 @@ use, without affecting other members.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from itertools import islice
 from typing import Final
 
 from msgspec import Struct
 
 from dwcp.wire.codes import Code
 from dwcp.wire.documents.frontiers import Frontier, FrontierResponse, FrontierVote, FrontierVoted
+from dwcp.wire.documents.names import (
+    DocumentListRequest,
+    DocumentNames,
+)
 from dwcp.wire.operations import Failure
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord
-from dwcp.wire.signing import digest
+from dwcp.wire.signing import ZERO_HASH
 from dwcp_replica.store.layout import FRONTIER, VOTES, after, decoder, encode
 from dwcp_replica.store.refusals import STALE_VOTE
 from dwcp_replica.store.undo import UndoRecords
 
 VOTES_MAX: Final = 64
+DOCUMENTS_MAX: Final = 65_536
+QUOTA_BYTES_PER_DOCUMENT: Final = 24 * 1024
+"""Both follow from the documents' share, in which an empty document takes 4 KiB."""
+
+
+def documents_max(quota_bytes: int) -> int:
+    """How many documents a cluster with this quota may have."""
+    return min(quota_bytes // QUOTA_BYTES_PER_DOCUMENT, DOCUMENTS_MAX)
+
+
+class Registry(Struct, array_like=True):
+    """The last incarnation that a document got, and the number of documents by owner."""
+
+    incarnation: int = 0
+    counts: dict[bytes, int] = {}
 
 
 class Agreed(Struct, frozen=True, array_like=True):
-    """The frontier on which a quorum has agreed."""
+    """The frontier on which a quorum has agreed, and the site that created the document."""
 
-    document: str
+    owner: bytes
     frontier: Frontier
 
 
@@ -40,6 +63,7 @@ class Votes(Struct, frozen=True, array_like=True):
 
 
 _decode_agreed = decoder(Agreed)
+_decode_registry = decoder(Registry)
 _decode_votes = decoder(Votes)
 
 
@@ -50,16 +74,50 @@ class FrontierTable:
         self._records = records
 
     def agreed(self, document: str) -> Frontier | None:
-        """Return the agreed frontier of a document, or None."""
+        """Return the agreed frontier of a document, or None if it does not exist."""
         data = self._records.get(_record_key(document))
         return None if data is None else _decode_agreed(data).frontier
 
     def all(self) -> list[tuple[str, Frontier]]:
-        """Return all documents with an agreed frontier."""
-        frontiers = (
-            _decode_agreed(data) for _, data in self._records.scan(FRONTIER, after(FRONTIER))
-        )
-        return [(agreed.document, agreed.frontier) for agreed in frontiers]
+        """Return all documents, each with its frontier."""
+        records = self._records.scan(_record_key("\0"), after(FRONTIER))
+        return [(_name_in(key), _decode_agreed(data).frontier) for key, data in records]
+
+    def registry(self) -> Registry:
+        """Return a copy of the counters."""
+        data = self._records.get(FRONTIER)
+        return Registry() if data is None else _decode_registry(data)
+
+    def create(self, document: str, owner: bytes, count_max: int) -> FrontierResponse | Failure:
+        """Create a document, unless it exists or its owner has `count_max`."""
+        if self.agreed(document) is None:
+            registry = self.registry()
+            if (count := registry.counts.get(owner, 0)) >= count_max:
+                text = f"the quota allows {count_max} documents: delete some, or raise the quota"
+                return Failure(Code.RESOURCE_EXHAUSTED, text)
+            registry.incarnation += 1
+            registry.counts[owner] = count + 1
+            self._records.set(FRONTIER, encode(registry))
+            first = Frontier((), ZERO_HASH, 0, registry.incarnation)
+            self._records.set(_record_key(document), encode(Agreed(owner, first)))
+        return self.get(document)
+
+    def delete(self, document: str) -> DocumentNames:
+        """Delete a document. Votes for it no longer count, and newer ones push them out."""
+        if (data := self._records.get(_record_key(document))) is None:
+            return DocumentNames(())
+        registry = self.registry()
+        registry.counts[_decode_agreed(data).owner] -= 1
+        self._records.set(FRONTIER, encode(registry))
+        self._records.remove(_record_key(document))
+        return DocumentNames((document,))
+
+    def names(self, query: DocumentListRequest, readable: Callable[[str], bool]) -> DocumentNames:
+        """Return one page of names."""
+        low = _record_key(max(query.prefix, query.after + "\0"))
+        records = self._records.scan(low, _record_key(query.prefix) + b"\xff")
+        names = filter(readable, (_name_in(key) for key, _ in records))
+        return DocumentNames(tuple(islice(names, query.limit)), next(names, None) is not None)
 
     def get(self, document: str) -> FrontierResponse:
         """Return the agreed frontier as an answer to a client."""
@@ -95,29 +153,32 @@ class FrontierTable:
         cast = vote.document, vote.frontier
         kept = [one for one in before if one != cast]
         # An image is made from the one before it, so only the next number can be agreed.
-        last = self.agreed(vote.document)
-        if vote.frontier.number == 1 + (0 if last is None else last.number):
+        last, new = self.agreed(vote.document), vote.frontier
+        is_next = last and (new.incarnation, new.number) == (last.incarnation, last.number + 1)
+        if is_next:
             kept.append(cast)
         updated = Votes(vote.stamp_ms, tuple(kept[-VOTES_MAX:]))
         self._records.set(VOTES + member, encode(updated))
         equal = sum(cast in one.votes for one in self.votes().values())
         # Replicas accept an image by this digest alone, and delete operations for it. So honest
         # members must be among the voters (documents.md, Deleting old edits).
-        if equal >= quorum(len(record.members), record.trust):
+        size = len(record.members)
+        # Any one member may be the only honest one that has confirmed an edit.
+        if is_next and equal >= (size if new.forgets else quorum(size, record.trust)):
             self._agree(vote.document, vote.frontier)
             self._forget_votes(vote.document)
         return FrontierVoted()
 
     def restart(self, frontiers: Mapping[str, Frontier]) -> None:
         """Replace all frontiers and votes, in a state that is restored from a backup."""
-        for kind in (FRONTIER, VOTES):
-            for key in list(self._records.keys(kind, after(kind))):
-                self._records.remove(key)
+        for member in self.votes():
+            self._records.remove(VOTES + member)
         for document, frontier in frontiers.items():
             self._agree(document, frontier)
 
     def _agree(self, document: str, frontier: Frontier) -> None:
-        self._records.set(_record_key(document), encode(Agreed(document, frontier)))
+        if (data := self._records.get(key := _record_key(document))) is not None:
+            self._records.set(key, encode(Agreed(_decode_agreed(data).owner, frontier)))
 
     def _forget_votes(self, document: str) -> None:
         for member, one in self.votes().items():
@@ -132,4 +193,8 @@ class FrontierTable:
 
 
 def _record_key(document: str) -> bytes:
-    return FRONTIER + digest("document-name", document.encode())
+    return FRONTIER + document.encode()
+
+
+def _name_in(key: bytes) -> str:
+    return key.removeprefix(FRONTIER).decode()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import takewhile
 from typing import Final, assert_never
 
@@ -17,6 +18,11 @@ from msgspec import structs
 from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
 from dwcp.wire.codes import Code
 from dwcp.wire.documents.frontiers import FrontierGetRequest
+from dwcp.wire.documents.names import (
+    DocumentCreateRequest,
+    DocumentDeleteRequest,
+    DocumentListRequest,
+)
 from dwcp.wire.documents.strategies import StrategiesGetRequest, StrategiesSetRequest
 from dwcp.wire.operations import (
     AccessGetRequest,
@@ -66,7 +72,7 @@ from dwcp_replica.store.kv.accounts import AccountTable
 from dwcp_replica.store.kv.browse import browse, response_bytes
 from dwcp_replica.store.kv.compaction import Compactor
 from dwcp_replica.store.kv.disks import DiskTable
-from dwcp_replica.store.kv.frontiers import FrontierTable
+from dwcp_replica.store.kv.frontiers import FrontierTable, documents_max
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.leases import ID_OVERHEAD_BYTES, Leases
 from dwcp_replica.store.kv.mvcc import Mvcc
@@ -82,11 +88,22 @@ from dwcp_replica.store.undo import UndoRecords
 _ADDITIONS: Final = (PutRequest, TxnRequest, LeaseGrantRequest)
 """The operations that the quota can refuse."""
 _PUT_RESULTS: Final = (PutResponse, TxnResponse)
-_SETTINGS_READS: Final = (
+_SIZED_BY_ENCODING: Final = (
     AccessGetRequest,
     AccountsGetRequest,
     StrategiesGetRequest,
     FrontierGetRequest,
+    DocumentCreateRequest,
+    DocumentDeleteRequest,
+    DocumentListRequest,
+)
+DocumentChange = DocumentRequest | DocumentCreateRequest | DocumentDeleteRequest
+_DocumentOperation = (
+    DocumentChange
+    | DocumentListRequest
+    | StrategiesSetRequest
+    | StrategiesGetRequest
+    | FrontierGetRequest
 )
 _DESPITE_CORRUPT: Final = (
     AlarmRequest,
@@ -139,7 +156,7 @@ class KeyStore:
         self.frontiers = FrontierTable(self._records)
         self.disks = DiskTable(self._records)
         self._saved = data
-        self._documents: list[DocumentRequest] = []
+        self._documents: list[DocumentChange] = []
         self._marks: list[tuple[KeyHead, int, Usage]] = []
 
     def enter(self, record: EpochRecord) -> None:
@@ -176,7 +193,7 @@ class KeyStore:
         if restored:
             self.access.forget()
 
-    def take_documents(self) -> list[DocumentRequest]:
+    def take_documents(self) -> list[DocumentChange]:
         """Return the document operations executed since the last call.
 
         They are not part of the state.
@@ -331,7 +348,7 @@ class KeyStore:
         if result is None:
             result = self._execute(operation, answer_bytes_max, client)
             self.keys.end_revision()
-        if type(operation) in _SETTINGS_READS:
+        if type(operation) in _SIZED_BY_ENCODING:
             # Settings can be large. Unmetered, an envelope of such reads could exceed the size of a
             # frame.
             size_bytes = len(encode(result))
@@ -359,6 +376,8 @@ class KeyStore:
             return self.keys.range(operation, answer_bytes_max)
         if isinstance(operation, TxnRequest):
             return self._transactions.execute(operation, answer_bytes_max)
+        if isinstance(operation, _DocumentOperation):
+            return self._execute_document(operation, client)
         match operation:
             case PutRequest():
                 failure = self.keys.check_put(operation)
@@ -382,13 +401,6 @@ class KeyStore:
                 | AccountsGetRequest()
             ):
                 return self._execute_access(operation, client)
-            case (
-                DocumentRequest()
-                | StrategiesSetRequest()
-                | StrategiesGetRequest()
-                | FrontierGetRequest()
-            ):
-                return self._execute_document(operation)
             case _:
                 return self._execute_lease(operation, answer_bytes_max, client)
 
@@ -424,16 +436,19 @@ class KeyStore:
             case _:
                 assert_never(operation)
 
-    def _execute_document(
-        self,
-        operation: DocumentRequest
-        | StrategiesSetRequest
-        | StrategiesGetRequest
-        | FrontierGetRequest,
-    ) -> Result:
+    def _execute_document(self, operation: _DocumentOperation, client: bytes) -> Result:
+        if isinstance(operation, DocumentChange):
+            self._documents.append(operation)
         match operation:
+            case DocumentCreateRequest(document):
+                owner, owners = self.access.document_owner(client)
+                count_max = documents_max(self.quota.quota_bytes) // owners
+                return self.frontiers.create(document, owner, count_max)
+            case DocumentDeleteRequest(document):
+                return self.frontiers.delete(document)
+            case DocumentListRequest():
+                return self.frontiers.names(operation, partial(self.access.may_list, client))
             case DocumentRequest():
-                self._documents.append(operation)
                 return DocumentResponse()
             case StrategiesSetRequest():
                 return self.strategies.set(operation)

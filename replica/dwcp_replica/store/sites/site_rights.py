@@ -22,6 +22,7 @@ class SiteRights:
         self.owners: dict[bytes, bytes] = {}
         """The `Lease.owner` of each client's new leases. It outlasts the site's keys."""
         self._sites = {_SITE + listed.site.encode() for listed in sites.lists}
+        self.count = len(sites.policy.sites)
         self._founder = _SITE + (sites.policy.founder or "").encode()
         for listed in sites.lists:
             allowed = {one.prefix for one in sites.policy.prefixes if listed.site in one.write}

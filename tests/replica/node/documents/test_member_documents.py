@@ -16,11 +16,13 @@ import pytest
 from dwcp.client import Client
 from dwcp.crdt import Document, Operation, Rules, make_receipt
 from dwcp.crdt.authors import EpochAuthors
+from dwcp.crdt.coverage import Coverage, author_of
 from dwcp.crdt.replication import sync
 from dwcp.crdt.replication.receipts import Voters
 from dwcp.crdt.replication.sync import SyncState, generate
 from dwcp.documents._sync.synchronizer import Documents
 from dwcp.documents.doc import Doc
+from dwcp.wire.documents.frontiers import Frontier
 from dwcp.wire.documents.gossip import (
     CLAIMS_MAX,
     Claim,
@@ -52,7 +54,7 @@ MEMBERS = Members()
 def genuine() -> Document:
     """A document with some edits of the cluster's client."""
     rules = Rules(MEMBERS.genesis.hash(), MEMBERS.verifier, EpochAuthors([MEMBERS.genesis]))
-    document = Document("notes", rules)
+    document = Document("notes", rules, 1)
     for text in ("one", "two ", "three" * 1000):
         with document.edit(MEMBERS.client, 0) as edit:
             edit.insert("body", 0, text)
@@ -107,6 +109,7 @@ async def member_at(path: Path) -> AsyncIterator[MemberDocuments]:
         metrics=ReplicaMetrics(),
     )
     await member.load()
+    member.follow("notes", Frontier((), b"", 0, 1), 1)
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(part()) for part in member.parts()]
         yield member
@@ -156,6 +159,7 @@ async def test_a_client_accepts_no_forged_edit_or_receipt_from_mutated_frames(ki
     client = Client.connect(MEMBERS.genesis, MEMBERS.client)
     documents = Documents(client._driver._hooks(), None, None)
     doc = Doc(documents, "notes")
+    documents.store.reset("notes", 1)
     documents._open.add("notes")
     documents.exchanges.add(1)
     documents.outbox("notes").add(OPERATIONS[0])
@@ -263,3 +267,24 @@ async def test_a_reader_that_gives_up_on_a_name_leaves_nothing_behind(tmp_path: 
         assert member._changes
         waiting.close()
         assert not member._changes
+
+
+async def test_no_receipt_is_signed_for_an_edit_that_an_image_may_drop(tmp_path: Path) -> None:
+    async with member_at(tmp_path) as member:
+        closed = {author_of(MEMBERS.client.public_key): 0}
+        member.store.find("notes").graph.coverage = Coverage(closed=closed)
+        assert (
+            tuple(one.operation for one in await member.submit("notes", OPERATIONS)) == HASHES[1:]
+        )
+        member.follow("notes", Frontier((), b"", 2, 1), 1)
+        assert await member.submit("notes", OPERATIONS) == []
+
+
+async def test_replaying_the_log_does_not_delete_a_later_document(tmp_path: Path) -> None:
+    async with member_at(tmp_path) as member:
+        await member.submit("notes", OPERATIONS)
+        member.follow_all({}, 0)
+        assert member.store.find("notes").view() == NOTES.view()
+        member.follow_all({}, 1)
+        assert await member.submit("notes", OPERATIONS) == []
+        assert "notes" not in member.store

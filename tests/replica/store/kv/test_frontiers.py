@@ -6,21 +6,26 @@ import msgspec
 import pytest
 
 from dwcp.wire.documents.frontiers import Frontier, FrontierGetRequest, FrontierVote, FrontierVoted
+from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest, DocumentNames
 from dwcp.wire.operations import Access, AccessSetRequest, EnvelopeFailure, Failure, Grant, Result
 from dwcp.wire.quorum import quorum
 from dwcp_replica.store.kv.frontiers import VOTES_MAX
 from support.store.driver import ALICE, BOB
 from support.store.member_log import MemberLog, unsigned_envelope
 
-HERE = Frontier((bytes([1]) * 32, bytes([2]) * 32), bytes([9]) * 32)
-ELSEWHERE = Frontier((bytes([3]) * 32,), bytes([9]) * 32)
-OTHER_IMAGE = Frontier(HERE.heads, bytes([8]) * 32)
+HERE = Frontier((bytes([1]) * 32, bytes([2]) * 32), bytes([9]) * 32, 1, 1)
+ELSEWHERE = Frontier((bytes([3]) * 32,), bytes([9]) * 32, 1, 1)
+OTHER_IMAGE = Frontier(HERE.heads, bytes([8]) * 32, 1, 1)
 
 
 class Voting(MemberLog):
     """Voting members, whose clocks advance automatically."""
 
     stamp_ms = 0
+
+    def __init__(self, n: int = 4) -> None:
+        super().__init__(n)
+        self.client(DocumentCreateRequest("notes"))
 
     def vote(self, member: int, frontier: Frontier = HERE, document: str = "notes") -> Result:
         self.stamp_ms += 1
@@ -29,7 +34,8 @@ class Voting(MemberLog):
         return result
 
     def agreed(self, document: str = "notes") -> Frontier | None:
-        return self.store.key_store.frontiers.agreed(document)
+        frontier = self.store.key_store.frontiers.agreed(document)
+        return frontier if frontier and frontier.number else None
 
 
 @pytest.mark.parametrize("n", [4, 7, 10, 13])
@@ -91,7 +97,7 @@ def test_a_members_votes_are_limited_and_do_not_push_out_others() -> None:
     for member in (1, 2):
         log.vote(member)
     for number in range(2 * VOTES_MAX):
-        log.vote(0, document=f"made-up-{number}")
+        log.vote(0, Frontier((), bytes([number]) * 32, 1, 1))
     votes = log.store.key_store.frontiers.votes()
     assert len(votes[log.genesis.members[0].identity].votes) == VOTES_MAX
     log.vote(3)
@@ -109,6 +115,8 @@ def test_clients_cannot_vote_and_read_only_permitted_frontiers() -> None:
     denied = log.client(FrontierGetRequest("other"), BOB.public_key)
     assert not isinstance(allowed, Failure)
     assert isinstance(denied, Failure)
+    for change in (DocumentCreateRequest, DocumentDeleteRequest):
+        assert log.client(change("notes"), BOB.public_key) == denied
     assert log.client(FrontierGetRequest("notes"), ALICE.public_key) == allowed
 
 
@@ -117,3 +125,32 @@ def test_heads_that_do_not_ascend_are_refused() -> None:
     twisted = Frontier(tuple(reversed(HERE.heads)), HERE.image)
     assert isinstance(log.vote(0, twisted), Failure)
     assert log.store.key_store.frontiers.votes() == {}
+
+
+def test_only_all_members_together_can_forget_sessions() -> None:
+    log, forgetting = Voting(), msgspec.structs.replace(HERE, forgets=True)
+    for member in range(4):
+        assert log.agreed() is None
+        log.vote(member, forgetting)
+    assert log.agreed() == forgetting
+
+
+def test_votes_for_a_deleted_document_do_not_count_for_the_next_one() -> None:
+    log = Voting()
+    log.vote(0)
+    assert log.client(DocumentDeleteRequest("notes")) == DocumentNames(("notes",))
+    log.client(DocumentCreateRequest("notes"))
+    for member in (1, 2, 3):
+        log.vote(member)
+    assert log.agreed() is None
+
+
+def test_deleted_documents_leave_nothing_and_make_room_for_their_owner() -> None:
+    keys = Voting().store.key_store
+    table, sizes = keys.frontiers, set()
+    for name in map(str, range(100)):
+        assert not isinstance(table.create(name, b"paris", 1), Failure)
+        assert isinstance(table.create("second", b"paris", 1), Failure)
+        table.delete(name)
+        sizes.add(keys.quota.size_bytes)
+    assert len(sizes) == 1

@@ -1,0 +1,38 @@
+"""Creating, deleting and listing documents. The log decides which documents exist."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from dwcp.wire.documents.operations import NAME_MAX, DocumentName
+
+NAMES_MAX: Final = 1000
+
+
+class DocumentCreateRequest(Struct, frozen=True, array_like=True, tag="document_create"):
+    """Create a document unless it exists. The answer is its `FrontierResponse`."""
+
+    document: DocumentName
+
+
+class DocumentDeleteRequest(Struct, frozen=True, array_like=True, tag="document_delete"):
+    """Delete a document."""
+
+    document: DocumentName
+
+
+class DocumentListRequest(Struct, frozen=True, array_like=True, tag="document_list"):
+    """Ask for the first `limit` names that start with `prefix` and are greater than `after`."""
+
+    prefix: Annotated[str, Meta(max_length=NAME_MAX)]
+    after: Annotated[str, Meta(max_length=NAME_MAX)]
+    limit: Annotated[int, Meta(ge=1, le=NAMES_MAX)]
+
+
+class DocumentNames(Struct, frozen=True, array_like=True, tag="document_names"):
+    """The documents that were listed or deleted. `more` means that another page follows."""
+
+    names: tuple[str, ...]
+    more: bool = False

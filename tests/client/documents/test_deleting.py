@@ -1,0 +1,137 @@
+"""A deleted document frees all that it took, and nothing brings it back."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from dwcp import Client, DocumentDeleted
+from dwcp._client.directory import GENESIS_FILE
+from dwcp.documents._sync import synchronizer
+from dwcp.wire.documents.names import DocumentCreateRequest
+from dwcp_operator.backups.sources import Sources
+from dwcp_replica.api import documents as documents_api
+from dwcp_replica.node.documents.member_documents import MemberDocuments
+from support.backups.history import rows
+from support.client.documents import cluster, shows, typed
+from support.replica.backups import from_backup
+from support.replica.wait import until
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(90)]
+
+
+async def write(client: Client, name: str, text: str) -> None:
+    typed(client.doc(name), text)
+    await client.doc(name).safe()
+
+
+def is_empty(member: MemberDocuments) -> bool:
+    query = "SELECT name FROM operations UNION SELECT name FROM documents"
+    with closing(sqlite3.connect(member._file.path)) as db:
+        return not (db.execute(query).fetchall() or len(member.store) or member.quotas.used_bytes)
+
+
+async def test_creating_and_deleting_reaches_no_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (synchronizer, documents_api):
+        monkeypatch.setattr(module, "OPENED_MAX", 2)
+    async with cluster(tmp_path) as here, here.client(0) as ann:
+        for name in "abca":
+            await write(ann, name, "text")
+            assert ann.doc(name).view() == {"body": "text"}
+            assert await ann.delete_document(name)
+        assert not await ann.delete_document("a")
+        assert (await ann.list_documents()).names == ()
+        await until(
+            lambda: all(is_empty(one.member) for one in here.documents().values()), what="space"
+        )
+
+
+@pytest.mark.slow
+async def test_no_copy_brings_a_deleted_document_back(tmp_path: Path) -> None:
+    """The copies: an open one, an offline one, that of a member that is down, and a liar's."""
+    folder = tmp_path / "offline"
+    async with cluster(tmp_path / "members") as here, here.client(0) as ann, here.client(1) as bob:
+        await write(ann, "notes", "old")
+        await shows(held := bob.doc("notes"), "old")
+        old = list(held.document.operations())
+        async with here.client(1, folder, 3) as laptop:
+            await shows(laptop.doc("notes"), "old")
+            await here.tasks.stop(down := here.tasks.places[3])
+            typed(laptop.doc("notes"), " offline")
+        await ann.delete_document("notes")
+        with pytest.raises(DocumentDeleted, match="open it again"):
+            await shows(held, "never")
+        with pytest.raises(DocumentDeleted):
+            typed(held, "more")
+        await write(bob, "notes", "new")
+
+        here.tasks.start(down, token=False)
+        await here.tasks.http.all_ready(here.tasks.places)
+        for one in here.documents().values():
+            await until(
+                lambda m=one.member: m.store.find("notes").view() == {"body": "new"},
+                what="new",
+                seconds=30,
+            )
+            assert await one.submit("notes", old) == []
+        await here.restart()
+        async with here.client(1, folder) as laptop:
+            with pytest.raises(DocumentDeleted):
+                await laptop.doc("notes").safe()
+        async with here.client(1, folder) as laptop:
+            await laptop.doc("notes").synced()
+            assert laptop.doc("notes").view() == {"body": "new"}
+
+
+@pytest.mark.slow
+async def test_without_a_quorum_a_new_client_edits_an_existing_document(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as here:
+        async with here.client(0, None, 0, 1) as ann:
+            await write(ann, "notes", "first")
+        for place in here.tasks.places[2:]:
+            await here.tasks.stop(place)
+        async with here.client(1) as bob:
+            await write(bob, "notes", "second")
+            await shows(bob.doc("notes"), "first")
+
+
+@pytest.mark.slow
+async def test_a_chain_of_backups_restores_no_deleted_document(tmp_path: Path) -> None:
+    create = "create", "--data", tmp_path, "--to", tmp_path, "--incremental", "1"
+    async with cluster(tmp_path / "old", "raft") as old, old.client(0) as ann:
+        (tmp_path / GENESIS_FILE).write_bytes(msgspec.msgpack.encode(old.tasks.genesis))
+        old.tasks.operator.admin.save(tmp_path / "admin.key")
+        for name in ("gone", "reused"):
+            await write(ann, name, "old")
+        await asyncio.to_thread(rows, *create)
+        for name in ("gone", "reused"):
+            await write(ann, name, " in the log")
+            await ann.delete_document(name)
+        await write(ann, "reused", "new")
+        # These members still send the deleted documents, as if they had answered just before.
+        for name in ("late", "late and reused"):
+            await write(ann, name, "old")
+        for one in old.documents().values():
+            one.member.follow = lambda *_: None
+        for name in ("late", "late and reused"):
+            await ann.delete_document(name)
+        await ann._driver.execute((DocumentCreateRequest("late and reused"),), None)
+        (row,) = await asyncio.to_thread(rows, *create)
+        assert not row.get("warning")
+    origin = Sources(None, print).assemble([row["file"]], tmp_path / "backup").origin
+    new = from_backup(tmp_path / "new", tmp_path / "backup", origin)
+    new.client, new.operator.clients = old.keys[0], old.keys
+    async with new:
+        await new.bootstrap()
+        async with Client.connect(new.genesis, old.keys[0]) as client:
+            docs = [client.doc(name) for name in (await client.list_documents()).names]
+            await asyncio.gather(*(doc.synced() for doc in docs))
+            views = {doc.name: doc.view() for doc in docs}
+            assert views == {"late and reused": {}, "reused": {"body": "new"}}
