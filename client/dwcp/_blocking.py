@@ -20,6 +20,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import partial, wraps
 from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
+from weakref import WeakSet
 
 from dwcp import errors, system
 from dwcp._net.place import CLOSED, ELSEWHERE
@@ -93,6 +94,7 @@ class LoopThread:
     def __init__(self, deadline_ms: int = DEADLINE_MS) -> None:
         self._deadline_ms = deadline_ms
         self._is_stopped = False
+        self.twins: WeakSet[Twin] = WeakSet()
         self._local = threading.local()
 
     @property
@@ -228,6 +230,12 @@ class Twin:
     ) -> None:
         self._by_pid, self._thread, self._again = {os.getpid(): inner}, thread, again
         self._entered_in: int | None = None
+        thread.twins.add(self)
+
+    def _reset(self) -> None:
+        """Get a new object at the next use, as a forked child does."""
+        if self._again is not None and self._entered_in is None:
+            self._by_pid.pop(os.getpid(), None)
 
     @property
     def _inner(self) -> Any:

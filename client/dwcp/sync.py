@@ -25,6 +25,7 @@ from dwcp._blocking import (
     plain,
     returning,
 )
+from dwcp._client.drivers import EVERY
 from dwcp.client import DEADLINE_MS, Client
 from dwcp.crdt import Document, Transaction
 from dwcp.documents.doc import Change, Doc
@@ -147,6 +148,10 @@ class SyncMirror(Twin, of=Mirror):
         if (own := self._started.get(os.getpid())) is not None:
             own.__exit__(*error)
 
+    def _reset(self) -> None:
+        self.__exit__(None, None, None)
+        self._started.pop(os.getpid(), None)
+
 
 class SyncDoc(Twin, of=Doc):
     """A `Doc` whose methods block. Use `document` only inside `edit`, when nothing changes it."""
@@ -179,6 +184,16 @@ class SyncDoc(Twin, of=Doc):
                 call(manager.__exit__, type(error), error, error.__traceback__)
                 raise
             call(manager.__exit__, None, None, None)
+
+
+def _reset_clients(genesis: EpochRecord) -> None:
+    """Make all clients of a cluster forget their state, before `dwcp.testing` empties it."""
+    for client in list(_OPEN):
+        for twin in list(client._thread.twins) if client._inner.genesis == genesis else ():
+            twin._reset()
+    for drivers in list(EVERY):
+        if drivers.current().genesis == genesis:
+            drivers.reset()
 
 
 def _creating(create: Callable[_P, Client]) -> Callable[Concatenate[Any, _P], SyncClient]:

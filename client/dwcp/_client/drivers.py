@@ -22,6 +22,7 @@ from dwcp._client.driver import Driver
 from dwcp._net.place import Place, here
 from dwcp.wire.epochs import CertifiedRecord
 
+CLOSE_S_MAX: Final = 30.0
 EVERY: Final[WeakSet[Drivers]] = WeakSet()
 """The drivers of every client."""
 
@@ -68,6 +69,15 @@ class Drivers:
             await own.close()
         if not self.is_closed:
             self._forget(lambda _: True)
+
+    def reset(self) -> None:
+        """Like `release`, but for a thread without a running loop. It waits for every driver."""
+        for loop, driver in self._own():
+            if loop.is_running():
+                asyncio.run_coroutine_threadsafe(driver.close(), loop).result(CLOSE_S_MAX)
+            elif not loop.is_closed():
+                loop.run_until_complete(driver.close())
+        self._forget(lambda _: True)
 
     def _own(self) -> list[tuple[asyncio.AbstractEventLoop, Driver]]:
         drivers = self._by_place.copy().items()

@@ -1,0 +1,69 @@
+"""The pytest plugin, which gives an application's tests a real, empty cluster.
+
+pytest imports this module in every project that has DWCP installed, so it imports little. The
+cluster runs in other processes, which a test's patches and frozen clocks don't reach.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from importlib.metadata import entry_points
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+_DIRECTORY: Final = pytest.StashKey[Path]()
+_PROCESS: Final = pytest.StashKey[subprocess.Popen[bytes]]()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Declare the plugin's settings."""
+    parser.addini("dwcp_manifest", "A DWCPCluster with the settings of dwcp_cluster.", "paths")
+    parser.addini("dwcp_variable", "An environment variable to set to dwcp_cluster's directory.")
+
+
+def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+    """Set the variable before anything imports the application, which may create its client."""
+    if variable := early_config.getini("dwcp_variable"):
+        os.environ[variable] = str(_empty_cluster(early_config))
+
+
+@pytest.fixture
+def dwcp_cluster(pytestconfig: pytest.Config) -> Path:
+    """The directory of an empty DWCP cluster, for `from_directory`."""
+    return _empty_cluster(pytestconfig)
+
+
+def _empty_cluster(config: pytest.Config) -> Path:
+    from dwcp._client.directory import read_directory
+    from dwcp.sync import _reset_clients
+
+    if _PROCESS not in config.stash:
+        config.stash[_PROCESS] = _start(config)
+    if _DIRECTORY in config.stash:  # otherwise they would send their old documents again
+        _reset_clients(read_directory(config.stash[_DIRECTORY]).genesis.record)
+    process = config.stash[_PROCESS]
+    if process.poll() is None and process.stdin and process.stdout:
+        process.stdin.write(b"reset\n")
+        if line := process.stdout.readline():
+            return config.stash.setdefault(_DIRECTORY, Path(os.fsdecode(line[:-1])))
+    raise pytest.UsageError("the DWCP cluster did not start: see its first error on stderr")
+
+
+def _start(config: pytest.Config) -> subprocess.Popen[bytes]:
+    if not (servers := entry_points(group="dwcp.testing")):
+        raise pytest.UsageError("dwcp-client has no server: install the wheel `dwcp` for tests")
+    process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
+        [sys.executable, "-P", "-m", servers["cluster"].module, *config.getini("dwcp_manifest")],
+        bufsize=0,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},  # for a state machine
+        start_new_session=True,  # a signal for pytest's group must not prevent the cleanup
+    )
+    # Closing the pipe would not do: a child that a test has forked may still have it open.
+    config.add_cleanup(lambda: process.communicate(b"stop\n"))  # type: ignore[arg-type]
+    return process

@@ -1,0 +1,93 @@
+"""The process behind the fixture in `dwcp.testing`. Its optional argument is a manifest.
+
+It creates a cluster of one member, and keeps a copy of the member's volume. For each line "reset"
+on its input, it starts the member from that copy, and prints the cluster's directory. So nothing
+remains of an earlier test, whatever the store holds. When the input ends, as it does if pytest is
+killed, it stops the member and deletes all files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import multiprocessing
+import os
+import shutil
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from dwcp.client import Client
+from dwcp_operator.local.control import check_machine
+from dwcp_operator.local.gateway import answers
+from dwcp_operator.local.layout import Layout, open_layout, prepare
+from dwcp_operator.local.processes import REPLICA_MODULE, member_command
+from dwcp_operator.local.supervisor import Supervisor
+from dwcp_operator.resource.cluster import API_VERSION, KIND, ClusterStatus, DWCPCluster
+from dwcp_operator.resource.manifest import load_manifest
+from dwcp_replica.__main__ import main as run_member
+
+FIELDS: Final = ("access", "clients", "compaction", "documents", "machine", "quota")
+"""What is taken from the manifest. Other fields could name real sites or backups."""
+START_S_MAX: Final = 60.0
+
+
+def _wanted(manifest: str | None = None) -> DWCPCluster:
+    given = load_manifest(Path(manifest)).spec.manifest() if manifest else {}
+    spec = {"trust": "Crash", "replicas": 1} | {key: given[key] for key in FIELDS if key in given}
+    resource = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "test"}, "spec": spec}
+    return DWCPCluster.model_validate(resource)
+
+
+async def _create(layout: Layout, wanted: DWCPCluster) -> None:
+    """Run the cluster until it has all its settings."""
+    statuses = asyncio.Queue[ClusterStatus]()
+    supervisor = Supervisor(layout, emit=lambda _: None, on_status=statuses.put_nowait)
+    running = asyncio.create_task(supervisor.run())
+    try:
+        status = await statuses.get()
+        while not any(one.type == "Ready" and one.status == "True" for one in status.conditions):
+            status = await statuses.get()
+        if documents := wanted.spec.documents:  # the status does not show whether they are set
+            async with Client.from_directory(layout.root) as client:
+                while await client.document_settings() != documents.settings():
+                    await statuses.get()
+    finally:
+        supervisor.stop()
+        await running
+
+
+def main() -> None:
+    """Create the cluster, and reset it whenever pytest asks."""
+    to_pytest = os.dup(1)
+    os.dup2(2, 1)  # a state machine may print
+    logging.disable(logging.INFO)  # the member's log appears in pytest's output
+    wanted = _wanted(*sys.argv[1:])
+    with TemporaryDirectory(prefix="dwcp-test-") as folder, ExitStack() as running:
+        check_machine(Path(folder), wanted)
+        layout, _lock = prepare(Path(folder, "cluster"), wanted)
+        asyncio.run(asyncio.wait_for(_create(layout, wanted), START_S_MAX))
+        cluster = open_layout(layout.root)[1]
+        (place,) = cluster.members
+        command, volume = member_command(layout, cluster, place), layout.volume(place.name)
+        arguments = command[command.index(REPLICA_MODULE) + 1 :]
+        empty = volume.rename(Path(folder, "empty"))
+        while sys.stdin.readline() == "reset\n":
+            running.close()
+            running.callback(shutil.rmtree, shutil.copytree(empty, volume))
+            # A new interpreter would spend most of its time on imports.
+            member = multiprocessing.get_context("fork").Process(None, run_member, args=[arguments])
+            member.start()
+            running.callback(member.join)
+            running.callback(member.kill)
+            while not answers(place.client_port):
+                member.join(0.005)
+                if member.exitcode is not None:
+                    sys.exit("the member has stopped")
+            os.write(to_pytest, bytes(layout.root) + b"\n")
+
+
+if __name__ == "__main__":
+    main()
