@@ -59,6 +59,7 @@ lock: .venv/bin/pip ## update the locked requirements
 	@$(LOCK) pyproject.toml --group dev -o requirements-dev.txt
 	@$(LOCK) --group build -o requirements-build.txt
 	@$(LOCK) --group install -o requirements-install.txt
+	@$(LOCK) client/pyproject.toml examples/shop/requirements.in -o tests/support/peers/environments/shop.txt
 
 demo: setup ## four replicas; one is killed, one lies; nothing is lost (no root, no network)
 	@$(BIN)/dwcp demo --file examples/quickstart.yaml

@@ -1,0 +1,132 @@
+"""The fixture `dwcp_cluster`, in the test runs of applications."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import psutil
+import pytest
+
+from dwcp_operator.local.control import wait_gone
+from support.cli.local import QUICKSTART
+from support.pages import BLOCK, DOCS
+
+pytestmark = pytest.mark.processes
+
+EXAMPLES = QUICKSTART.parent
+EMPTY_EACH_TIME = """
+import os, dwcp, pytest
+
+client = dwcp.Client.from_directory(os.environ["APP_DWCP"])
+
+@pytest.mark.parametrize("turn", range(4))
+async def test_empty(dwcp_cluster, turn):
+    assert str(dwcp_cluster) == os.environ["APP_DWCP"]
+    assert client.record.settings.machine.name == "ledger:Ledger"
+    assert (await client.document_settings()).rules
+    async with dwcp.Client.from_directory(dwcp_cluster, key_file="clients/reader.key") as reader:
+        assert await reader.get("public/a") is None
+        with pytest.raises(dwcp.Refused):
+            await reader.put("key", "value")
+    keys = await client.range(prefix="")
+    assert (keys.count, keys.revision) == (0, 1)
+    assert not (await client.leases()).ids
+    assert not (await client.list_documents()).names
+    doc = client.doc("notes")
+    await doc.synced()
+    assert doc.view() == {}
+
+    await client.put("key", "value", lease=(await client.lease_grant(ttl_s=600)).id)
+    with doc.edit() as edit:
+        edit.increment("count")
+    await doc.safe()
+"""
+KILLED = """
+import os, pathlib, psutil
+
+def test_killed(dwcp_cluster):
+    pids = [str(child.pid) for child in psutil.Process().children(recursive=True)]
+    pathlib.Path("started").write_text("\\n".join([str(dwcp_cluster), *pids]))
+    os.killpg(0, 9)
+"""
+
+
+def run_pytest(folder: Path, *arguments: str) -> str:
+    env = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_")}
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "--disable-plugin-autoload", "-p", "dwcp", *arguments],
+        cwd=folder,
+        env=env,
+        capture_output=True,
+        text=True,
+        process_group=0,
+        timeout=100,
+        check=False,
+    )
+    return done.stdout + done.stderr
+
+
+def write_project(folder: Path, machine: str) -> None:
+    (folder / "test_app.py").write_text(EMPTY_EACH_TIME)
+    (folder / "pytest.ini").write_text(
+        "[pytest]\nasyncio_mode = auto\ndwcp_variable = APP_DWCP\ndwcp_manifest = cluster.yaml\n"
+        "pythonpath = src\n"
+    )
+    (folder / "cluster.yaml").write_text(
+        f"{QUICKSTART.read_text()}  machine: {{name: '{machine}', version: 1}}\n"
+        "  documents: {strategies: [{strategy: Manual}]}\n"
+        "  clients: [default, reader]\n  access: [{client: reader, read: [public/]}]\n"
+    )
+    (folder / "src").mkdir()
+    shutil.copy(EXAMPLES / "ledger.py", folder / "src")
+
+
+@pytest.mark.slow
+@pytest.mark.main_path
+def test_the_shops_own_tests_pass(tmp_path: Path) -> None:
+    folder = shutil.copytree(EXAMPLES / "shop", tmp_path / "shop")
+    assert "= 2 passed in" in (output := run_pytest(folder, "-W", "error")), output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("scope", "workers"), [("function", "2"), ("session", "0")])
+def test_each_test_of_each_worker_starts_empty(tmp_path: Path, scope: str, workers: str) -> None:
+    write_project(tmp_path, "ledger:Ledger")
+    option = f"asyncio_default_test_loop_scope={scope}"
+    output = run_pytest(tmp_path, "-p", "asyncio", "-p", "xdist", "-n", workers, "-o", option)
+    assert "= 4 passed in" in output, output
+
+
+@pytest.mark.slow
+def test_a_machine_that_cannot_be_imported_is_named(tmp_path: Path) -> None:
+    write_project(tmp_path, "legder:Ledger")
+    assert "No module named 'legder'" in (output := run_pytest(tmp_path)), output
+
+
+@pytest.mark.slow
+def test_a_killed_pytest_leaves_no_process_and_no_file(tmp_path: Path) -> None:
+    (tmp_path / "test_app.py").write_text(KILLED)
+    run_pytest(tmp_path)
+    directory, *pids = (tmp_path / "started").read_text().splitlines()
+    assert len(pids) == 2
+    left = [process for process in psutil.process_iter() if str(process.pid) in pids]
+    assert wait_gone(left, time.monotonic() + 30)
+    assert not Path(directory).exists()
+
+
+def test_the_plugin_imports_nothing_else_of_ours() -> None:
+    code = "import sys, dwcp.testing; print(*sorted(m for m in sys.modules if m[:4] == 'dwcp'))"
+    assert subprocess.check_output([sys.executable, "-c", code]) == b"dwcp dwcp.testing\n"
+
+
+@pytest.mark.lint
+def test_the_guide_shows_the_shops_code() -> None:
+    source = "".join(path.read_text() for path in EXAMPLES.glob("shop/[a-z]*.*"))
+    blocks = BLOCK.findall((DOCS / "how-to/services.md").read_text())
+    assert blocks
+    assert not [code for _, code in blocks if code not in source]
