@@ -207,3 +207,11 @@ def test_concurrent_runs_do_not_interleave() -> None:
         else:
             backwards = sequence.insert(2 * letter + 1, backwards, "WORLD"[4 - letter], right=False)
     assert sequence.content() in {"HELLOWORLD", "WORLDHELLO"}
+
+
+def test_a_removed_span_no_longer_counts_as_the_shallowest() -> None:
+    tree = spans.Spans()
+    shallow, deep = spans.Span(1, 1, None, 1, 1), spans.Span(2, 1, "x", 5, 6)
+    tree.fill([shallow, deep])
+    tree.remove(shallow)
+    assert (tree.first.lefts, tree.first.rights) == (5, 6)
