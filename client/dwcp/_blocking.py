@@ -3,8 +3,11 @@
 The asynchronous objects live on an event loop in a thread of their own. A `Twin` stands for one of
 them in other threads, and lets that loop do everything, even reading an attribute.
 
-Callers share no lock, because a fork or a signal handler could find it held. The classes of `queue`
-and `threading` are looked up at each use, because gevent may replace them after the import.
+Callers share only one lock. It is reentrant and belongs to one process, because a signal handler or
+a fork could find it held.
+
+The classes of `queue` and `threading` are looked up at each use, because gevent may replace them
+after the import.
 """
 
 from __future__ import annotations
@@ -40,11 +43,6 @@ _loops: Final[dict[int, asyncio.AbstractEventLoop]] = {}
 """By process ID."""
 _forks: Final[dict[int, threading.Event]] = {}
 """By the ID of a thread that is forking, the signal that it has done so."""
-
-
-def _work_off(jobs: _Jobs) -> None:
-    while (job := jobs.get()) is not None:
-        job()
 
 
 def _complete(future: Future[_T], function: Callable[[], _T]) -> None:
@@ -95,7 +93,10 @@ class LoopThread:
         self._deadline_ms = deadline_ms
         self._is_stopped = False
         self.twins: WeakSet[Twin] = WeakSet()
-        self._local = threading.local()
+        self._document_locks: dict[int, threading.RLock] = {}
+        """By process ID."""
+        self._editor: tuple[int, int] | None = None
+        """The IDs of the process and the thread that hold that lock."""
 
     @property
     def is_running(self) -> bool:
@@ -153,30 +154,25 @@ class LoopThread:
 
     def call(self, function: Callable[..., _T], /, *args: Any, **kwargs: Any) -> _T:
         """Call a function on the loop. After `stop`, nothing competes with the caller."""
-        future = Future[_T]()
-        job = partial(_complete, future, partial(function, *args, **kwargs))
-        if (jobs := getattr(self._local, "jobs", None)) is not None:
-            jobs.put(job)
-            return future.result()
-        if self._is_stopped or self._is_holding_loop():
+        if self._is_stopped or threading.current_thread().name == THREAD_NAME:
             return function(*args, **kwargs)
-        _loop().call_soon_threadsafe(job)
+        future = Future[_T]()
+        _loop().call_soon_threadsafe(_complete, future, partial(function, *args, **kwargs))
         return self._wait(future, queue.SimpleQueue(), self._deadline_ms)
 
     @contextmanager
-    def paused(self) -> Iterator[None]:
-        """Let the loop do nothing but this thread's `call`s while a block runs."""
-        jobs: _Jobs = queue.SimpleQueue()
-        if self._is_holding_loop():
-            yield
-            return
-        self.start().call_soon_threadsafe(_work_off, jobs)
+    def using_documents(self) -> Iterator[None]:
+        """Keep other threads away from the documents while a block runs. The loop continues."""
+        lock = self._document_locks.setdefault(os.getpid(), threading.RLock())
+        if not lock.acquire(timeout=min(self._deadline_ms / 1000, threading.TIMEOUT_MAX)):
+            raise errors.TimedOut("another thread is still inside `doc.edit()`: keep that short")
+        outer = self._editor
         try:
-            self._local.jobs = jobs
+            self._editor = (os.getpid(), threading.get_ident())
             yield
         finally:
-            self._local.jobs = None
-            jobs.put(None)
+            self._editor = outer
+            lock.release()
 
     def _wait(self, future: Future[_T], jobs: _Jobs, timeout_ms: float) -> _T:
         """Do the jobs until the result is there. Give up if the loop is silent for the timeout."""
@@ -198,15 +194,12 @@ class LoopThread:
             job()
 
     def _check_is_free(self) -> None:
-        if self._is_holding_loop():
+        is_editing = self._editor == (os.getpid(), threading.get_ident())
+        if is_editing or threading.current_thread().name == THREAD_NAME:
             raise RuntimeError(
-                "this call would wait forever, because the client is paused inside `doc.edit()`: "
-                "make the call before or after the block"
+                "this call could wait forever inside `doc.edit()` or a logging handler: "
+                "make it before or after"
             )
-
-    def _is_holding_loop(self) -> bool:
-        is_pausing = getattr(self._local, "jobs", None) is not None
-        return is_pausing or (threading.current_thread().name == THREAD_NAME)
 
 
 class Twin:
@@ -278,13 +271,8 @@ class ContextTwin(Twin):
         if self._entered_in != os.getpid():
             return  # a child leaves its parent's block
         self._entered_in = None
-        with suppress(errors.ClientClosed):
-            self._thread.run(lambda: self._inner.__aexit__(*error))
-            return
-        self._exit_after_close(error[1])
-
-    def _exit_after_close(self, error: BaseException | None) -> None:
-        """End the block without the loop."""
+        # Not `_thread`, which stops with the client: a lock must still report that it was lost.
+        LoopThread().run(lambda: self._inner.__aexit__(*error))
 
 
 class IteratorTwin(Twin, Generic[_T]):
@@ -310,6 +298,19 @@ def blocking(
 def plain(method: Callable[Concatenate[Any, _P], _T]) -> Callable[Concatenate[Any, _P], _T]:
     """The twin of a method that does not wait."""
     return cast("Callable[Concatenate[Any, _P], _T]", _forwarding(method))
+
+
+def between_edits(
+    method: Callable[Concatenate[Any, _P], _T],
+) -> Callable[Concatenate[Any, _P], _T]:
+    """Like `plain`, for a method that must not see half of another thread's edit."""
+
+    @wraps(forward := plain(method))
+    def call(self: Twin, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        with self._thread.using_documents():
+            return forward(self, *args, **kwargs)
+
+    return call
 
 
 def returning(

@@ -9,7 +9,7 @@ import asyncio
 import atexit
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from types import AsyncGeneratorType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, cast, overload
 
@@ -20,6 +20,7 @@ from dwcp._blocking import (
     IteratorTwin,
     LoopThread,
     Twin,
+    between_edits,
     blocking,
     like,
     plain,
@@ -89,12 +90,7 @@ class SyncWatch(ContextTwin, IteratorTwin[WatchResponse], of=Watch):
     request_progress = plain(Watch.request_progress)
 
 
-class _Held(ContextTwin):
-    def _exit_after_close(self, error: BaseException | None) -> None:
-        self._inner._keeper.report_loss(error)
-
-
-class SyncLease(_Held, of=Lease):
+class SyncLease(ContextTwin, of=Lease):
     """A `Lease`, for `with`."""
 
     id: int
@@ -102,7 +98,7 @@ class SyncLease(_Held, of=Lease):
     lost: SyncEvent
 
 
-class SyncLock(_Held, of=Lock):
+class SyncLock(ContextTwin, of=Lock):
     """A `Lock`, for `with`."""
 
     token: int
@@ -160,11 +156,11 @@ class SyncDoc(Twin, of=Doc):
     document: Document
     heads: list[bytes]
     status: Literal["local", "safe", "deleted"]
-    view = plain(Doc.view)
-    get = plain(Doc.get)
-    conflicts = plain(Doc.conflicts)
+    view = between_edits(Doc.view)
+    get = between_edits(Doc.get)
+    conflicts = between_edits(Doc.conflicts)
     strategy = plain(Doc.strategy)
-    settle = plain(Doc.settle)
+    settle = between_edits(Doc.settle)
     follow_strategies = blocking(Doc.follow_strategies)
     conflict_report = blocking(Doc.conflict_report)
     synced = blocking(Doc.synced)
@@ -174,16 +170,11 @@ class SyncDoc(Twin, of=Doc):
     @like(Doc.edit)
     @contextmanager
     def edit(self) -> Iterator[Transaction]:
-        """Pause the client meanwhile, so that no received edit arrives in the middle."""
-        manager, call = self._inner.edit(), self._thread.call
-        with self._thread.paused():
-            transaction = call(manager.__enter__)
-            try:
-                yield transaction
-            except BaseException as error:
-                call(manager.__exit__, type(error), error, error.__traceback__)
-                raise
-            call(manager.__exit__, None, None, None)
+        """The edit begins and ends on the loop. In between, only this thread uses documents."""
+        entered, call = ExitStack(), self._thread.call
+        with self._thread.using_documents(), ExitStack() as leaving:
+            leaving.push(lambda *error: call(entered.__exit__, *error))  # first, in case of Ctrl-C
+            yield call(entered.enter_context, self._inner.edit())
 
 
 def _reset_clients(genesis: EpochRecord) -> None:
@@ -215,9 +206,9 @@ class SyncClient(Twin, of=Client):
     are named like the originals: `SyncLease`, `SyncWatch`, `SyncDoc` and so on. A signal such as
     `lease.lost` has `is_set()` and `wait(timeout_s)`, like a `threading.Event`.
 
-    It runs a `Client` on a background thread, which pauses inside `with doc.edit()`. Keep that
-    block short: no lease or lock is renewed meanwhile. A call inside it that needs the cluster
-    raises `RuntimeError`.
+    It runs a `Client` on a background thread, which renews leases and locks while your code runs.
+    Inside `with doc.edit()`, received edits wait, and so do other threads that use documents. A
+    call inside that block that needs the cluster raises `RuntimeError`.
 
     All clients of a process share that thread. If something blocks it for 1 s longer than a call's
     `timeout_ms=`, or else `deadline_ms`, the call raises `ClientFailed`.

@@ -336,6 +336,16 @@ def test_a_directory_without_a_cluster_says_what_to_do(tmp_path: Path) -> None:
         Client.from_directory(path)
 
 
+async def test_a_timeout_suggests_a_command_only_if_it_works_there(tmp_path: Path) -> None:
+    path = directory(tmp_path, Members(urls=["https://127.0.0.1:1"] * 4))
+    for advice in ("Check the cluster's status", f"Check `dwcp status --data '{path}'`"):
+        async with Client.from_directory(path) as client:
+            with pytest.raises(errors.TimedOut) as late:
+                await client.put("a", "1", timeout_ms=1)
+        assert advice in str(late.value)
+        (path / "cluster.json").touch()
+
+
 def test_a_forged_or_unfinished_genesis_is_refused() -> None:
     members = Members()
     signed = members.signed_genesis()

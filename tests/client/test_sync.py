@@ -22,6 +22,7 @@ import dwcp
 from dwcp import SyncClient, sync
 from dwcp._blocking import LoopThread, Twin
 from support.client.loopback import Loopback
+from support.replica.wait import until
 from tools.python_reference import CLASSES, members_of
 
 TWINS = {cls: twin for cls, twin in Twin._by_class.items() if cls.__module__.startswith("dwcp")}
@@ -117,20 +118,20 @@ def test_locks_elections_updates_and_mirrors_block(client: SyncClient) -> None:
         assert election.lost.wait(60)
 
 
-def test_the_client_pauses_during_an_edit(client: SyncClient) -> None:
+def test_other_threads_never_see_half_an_edit(client: SyncClient) -> None:
     doc = client.doc("notes")
     changes = doc.changes()
     assert next(changes).view == {}
     with ThreadPoolExecutor() as pool, doc.edit() as edit:
         edit.set("a", 1)
-        seen = pool.submit(doc.view)
+        seen, changed = pool.submit(doc.view), pool.submit(next, doc.changes())
         with pytest.raises(TimeoutError):
             seen.result(0.05)
         edit.set("b", 2)
-        assert doc.name == "notes"
-        with pytest.raises(RuntimeError, match="would wait forever"):
+        assert pool.submit(client.get, "k").result(60) is None
+        with pytest.raises(RuntimeError, match="could wait forever"):
             client.get("k")
-    assert seen.result() == next(changes).view == {"a": 1, "b": 2}
+    assert seen.result() == changed.result().view == next(changes).view == {"a": 1, "b": 2}
     with suppress(KeyboardInterrupt), doc.edit() as edit:
         edit.set("a", 3)
         raise KeyboardInterrupt
@@ -203,12 +204,17 @@ def test_an_interrupt_just_after_a_lock_is_acquired_releases_it(client: SyncClie
     assert (client.get(prefix="door/"), client.leases().ids) == ([], ())
 
 
-def test_a_lock_counts_as_lost_if_an_edit_holds_up_its_renewals(client: SyncClient) -> None:
-    with client.lock("door", ttl_s=600) as lock, client.lease(600) as lease:
-        assert not lock.lost.is_set()
-        with client.doc("notes").edit(), pytest.MonkeyPatch.context() as patch:
-            patch.setattr(client._thread.start(), "time", lambda: time.monotonic() + 600)
-            assert (lock.lost.is_set(), lease.lost.is_set()) == (True, True)
+@pytest.mark.slow
+def test_renewals_continue_during_an_edit_and_an_update(client: SyncClient) -> None:
+    def wait_for_a_renewal(*_: object) -> dict[str, str]:
+        keeper, now_s = lock._inner._keeper, time.monotonic()
+        asyncio.run(until(lambda: keeper._renewed_s > now_s, what="a renewal"))
+        return {}
+
+    with client.lock("door", ttl_s=2) as lock:
+        with client.doc("notes").edit():
+            wait_for_a_renewal()
+        client.update("k", wait_for_a_renewal)
 
 
 TYPED = """

@@ -13,7 +13,7 @@ import random
 import ssl
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -68,6 +68,7 @@ class Connection(Generic[MessageT]):
         on_refusal: Callable[[], None] = lambda: None,
         path: str = "/dwcp/v1/connect",
         decode: Callable[[bytes], MessageT] | None = None,
+        until_ready: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.member = member
         self.up = False
@@ -83,7 +84,7 @@ class Connection(Generic[MessageT]):
         self._trust = authority or certificate
         self._answer = answer
         self._on_change = on_change
-        self._on_message = on_message
+        self._on_message, self._until_ready = on_message, until_ready
         self._on_refusal = on_refusal
         self._decode: Callable[[bytes], MessageT] = decode or _decode_message
         self._socket: WebSocket | None = None
@@ -128,7 +129,10 @@ class Connection(Generic[MessageT]):
             self._socket = socket
             self._set_state(up=True)
             while True:
-                self._received(await socket.receive())
+                part = await socket.receive()
+                if self._until_ready is not None:
+                    await self._until_ready()
+                self._received(part)
         except WrongCertificateError:
             self.problem = "its TLS certificate differs from the one in its record"
             self.faults["certificate"] += 1

@@ -186,10 +186,12 @@ class Doc:
         self._outbox.check_capacity()
         document = self.document
         before = len(document.graph)
-        with document.edit(self._owner.signer, self._owner.epoch) as transaction:
-            yield transaction
-        numbers = range(before, len(document.graph))
-        self._owner.publish(self.name, list(document.operations(numbers)))
+        with self._owner.editing(self.name):
+            with document.edit(self._owner.signer, self._owner.epoch) as transaction:
+                yield transaction
+                self._check_exists()  # another thread may have deleted it
+            numbers = range(before, len(document.graph))
+            self._owner.publish(self.name, list(document.operations(numbers)))
 
     def settle(self, path: tuple[str, ...], value: Value) -> None:
         """Resolve a conflict, by writing a value over all of its values. This is an edit.
@@ -341,6 +343,7 @@ class Doc:
         seen: tuple[tuple[bytes, ...], int] | None = None
         try:
             while not self._owner.is_stopped:
+                await self._owner.until_no_edit()
                 event.clear()
                 heads = tuple(self.heads)
                 # a compaction can move an edit that came very late

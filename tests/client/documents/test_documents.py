@@ -44,6 +44,24 @@ async def test_with_too_few_members_an_edit_stays_local_and_says_so(tmp_path: Pa
         await mine.safe()
 
 
+@pytest.mark.slow
+async def test_what_arrives_during_an_edit_is_applied_after_it(tmp_path: Path) -> None:
+    """A SyncClient's loop runs during an edit, as it does here."""
+    async with cluster(tmp_path) as here, here.client(0, None) as ann, here.client(1, None) as bob:
+        mine, theirs = ann.doc("notes"), bob.doc("notes")
+        for count in (1, 2):  # a new document, and one that exists
+            await mine.synced()
+            with mine.edit() as edit:
+                edit.increment("ann")
+                typed(theirs, f"bob {count}")
+                await theirs.safe()
+                await until(lambda: mine._owner._edit_ended._waiters, what="something has arrived")
+                assert f"bob {count}" not in str(mine.view())
+            await asyncio.gather(shows(mine, f"bob {count}"), mine.safe())
+            await theirs.synced()
+            assert theirs.view()["ann"] == count
+
+
 async def test_edits_on_both_sides_of_a_partition_merge_when_it_heals(tmp_path: Path) -> None:
     async with (
         cluster(tmp_path) as here,

@@ -16,6 +16,7 @@ def sell(doc: dwcp.Doc) -> None:
         edit.set("receipt", "x" * 20_000)
 
 
+@pytest.mark.slow
 async def test_an_edit_that_is_not_confirmed_in_time_may_still_count(client: dwcp.Client) -> None:
     doc = client.doc("stock")  # these members store no documents
     with pytest.raises(dwcp.TimedOut):
@@ -38,3 +39,13 @@ async def test_an_edit_that_finds_the_disk_full_can_be_repeated(
         doc._owner._file._db.execute("PRAGMA max_page_count=1000000")
         sell(doc)
         assert doc.view()["sold"] == 2
+
+
+async def test_an_edit_of_a_document_that_is_deleted_meanwhile_fails(client: dwcp.Client) -> None:
+    """With a SyncClient, another thread can do that."""
+    block = client.doc("stock").edit()
+    block.__enter__().increment("sold")
+    await client.delete_document("stock")
+    with pytest.raises(dwcp.DocumentDeleted):
+        block.__exit__(None, None, None)
+    assert (client.doc("stock").view(), client.doc("stock").status) == ({}, "safe")

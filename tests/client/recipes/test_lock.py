@@ -249,3 +249,12 @@ async def test_observers_follow_the_leader_and_its_value(client: Client) -> None
     await elected
     await second.__aexit__(None, None, None)
     assert await value() is None
+
+
+async def test_a_blocked_loop_does_not_delay_the_signal(client: Client) -> None:
+    loop = asyncio.get_running_loop()
+    async with client.lock("door", ttl_s=600) as lock, client.lease(600) as lease:
+        later_s = loop.time() + 600
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(loop, "time", lambda: later_s)
+            assert (lock.lost.is_set(), lease.lost.is_set()) == (True, True)

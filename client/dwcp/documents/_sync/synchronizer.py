@@ -14,7 +14,7 @@ import secrets
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -128,6 +128,8 @@ class Documents:
         self._loops: tuple[asyncio.Task[None], ...] = ()
         self.is_stopped = False
         self._ticks = 0
+        self._editing: list[str] = []
+        self._edit_ended = asyncio.Event()
         self.foreign: set[str] = set()
         """The documents that are still those from before a restore.
 
@@ -165,7 +167,7 @@ class Documents:
         for record in records.records:
             self._authors.add(record)
         for document in list(self.store):
-            self._store_received(document.name, document.epoch_known(records.current.epoch))
+            self._retry_held(document.name)
         for name, outbox in self._outboxes.items():
             if outbox.voters.epoch != records.current.epoch:
                 outbox.change_epoch(self._voters())
@@ -317,6 +319,23 @@ class Documents:
         else:
             self._gossip(name, operations)
 
+    @contextmanager
+    def editing(self, name: str) -> Iterator[None]:
+        """Hold back received changes during an edit. A `SyncClient`'s loop runs meanwhile."""
+        self._editing.append(name)
+        try:
+            yield
+        finally:
+            self._editing.remove(name)
+            self._edit_ended.set()
+            self._retry_held(name)
+
+    async def until_no_edit(self) -> None:
+        """Every task must await this just before it shows or changes a document's content."""
+        while self._editing:
+            self._edit_ended.clear()
+            await self._edit_ended.wait()
+
     def connected_members(self) -> list[int]:
         """The members that are connected."""
         connections = self._hooks.checker.counted(self._connections)
@@ -384,6 +403,7 @@ class Documents:
                 create = DocumentCreateRequest(name)
                 _, agreed = await self._hooks.ask(create, FrontierResponse, FOLLOW_MS)
         except errors.DWCPError as error:
+            await self.until_no_edit()
             if not outbox.is_deleted:
                 self._follow_members(name, error)
             return
@@ -394,6 +414,7 @@ class Documents:
         if frontier.number and not is_deleted and image_digest(image or b"") != frontier.image:
             async with self._fetching:
                 image = await self._fetcher.obtain(self.connected_members(), document, frontier)
+        await self.until_no_edit()
         if outbox.is_deleted:
             return
         if is_deleted:
@@ -474,6 +495,7 @@ class Documents:
             on_message=self._on_message,
             path=PATH,
             decode=decode_replica_gossip,
+            until_ready=self.until_no_edit,
         )
         self._connecting[number] = hooks.start(connection.run(), f"dwcp-documents-{number}")
         return connection
@@ -611,6 +633,11 @@ class Documents:
             elif site == ours or authors.vouches(sender, operation.author):
                 kept.append(operation)
         return tuple(kept)
+
+    def _retry_held(self, name: str) -> None:
+        """Apply the operations that have waited for the record of their epoch."""
+        if name not in self._editing:
+            self._store_received(name, self.store.find(name).epoch_known(self.epoch))
 
     def _store_received(self, name: str, applied: Sequence[bytes]) -> None:
         """Queue received operations for the file, and notify the document's listeners."""
