@@ -11,6 +11,7 @@ from importlib import import_module as _import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from dwcp._client.lease import Lease
     from dwcp._session.operation_queue import Limits
     from dwcp.client import Client
     from dwcp.documents.doc import Change, Doc
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
     )
     from dwcp.identity import Ed25519Signer, KeyFileError
     from dwcp.keys import prefix_end
-    from dwcp.lease import Lease
     from dwcp.recipes.lock import Election, Lock
     from dwcp.recipes.mirror import Mirror, Snapshot
     from dwcp.results import (
@@ -153,11 +153,11 @@ _HOMES = (
     "dwcp.wire.operations",
     "dwcp.wire.records",
     "dwcp.identity",
-    "dwcp.lease",
     "dwcp.scan",
     "dwcp.txn",
     "dwcp._session.operation_queue",
     "dwcp.client",
+    "dwcp._client.lease",
     "dwcp.recipes.lock",
     "dwcp.recipes.mirror",
     "dwcp.watch",

@@ -11,9 +11,9 @@ from typing import overload
 from dwcp._arguments import checked
 from dwcp._client.driver import Driver
 from dwcp._client.drivers import Drivers
+from dwcp._client.lease import Lease
 from dwcp._session.deadlines import countdown
 from dwcp.keys import as_bytes, key_range
-from dwcp.lease import Lease
 from dwcp.results import (
     DeleteResult,
     ExecuteResult,

@@ -13,8 +13,8 @@ from typing import Any, Final, Self, TypeVar
 from dwcp import _rights, errors
 from dwcp._arguments import checked
 from dwcp._client.calls import Calls, driver_of
+from dwcp._client.lease import LeaseKeeper, LostSignal
 from dwcp.keys import as_bytes, key_range
-from dwcp.lease import LeaseKeeper, LostSignal
 from dwcp.recipes import lock_queue
 from dwcp.results import Header
 from dwcp.txn import Condition
