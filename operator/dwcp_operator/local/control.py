@@ -41,6 +41,7 @@ from dwcp_operator.local.status_file import forget_health, read_status, status_t
 from dwcp_operator.local.supervisor import Supervisor
 from dwcp_operator.plan.backoff import EXIT_MACHINE, machine_cause
 from dwcp_operator.plan.desired_state import machine_problem, rollout
+from dwcp_operator.plan.observation import CauseReason
 from dwcp_operator.plan.steps import WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.status.cluster_status import available_reason, has_quorum
@@ -213,6 +214,9 @@ class _Start:
         status, left_s = self._status, max(0, self.deadline - time.monotonic())
         line = f"waiting for {'all members' if has_quorum(status) else 'a quorum'}"
         line += f" ({left_s:.0f} s left)"
+        for one in status.conditions if status else ():
+            if one.reason == CauseReason.MACHINE:
+                return f"{line}: {one.message}"
         if status is not None and status.policy is not None and status.policy.pending:
             return f"{line}: {status.policy.pending}"
         if status is None or not status.members:

@@ -77,6 +77,13 @@ def test_an_update_stops_at_the_first_member_whose_code_lacks_the_old_version(
         assert versions_so_far(local) == b"112"
         assert local.names() == [*before]
 
+        local.here("down")
+        (tmp_path / "code/history.py").write_text(CODE.format((1, 2)).replace("%d", "v%d"))
+        progress = local.refused("up", "--detach", "--timeout=25s").partition("the logs")[0]
+        assert "other results than before" in progress
+        install(tmp_path / "code", 1, 2)
+        assert versions_so_far(local) == b"1122"
+
 
 def test_a_site_that_gets_the_code_late_keeps_its_member(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
