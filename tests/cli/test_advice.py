@@ -108,6 +108,7 @@ NOT_FOLLOWED = {
         "gateway/migrate/authentication.py: gateway",
         "gateway/migrate/authentication.py: migrate finish",
         "gateway/migrate/proxy.py: migrate cut-over",
+        "operator/local/control.py: down",
     },
     "tests/cli/cluster/test_lifecycle.py": {"cli/diagnostics/top.py: status"},
     "tests/cli/data/test_doc.py": {

@@ -14,7 +14,7 @@ def machine_status(record: EpochRecord, seen: Situation) -> dict[str, object]:
     """The machine's fields in the status. A liar can only make the user keep older code."""
     if (agreed := record.settings.machine) is None:
         return {}
-    needed = [m.report and m.report.machine_version_needed for m in seen.observed.members]
+    needed = [m.report.machine_version_needed if m.report else None for m in seen.observed.members]
     oldest = min([agreed.version, *filter(None, needed)]) if all(needed) else None
     machine = Machine(name=agreed.name, version=agreed.version)
     return {"machine": machine, "oldest_machine_version": oldest}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -50,7 +52,7 @@ def wait_for_refusal(local: Local) -> str:
     return local.condition("Degraded")["message"]
 
 
-def test_an_update_stops_at_the_first_member_whose_code_lacks_the_old_version(
+def test_answers_survive_wrong_code_an_update_a_restore_and_a_recovery(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def manifest(version: int) -> str:
@@ -83,6 +85,19 @@ def test_an_update_stops_at_the_first_member_whose_code_lacks_the_old_version(
         assert "other results than before" in progress
         install(tmp_path / "code", 1, 2)
         assert versions_so_far(local) == b"1122"
+        local.ok("backup create", "--to", str(tmp_path))
+        genesis = local.status()["genesisHash"]
+
+    with local_cluster(tmp_path / "restored") as restored:
+        words = ["backup", "restore", *tmp_path.glob("*.dwcpbackup"), "--genesis", genesis]
+        subprocess.run([*local.command, *words, "--to", restored.root], check=True, timeout=120)
+        assert versions_so_far(restored) == b"11222"
+    with local_cluster(tmp_path / "recovered") as recovered:
+        asked = local.dwcp("recover", "--to", str(recovered.root)).stderr
+        index = re.findall(r"--lose-above (\d+)", asked)[0]
+        local.ok("recover", "--to", str(recovered.root), "--lose-above", index)
+        recovered.start(recovered.root / "manifest.yaml")
+        assert versions_so_far(recovered) == b"11222"
 
 
 def test_a_site_that_gets_the_code_late_keeps_its_member(
