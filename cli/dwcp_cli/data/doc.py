@@ -33,7 +33,6 @@ EPILOG: Final = (
     "6 the edit is not confirmed, but may take effect. With --documents, it is sent again later."
 )
 MAY_BE_SAVED: Final = "The edit may still take effect: read the document before you edit again."
-NOT_SAVED: Final = "This command has stopped sending it, because it had no --documents folder"
 TOKEN_S: Final = 3600
 LOCK_RETRY_S: Final = 0.05
 SYNC_S_MAX: Final = 3.0
@@ -342,7 +341,7 @@ async def _until_safe(document: Doc, timeout_s: float) -> None:
             await document.safe(int(timeout_s * 1000))
     except errors.NotEnoughReplies as error:
         show({"status": "local"}, "local")
-        fail(EXIT_LOCAL, error if _documents_dir() else f"{error}. {NOT_SAVED}")
+        fail(EXIT_LOCAL, error if _documents_dir() else f"{error}. {MAY_BE_SAVED}")
     show({"status": document.status}, document.status)
 
 

@@ -382,7 +382,7 @@ class Doc:
                     event.clear()
                     await event.wait()
         except TimeoutError:
-            kept = ". The edits are kept and will be sent again" if self.status == "local" else ""
+            kept = ". Edits are sent again while the client runs" if self.status == "local" else ""
             error = errors.NotEnoughReplies if kept else errors.TimedOut
             raise error(
                 f"not within {timeout_ms / 1000:g} s: {what} "

@@ -5,8 +5,7 @@ exactly what was committed. Rows carry a CRC-32, which SQLite does not have: a d
 out and counted, operations that depend on it wait, and anti-entropy fetches both again.
 
 `waiting` is a client's outbox: operations that d+1 members have not confirmed yet. A lock file
-allows only one process at a time: with two copies of a document, one key would sign conflicting
-edits.
+allows only one process at a time: each would replace the rows that the other has added.
 
 `clusters` has the genesis with which a client last used the file, under the empty name, and that of
 each document which is still from another cluster.
