@@ -81,7 +81,7 @@ def test_answers_survive_wrong_code_an_update_a_restore_and_a_recovery(
 
         local.here("down")
         (tmp_path / "code/history.py").write_text(CODE.format((1, 2)).replace("%d", "v%d"))
-        progress = local.refused("up", "--detach", "--timeout=25s").partition("the logs")[0]
+        progress = local.dwcp("up", "--detach", "--timeout=25s").stderr.partition("the logs")[0]
         assert "other results than before" in progress
         install(tmp_path / "code", 1, 2)
         assert versions_so_far(local) == b"1122"
