@@ -127,7 +127,7 @@ async def test_a_client_recovers_if_the_cluster_was_down_at_its_first_use(
 async def test_a_blocked_thread_is_reported_and_an_exit_does_not_end_it(loopback: Loopback) -> None:
     client = SyncClient.connect(loopback.members.genesis, loopback.members.client)
     loop, free = client._thread.start(), threading.Event()
-    with pytest.raises(RuntimeError, match="would wait forever"):
+    with pytest.raises(RuntimeError, match="could wait forever"):
         client._thread.call(client.get, "k")
     loop.call_soon_threadsafe(free.wait, 30)
     with pytest.raises(dwcp.ClientFailed, match="blocked"):
