@@ -124,6 +124,7 @@ async def test_an_unfinished_list_is_charged_and_frees_the_sites_place(
         raw = await grow(cluster, Prefix("documents/", 2**20, ("paris",)))
         chain, replica = raw.records, cluster.running["test-paris-0"]
         rules = Rules(chain.genesis.hash(), Ed25519Verifier(), EpochAuthors(chain.records))
+        raw.opened((await cluster.http.post_all(cluster.places[:1], raw.opening()))[0])
         for incarnation, name in enumerate("ab", 1):
             await cluster.http.post(cluster.places[0], raw.envelope(DocumentCreateRequest(name)))
             document = Document(name, rules, incarnation)
