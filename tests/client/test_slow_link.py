@@ -125,6 +125,8 @@ async def test_many_watches_of_large_values_keep_their_connections(
 async def test_edits_travel_once_to_and_from_each_member(tmp_path: Path) -> None:
     async with behind_proxy(tmp_path) as (client, links):
         doc = client.doc("notes")
+        typed(doc, "first")
+        await doc.safe()
         await doc.synced()
         # Each edit comes with two summaries and a receipt. A member that hears of it from another
         # member first sends it back.

@@ -31,6 +31,11 @@ async def test_members_list_what_the_client_may_read(tmp_path: Path) -> None:
         with pytest.raises(errors.Refused, match="may not read the document 'b'"):
             await bob.doc("b").synced()
 
+        with pytest.raises(errors.Refused, match="to write the key 'documents/a/1'"):
+            await bob.delete_document("a/1")
+        for invalid in ("", "x" * 257, "\udcff"):
+            with pytest.raises(errors.Refused):
+                await ann.delete_document(invalid)
         assert (await ann.list_documents()).names == names
         assert (await ann.list_documents("b")).names == ("b",)
         first = await bob.list_documents(limit=2)

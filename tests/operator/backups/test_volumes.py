@@ -39,7 +39,7 @@ from support.replica.ports import free_port
 from support.replica.wait import until
 
 Stopped = tuple[Path, EpochRecord]
-PUTS = 25
+PUTS = 20  # the last entry lies well between two checkpoints
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -52,7 +52,7 @@ async def stopped(tmp_path_factory: pytest.TempPathFactory) -> Stopped:
             with client.doc("notes").edit() as edit:
                 edit.set("price", 100)
             last = cluster.running[cluster.places[3].name].running
-            await until(lambda: "notes" in last.documents.member.store, what="the edit")
+            await until(lambda: last.documents.member.store.find("notes").heads, what="the edit")
             for number in range(PUTS):
                 if number == PUTS - 3:
                     await cluster.stop(cluster.places[3])
@@ -115,7 +115,7 @@ def test_volumes_and_plain_backups_show_the_keys(stopped: Stopped, tmp_path: Pat
     """The security model warns of this. Change the page if it is no longer true."""
     take(*stopped, tmp_path / "backup")
     (log,) = volumes_in(stopped[0])[0].glob("wal/*.seg")
-    assert all(b"k24" in file.read_bytes() for file in (log, tmp_path / "backup"))
+    assert all(b"k19" in file.read_bytes() for file in (log, tmp_path / "backup"))
 
 
 def test_a_volume_cannot_make_the_command_copy_other_files(

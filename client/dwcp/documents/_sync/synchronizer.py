@@ -394,14 +394,11 @@ class Documents:
         if name not in self._open:
             return
         outbox, document = self.outbox(name), self.store.document(name)
+        # One request, so that a log that answers too late still creates the document.
+        is_new = not document.incarnation and outbox.unsafe()
+        request = DocumentCreateRequest(name) if is_new else FrontierGetRequest(name)
         try:
-            _, agreed = await self._hooks.ask(FrontierGetRequest(name), FrontierResponse, FOLLOW_MS)
-            if (
-                not (agreed.frontier or document.incarnation or outbox.is_deleted)
-                and outbox.unsafe()
-            ):
-                create = DocumentCreateRequest(name)
-                _, agreed = await self._hooks.ask(create, FrontierResponse, FOLLOW_MS)
+            _, agreed = await self._hooks.ask(request, FrontierResponse, FOLLOW_MS)
         except errors.DWCPError as error:
             await self.until_no_edit()
             if not outbox.is_deleted:
