@@ -188,7 +188,8 @@ class Lock:
                 if before is None:
                     break
         except errors.DWCPError as error:
-            _log.warning("%s counts as lost: %s", self._label, error)
+            if not self.lost.is_set():  # closing the client has set it
+                _log.warning("%s counts as lost: %s", self._label, error)
         self.lost.set()
 
     async def _release(self) -> None:
