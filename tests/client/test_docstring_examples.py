@@ -88,7 +88,7 @@ async def check(text: str, names: dict[str, Any]) -> None:
 
 def check_with_a_sync_client(text: str, names: dict[str, Any]) -> None:
     # The asynchronous example may have edited its document already.
-    text = re.sub(r"""doc\("|["'](?=plans/)""", r"\g<0>sync-", text)
+    text = re.sub(r"""doc(?:ument)?\("|["'](?=plans/)""", r"\g<0>sync-", text)
     with dwcp.SyncClient.from_directory(".dwcp") as client:
         asyncio.run(check(text, {**names, "client": client}))
 
