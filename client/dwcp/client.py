@@ -467,7 +467,7 @@ class Client(AdminCalls):
             >>> with doc.edit() as edit:
             ...     edit.set("apples", 3)
             >>> await doc.safe()
-            >>> await client.delete_document("cart"), client.doc("cart").view()
+            >>> await client.delete_document(doc.name), client.doc("cart").view()
             (True, {})
         """
         return await self._driver.delete_document(name, timeout_ms)
