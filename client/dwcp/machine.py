@@ -33,7 +33,8 @@ class Moment:
 class CommandRefusedError(Exception):
     """Raise this in `apply` to answer with an error. The members undo the command's changes.
 
-    `code` is a `Code`, such as `NOT_FOUND` or `FAILED_PRECONDITION`.
+    `code` is a `Code`, such as `NOT_FOUND` or `FAILED_PRECONDITION`. The client gets the first
+    1,000 characters of the message.
     """
 
     def __init__(self, message: str, code: int = Code.INVALID_ARGUMENT) -> None:
@@ -55,7 +56,7 @@ class Records:
         return self._written.get(key)
 
     def set(self, key: bytes, value: bytes | None) -> None:
-        """Set a key, or delete it with None. A value can have up to 8 MiB."""
+        """Set a key, or delete it with None. A key can have up to 16 KiB, and a value 8 MiB."""
         if not (isinstance(key, bytes) and isinstance(value, bytes | None)):
             raise TypeError("a machine's keys and values must be bytes")
         self._written[key] = value

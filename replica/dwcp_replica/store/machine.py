@@ -16,6 +16,7 @@ from typing import Final
 
 from dwcp import machine as public
 from dwcp.wire.backup import RESULTS_HASH_BYTES, ResultMark
+from dwcp.wire.codes import Code
 from dwcp.wire.operations import Failure
 from dwcp.wire.records import MachineSetting
 from dwcp_replica.store import failures
@@ -27,6 +28,7 @@ from dwcp_replica.store.undo import UndoRecords
 
 __all__ = ["Embedded", "MachineError", "Results", "load_machine"]
 
+REFUSAL_CHARACTERS_MAX: Final = 1000
 _LATEST: Final = b"\x03"
 _DATA: Final = b"\x04"
 """The kinds of records that this module uses. store.py lists all kinds."""
@@ -49,7 +51,7 @@ def load_machine(setting: MachineSetting) -> type[public.Machine]:
             problem = f"its code has only the versions {list(found.versions)}"
         else:
             return found
-    except Exception as error:  # noqa: BLE001 - a module can raise anything
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - a module can raise anything
         problem = f"it cannot be loaded ({type(error).__name__}: {error})"
     raise MachineError(
         f"version {setting.version} of the machine {setting.name} is needed, but {problem}. "
@@ -159,8 +161,12 @@ class Embedded:
             added_bytes = records.size_bytes - before_bytes
             results = sha256(encode((results, migrated.written(), written, answer))).digest()
             records.set(_LATEST, encode((setting, results[:RESULTS_HASH_BYTES])))
-        except Exception:
+        except BaseException as error:
             records.undo()
+            # These would stop every member, and a command can cause them in json, gzip or argparse.
+            # If only this member fails, no quorum confirms it, and it answers nothing.
+            if isinstance(error, RecursionError | OSError | SystemExit):
+                raise RuntimeError(f"{setting.name} raised {error!r}") from error
             raise
         if failure := keys.quota.resize_machine(added_bytes):
             records.undo()
@@ -177,10 +183,12 @@ class Embedded:
         try:
             answer = kind(stored, version).apply(command, moment)
             assert isinstance(answer, bytes), f"{kind.__name__}.apply must return bytes"
-        except Exception as error:
+        except BaseException as error:
             self.records.undo()
             if isinstance(error, public.CommandRefusedError):
-                return Failure(error.code, str(error)), []
+                # Clients could not decode an answer with an unknown code.
+                assert Code(error.code), "a refusal cannot have the code OK"
+                return Failure(int(error.code), str(error)[:REFUSAL_CHARACTERS_MAX]), []
             raise
         self.records.keep()
         return answer, stored.written()

@@ -623,7 +623,7 @@ class Store:
         moment = Moment(self.applied_index, self.stamp_ms, client)
         answer = self.machine.apply(self._machine_setting, payload, moment, self._keys)
         if isinstance(answer, Failure):
-            return answer, 0
+            return answer, len(answer.message.encode())
         self._keys.meter.charge(WRITE_UNITS, written_bytes=len(answer))
         if len(answer) > self._limits.answer_bytes:
             return executed_too_large(len(answer)), 0

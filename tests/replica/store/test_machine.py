@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import gzip
+import json
+import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from dwcp.machine import Machine, Moment
+from dwcp.machine import CommandRefusedError, Machine, Moment
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import decode_body
 from dwcp.wire.operations import Command, CommandResult, Failure, PutRequest, PutResponse
@@ -59,6 +62,41 @@ def test_an_answer_that_does_not_fit_says_that_it_was_executed(
 ) -> None:
     monkeypatch.setattr(Bank, "apply", lambda *_: bytes(9 * 1024 * 1024))
     assert "was executed" in Log(BANK_1).run(Command(b"a"))[0].message
+
+
+def refuse(*arguments: Any) -> None:
+    raise CommandRefusedError(*arguments)
+
+
+MISTAKES = {
+    "RecursionError": lambda *_: json.loads("[" * 1_000_000),
+    "OSError": lambda *_: gzip.decompress(b"not compressed"),
+    "SystemExit": lambda *_: sys.exit(2),
+    "code": lambda *_: refuse("no such account", 404),
+    "success": lambda *_: refuse("all is well", Code.OK),
+    "key": lambda self, *_: self.records.set(bytes(20_000), b"") or b"",
+    "value": lambda self, *_: self.records.set(b"", bytes(9 * 1024 * 1024)) or b"",
+}
+
+
+@pytest.mark.parametrize("method", ["apply", "migrate"])
+@pytest.mark.parametrize("mistake", MISTAKES)
+def test_a_mistake_in_the_machine_fails_only_its_command(mistake: str, method: str) -> None:
+    log = Log(BANK_1)
+    with pytest.MonkeyPatch.context() as code:
+        code.setattr(Bank, method, MISTAKES[mistake])
+        assert log.run(Command(b"1")) == (failures.INTERNAL,)
+    log.report(0, 1, 2)
+    assert log.run(Command(b"2")) == (CommandResult(b"2"),)
+    assert log.replayed().digest() == log.store.digest()
+
+
+def test_a_refusal_that_quotes_a_huge_command_is_cut(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Bank, "apply", lambda _, command, __: refuse(f"{command!r}" * 3))
+    log = Log(BANK_1)
+    (result,) = log.run(Command(bytes(1_000_000)))
+    log.store.digest()
+    assert (result.code, len(result.message)) == (Code.INVALID_ARGUMENT, 1000)
 
 
 def test_records_behave_in_a_unit_test_as_in_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
