@@ -250,7 +250,7 @@ class ContextTwin(Twin):
     """Offers `with` for `async with`."""
 
     def __enter__(self) -> Self:
-        if self._entered_in != os.getpid():
+        if self._entered_in not in (None, os.getpid()):  # never undo another thread's entry
             self._entered_in = None
         entered = threading.Event()
 

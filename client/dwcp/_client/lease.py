@@ -6,7 +6,6 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
-from types import TracebackType
 from typing import Final, Self
 
 from dwcp import errors
@@ -36,13 +35,13 @@ _log = logging.getLogger("dwcp")
 class LostSignal(asyncio.Event):
     """An event with a deadline. `is_set` reads the clock, because a blocked loop runs no timers."""
 
-    _deadline: tuple[asyncio.AbstractEventLoop, asyncio.TimerHandle] | None = None
+    _deadline: tuple[asyncio.AbstractEventLoop, asyncio.Handle, float] | None = None
+    """With its time, because uvloop's handle has no `when` if that time has passed."""
 
     def is_set(self) -> bool:
         """True if it was set, or its deadline has passed."""
-        if self._deadline is not None and self._deadline[0].time() >= self._deadline[1].when():
-            return True
-        return super().is_set()
+        is_late = self._deadline is not None and self._deadline[0].time() >= self._deadline[2]
+        return is_late or super().is_set()
 
     def set_at(self, when_s: float | None) -> None:
         """Move the deadline to this time of the loop's clock. None removes it."""
@@ -51,7 +50,7 @@ class LostSignal(asyncio.Event):
         if self._deadline is not None:
             self._deadline[1].cancel()
         loop = asyncio.get_running_loop()
-        self._deadline = None if when_s is None else (loop, loop.call_at(when_s, self.set))
+        self._deadline = None if when_s is None else (loop, loop.call_at(when_s, self.set), when_s)
 
 
 class LeaseKeeper:
@@ -198,19 +197,22 @@ class Lease:
         self.ttl_s = ttl_s
         self.lost = LostSignal()
         self._driver = driver
-        self._keeper: LeaseKeeper
+        self._keeper: LeaseKeeper | None = None
 
     async def __aenter__(self) -> Self:
+        if self._keeper is not None:
+            raise RuntimeError("this lease is in use: get a new object for each block")
         self._keeper = LeaseKeeper(self._driver(), self.ttl_s, self.lost)
-        await self._keeper.start()
+        try:
+            await self._keeper.start()
+        except BaseException:
+            self._keeper = None
+            raise
         self.id, self.ttl_s = self._keeper.id, self._keeper.ttl_s
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        await self._keeper.stop()
-        self._keeper.report_loss(error)
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        keeper, self._keeper = self._keeper, None
+        if keeper is not None:
+            await keeper.stop()
+            keeper.report_loss(error)

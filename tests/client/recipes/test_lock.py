@@ -12,6 +12,7 @@ import pytest
 
 from dwcp import Client, Put, errors
 from dwcp._client.calls import driver_of
+from dwcp._client.lease import LostSignal
 from dwcp.recipes import lock_queue
 from support.client.loopback import Loopback
 from support.replica.wait import until
@@ -258,3 +259,24 @@ async def test_a_blocked_loop_does_not_delay_the_signal(client: Client) -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(loop, "time", lambda: later_s)
             assert (lock.lost.is_set(), lease.lost.is_set()) == (True, True)
+
+
+def test_a_deadline_in_the_past_sets_the_signal_under_uvloop() -> None:
+    async def is_set() -> bool:
+        signal = LostSignal()
+        signal.set_at(asyncio.get_running_loop().time() - 1)  # as after a slow renewal
+        return signal.is_set()
+
+    with asyncio.Runner(loop_factory=pytest.importorskip("uvloop").new_event_loop) as runner:
+        assert runner.run(is_set())
+
+
+async def test_a_shared_lease_is_not_entered_twice(client: Client) -> None:
+    lease = client.lease(600)
+    first, second = await asyncio.gather(
+        lease.__aenter__(), lease.__aenter__(), return_exceptions=True
+    )
+    assert (first, type(second)) == (lease, RuntimeError)
+    await lease.__aexit__(None, None, None)
+    async with lease:
+        assert (await client.leases()).ids == (lease.id,)
