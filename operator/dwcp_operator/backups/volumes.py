@@ -64,7 +64,7 @@ class Volumes:
         draft.unlink(missing_ok=True)
         stuck_index, reason = self._stuck
         # The stuck volume holds entries that the best one lacks. Don't drop them silently.
-        if stuck_index > (0 if best is None else best.origin.index + 1):
+        if stuck_index > (0 if best is None else best.origin.index):
             raise BackupError(
                 f"entry {stuck_index} {reason}. To leave out this entry and all later ones, run "
                 f"the command again with {self.option} {stuck_index - 1}"
@@ -79,6 +79,8 @@ class Volumes:
                 f"the volumes prove entries only up to {best.origin.index}: add other members' "
                 f"volumes, or run the command again with {self.option} {best.origin.index}"
             )
+        if stuck_index:  # only a warning, or a liar's volume could block the others
+            self.warn(f"a volume is not used, because its entry {stuck_index} {reason}")
         return best
 
     def _read_all(self, genesis: EpochRecord, draft: Path) -> Iterator[tuple[str, Verified]]:

@@ -167,3 +167,25 @@ async def test_backups_that_span_an_update_need_the_same_code(
         )
         client = await cluster.bootstrap(Settings(machine=BANK_2))
         assert await deposit(cluster, client, cluster.places) == 300
+
+
+@pytest.mark.slow
+async def test_a_volume_that_lags_or_has_no_marks_does_not_hide_wrong_code(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Tasks(tmp_path / "old") as cluster:
+        client = await cluster.bootstrap(replace(PATIENT, machine=BANK_1))
+        (*others, lagging), genesis = cluster.places, cluster.genesis.record
+        await cluster.stop(lagging)
+        assert [await deposit(cluster, client, others) for _ in range(2)] == [1, 2]
+        for place in others:
+            await cluster.stop(place)
+
+    warnings: list[str] = []
+    volumes = Volumes(tmp_path / "old", None, 60, "--until", warnings.append)
+    monkeypatch.setattr(Bank, "fee", 1)
+    with pytest.raises(BackupError, match="other results"):
+        volumes.take(genesis, tmp_path / "backup")
+    (others[0].data / "results").unlink()
+    volumes.take(genesis, tmp_path / "backup")
+    assert "other results" in warnings[-1]
