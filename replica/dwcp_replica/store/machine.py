@@ -166,7 +166,7 @@ class Embedded:
             # These would stop every member, and a command can cause them in json, gzip or argparse.
             # If only this member fails, no quorum confirms it, and it answers nothing.
             if isinstance(error, RecursionError | OSError | SystemExit):
-                raise RuntimeError(f"{setting.name} raised {error!r}") from error
+                raise RuntimeError(f"{setting.name} raised {error!r}") from error  # noqa: TRY004
             raise
         if failure := keys.quota.resize_machine(added_bytes):
             records.undo()
@@ -186,9 +186,9 @@ class Embedded:
         except BaseException as error:
             self.records.undo()
             if isinstance(error, public.CommandRefusedError):
-                # Clients could not decode an answer with an unknown code.
-                assert Code(error.code), "a refusal cannot have the code OK"
-                return Failure(int(error.code), str(error)[:REFUSAL_CHARACTERS_MAX]), []
+                code = Code(error.code)  # clients could not decode an unknown one
+                assert code != Code.OK, "a refusal cannot have the code OK"
+                return Failure(code, str(error)[:REFUSAL_CHARACTERS_MAX]), []
             raise
         self.records.keep()
         return answer, stored.written()

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp import Client
+from dwcp import Client, Refused
 from dwcp.wire.members.admin_orders import signed_order
 from dwcp.wire.operations import Command
 from dwcp.wire.records import MachineSetting, Settings
@@ -29,6 +29,8 @@ from dwcp.machine import Machine
 
 class Bank(Machine):
     def apply(self, command, moment):
+        if command == b"recurse":
+            return self.apply(command, moment)
         total = b"%d" % (int(self.records.get(b"total") or b"0") + int(command))
         self.records.set(b"total", total)
         return total
@@ -53,6 +55,7 @@ async def update(
 
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.faults
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGKILL])
 async def test_missing_or_changed_code_loses_no_acknowledged_command(
     tmp_path: Path, stop: signal.Signals
@@ -68,6 +71,8 @@ async def test_missing_or_changed_code_loses_no_acknowledged_command(
             settings = Settings(machine=MachineSetting("bank:Bank", 1))
             genesis = await Operator(http, [processes.client]).bootstrap(processes.places, settings)
         async with Client.connect(genesis, processes.client) as client:
+            with pytest.raises(Refused, match="internal error"):
+                await client.command(b"recurse", timeout_ms=60_000)
             assert [await client.command(b"100") for _ in range(10)][-1] == b"1000"
         for place in processes.places:
             processes.signal(place, stop)
