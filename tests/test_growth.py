@@ -26,7 +26,7 @@ from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.net.links import LinkMonitor
 from dwcp_replica.node import process_status
 from dwcp_replica.node.engine.phase_timer import PhaseTimer
-from dwcp_replica.store import Store
+from dwcp_replica.store.store import Store
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import running
 from support.gateway.json_api import b64

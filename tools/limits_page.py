@@ -26,9 +26,10 @@ from dwcp_replica.api import connect, connection_limit, documents
 from dwcp_replica.consensus.log import request_pool, shares
 from dwcp_replica.documents import quotas
 from dwcp_replica.node.clients import pending_pulls, read_queue
-from dwcp_replica.store import StoreLimits, admission_rules, sessions
+from dwcp_replica.store import admission_rules, sessions
 from dwcp_replica.store.kv import access
 from dwcp_replica.store.kv import frontiers as frontier_table
+from dwcp_replica.store.limits import StoreLimits
 from dwcp_runtime import listener, refusals
 
 

@@ -35,7 +35,7 @@ from dwcp.wire.query import QueryReply, query_reply_signing_bytes
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.shared_replies import SALT_BYTES, sign_together
 from dwcp.wire.watch import LAST, Page, WatchEvent, encode_events, page_signing_bytes
-from dwcp_replica.store import Store
+from dwcp_replica.store.store import Store
 from support.client.members import OK, Members, results
 
 replace = msgspec.structs.replace

@@ -18,7 +18,7 @@ from dwcp._session.operation_queue import Limits
 from dwcp._session.outcomes import Answered, Declined, Unknown
 from dwcp.wire.envelope import decode_body
 from dwcp.wire.operations import OpenSession, PutRequest, PutResponse, RangeRequest
-from dwcp_replica.store import StoreLimits
+from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
 from support.client.world import LIARS, Faults, Lie, World
 

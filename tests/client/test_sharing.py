@@ -27,7 +27,7 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.query import Query, decode_query_body
 from dwcp_gateway.proto import rpc_pb2 as pb
-from dwcp_replica.store import StoreLimits
+from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
 from support.client.asking import Asking
 from support.client.members import results

@@ -30,7 +30,6 @@ from dwcp.wire.backup import (
 )
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp_operator.backups.replay import Replay
-from dwcp_replica.store.backup import BackupFaultError
 from dwcp_replica.store.backup.documents import (
     DocumentImporter,
     Holding,
@@ -43,6 +42,7 @@ from dwcp_replica.store.backup.documents import (
     inventory_of,
     is_current,
 )
+from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_runtime.files import pieces_of
 
 Source = Callable[[], Iterable[Holding]]

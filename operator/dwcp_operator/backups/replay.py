@@ -45,8 +45,9 @@ from dwcp_operator.backups.first_revision import first_revision
 from dwcp_operator.backups.time_cut import TimeCut
 from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.durable.lmdb_records import LmdbRecords
-from dwcp_replica.store.backup import BackupFaultError, Importer, batch_of
 from dwcp_replica.store.backup.documents import holdings_of, time_of
+from dwcp_replica.store.backup.errors import BackupFaultError
+from dwcp_replica.store.backup.state import Importer, batch_of
 
 CLOCK_SKEW_S_MAX: Final = 300
 

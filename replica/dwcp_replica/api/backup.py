@@ -41,8 +41,8 @@ from dwcp.wire.sites import owner_key, sites_of
 from dwcp_replica.api.host import DocumentsBusyError, Host
 from dwcp_replica.api.problems import Problems
 from dwcp_replica.consensus.outline import Outline
-from dwcp_replica.store.backup import ViewLostError, full_parts, incremental_parts
 from dwcp_replica.store.backup.documents import Holding, document_parts
+from dwcp_replica.store.backup.state import ViewLostError, full_parts, incremental_parts
 from dwcp_runtime.http_server import take_turn, trust
 
 PERMIT_HEADER: Final = "DWCP-Permit"

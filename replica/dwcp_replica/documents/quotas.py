@@ -21,7 +21,7 @@ from dwcp.crdt.document import OPERATION_BYTES
 from dwcp.crdt.meter import OverBudget, decode_metered
 from dwcp.wire.documents.operations import Add, Delete, Discard, Edit, Make, Remove
 from dwcp.wire.members.volume import MIB, documents_file_bytes
-from dwcp_replica.store import KeyStore
+from dwcp_replica.store.kv.keystore import KeyStore
 
 SHARE_BYTES_MAX: Final = 256 * MIB
 """Members hold all documents in memory."""

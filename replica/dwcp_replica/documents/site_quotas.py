@@ -21,7 +21,7 @@ from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.document import DOCUMENT_BYTES, OPERATION_BYTES
 from dwcp.crdt.image import bytes_by_payer, content_bytes
 from dwcp_replica.documents.quotas import REMOVALS, Quotas, edits_of
-from dwcp_replica.store import KeyStore
+from dwcp_replica.store.kv.keystore import KeyStore
 
 _KEPT_BYTES: Final = 512
 """Added for each operation, so that it does not cost more once it is in an image."""

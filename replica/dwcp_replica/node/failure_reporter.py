@@ -16,8 +16,8 @@ from typing import Final
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.signing import Signer
 from dwcp_replica.api.metrics import ReplicaMetrics
-from dwcp_replica.store import Outcome, Store
 from dwcp_replica.store.member_operations import member_envelope
+from dwcp_replica.store.store import Outcome, Store
 
 REPORT_EVERY_S: Final = 0.1
 IDLE_S: Final = 1.0

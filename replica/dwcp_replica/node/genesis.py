@@ -32,7 +32,8 @@ from dwcp.wire.records import (
 )
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH
 from dwcp_replica.api.host import GenesisRefusedError
-from dwcp_replica.durable import DataDirectory, ForeignDirectory, GenesisConflict
+from dwcp_replica.durable.datadir import DataDirectory
+from dwcp_replica.durable.faults import ForeignDirectory, GenesisConflict
 from dwcp_replica.node.config import NodeConfig
 
 ASK_PEERS_EVERY_S: Final = 1.0

@@ -15,7 +15,7 @@ from opentelemetry.trace import SpanKind, get_current_span, set_span_in_context
 from dwcp._tracing.export import W3C, get_tracer
 from dwcp.wire.hello import TraceNote
 from dwcp_replica.consensus.effects import CertificateRecord, EntryRecord, Ready
-from dwcp_replica.store import Outcome
+from dwcp_replica.store.store import Outcome
 
 KEPT_MAX: Final = 1024
 """The limit for notes and for entries. The oldest are dropped, because a client can announce

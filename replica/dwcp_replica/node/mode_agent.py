@@ -27,9 +27,9 @@ from dwcp_replica.net.links import LinkMonitor
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.mesh import Mesh
 from dwcp_replica.node.supervisor import Work
-from dwcp_replica.store import Store
 from dwcp_replica.store.modes import WantedLeader
 from dwcp_replica.store.network_reporter import NetworkReporter
+from dwcp_replica.store.store import Store
 
 PLACE_ROUNDS: Final = 60
 """The minimum number of measurement rounds before a leader hands over to a better placed one."""

@@ -30,8 +30,8 @@ from dwcp_replica.api.host import STOPPING, GenesisRefusedError
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.server import ApiServer
 from dwcp_replica.consensus.outline import Outline
-from dwcp_replica.durable import (
-    DataDirectory,
+from dwcp_replica.durable.datadir import DataDirectory
+from dwcp_replica.durable.faults import (
     DataFault,
     DirectoryLocked,
     DiskFull,

@@ -25,11 +25,12 @@ from dwcp.documents.errors import DocumentFileError
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.backup import BackupDamagedError, parts_of
 from dwcp.wire.records import Origin, SignedGenesis
-from dwcp_replica.durable import DataDirectory
+from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.node.config import NodeConfig
-from dwcp_replica.store.backup import BackupFaultError, Importer
+from dwcp_replica.store.backup.errors import BackupFaultError
+from dwcp_replica.store.backup.state import Importer
 from dwcp_runtime.certificates import TlsFiles, pinning_context
 from dwcp_runtime.files import PIECE_BYTES, pieces_of, replace_file
 

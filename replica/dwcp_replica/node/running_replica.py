@@ -52,10 +52,8 @@ from dwcp_replica.consensus.effects import (
     ViewEntered,
 )
 from dwcp_replica.consensus.epochs.directory import OUTSIDERS
-from dwcp_replica.durable import (
-    DataDirectory,
-)
 from dwcp_replica.durable.archive import Archive
+from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.proofs import ProofArchive
 from dwcp_replica.net.tls import server_context
 from dwcp_replica.node.clients.admission import Admission
@@ -77,9 +75,10 @@ from dwcp_replica.node.mode_agent import ModeAgent
 from dwcp_replica.node.orders import Refusal, order_fault, sites_order_fault
 from dwcp_replica.node.startup import Recovered
 from dwcp_replica.node.supervisor import TaskSupervisor, Work
-from dwcp_replica.store import KeyStore, Outcome
+from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.lease_voter import POLL_MS, LeaseVoter
 from dwcp_replica.store.machine import load_machine
+from dwcp_replica.store.store import Outcome
 
 if TYPE_CHECKING:
     from dwcp_replica.node.member_spans import MemberSpans

@@ -13,21 +13,16 @@ from dwcp_replica.consensus.effects import EntryRecord, Record
 from dwcp_replica.consensus.epochs.keyring import Keys
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.restore import OwnState
-from dwcp_replica.durable import (
-    Damage,
-    DamageKind,
-    DataDirectory,
-    DiskFull,
-    ForeignDirectory,
-    Wal,
-    wal_binding,
-)
+from dwcp_replica.durable.datadir import DataDirectory
+from dwcp_replica.durable.faults import DiskFull, ForeignDirectory
+from dwcp_replica.durable.recovery import Damage
+from dwcp_replica.durable.segment import DamageKind
 from dwcp_replica.durable.state_files import StateDirectory
+from dwcp_replica.durable.wal import Wal, wal_binding
 from dwcp_replica.node.engine.runner import Journal
 from dwcp_replica.node.results_file import ResultsFile
-from dwcp_replica.store import Store
 from dwcp_replica.store.checkpoint_store import CheckpointStore
-from dwcp_replica.store.store import ForeignStateError
+from dwcp_replica.store.store import ForeignStateError, Store
 
 _RANDOM: Final = SystemRandom()
 

@@ -21,13 +21,14 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.backup import FORMAT, BackupHead, BackupPart
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
-from dwcp_replica.durable import DataDirectory, ForeignDirectory
+from dwcp_replica.durable.datadir import DataDirectory
+from dwcp_replica.durable.faults import ForeignDirectory
 from dwcp_replica.durable.rekey import KEY, MEMBER, MemberFile
 from dwcp_replica.durable.space import SPARE
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.node.startup import recover
-from dwcp_replica.store.backup import full_parts
 from dwcp_replica.store.backup.documents import Holding, holdings_of
+from dwcp_replica.store.backup.state import full_parts
 
 _DOCUMENTS = "documents.db"
 _NOT_NEEDED = shutil.ignore_patterns("archive", SPARE, f"{_DOCUMENTS}*", "lost+found", "*.tmp")

@@ -12,7 +12,7 @@ from typing import Any, ParamSpec
 from prometheus_client import Counter
 
 from dwcp_replica.consensus.background import Restarts, ends_process
-from dwcp_replica.durable import LocalFault
+from dwcp_replica.durable.faults import LocalFault
 
 P = ParamSpec("P")
 Work = Callable[[], Coroutine[Any, Any, None]]

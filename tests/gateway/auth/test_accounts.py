@@ -25,7 +25,7 @@ from dwcp.wire.operations import (
 from dwcp_cli.group import dwcp as command
 from dwcp_gateway.auth import account_store
 from dwcp_gateway.auth.accounts import Accounts, Permission, User
-from dwcp_replica.store import Store
+from dwcp_replica.store.store import Store
 from support.client.members import signer
 from support.gateway.guarded import cluster
 from support.gateway.json_api import b64

@@ -38,7 +38,6 @@ from dwcp_operator.backups.documents import joined_parts
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.sources import Sources
-from dwcp_replica.store import Store
 from dwcp_replica.store.backup.documents import (
     DocumentImporter,
     Holding,
@@ -46,6 +45,7 @@ from dwcp_replica.store.backup.documents import (
     holdings_of,
     witness_of,
 )
+from dwcp_replica.store.store import Store
 from support.client.members import Members
 
 KEYS = Members()

@@ -24,8 +24,8 @@ from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.witnesses import Witnesses
-from dwcp_replica.store import Store
 from dwcp_replica.store.backup.documents import document_parts, witness_of
+from dwcp_replica.store.store import Store
 from support.client.watching import Watching
 from support.replica.harness import Tasks
 from support.replica.membership import catch_up, reach

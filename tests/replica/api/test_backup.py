@@ -23,7 +23,8 @@ from dwcp.wire.backup import (
 )
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import SignedGenesis
-from dwcp_replica.store.backup import BackupFaultError, Importer
+from dwcp_replica.store.backup.errors import BackupFaultError
+from dwcp_replica.store.backup.state import Importer
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.records import MemoryRecords
 from support.replica.backups import from_backup, imported, keys, permit, take, write

@@ -18,7 +18,7 @@ from dwcp.wire.records import (
     check_genesis,
     is_complete,
 )
-from dwcp_replica.durable import DiskFailure
+from dwcp_replica.durable.faults import DiskFailure
 from support.replica.harness import Operator, Tasks
 from support.replica.stalled import GENESIS
 

@@ -9,8 +9,10 @@ from msgspec.structs import replace
 
 from dwcp.wire.status import EvidenceView
 from dwcp_replica.consensus.effects import EntryRecord
-from dwcp_replica.durable import ForeignDirectory, Wal, proofs
+from dwcp_replica.durable import proofs
 from dwcp_replica.durable.archive import Archive
+from dwcp_replica.durable.faults import ForeignDirectory
+from dwcp_replica.durable.wal import Wal
 from support.durable.logs import BINDING, read_archive
 from support.durable.logs import entry_record as entry
 

@@ -13,8 +13,8 @@ from cryptography import x509
 
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.records import CLUSTER_VERSION, SignedGenesis
-from dwcp_replica.durable import (
-    DataDirectory,
+from dwcp_replica.durable.datadir import DataDirectory
+from dwcp_replica.durable.faults import (
     DirectoryLocked,
     ForeignDirectory,
     GenesisConflict,
@@ -68,7 +68,8 @@ def test_a_second_process_is_refused_and_counted(tmp_path: Path) -> None:
     directory = open_directory(tmp_path)
     code = (
         "import sys; from pathlib import Path\n"
-        "from dwcp_replica.durable import DataDirectory, DirectoryLocked\n"
+        "from dwcp_replica.durable.datadir import DataDirectory\n"
+        "from dwcp_replica.durable.faults import DirectoryLocked\n"
         "try: DataDirectory.open(Path(sys.argv[1]), name='demo-0', cluster='demo')\n"
         "except DirectoryLocked as e: print(e.pid)"
     )
@@ -92,7 +93,7 @@ def test_a_second_process_is_refused_and_counted(tmp_path: Path) -> None:
 def test_a_killed_process_leaves_no_lock(tmp_path: Path) -> None:
     code = (
         "import os, signal, sys; from pathlib import Path\n"
-        "from dwcp_replica.durable import DataDirectory\n"
+        "from dwcp_replica.durable.datadir import DataDirectory\n"
         "d = DataDirectory.open(Path(sys.argv[1]), name='demo-0', cluster='demo')\n"
         "os.kill(os.getpid(), signal.SIGKILL)"
     )

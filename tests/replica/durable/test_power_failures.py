@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from dwcp_replica.durable import Wal
 from dwcp_replica.durable.state_files import StateDirectory
+from dwcp_replica.durable.wal import Wal
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from support.durable import power_failures
 from support.durable.power_failures import cut_at_every_step

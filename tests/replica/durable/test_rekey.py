@@ -10,7 +10,8 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Signer
-from dwcp_replica.durable import DataDirectory, RemovedMember
+from dwcp_replica.durable.datadir import DataDirectory
+from dwcp_replica.durable.faults import RemovedMember
 from dwcp_replica.durable.rekey import KEY, MEMBER, NEXT, OLD, MemberFile, write_member
 
 

@@ -17,7 +17,8 @@ import lmdb
 import pytest
 
 from dwcp_replica.consensus.state_ranges import record_hash
-from dwcp_replica.durable import DiskFailure, state_files
+from dwcp_replica.durable import state_files
+from dwcp_replica.durable.faults import DiskFailure
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.store.digest import HASH_EVERY

@@ -17,23 +17,18 @@ from hypothesis import strategies as st
 
 from dwcp import system
 from dwcp_replica.consensus.effects import EnteredRecord, Record
-from dwcp_replica.durable import (
-    DamageKind,
-    DiskFailure,
-    DiskFull,
-    ForeignDirectory,
-    LogDamaged,
-    Wal,
-)
+from dwcp_replica.durable.faults import DiskFailure, DiskFull, ForeignDirectory, LogDamaged
 from dwcp_replica.durable.recovery import STATE, SYNC_FAILED
 from dwcp_replica.durable.segment import (
     FRAME_BYTES,
     HEADER_BYTES,
     SECTOR_BYTES,
+    DamageKind,
     SegmentHeader,
     scan_segment,
 )
 from dwcp_replica.durable.sync_mark import SYNC_MARK
+from dwcp_replica.durable.wal import Wal
 from support.durable.logs import (
     ENTERED,
     entry_record,

@@ -13,7 +13,7 @@ from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import Member
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import Retired
-from dwcp_replica.durable import DataDirectory
+from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.node.engine import pace
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover

@@ -20,7 +20,7 @@ from dwcp_operator.backups.replay import Replay
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.store import failures
-from dwcp_replica.store.backup import BackupFaultError
+from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.failed_steps import OverruledError
 from dwcp_replica.store.kv.mvcc import Mvcc
 from support.gateway.harness import serving

@@ -10,7 +10,7 @@ from prometheus_client import CollectorRegistry, Counter
 
 from dwcp.wire.records import ModePolicy
 from dwcp_replica.consensus.background import PARTS, Restarts
-from dwcp_replica.durable import DiskFailure
+from dwcp_replica.durable.faults import DiskFailure
 from dwcp_replica.net.links import LinkMonitor
 from dwcp_replica.node import supervisor as supervising
 from dwcp_replica.node.supervisor import TaskSupervisor

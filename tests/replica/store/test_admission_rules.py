@@ -9,8 +9,9 @@ from dwcp.wire.members.modes import NetworkReport
 from dwcp.wire.operations import LeaseKeepAliveRequest, Operation, PutRequest
 from dwcp.wire.records import ClientIdentity
 from dwcp_replica.consensus.log.request_pool import PENDING_MAX, RequestPool
-from dwcp_replica.store import Refusal, Store
 from dwcp_replica.store.admission_rules import SPARE_PLACES, AdmissionRules, Verdict
+from dwcp_replica.store.refusals import Refusal
+from dwcp_replica.store.store import Store
 from support.store.driver import GENESIS
 
 KEYS = [bytes([100 + number]) * 32 for number in range(9)]

@@ -22,8 +22,8 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.replica import Replica
-from dwcp_replica.store import Store
 from dwcp_replica.store.lease_voter import GIVE_UP_MS, IDLE_MS, POLL_MS, LeaseVoter
+from dwcp_replica.store.store import Store
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.clients.leases import IDS, TTL_S, VOTE_CENSOR
 from dwcp_sim.run import Simulation

@@ -16,9 +16,10 @@ from dwcp.wire.envelope import decode_body
 from dwcp.wire.operations import Command, CommandResult, Failure, PutRequest, PutResponse
 from dwcp.wire.records import MachineSetting, Settings, settings_change_problem
 from dwcp_replica.node.results_file import ResultsFile
-from dwcp_replica.store import Store, failures
+from dwcp_replica.store import failures
 from dwcp_replica.store.machine import MachineError, load_machine
 from dwcp_replica.store.records import MemoryRecords
+from dwcp_replica.store.store import Store
 from support.store.driver import GENESIS
 from support.store.failing import Log
 from support.store.machines import BANK_1, BANK_2, TALLY, Bank, with_machine

@@ -26,9 +26,11 @@ from dwcp.wire.quorum import faults
 from dwcp.wire.records import Member, ModePolicy, Settings
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
-from dwcp_replica.store import RefusalReason, Store, failures
+from dwcp_replica.store import failures
 from dwcp_replica.store.modes import HAND_OVER_GAP_MS_MIN, REPORTS_LIVE, WantedLeader
 from dwcp_replica.store.records import MemoryRecords
+from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.store import Store
 from support.store.driver import ALICE, BOB, NOW_MS
 from support.store.member_log import AUTO, GBPS, MemberLog, genesis_of, unsigned_envelope
 

@@ -19,16 +19,11 @@ from dwcp.wire.operations import (
     SessionClosed,
     SessionOpened,
 )
-from dwcp_replica.store import (
-    Outcome,
-    Refusal,
-    RefusalReason,
-    SessionLimits,
-    Store,
-    StoreLimits,
-    sessions,
-)
-from dwcp_replica.store.store import REFUSED_REMEMBERED_MAX
+from dwcp_replica.store import sessions
+from dwcp_replica.store.limits import StoreLimits
+from dwcp_replica.store.refusals import Refusal
+from dwcp_replica.store.sessions import RefusalReason, SessionLimits
+from dwcp_replica.store.store import REFUSED_REMEMBERED_MAX, Outcome, Store
 from support.store.driver import (
     ALICE,
     BOB,

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from dwcp.wire.operations import Deferred, PutRequest, PutResponse, RangeRequest, SessionOpened
-from dwcp_replica.store import StoreLimits, sessions
+from dwcp_replica.store import sessions
+from dwcp_replica.store.limits import StoreLimits
 from support.store.driver import results_of
 from support.store.sites import SITES, SitesStore, client
 

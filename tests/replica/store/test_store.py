@@ -21,8 +21,11 @@ from dwcp.wire.operations import (
     PutResponse,
     RangeRequest,
 )
-from dwcp_replica.store import RefusalReason, Store, StoreLimits, layout
+from dwcp_replica.store import layout
+from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.records import MemoryRecords
+from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.store import Store
 from support.store.driver import (
     ALICE,
     BOB,

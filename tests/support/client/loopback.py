@@ -27,9 +27,10 @@ from dwcp_replica.api.problems import Problems
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.consensus.log.shares import Shares, shares_of
 from dwcp_replica.node.clients.pending_pulls import PendingPulls
-from dwcp_replica.store import Outcome, Refusal, Store
 from dwcp_replica.store.kv.watch_events import PulledEvents
 from dwcp_replica.store.member_operations import member_envelope
+from dwcp_replica.store.refusals import Refusal
+from dwcp_replica.store.store import Outcome, Store
 from support.client.members import Members, server_tls
 from support.replica.ports import free_port
 

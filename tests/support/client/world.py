@@ -38,7 +38,9 @@ from dwcp.wire.operations import (
     Result,
     SessionOpened,
 )
-from dwcp_replica.store import Outcome, Refusal, Store, StoreLimits
+from dwcp_replica.store.limits import StoreLimits
+from dwcp_replica.store.refusals import Refusal
+from dwcp_replica.store.store import Outcome, Store
 from support.client.members import Members, results
 
 _T = TypeVar("_T")

@@ -20,9 +20,9 @@ from dwcp_replica.consensus.effects import (
 )
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.restore import OwnState
-from dwcp_replica.store import Store
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.records import MemoryRecords, MemoryView
+from dwcp_replica.store.store import Store
 from support.consensus.conversation import Conversation
 
 

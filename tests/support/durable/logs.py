@@ -8,10 +8,10 @@ import msgspec
 
 from dwcp.wire.members.peer import Entry, Header
 from dwcp_replica.consensus.effects import EnteredRecord, EntryRecord, Record
-from dwcp_replica.durable import Damage, Wal
 from dwcp_replica.durable.archive import Archived
-from dwcp_replica.durable.recovery import segment_path
+from dwcp_replica.durable.recovery import Damage, segment_path
 from dwcp_replica.durable.segment import read_payloads
+from dwcp_replica.durable.wal import Wal
 
 BINDING = b"m" * 32
 ENTERED = EnteredRecord(1, bytes(32))

@@ -29,10 +29,12 @@ from dwcp.crdt.document import Dump
 from dwcp.documents._sync.file import DocumentFile
 from dwcp.wire.records import SignedGenesis
 from dwcp.wire.status import EvidenceView
-from dwcp_replica.durable import DataDirectory, DiskFull, RemovedMember, Wal
 from dwcp_replica.durable.archive import Archive
+from dwcp_replica.durable.datadir import DataDirectory
+from dwcp_replica.durable.faults import DiskFull, RemovedMember
 from dwcp_replica.durable.proofs import ProofArchive
 from dwcp_replica.durable.state_files import StateDirectory
+from dwcp_replica.durable.wal import Wal
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from support.durable.forgetful_disk import Program, Promises, run
 from support.durable.logs import entry_record, open_wal, read, read_archive, records, segment, write

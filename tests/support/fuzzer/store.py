@@ -51,8 +51,8 @@ from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.node.clients.pending_pulls import PAGE_BUDGET, PAGE_BYTES_MAX, PAGE_EVENTS_MAX
 from dwcp_replica.node.clients.read_queue import read_query
 from dwcp_replica.node.orders import order_fault
-from dwcp_replica.store import Store
 from dwcp_replica.store.kv.watch_events import read_page, trimmed
+from dwcp_replica.store.store import Store
 from support.client.members import Members, signer
 from support.fuzzer.report import Report, always, brief
 from support.fuzzer.values import WIDTHS, Values, dealt

@@ -16,7 +16,7 @@ from dwcp.wire.backup import (
 )
 from dwcp.wire.operations import RangeRequest, RangeResponse
 from dwcp.wire.records import Origin, SignedGenesis
-from dwcp_replica.store.backup import Importer
+from dwcp_replica.store.backup.state import Importer
 from dwcp_replica.store.records import MemoryRecords
 from support.replica.harness import Place, RawClient, Tasks
 

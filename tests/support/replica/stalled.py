@@ -14,7 +14,7 @@ from dwcp.wire.members.peer import (
 )
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Settings, start_hash
 from dwcp_replica.api.metrics import ReplicaMetrics
-from dwcp_replica.durable import DataDirectory
+from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
 

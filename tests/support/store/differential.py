@@ -31,9 +31,11 @@ from dwcp.wire.records import EpochRecord, Settings
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.consensus.transfer.state_transfer import remove_deleted
 from dwcp_replica.durable.state_files import StateDirectory
-from dwcp_replica.store import Outcome, Store, StoreLimits, layout
+from dwcp_replica.store import layout
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.kv.watch_events import read_page
+from dwcp_replica.store.limits import StoreLimits
+from dwcp_replica.store.store import Outcome, Store
 from dwcp_sim.world.process import reraise
 from support.store.driver import GENESIS, NOW_MS
 

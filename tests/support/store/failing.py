@@ -13,9 +13,9 @@ from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody
 from dwcp.wire.operations import (
     Operation,
 )
-from dwcp_replica.store import Outcome, Store
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.records import MemoryRecords
+from dwcp_replica.store.store import Outcome, Store
 from support.store.driver import GENESIS, NOW_MS, envelope, open_envelope, results_of
 from support.store.machines import with_machine
 

@@ -21,7 +21,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from dwcp_replica.store import KeyLimits, KeyStore
+from dwcp_replica.store.kv.keystore import KeyLimits, KeyStore
 from dwcp_replica.store.records import MemoryRecords
 
 UNLIMITED = 2**62

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dwcp.wire.members.leases import LeaseVote
-from dwcp_replica.store import KeyStore
+from dwcp_replica.store.kv.keystore import KeyStore
 
 
 def pass_time(store: KeyStore, now_ms: int) -> None:

@@ -14,7 +14,7 @@ from dwcp.wire.operations import (
     Result,
 )
 from dwcp.wire.records import EpochRecord, Member, ModePolicy, Settings
-from dwcp_replica.store import Store
+from dwcp_replica.store.store import Store
 from support.store.driver import ALICE, BOB, GENESIS, NOW_MS
 
 AUTO = ModePolicy(detect=True, rtt_low_us=10_000, rtt_high_us=50_000, rate_bps=10**9)

@@ -13,8 +13,9 @@ from dwcp.wire.operations import OpenSession
 from dwcp.wire.records import ClientIdentity, EpochRecord
 from dwcp.wire.signing import ZERO_HASH, digest
 from dwcp.wire.sites import Policy, Prefix, Site, SiteClient, SiteList, Sites
-from dwcp_replica.store import Store, StoreLimits
+from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.records import MemoryRecords
+from dwcp_replica.store.store import Store
 from dwcp_sim.world.process import reraise
 from support.store.driver import GENESIS, Driver, results_of
 from support.store.failing import Flaky

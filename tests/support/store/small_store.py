@@ -7,8 +7,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from dwcp.wire.records import Settings
-from dwcp_replica.store import Store
 from dwcp_replica.store.kv.quota import Quota
+from dwcp_replica.store.store import Store
 from dwcp_sim.world.process import reraise
 from support.store.driver import GENESIS, Driver, envelope, results_of
 

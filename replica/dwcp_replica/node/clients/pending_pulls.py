@@ -25,7 +25,7 @@ from dwcp.wire.operations import Failure
 from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events
 from dwcp_replica.api.reply_routes import Answer
 from dwcp_replica.consensus.log.shares import shares_of
-from dwcp_replica.store import Store, failures
+from dwcp_replica.store import failures
 from dwcp_replica.store.kv.watch_events import (
     PulledEvents,
     covers,
@@ -33,6 +33,7 @@ from dwcp_replica.store.kv.watch_events import (
     read_page,
     trimmed,
 )
+from dwcp_replica.store.store import Store
 
 PROGRESS_S: Final = 5.0
 AGAIN_S: Final = 0.05

@@ -26,7 +26,8 @@ from dwcp.wire.query import (
     decode_query_body,
 )
 from dwcp_replica.consensus.log.shares import shares_of
-from dwcp_replica.store import RefusalReason, Store
+from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.store import Store
 
 QUERIES_MAX: Final = 512
 BYTES_MAX: Final = 32 * 1024 * 1024

@@ -43,10 +43,9 @@ from dwcp_replica.node.documents.frontier_voter import Agreed, FrontierVoter
 from dwcp_replica.node.documents.job_queue import Job, JobQueue
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_replica.node.supervisor import TaskSupervisor
-from dwcp_replica.store import KeyStore
 from dwcp_replica.store.backup.documents import Holding, holdings_of, witness_of
 from dwcp_replica.store.kv.access import DOCUMENT_PREFIX
-from dwcp_replica.store.kv.keystore import DocumentChange
+from dwcp_replica.store.kv.keystore import DocumentChange, KeyStore
 from dwcp_replica.store.layout import encode
 
 SHARE_BYTES: Final = 4 * WINDOW_BYTES

@@ -28,8 +28,8 @@ from dwcp.wire.envelope import Envelope
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import compaction
 from dwcp_replica.node.documents.member_documents import MemberDocuments
-from dwcp_replica.store import KeyStore
 from dwcp_replica.store.kv.frontiers import VOTES_MAX, Votes
+from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.member_operations import member_envelope
 
 CHECK_EVERY_S: Final = 5.0

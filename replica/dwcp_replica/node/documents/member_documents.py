@@ -67,7 +67,7 @@ from dwcp_replica.documents.gossip import CLIENTS
 from dwcp_replica.documents.quotas import Quotas, share_bytes
 from dwcp_replica.documents.receipt_waiters import ReceiptWaiters
 from dwcp_replica.documents.site_quotas import SiteQuotas
-from dwcp_replica.durable import DiskFailure, ForeignDirectory
+from dwcp_replica.durable.faults import DiskFailure, ForeignDirectory
 from dwcp_replica.net.throttle import BYTE_S, CHECK_S, peer_allowance
 
 TICK_S: Final = 0.1

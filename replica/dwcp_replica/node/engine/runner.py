@@ -48,15 +48,15 @@ from dwcp_replica.consensus.effects import (
 )
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.consensus.replica import EngineStatus, Replica
-from dwcp_replica.durable import DiskFull
+from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.node.engine.inbox import Inbox
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.engine.pace import DiskPace
 from dwcp_replica.node.engine.phase_timer import PhaseTimer
 from dwcp_replica.node.engine.site_time import SiteTime
-from dwcp_replica.store import Outcome, Store
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.records import View
+from dwcp_replica.store.store import Outcome, Store
 
 TICK_S_MIN: Final = 0.005
 TICK_S_MAX: Final = 0.1

@@ -21,7 +21,8 @@ from dwcp.wire.members.volume import MIB, DiskReport, Shares
 from dwcp.wire.signing import Signer
 from dwcp.wire.status import DiskView
 from dwcp_replica.consensus.effects import Refresh, Submit
-from dwcp_replica.durable import DiskFull, space
+from dwcp_replica.durable import space
+from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.startup import Recovered

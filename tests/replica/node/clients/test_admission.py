@@ -12,7 +12,9 @@ from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.operations import PutRequest
 from dwcp_replica.api import reply_routes
 from dwcp_replica.consensus.effects import HandOver
-from dwcp_replica.store import SessionLimits, StoreLimits, store
+from dwcp_replica.store import store
+from dwcp_replica.store.limits import StoreLimits
+from dwcp_replica.store.sessions import SessionLimits
 from support.replica.harness import Tasks
 from support.replica.stalled import CLIENT, stalled_replica
 from support.replica.wait import until

@@ -15,7 +15,8 @@ from dwcp_replica.node.clients.read_queue import (
     ReadQueue,
     read_query,
 )
-from dwcp_replica.store import RefusalReason, Store
+from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.store import Store
 from support.replica.wait import until
 from support.store.driver import GENESIS
 

@@ -23,8 +23,8 @@ from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.node.clients.pending_pulls import PULLS_MAX, PendingPulls
 from dwcp_replica.node.clients.read_queue import QUERIES_MAX, ReadQueue
 from dwcp_replica.node.engine.site_time import SiteTime
-from dwcp_replica.store import Store
 from dwcp_replica.store.admission_rules import SPARE_PLACES, AdmissionRules, Verdict
+from dwcp_replica.store.store import Store
 from support.replica.site_keys import clients_of, sites_genesis
 
 RECORD = sites_genesis()

@@ -17,7 +17,7 @@ import pytest
 
 from dwcp import system
 from dwcp.wire.envelope import Reply
-from dwcp_replica.durable import DiskFailure
+from dwcp_replica.durable.faults import DiskFailure
 from dwcp_replica.node.engine import log_compactor, pace, runner
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.running_replica import StateDivergedError

@@ -22,7 +22,7 @@ from dwcp.wire.operations import (
     PutRequest,
     RangeRequest,
 )
-from dwcp_replica.store import KeyStore
+from dwcp_replica.store.kv.keystore import KeyStore
 from support.store.key_store import START_MS, make, run
 
 NAMES = st.lists(st.sampled_from([b"a", b"/", b"0", b"\0", b"\xff"]), max_size=4).map(b"".join)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest, PutResponse
-from dwcp_replica.store import Store
 from dwcp_replica.store.kv import mvcc
 from dwcp_replica.store.kv.compaction import EVENTS_PER_SLICE, MARKS_MAX, STEPS
 from dwcp_replica.store.kv.quota import REQUEST_BYTES
+from dwcp_replica.store.store import Store
 from support.store.small_store import MIB, SmallStore
 
 PUT = PutRequest(b"k", b"v")

@@ -16,8 +16,8 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from dwcp_replica.store import KeyStore
 from dwcp_replica.store.kv.event_log import BLOCK_EVENT_BYTES_MAX, BLOCK_REVISIONS
+from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.layout import EVENT, after
 from dwcp_replica.store.records import MemoryRecords
 

@@ -22,7 +22,7 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.records import Settings
 from dwcp_replica.durable.lmdb_records import LmdbRecords
-from dwcp_replica.store import KeyStore
+from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.records import MemoryRecords
 
 CLIENT = b"c" * 32

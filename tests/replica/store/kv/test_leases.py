@@ -23,7 +23,7 @@ from dwcp.wire.operations import (
     Result,
     TxnRequest,
 )
-from dwcp_replica.store import KeyLimits, KeyStore
+from dwcp_replica.store.kv.keystore import KeyLimits, KeyStore
 from dwcp_replica.store.kv.leases import CREDITS_PER_RENEWAL, CREDITS_PER_VOTE
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.refusals import STALE_VOTE

@@ -32,7 +32,7 @@ from dwcp.wire.operations import (
     TxnRequest,
     TxnResponse,
 )
-from dwcp_replica.store import KeyStore
+from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.txn import check
 from dwcp_replica.store.layout import DEAD, after
 from support.store.etcd_twin import Twin

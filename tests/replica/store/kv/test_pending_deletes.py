@@ -23,10 +23,12 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from dwcp_replica.store import KeyLimits, KeyStore, Store, checkpoint_store, failures
+from dwcp_replica.store import checkpoint_store, failures
 from dwcp_replica.store.kv import mvcc, pending_deletes, ranges
+from dwcp_replica.store.kv.keystore import KeyLimits, KeyStore
 from dwcp_replica.store.layout import ATTACHED, HISTORY, LIVE, PENDING, after, record_bytes, signed
 from dwcp_replica.store.records import MemoryRecords
+from dwcp_replica.store.store import Store
 from support.store.key_store import UNLIMITED, make, run
 from support.store.small_store import MIB, SmallStore
 

@@ -30,10 +30,11 @@ from dwcp.wire.operations import (
     StatusRequest,
     TxnRequest,
 )
-from dwcp_replica.store import Store, failures
+from dwcp_replica.store import failures
 from dwcp_replica.store.kv.quota import REQUEST_BYTES
 from dwcp_replica.store.layout import HISTORY, record_bytes
 from dwcp_replica.store.sessions import BUDGET_BYTES_MIN
+from dwcp_replica.store.store import Store
 from support.store.driver import (
     ALICE,
     BOB,

@@ -15,7 +15,7 @@ from dwcp.wire.documents.strategies import (
     StrategyRule,
 )
 from dwcp.wire.operations import Access, AccessSetRequest, Failure
-from dwcp_replica.store import KeyStore
+from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.records import MemoryRecords
 
 ADMIN, USER = bytes([1]) * 32, bytes([2]) * 32

@@ -45,15 +45,17 @@ from dwcp_replica.api import connect
 from dwcp_replica.api.envelopes import decode_frame, decode_request
 from dwcp_replica.api.host import GenesisRefusedError
 from dwcp_replica.consensus.effects import MessageRefused, Received
-from dwcp_replica.durable import DataDirectory
+from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.net import hello as peer_hello
 from dwcp_replica.node.clients.read_queue import read_query
 from dwcp_replica.node.config import Address, NodeConfig
 from dwcp_replica.node.genesis import MemberGenesis
 from dwcp_replica.node.running_replica import RunningReplica
-from dwcp_replica.store import KeyStore, RefusalReason, Store
+from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.watch_events import read_page
 from dwcp_replica.store.records import MemoryRecords
+from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.store import Store
 from dwcp_sim.world.process import reraise
 from support.consensus.conversation import Conversation
 from support.replica.mutations import Target
