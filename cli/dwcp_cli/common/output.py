@@ -48,9 +48,14 @@ _ESCAPES: Final = {
 """With control characters, a lying member or a client could forge rows or control the terminal."""
 
 
-def show(data: object, text: str | None = None, *, indent: int | None = None) -> None:
+def output_format() -> str:
+    """What the running command's `-o` says: table, json or yaml."""
+    return str(click.get_current_context().meta[__name__])
+
+
+def show(data: object, text: str | bytes | None = None, *, indent: int | None = None) -> None:
     """Print a command's result. For people, print `text`, or else a row for each value."""
-    output = click.get_current_context().meta[__name__]
+    output = output_format()
     if output != "table":
         click.echo(serialize(data, output, indent=indent))
     elif text is not None:
@@ -61,7 +66,7 @@ def show(data: object, text: str | None = None, *, indent: int | None = None) ->
 
 def say(text: str) -> None:
     """Print a step or a hint. With JSON or YAML it goes to stderr, so that stdout can be parsed."""
-    click.echo(text, err=click.get_current_context().meta[__name__] != "table")
+    click.echo(text, err=output_format() != "table")
 
 
 def warn(text: str) -> None:

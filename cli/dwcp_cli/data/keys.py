@@ -24,7 +24,7 @@ from dwcp.wire.operations import Grant, KeyValue
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import SOURCE, stacked, timeout_option
-from dwcp_cli.common.output import OUTPUT, serialize
+from dwcp_cli.common.output import RESULT, output_format, show
 
 EXIT_INDETERMINATE: Final = 5
 EXIT_HELP: Final = (
@@ -81,7 +81,7 @@ def lease_text(lease_id: int) -> str:
 
 
 options: Final = stacked(
-    SOURCE, OUTPUT, timeout_option(15.0, "How long to wait for enough replies.", min_s=0.001)
+    SOURCE, RESULT, timeout_option(15.0, "How long to wait for enough replies.", min_s=0.001)
 )
 """The options of all commands for keys and leases."""
 
@@ -94,14 +94,7 @@ options: Final = stacked(
 @options
 @if_interrupted(MAY_BE_EXECUTED)
 def put(
-    key: str,
-    value: str,
-    *,
-    lease: int,
-    prev_kv: bool,
-    source: Source,
-    output: str,
-    timeout_s: float,
+    key: str, value: str, *, lease: int, prev_kv: bool, source: Source, timeout_s: float
 ) -> None:
     """Write VALUE under KEY. If VALUE is "-", it is read from standard input."""
     data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
@@ -110,11 +103,8 @@ def put(
         source, timeout_s, lambda client: client.put(name, data, lease=lease, prev_kv=prev_kv)
     )
     previous = (result.prev_kv,) if result.prev_kv is not None else ()
-    if output != "table":
-        print_result(result.header, {"prev_kv": in_json(previous[0])} if previous else {}, output)
-    else:
-        click.echo("OK")
-        print_pairs(previous)
+    fields = {"prev_kv": in_json(previous[0])} if previous else {}
+    print_result(result.header, fields, "OK", previous)
 
 
 @click.command(epilog=EXIT_HELP)
@@ -139,13 +129,13 @@ def get(
     keys_only: bool,
     print_value_only: bool,
     source: Source,
-    output: str,
     timeout_s: float,
 ) -> None:
     """Print KEY and its value, each on a line. Prints nothing if the key does not exist.
 
     --prefix reads any number of keys, all at one revision. --timeout then applies to each page.
     """
+    output = output_format()
     if print_value_only and (keys_only or output != "table"):
         other = "--keys-only" if keys_only else f"-o {output}"
         raise click.UsageError(f"use either --print-value-only or {other}")
@@ -170,7 +160,7 @@ def get(
         elif first.kvs:
             take(first.kvs[0])
         if output != "table":
-            print_result(first.header, {"kvs": rows, "count": len(rows)}, output)
+            print_result(first.header, {"kvs": rows, "count": len(rows)})
         sys.stdout.flush()
 
     with until_the_reader_leaves():
@@ -183,39 +173,30 @@ def get(
 @click.option("--prev-kv", is_flag=True, help="Print the pairs that were deleted.")
 @options
 @if_interrupted(MAY_BE_EXECUTED)
-def delete(
-    key: str, *, prefix: bool, prev_kv: bool, source: Source, output: str, timeout_s: float
-) -> None:
+def delete(key: str, *, prefix: bool, prev_kv: bool, source: Source, timeout_s: float) -> None:
     """Delete KEY and print the number of deleted keys."""
     result = with_client(
         source,
         timeout_s,
         lambda client: client.delete(*interval(key, prefix=prefix), prev_kv=prev_kv),
     )
-    if output != "table":
-        fields: dict[str, Any] = {"deleted": result.deleted}
-        if result.prev_kvs:
-            fields["prev_kvs"] = [in_json(kv) for kv in result.prev_kvs]
-        print_result(result.header, fields, output)
-    else:
-        click.echo(result.deleted)
-        print_pairs(result.prev_kvs)
+    fields: dict[str, Any] = {"deleted": result.deleted}
+    if result.prev_kvs:
+        fields["prev_kvs"] = [in_json(kv) for kv in result.prev_kvs]
+    print_result(result.header, fields, str(result.deleted), result.prev_kvs)
 
 
 @click.command(epilog=EXIT_HELP)
 @click.argument("revision", type=click.IntRange(1, REVISION.max))
 @options
-def compact(revision: int, *, source: Source, output: str, timeout_s: float) -> None:
+def compact(revision: int, *, source: Source, timeout_s: float) -> None:
     """Discard the history before REVISION. The current keys and values stay.
 
     Earlier revisions can then no longer be read or watched. The header of `get -o json` shows the
     current revision. The cluster also compacts by itself, as spec.compaction says.
     """
     header = with_client(source, timeout_s, lambda client: client.compact(revision))
-    if output != "table":
-        print_result(header, {"compact_revision": revision}, output)
-    else:
-        click.echo(f"compacted revision {revision}")
+    print_result(header, {"compact_revision": revision}, f"compacted revision {revision}")
 
 
 def interval(key: str, *, prefix: bool) -> tuple[bytes, bytes]:
@@ -297,10 +278,14 @@ def print_pairs(pairs: Iterable[KeyValue]) -> None:
     out.flush()
 
 
-def print_result(header: Header, fields: dict[str, Any], output: str) -> None:
-    """Print a header together with these fields."""
+def print_result(
+    header: Header, fields: dict[str, Any], text: str = "", pairs: Iterable[KeyValue] = ()
+) -> None:
+    """Print the header and `fields` as JSON or YAML. For people, print `text` and `pairs`."""
     head = {"cluster_id": header.cluster_id.hex(), "revision": header.revision}
-    click.echo(serialize({"header": head, **fields}, output))
+    show({"header": head, **fields}, text)
+    if output_format() == "table":
+        print_pairs(pairs)
 
 
 def in_json(kv: KeyValue) -> dict[str, Any]:

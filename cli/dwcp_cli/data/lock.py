@@ -17,7 +17,7 @@ from dwcp.client import Client
 from dwcp.recipes.lock import TTL_S, Lock
 from dwcp_cli.common.exit_codes import print_error
 from dwcp_cli.common.options import Duration
-from dwcp_cli.common.output import serialize
+from dwcp_cli.common.output import show
 from dwcp_cli.data.keys import Source, options, with_client
 
 if TYPE_CHECKING:
@@ -64,7 +64,6 @@ def lock(
     ttl_s: int,
     wait_s: float | None,
     source: Source,
-    output: str,
     timeout_s: float,
 ) -> None:
     """Wait for the lock NAME, and hold it while COMMAND runs.
@@ -85,7 +84,7 @@ def lock(
         wait_ms = None if wait_s is None else math.ceil(wait_s * 1000)
         wanted = client.lock(os.fsencode(name), ttl_s=ttl_s, timeout_ms=wait_ms)
         try:
-            return await _Holder(wanted, command, output, ttl_s * (1 - SAFE_SHARE)).run()
+            return await _Holder(wanted, command, ttl_s * (1 - SAFE_SHARE)).run()
         except errors.NotAcquired as error:
             return _report(EXIT_NOT_ACQUIRED, f"the lock {error}")
         except errors.LockLost:
@@ -102,8 +101,8 @@ def _report(code: int, problem: str) -> int:
 class _Holder:
     """Waits for the lock and holds it. Signals go to the command while there is one."""
 
-    def __init__(self, wanted: Lock, command: tuple[str, ...], output: str, grace_s: float) -> None:
-        self._lock, self._command, self._output, self._grace_s = wanted, command, output, grace_s
+    def __init__(self, wanted: Lock, command: tuple[str, ...], grace_s: float) -> None:
+        self._lock, self._command, self._grace_s = wanted, command, grace_s
         self._process: asyncio.subprocess.Process | None = None
         self._signal = 0
         self._to_end: set[psutil.Process] = set()
@@ -141,7 +140,7 @@ class _Holder:
                 names |= {"ETCD_LOCK_KEY": key, "ETCD_LOCK_REV": token}
                 return await self._run_command(os.environ | names)
             fields = {"key": held.key.decode(errors="backslashreplace"), "token": held.token}
-            click.echo(held.key if self._output == "table" else serialize(fields, self._output))
+            show(fields, held.key)
             await held.lost.wait()
             raise errors.LockLost
 

@@ -10,6 +10,7 @@ import click
 from dwcp.wire.operations import DeleteRangeResponse, PutResponse, RangeResponse, TxnResult
 from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, exit_on
 from dwcp_cli.common.interrupt import if_interrupted
+from dwcp_cli.common.output import output_format
 from dwcp_cli.data.keys import (
     EXIT_HELP,
     MAY_BE_EXECUTED,
@@ -35,7 +36,7 @@ INPUT_BYTES_MAX: Final = 8 * 1024 * 1024
     help="The transaction.  [default: standard input]",
 )
 @options
-def txn(file: BinaryIO, *, source: Source, output: str, timeout_s: float) -> None:
+def txn(file: BinaryIO, *, source: Source, timeout_s: float) -> None:
     """Check conditions and run requests in one atomic step.
 
     The input has three parts, as for `etcdctl txn`: the conditions, the requests to run if all of
@@ -65,9 +66,9 @@ def txn(file: BinaryIO, *, source: Source, output: str, timeout_s: float) -> Non
     parts = request.compare, request.success, request.failure
     with if_interrupted(MAY_BE_EXECUTED):
         result = with_client(source, timeout_s, lambda client: client.txn(*parts))
-    if output != "table":
+    if output_format() != "table":
         responses = [_in_json(response) for response in result.responses]
-        print_result(result.header, {"succeeded": result.succeeded, "responses": responses}, output)
+        print_result(result.header, {"succeeded": result.succeeded, "responses": responses})
         return
     click.echo("SUCCESS" if result.succeeded else "FAILURE")
     for response in result.responses:

@@ -10,13 +10,14 @@ import click
 
 from dwcp.client import Client
 from dwcp.results import WatchResponse
-from dwcp_cli.common.output import serialize
+from dwcp_cli.common.output import output_format, show
 from dwcp_cli.data.keys import (
     EXIT_HELP,
     Source,
     in_json,
     interval,
     options,
+    print_pairs,
     until_the_reader_leaves,
     with_client,
 )
@@ -39,7 +40,6 @@ def watch(
     prev_kv: bool,
     count: int | None,
     source: Source,
-    output: str,
     timeout_s: float,
 ) -> None:
     """Print every change of KEY: its kind, the key and the value, each on a line.
@@ -53,7 +53,7 @@ def watch(
         watching = client.watch(low, high, start_revision=revision, prev_kv=prev_kv)
         async with watching as responses:
             async for response in responses:
-                _print(response, output)
+                _print(response)
                 left = None if left is None else left - len(response.events)
                 if left is not None and left <= 0:
                     return
@@ -62,18 +62,14 @@ def watch(
         with_client(source, timeout_s, run)
 
 
-def _print(response: WatchResponse, output: str) -> None:
-    if output != "table":
+def _print(response: WatchResponse) -> None:
+    if output_format() != "table":
         events: list[dict[str, Any]] = []
         for event in response.events:
             before = {} if event.prev_kv is None else {"prev_kv": in_json(event.prev_kv)}
             events.append({"type": event.type, "kv": in_json(event.kv)} | before)
-        click.echo(serialize({"revision": response.revision, "events": events}, output))
+        show({"revision": response.revision, "events": events})
         return
-    out = sys.stdout.buffer
     for event in response.events:
-        out.write(event.type.encode() + b"\n")
-        if event.prev_kv is not None:
-            out.write(event.prev_kv.key + b"\n" + event.prev_kv.value + b"\n")
-        out.write(event.kv.key + b"\n" + event.kv.value + b"\n")
-    out.flush()
+        sys.stdout.buffer.write(event.type.encode() + b"\n")
+        print_pairs(kv for kv in (event.prev_kv, event.kv) if kv is not None)
