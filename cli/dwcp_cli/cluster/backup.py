@@ -7,6 +7,7 @@ import json
 import re
 import sys
 import time
+from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from shlex import quote
@@ -47,24 +48,15 @@ _FILE: Final = click.Path(path_type=Path, dir_okay=False)
 _data = data_option(help="The local cluster's directory, or a client's mounted Secret.")
 
 
-class _Hash(click.ParamType[bytes]):
-    name = "hash"
-
-    def convert(
-        self, value: str | bytes, param: click.Parameter | None, ctx: click.Context | None
-    ) -> bytes:
-        """Parse 64 hex digits."""
-        try:
-            digest = value if isinstance(value, bytes) else bytes.fromhex(value)
-        except ValueError:
-            digest = b""
-        if len(digest) != 32:
-            self.fail(f"{value!r} is not a hash of 64 hex digits", param, ctx)
-        return digest
+def _hash(text: str) -> bytes:
+    with suppress(ValueError):
+        if len(digest := bytes.fromhex(text)) == 32:
+            return digest
+    raise click.BadParameter(f"{text!r} is not a hash of 64 hex digits")
 
 
 _genesis_hash = click.option(
-    "--genesis", type=_Hash(), metavar="HASH", help="The genesis hash that you trust."
+    "--genesis", type=_hash, metavar="HASH", help="The genesis hash that you trust."
 )
 _sources = click.argument("names", metavar="SOURCE...", nargs=-1, required=True)
 _key_file = click.option("--key-file", type=_FILE, help="The encryption key, from `keygen`.")

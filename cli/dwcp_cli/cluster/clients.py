@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dwcp_cli.cluster.members import DATA, TIMEOUT, local_cluster, make_record
+from dwcp_cli.cluster.members import CHANGE_OPTIONS, DATA, local_cluster, make_record
 from dwcp_cli.common.advice import completed
 from dwcp_cli.common.interrupt import uninterrupted
 from dwcp_cli.common.options import timeout_option
@@ -59,9 +59,7 @@ def list_(data_dir: Path, timeout_s: float) -> None:
 @click.option("--read", multiple=True, metavar="PREFIX", help="Keys that it may read; '' for all.")
 @click.option("--write", multiple=True, metavar="PREFIX", help="Keys that it may write.")
 @click.option("--admin", is_flag=True, help="It may compact, raise alarms, and set rights.")
-@DATA
-@TIMEOUT
-@RESULT
+@CHANGE_OPTIONS
 def add(
     name: str,
     read: tuple[str, ...],
@@ -85,9 +83,7 @@ def add(
 
 @client.command()
 @click.argument("name")
-@DATA
-@TIMEOUT
-@RESULT
+@CHANGE_OPTIONS
 def revoke(name: str, data_dir: Path, timeout_s: float) -> None:
     """Revoke a client. From the next epoch on, no member accepts its key."""
     from dwcp_operator.local.changes import RevokeClient
@@ -97,9 +93,7 @@ def revoke(name: str, data_dir: Path, timeout_s: float) -> None:
 
 @client.command("rotate-key")
 @click.argument("name")
-@DATA
-@TIMEOUT
-@RESULT
+@CHANGE_OPTIONS
 def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
     """Give a client a new key with the same rights, and revoke the old one."""
     from dwcp_operator.local.changes import RotateClientKey, read

@@ -24,7 +24,7 @@ from dwcp_cli.common.exit_codes import (
     fail,
 )
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted, uninterrupted
-from dwcp_cli.common.options import ANY_DIRECTORY, Duration, data_option
+from dwcp_cli.common.options import ANY_DIRECTORY, data_option, timeout_option
 from dwcp_cli.common.output import OUTPUT, RESULT, cell_text, say, serialize, show, table
 
 if TYPE_CHECKING:
@@ -38,21 +38,12 @@ _COLUMNS: Final = ("name", "role", "ready", "lag", "node", "zone", "disk", "pid"
 """The fields in the members' table. One that no member has is left out."""
 
 
-class _PortOrOff(click.ParamType[int | None]):
-    """A port, or `off`."""
-
-    name = "port"
-
-    def convert(
-        self, value: object, param: click.Parameter | None, ctx: click.Context | None
-    ) -> int | None:
-        """Parse the port. None stands for `off`."""
-        text = str(value)
-        if text == "off":
-            return None
-        if not (text.isascii() and text.isdigit() and 0 < int(text) < 65536):
-            self.fail(f"{value!r} is not a port: write a number such as 2379, or off", param, ctx)
-        return int(text)
+def _port_or_off(text: str) -> int | None:
+    if text == "off":
+        return None
+    if not (text.isascii() and text.isdigit() and 0 < int(text) < 65536):
+        raise click.BadParameter(f"{text!r} is not a port: write a number such as 2379, or off")
+    return int(text)
 
 
 _data_option = data_option(type=click.Path(path_type=Path))
@@ -83,18 +74,11 @@ WATCH: Final = click.option(
 @click.option(
     "--dry-run", is_flag=True, help="Only check the manifest, and show what would change."
 )
-@click.option(
-    "--timeout",
-    "timeout_s",
-    type=Duration(),
-    default="60s",
-    show_default=True,
-    help="How long to wait for the cluster to become available.",
-)
+@timeout_option(60.0, "How long to wait for the cluster to become available.", min_s=0.001)
 @click.option(
     "--gateway",
     "gateway_port",
-    type=_PortOrOff(),
+    type=_port_or_off,
     default="2379",
     show_default=True,
     envvar="DWCP_GATEWAY",
@@ -348,12 +332,8 @@ def _load_manifest(file: Path | None, data_dir: Path) -> DWCPCluster:
     from dwcp_operator.local.layout import open_layout
     from dwcp_operator.resource.manifest import ManifestError, load_manifest
 
-    try:
+    with exit_on(EXIT_NO_CLUSTER, LocalError), exit_on(EXIT_BAD_INPUT, ManifestError):
         return load_manifest(file) if file is not None else open_layout(data_dir)[2]
-    except ManifestError as error:
-        fail(EXIT_BAD_INPUT, error)
-    except LocalError as error:
-        fail(EXIT_NO_CLUSTER, error)
 
 
 def _detach(
@@ -414,10 +394,7 @@ def _print_warnings(status: ClusterStatus) -> None:
 
 
 def _relative(path: Path) -> Path:
-    try:
-        return path.relative_to(Path.cwd())
-    except ValueError:
-        return path
+    return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
 
 
 # --- down ------------------------------------------------------------------------------------

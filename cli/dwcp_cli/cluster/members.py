@@ -16,7 +16,7 @@ import click
 from dwcp.wire.records import EpochRecord, Mode
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on
 from dwcp_cli.common.interrupt import CHANGE_CONTINUES, if_interrupted
-from dwcp_cli.common.options import data_option, timeout_option
+from dwcp_cli.common.options import data_option, stacked, timeout_option
 from dwcp_cli.common.output import RESULT, say, show
 
 if TYPE_CHECKING:
@@ -28,13 +28,12 @@ MODE: Final = click.argument(
 )
 DATA: Final = data_option()
 TIMEOUT: Final = timeout_option(120.0, "How long to wait. The change continues after a timeout.")
+CHANGE_OPTIONS: Final = stacked(DATA, TIMEOUT, RESULT)
 
 
 @click.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
-@DATA
-@TIMEOUT
-@RESULT
+@CHANGE_OPTIONS
 def remove(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
     """Remove members permanently. Their keys are erased, and their names are never reused."""
     from dwcp_operator.cluster.changes import Remove
@@ -44,9 +43,7 @@ def remove(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
 
 @click.command()
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
-@DATA
-@TIMEOUT
-@RESULT
+@CHANGE_OPTIONS
 def replace(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
     """Replace members with new ones, for example after a disk failure."""
     from dwcp_operator.cluster.changes import Replace
@@ -56,9 +53,7 @@ def replace(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
 
 @click.command("rotate-key")
 @click.argument("name")
-@DATA
-@TIMEOUT
-@RESULT
+@CHANGE_OPTIONS
 def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
     """Give a member a new identity key. The old one is erased once the next epoch is settled."""
     from dwcp_operator.cluster.changes import RotateKey
@@ -67,9 +62,7 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
 
 
 @click.command("rotate-admin-key")
-@DATA
-@TIMEOUT
-@RESULT
+@CHANGE_OPTIONS
 def rotate_admin_key(data_dir: Path, timeout_s: float) -> None:
     """Replace the admin key. From the next epoch on, the old one has no effect."""
     from dwcp_operator.local.changes import RotateAdminKey
@@ -86,9 +79,7 @@ def rotate_admin_key(data_dir: Path, timeout_s: float) -> None:
 @click.option(
     "--replicas", required=True, type=click.IntRange(min=1), help="The new number of members."
 )
-@DATA
-@TIMEOUT
-@RESULT
+@CHANGE_OPTIONS
 def scale(replicas: int, data_dir: Path, timeout_s: float) -> None:
     """Change the number of members: 4 to 13 (with spec.trust Crash: 1, 3 or 5)."""
     from dwcp_operator.cluster.changes import Scale
@@ -98,9 +89,7 @@ def scale(replicas: int, data_dir: Path, timeout_s: float) -> None:
 
 @click.command()
 @MODE
-@DATA
-@TIMEOUT
-@RESULT
+@CHANGE_OPTIONS
 def mode(mode: str, data_dir: Path, timeout_s: float) -> None:
     """Set spec.mode: Datacenter or Hybrid (Raft), Internet (PBFT), or Auto."""
     from dwcp_operator.cluster.changes import SetMode
@@ -109,9 +98,7 @@ def mode(mode: str, data_dir: Path, timeout_s: float) -> None:
 
 
 @click.command()
-@DATA
-@TIMEOUT
-@RESULT
+@CHANGE_OPTIONS
 def restart(data_dir: Path, timeout_s: float) -> None:
     """Restart the members on this machine, for instance after an upgrade of dwcp.
 

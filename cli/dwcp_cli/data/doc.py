@@ -450,9 +450,6 @@ def _with_client(
                         raise
                 await asyncio.sleep(LOCK_RETRY_S)
 
-    try:
+    refusals = errors.DWCPError, LookupError
+    with exit_on(EXIT_REFUSED, *refusals), exit_on(EXIT_NO_CLUSTER, errors.BadCluster):
         asyncio.run(main())
-    except errors.BadCluster as error:
-        fail(EXIT_NO_CLUSTER, error)
-    except (errors.DWCPError, LookupError) as error:
-        fail(EXIT_REFUSED, error)

@@ -34,6 +34,10 @@ PROGRESS_WITHOUT_TERMINAL_S: Final = 10.0
 _Result = TypeVar("_Result")
 
 
+_address = partial(click.option, type=Address(), show_default=True)
+_control = partial(_address, "--control", default="127.0.0.1:2378")
+
+
 def _login(user: str | None) -> tuple[str, str] | None:
     """Split NAME:PASSWORD. Prompt for the password if there is no colon."""
     if user is None:
@@ -58,27 +62,16 @@ def _endpoint_options(prefix: str, which: str) -> Callable[[Command], Command]:
 def _side_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Replace the options for both sides by one argument, `sides`."""
 
-    def run(
-        source: str | None,
-        target: str | None,
-        data_dir: Path,
-        cacert: Path | None,
-        cert: Path | None,
-        key: Path | None,
-        user: str | None,
-        to_cacert: Path | None,
-        to_cert: Path | None,
-        to_key: Path | None,
-        to_user: str | None,
-        **rest: Any,
-    ) -> Any:
-        from_ = Endpoint(
-            tuple(source.split(",")) if source else (), cacert, cert, key, _login(user)
-        )
-        to = None
-        if target:
-            to = Endpoint(tuple(target.split(",")), to_cacert, to_cert, to_key, _login(to_user))
-        return command(sides=Sides(from_, to, data_dir), **rest)
+    def run(source: str | None, target: str | None, data_dir: Path, **rest: Any) -> Any:
+        def endpoint(urls: str | None, prefix: str) -> Endpoint:
+            cacert, cert, key = (rest.pop(prefix + name) for name in ("cacert", "cert", "key"))
+            user = rest.pop(f"{prefix}user")
+            if not urls:
+                return Endpoint((), cacert, cert, key, None)
+            return Endpoint(tuple(urls.split(",")), cacert, cert, key, _login(user))
+
+        from_, to = endpoint(source, ""), endpoint(target, "to_")
+        return command(sides=Sides(from_, to if target else None, data_dir), **rest)
 
     run.__doc__, run.__name__ = command.__doc__, command.__name__
     return stacked(
@@ -109,21 +102,11 @@ def migrate(context: click.Context, sides: Sides) -> None:
 
 
 @migrate.command()
-@click.option(
-    "--listen",
-    type=Address(),
-    default="127.0.0.1:2379",
-    show_default=True,
-    help="Where to serve etcd's API.",
-)
+@_address("--listen", default="127.0.0.1:2379", help="Where to serve etcd's API.")
 @click.option("--advertise", metavar="URL", default="", help="Where clients reach the proxy.")
 @TLS_OPTIONS
 @TLS_CLIENT_AUTHORITY
-@click.option(
-    "--control",
-    type=Address(),
-    default="127.0.0.1:2378",
-    show_default=True,
+@_control(
     help="Where the other subcommands reach the proxy. Anyone who can reach it controls the "
     "migration.",
 )
@@ -160,18 +143,11 @@ def proxy(
 # --- the steps -----------------------------------------------------------------------------------
 
 
-_control_option = click.option(
-    "--control",
-    type=Address(),
-    default="127.0.0.1:2378",
-    show_default=True,
-    help="The proxy's --control address.",
-)
+_control_options = stacked(_control(help="The proxy's --control address."), RESULT)
 
 
 @migrate.command()
-@_control_option
-@RESULT
+@_control_options
 def status(control: tuple[str, int]) -> None:
     """Show which store leads, and whether the other one follows."""
     _show(_ask(control, "GET", "/status"))
@@ -179,16 +155,14 @@ def status(control: tuple[str, int]) -> None:
 
 @migrate.command()
 @click.argument("percent", type=click.IntRange(0, 100))
-@_control_option
-@RESULT
+@_control_options
 def reads(control: tuple[str, int], percent: int) -> None:
     """Let DWCP answer PERCENT of the reads while etcd still leads."""
     _show(_ask(control, "POST", f"/reads?percent={percent}"))
 
 
 @migrate.command()
-@_control_option
-@RESULT
+@_control_options
 def compare(control: tuple[str, int]) -> None:
     """Compare all keys of both stores by hash."""
     with progress("comparing"):
@@ -203,8 +177,7 @@ def compare(control: tuple[str, int]) -> None:
 
 
 @migrate.command()
-@_control_option
-@RESULT
+@_control_options
 def cut_over(control: tuple[str, int]) -> None:
     """Let DWCP lead. Writes pause for less than a second.
 
@@ -214,16 +187,14 @@ def cut_over(control: tuple[str, int]) -> None:
 
 
 @migrate.command()
-@_control_option
-@RESULT
+@_control_options
 def roll_back(control: tuple[str, int]) -> None:
     """Let etcd lead and answer everything, as at the start. No write is lost."""
     _show(_ask(control, "POST", "/roll-back"))
 
 
 @migrate.command()
-@_control_option
-@RESULT
+@_control_options
 def finish(control: tuple[str, int]) -> None:
     """Stop copying writes to etcd. After that, you can't roll back."""
     _show(_ask(control, "POST", "/finish"))
