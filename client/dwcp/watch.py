@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from types import TracebackType
 from typing import Self
 
 from dwcp import errors
@@ -46,13 +45,8 @@ class Watch:
         await self._subscription.__aenter__()
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        await self._subscription.__aexit__(kind, error, trace)
+    async def __aexit__(self, *error: object) -> None:
+        await self._subscription.__aexit__(*error)
         self._subscription.fail(errors.ClientClosed("the watch ended with its `with` block"))
 
     def __aiter__(self) -> Self:

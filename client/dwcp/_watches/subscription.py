@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
-from types import TracebackType
 from typing import Final, Protocol, Self
 
 from dwcp import errors
@@ -94,12 +93,7 @@ class Subscription:
         else:
             self._watches.add(self, resumes=compacted is not None)
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *error: object) -> None:
         self._consumed = self.revision
         self._watches.remove(self)
 

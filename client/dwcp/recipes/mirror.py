@@ -12,7 +12,6 @@ import logging
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
-from types import TracebackType
 from typing import Final, Self
 
 from dwcp import errors
@@ -106,12 +105,7 @@ class Mirror:
         ]
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *error: object) -> None:
         self._fail(self._not_running())
         await asyncio.wait(self._tasks)
 
