@@ -65,64 +65,42 @@ Counters of rare events have no series before the first one; `or vector(0)` show
 
 def pod_monitor(subject: Subject) -> Object:
     """The PodMonitor that makes the Prometheus operator scrape the members."""
-    of_site = {"port": "site-metrics", "path": "/metrics", "interval": SCRAPE_INTERVAL}
-    endpoints = [_endpoint(), *([of_site] if subject.cluster.spec.site else [])]
-    return {
-        "apiVersion": API_VERSION,
-        "kind": "PodMonitor",
-        "metadata": subject.metadata(subject.name),
-        "spec": {
-            "selector": {"matchLabels": subject.selector},
-            "podTargetLabels": [MEMBER_LABEL],
-            "podMetricsEndpoints": endpoints,
-        },
-    }
+    unverified = {"scheme": "https", "tlsConfig": {"insecureSkipVerify": True}}  # self-signed
+    endpoints = [_endpoint("client") | unverified]
+    if subject.cluster.spec.site:
+        endpoints.append(_endpoint("site-metrics"))
+    spec = {"selector": {"matchLabels": subject.selector}, "podTargetLabels": [MEMBER_LABEL]}
+    return _object(subject, "PodMonitor", subject.name, spec | {"podMetricsEndpoints": endpoints})
 
 
 def gateway_monitor(subject: Subject) -> Object:
     """The PodMonitor for the gateways. It uses the probes' port, which needs no certificate."""
-    endpoint = {"port": "probes", "path": "/metrics", "interval": SCRAPE_INTERVAL}
-    return {
-        "apiVersion": API_VERSION,
-        "kind": "PodMonitor",
-        "metadata": subject.metadata(subject.gateway_name),
-        "spec": {
-            "selector": {"matchLabels": gateway.selector(subject)},
-            "podMetricsEndpoints": [endpoint],
-        },
-    }
+    selector = {"matchLabels": gateway.selector(subject)}
+    spec = {"selector": selector, "podMetricsEndpoints": [_endpoint("probes")]}
+    return _object(subject, "PodMonitor", subject.gateway_name, spec)
 
 
-def _endpoint() -> Object:
-    """The scrape endpoint. A member's self-signed certificate is not verified."""
-    endpoint: Object = {"port": "client", "path": "/metrics", "interval": SCRAPE_INTERVAL}
-    return endpoint | {"scheme": "https", "tlsConfig": {"insecureSkipVerify": True}}
+def _object(subject: Subject, kind: str, name: str, spec: Object) -> Object:
+    metadata = subject.metadata(name)
+    return {"apiVersion": API_VERSION, "kind": kind, "metadata": metadata, "spec": spec}
+
+
+def _endpoint(port: str) -> Object:
+    return {"port": port, "path": "/metrics", "interval": SCRAPE_INTERVAL}
 
 
 def prometheus_rule(subject: Subject) -> Object:
     """Alerts. They also work while no operator runs."""
-    return {
-        "apiVersion": API_VERSION,
-        "kind": "PrometheusRule",
-        "metadata": subject.metadata(subject.name),
-        "spec": {
-            "groups": [
-                {
-                    "name": f"dwcp.{subject.namespace}.{subject.name}",
-                    "rules": [
-                        *_alerts(subject),
-                        *_store_alerts(subject),
-                        _limit_alert(subject),
-                        _clock_alert(subject),
-                        _documents_alert(subject),
-                        _internal_alert(subject),
-                        _backup_alert(subject),
-                        *_certificate_alerts(subject),
-                    ],
-                }
-            ]
-        },
-    }
+    rules = [
+        *_alerts(subject),
+        *_store_alerts(subject),
+        _limit_alert(subject),
+        *_member_alerts(subject),
+        _backup_alert(subject),
+        *_certificate_alerts(subject),
+    ]
+    group = {"name": f"dwcp.{subject.namespace}.{subject.name}", "rules": rules}
+    return _object(subject, "PrometheusRule", subject.name, {"groups": [group]})
 
 
 def _labels(subject: Subject) -> str:
@@ -243,27 +221,6 @@ def _store_alerts(subject: Subject) -> Iterator[Object]:
     )
 
 
-def _documents_alert(subject: Subject) -> Object:
-    of = f"{{{_labels(subject)}}}"
-    return _alert(
-        "DWCPDocumentsNearlyFull",
-        f"max(dwcp_documents_size_bytes{of} / dwcp_documents_share_bytes{of}) > 0.8",
-        "5m",
-        "warning",
-        f"{subject.namespace}/{subject.name}: documents take over 80% of their share.",
-    )
-
-
-def _internal_alert(subject: Subject) -> Object:
-    return _alert(
-        "DWCPInternalError",
-        f"max(increase(dwcp_internal_errors_total{{{_labels(subject)}}}[1h])) > 0",
-        "0m",
-        "warning",
-        f"{subject.namespace}/{subject.name}: an operation has failed because of a bug.",
-    )
-
-
 def _limit_alert(subject: Subject) -> Object:
     """Any gateway raises it, but neither a minority of the members nor another site."""
     members, rate = _labels(subject), 'rate(dwcp_refusals_total{limit!="too-large",%s}[2m]) > 0'
@@ -281,14 +238,28 @@ def _limit_alert(subject: Subject) -> Object:
     )
 
 
-def _clock_alert(subject: Subject) -> Object:
-    return _alert(
+def _member_alerts(subject: Subject) -> Iterator[Object]:
+    of, where = f"{{{_labels(subject)}}}", f"{subject.namespace}/{subject.name}"
+    yield _alert(
         "DWCPClockSkew",
-        f"max by (pod) (abs(dwcp_clock_skew_seconds{{{_labels(subject)}}})) >= {CLOCK_SKEW_S}",
+        f"max by (pod) (abs(dwcp_clock_skew_seconds{of})) >= {CLOCK_SKEW_S}",
         "5m",
         "warning",
-        f"{subject.namespace}/{subject.name}: the clock of "
-        "{{ $labels.pod }} differs from those of the other members.",
+        f"{where}: the clock of {{{{ $labels.pod }}}} differs from those of the other members.",
+    )
+    yield _alert(
+        "DWCPDocumentsNearlyFull",
+        f"max(dwcp_documents_size_bytes{of} / dwcp_documents_share_bytes{of}) > 0.8",
+        "5m",
+        "warning",
+        f"{where}: documents take over 80% of their share.",
+    )
+    yield _alert(
+        "DWCPInternalError",
+        f"max(increase(dwcp_internal_errors_total{of}[1h])) > 0",
+        "0m",
+        "warning",
+        f"{where}: an operation has failed because of a bug.",
     )
 
 
