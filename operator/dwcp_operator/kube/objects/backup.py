@@ -17,14 +17,16 @@ from dwcp_operator.kube.objects.names import (
     SERVE_PORT,
     Object,
     Subject,
+    controller_reference,
+    manifest,
 )
-from dwcp_operator.kube.objects.pod import SPEC_HASH, PodSettings, container_security
+from dwcp_operator.kube.objects.network import ingress_policy
+from dwcp_operator.kube.objects.pod import SPEC_HASH, PodSettings
 from dwcp_operator.kube.objects.probes import startup
 from dwcp_operator.kube.objects.resources import of_job
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource.backup_store import S3, BackupStore
 from dwcp_operator.resource.backups import KIND, DWCPBackup, FromVolume
-from dwcp_operator.resource.cluster import API_VERSION
 from dwcp_operator.resource.template import with_overrides
 
 BACKUP_LABEL: Final = "dwcp.dev/backup"
@@ -56,14 +58,7 @@ class Attempt:
 
     def metadata(self) -> Object:
         """Metadata of objects that are deleted with the resource."""
-        owner = {
-            "apiVersion": API_VERSION,
-            "kind": KIND,
-            "name": self.backup.metadata.name,
-            "uid": self.uid,
-            "controller": True,
-            "blockOwnerDeletion": True,
-        }
+        owner = controller_reference(KIND, self.backup.metadata.name, self.uid)
         labels = {
             "app.kubernetes.io/name": "dwcp",
             "app.kubernetes.io/component": "backup",
@@ -81,13 +76,8 @@ class Attempt:
 
 def permit(attempt: Attempt, signed: bytes) -> Object:
     """The admin's permit for one attempt, valid for 15 minutes."""
-    return {
-        "apiVersion": "v1",
-        "kind": "Secret",
-        "metadata": attempt.metadata(),
-        "type": "Opaque",
-        "data": {"permit": base64.b64encode(signed).decode()},
-    }
+    data = {"permit": base64.b64encode(signed).decode()}
+    return manifest("v1", "Secret", attempt.metadata(), type="Opaque", data=data)
 
 
 def backup_pod(attempt: Attempt, subject: Subject, settings: PodSettings) -> Object:
@@ -208,35 +198,19 @@ def revision_option(subject: Subject) -> list[str]:
 
 def restore_service(subject: Subject) -> Object:
     """The Service through which members download the backup."""
-    return {
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": subject.service_metadata(subject.restore_name),
-        "spec": {
-            **ALL_FAMILIES,
-            "selector": {RESTORE_LABEL: subject.name},
-            "ports": [{"name": "serve", "port": SERVE_PORT, "targetPort": "serve"}],
-        },
+    spec = {
+        **ALL_FAMILIES,
+        "selector": {RESTORE_LABEL: subject.name},
+        "ports": [{"name": "serve", "port": SERVE_PORT, "targetPort": "serve"}],
     }
+    return manifest("v1", "Service", subject.service_metadata(subject.restore_name), spec=spec)
 
 
 def restore_policy(subject: Subject) -> Object:
     """Only members and the restore Pod may reach a backup. The operator needs only its hashes."""
-    callers = [{"podSelector": {"matchLabels": subject.selector}}]
-    callers.append({"podSelector": {"matchLabels": {RESTORE_LABEL: subject.name}}})
-    return {
-        "apiVersion": "networking.k8s.io/v1",
-        "kind": "NetworkPolicy",
-        "metadata": subject.metadata(subject.restore_name),
-        "spec": {
-            "podSelector": {"matchLabels": {READER_LABEL: subject.name}},
-            "policyTypes": ["Ingress"],
-            "ingress": [
-                {"ports": [{"protocol": "TCP", "port": ORIGIN_PORT}]},
-                {"from": callers, "ports": [{"protocol": "TCP", "port": SERVE_PORT}]},
-            ],
-        },
-    }
+    callers = subject.selector, {RESTORE_LABEL: subject.name}
+    metadata, readers = subject.metadata(subject.restore_name), {READER_LABEL: subject.name}
+    return ingress_policy(metadata, readers, (ORIGIN_PORT,), SERVE_PORT, callers)
 
 
 def _location(store: BackupStore) -> str:
@@ -292,25 +266,17 @@ def _pod(
     """A Pod that runs the command line, without any rights."""
     container: Object = {
         "name": CONTAINER,
-        **settings.image_fields(subject.cluster.spec.job_image),
+        **settings.container_fields(subject.cluster.spec.job_image),
         "command": ["dwcp"],
         "args": arguments,
         "resources": of_job(subject.cluster.spec.resources),
-        "terminationMessagePolicy": "FallbackToLogsOnError",
-        "securityContext": container_security(),
         "env": [{"name": "TMPDIR", "value": _SCRATCH}],
         "volumeMounts": [*mounts, {"name": "scratch", "mountPath": _SCRATCH}],
     }
-    return {
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": metadata,
-        "spec": {
-            "automountServiceAccountToken": False,
-            "enableServiceLinks": False,
-            "terminationGracePeriodSeconds": 2,
-            **settings.pod_fields(subject),
-            "containers": [container],
-            "volumes": [*volumes, {"name": "scratch", "emptyDir": {}}],
-        },
+    spec = {
+        "terminationGracePeriodSeconds": 2,
+        **settings.pod_fields(subject),
+        "containers": [container],
+        "volumes": [*volumes, {"name": "scratch", "emptyDir": {}}],
     }
+    return manifest("v1", "Pod", metadata, spec=spec)

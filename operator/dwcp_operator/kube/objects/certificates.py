@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
 from dwcp_operator.kube.objects import gateway
-from dwcp_operator.kube.objects.names import Object, Subject
+from dwcp_operator.kube.objects.names import Object, Subject, manifest
 from dwcp_operator.resource.access import Tls
 
 
@@ -42,16 +42,12 @@ def names_and_addresses(hosts: Iterable[str]) -> tuple[list[str], list[IPv4Addre
 def _certificate(subject: Subject, name: str, tls: Tls, hosts: tuple[str, ...]) -> Object:
     assert tls.issuer is not None, "asked for"
     dns_names, addresses = names_and_addresses(hosts)
-    return {
-        "apiVersion": "cert-manager.io/v1",
-        "kind": "Certificate",
-        "metadata": subject.metadata(name),
-        "spec": {
-            "secretName": tls.secret_name,
-            "issuerRef": tls.issuer.model_dump(mode="json"),
-            "dnsNames": dns_names,
-            **({"ipAddresses": list(map(str, addresses))} if addresses else {}),
-            "usages": ["digital signature", "server auth"],
-            "privateKey": {"algorithm": "ECDSA", "size": 256, "rotationPolicy": "Always"},
-        },
+    spec = {
+        "secretName": tls.secret_name,
+        "issuerRef": tls.issuer.model_dump(mode="json"),
+        "dnsNames": dns_names,
+        **({"ipAddresses": list(map(str, addresses))} if addresses else {}),
+        "usages": ["digital signature", "server auth"],
+        "privateKey": {"algorithm": "ECDSA", "size": 256, "rotationPolicy": "Always"},
     }
+    return manifest("cert-manager.io/v1", "Certificate", subject.metadata(name), spec=spec)

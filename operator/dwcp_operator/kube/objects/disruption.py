@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from dwcp.wire.quorum import quorum
-from dwcp_operator.kube.objects.names import Object, Subject
+from dwcp_operator.kube.objects.names import Object, Subject, manifest
 
 TURNS_ANNOTATION: Final = "dwcp.dev/takes-turns"
 
@@ -22,25 +22,23 @@ def disruption_budget(subject: Subject, ready_but_faulty: int) -> Object:
     least = min(n, quorum(n, subject.cluster.spec.trust) + ready_but_faulty)
     if subject.joining:
         least = n  # allow no evictions during a change of members
-    return _budget(subject, least)
+    return budget(subject.metadata(subject.name), subject.selector, least)
 
 
 def site_budget(subject: Subject, *, is_open: bool) -> Object:
     """A site's budget cannot count other sites' members. The operator opens it in its turn."""
-    body = _budget(subject, max(0, len(subject.members) - is_open))
+    least = max(0, len(subject.members) - is_open)
+    body = budget(subject.metadata(subject.name), subject.selector, least)
     body["metadata"]["annotations"] = {TURNS_ANNOTATION: "true"}
     return body
 
 
-def _budget(subject: Subject, least: int) -> Object:
-    return {
-        "apiVersion": "policy/v1",
-        "kind": "PodDisruptionBudget",
-        "metadata": subject.metadata(subject.name),
-        "spec": {
-            "minAvailable": least,
-            "selector": {"matchLabels": subject.selector},
-            # A member that is not Ready helps no quorum: a drain need not wait for it.
-            "unhealthyPodEvictionPolicy": "AlwaysAllow",
-        },
+def budget(metadata: Object, selector: dict[str, str], least: int) -> Object:
+    """A PodDisruptionBudget that keeps `least` of the selected Pods."""
+    spec = {
+        "minAvailable": least,
+        "selector": {"matchLabels": selector},
+        # A member that is not Ready helps no quorum: a drain need not wait for it.
+        "unhealthyPodEvictionPolicy": "AlwaysAllow",
     }
+    return manifest("policy/v1", "PodDisruptionBudget", metadata, spec=spec)

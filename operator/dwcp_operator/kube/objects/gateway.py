@@ -10,12 +10,13 @@ from collections.abc import Mapping
 from ipaddress import ip_network
 from typing import Final
 
-from dwcp_operator.kube.objects.names import ALL_FAMILIES, Object, Subject
+from dwcp_operator.kube.objects.disruption import budget
+from dwcp_operator.kube.objects.names import ALL_FAMILIES, Object, Subject, manifest
 from dwcp_operator.kube.objects.pod import (
     PodSettings,
     anti_affinity,
-    container_security,
     environment,
+    secret_volume,
 )
 from dwcp_operator.kube.objects.probes import probes
 from dwcp_operator.kube.objects.resources import GATEWAY_REQUESTS, with_defaults
@@ -74,12 +75,8 @@ def service(subject: Subject, wanted: Gateway, last_node_port: int | None = None
     if asked.type == "LoadBalancer" and asked.load_balancer_source_ranges:
         ranges = asked.load_balancer_source_ranges
         spec["loadBalancerSourceRanges"] = [str(ip_network(one, strict=False)) for one in ranges]
-    return {
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": asked.added_to(subject.metadata(subject.gateway_name)),
-        "spec": spec,
-    }
+    metadata = asked.added_to(subject.metadata(subject.gateway_name))
+    return manifest("v1", "Service", metadata, spec=spec)
 
 
 def disruption_budget(subject: Subject, replicas: int) -> Object:
@@ -87,16 +84,7 @@ def disruption_budget(subject: Subject, replicas: int) -> Object:
 
     With maxUnavailable, Kubernetes would post a Warning about Pods that outlive their Deployment.
     """
-    return {
-        "apiVersion": "policy/v1",
-        "kind": "PodDisruptionBudget",
-        "metadata": subject.metadata(subject.gateway_name),
-        "spec": {
-            "minAvailable": replicas - 1,
-            "selector": {"matchLabels": selector(subject)},
-            "unhealthyPodEvictionPolicy": "AlwaysAllow",
-        },
-    }
+    return budget(subject.metadata(subject.gateway_name), selector(subject), replicas - 1)
 
 
 def deployment(
@@ -115,33 +103,27 @@ def deployment(
     if annotations:
         metadata["annotations"] = {**annotations}
     template = {"metadata": metadata, "spec": _pod(subject, wanted, settings)}
-    return {
-        "apiVersion": "apps/v1",
-        "kind": "Deployment",
-        "metadata": subject.metadata(subject.gateway_name),
-        "spec": {
-            "replicas": 0 if subject.cluster.spec.hibernate else wanted.replicas,
-            "selector": {"matchLabels": selector(subject)},
-            # stopping a gateway ends its watches, so start the new one first
-            "strategy": {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}},
-            "template": with_overrides(template, wanted.pod_template),
-        },
+    spec = {
+        "replicas": 0 if subject.cluster.spec.hibernate else wanted.replicas,
+        "selector": {"matchLabels": selector(subject)},
+        # stopping a gateway ends its watches, so start the new one first
+        "strategy": {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}},
+        "template": with_overrides(template, wanted.pod_template),
     }
+    return manifest("apps/v1", "Deployment", subject.metadata(subject.gateway_name), spec=spec)
 
 
 def _pod(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
     return {
         "terminationGracePeriodSeconds": GRACE_PERIOD_S,
         "serviceAccountName": subject.account,
-        "automountServiceAccountToken": False,
-        "enableServiceLinks": False,
         **settings.pod_fields(subject),
         "affinity": anti_affinity({"matchLabels": selector(subject)}),
         "containers": [_container(subject, wanted, settings)],
         "volumes": [
             _data(subject, wanted),
-            _secret("tls", tls_secret(subject, wanted)),
-            *([] if wanted.users is None else [_secret("users", wanted.users.secret_name)]),
+            secret_volume("tls", tls_secret(subject, wanted)),
+            *([] if wanted.users is None else [secret_volume("users", wanted.users.secret_name)]),
         ],
     }
 
@@ -150,7 +132,7 @@ def _data(subject: Subject, wanted: Gateway) -> Object:
     """The client's files; with users, the keys of other clients in a folder beside them."""
     own, *others = clients(subject, wanted)
     if wanted.users is None:
-        return _secret("data", subject.client_secret(own))
+        return secret_volume("data", subject.client_secret(own))
     sources: list[Object] = [{"secret": {"name": subject.client_secret(own)}}]
     for name in others:
         items = [{"key": CLIENT_KEY, "path": f"clients/{name}.key"}]
@@ -170,15 +152,11 @@ def clients(subject: Subject, wanted: Gateway) -> tuple[str, ...]:
     return (own, *(name for name in others if name != own))
 
 
-def _secret(name: str, secret: str) -> Object:
-    return {"name": name, "secret": {"secretName": secret, "defaultMode": 0o440}}
-
-
 def _container(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
     tracing = tracing_variables(subject.cluster.spec.tracing, subject.gateway_name)
     return {
         "name": CONTAINER,
-        **settings.image_fields(subject.cluster.spec.image),
+        **settings.container_fields(subject.cluster.spec.image),
         "command": ["dwcp", "gateway"],
         "args": _arguments(subject, wanted),
         **({"env": environment(tracing)} if tracing else {}),
@@ -187,8 +165,6 @@ def _container(subject: Subject, wanted: Gateway, settings: PodSettings) -> Obje
             {"name": "probes", "containerPort": PROBES_PORT},
         ],
         "resources": with_defaults(wanted.resources, GATEWAY_REQUESTS),
-        "securityContext": container_security(),
-        "terminationMessagePolicy": "FallbackToLogsOnError",
         **probes("probes", PROBES_PORT, "/livez"),
         "volumeMounts": [
             {"name": "data", "mountPath": _DATA, "readOnly": True},

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 
-from dwcp_operator.kube.objects.names import Object, Subject
+from dwcp_operator.kube.objects.names import Object, Subject, manifest
 from dwcp_operator.kube.objects.secrets import data_of
 
 RECORD = "record.msgpack"
@@ -17,12 +17,10 @@ def genesis_map(subject: Subject, signed: bytes, records: bytes | None = None) -
 
     It is kept with the volumes, because it says which of them belong to the last epoch.
     """
-    return {
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": subject.reclaimed_metadata(subject.genesis_map),
-        "binaryData": _encoded(_files(subject, signed, records)),
-    }
+    metadata = subject.reclaimed_metadata(subject.genesis_map)
+    return manifest(
+        "v1", "ConfigMap", metadata, binaryData=_encoded(_files(subject, signed, records))
+    )
 
 
 def genesis_patch(

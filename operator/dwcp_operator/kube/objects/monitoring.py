@@ -9,7 +9,7 @@ from typing import Final
 from dwcp.wire.quorum import quorum
 from dwcp.wire.status import CLOCK_SKEW_S
 from dwcp_operator.kube.objects import gateway
-from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject
+from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject, manifest
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
 
 API_VERSION: Final = "monitoring.coreos.com/v1"
@@ -81,8 +81,7 @@ def gateway_monitor(subject: Subject) -> Object:
 
 
 def _object(subject: Subject, kind: str, name: str, spec: Object) -> Object:
-    metadata = subject.metadata(name)
-    return {"apiVersion": API_VERSION, "kind": kind, "metadata": metadata, "spec": spec}
+    return manifest(API_VERSION, kind, subject.metadata(name), spec=spec)
 
 
 def _endpoint(port: str) -> Object:
@@ -342,12 +341,8 @@ def dashboard(subject: Subject) -> Object:
     }
     metadata = subject.metadata(subject.dashboard_map)
     metadata["labels"] = {**metadata["labels"], DASHBOARD_LABEL: "1"}
-    return {
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": metadata,
-        "data": {f"{subject.namespace}-{subject.name}.json": json.dumps(board, indent=1)},
-    }
+    data = {f"{subject.namespace}-{subject.name}.json": json.dumps(board, indent=1)}
+    return manifest("v1", "ConfigMap", metadata, data=data)
 
 
 def _panel(number: int, title: str, query: str, unit: str) -> Object:

@@ -261,14 +261,7 @@ class Subject:
 
     def owner(self) -> Object:
         """The reference by which Kubernetes removes an object when the resource is deleted."""
-        return {
-            "apiVersion": API_VERSION,
-            "kind": KIND,
-            "name": self.name,
-            "uid": self.uid,
-            "controller": True,
-            "blockOwnerDeletion": True,
-        }
+        return controller_reference(KIND, self.name, self.uid)
 
     def metadata(self, name: str, member: str | None = None) -> Object:
         """Metadata of an object that is deleted with the resource."""
@@ -292,3 +285,14 @@ class Subject:
         is_owned = self.cluster.spec.storage.reclaim == "Delete"
         owned = {"ownerReferences": [self.owner()]} if is_owned else {}
         return self.kept_metadata(name, member) | owned
+
+
+def controller_reference(kind: str, name: str, uid: str) -> Object:
+    """The owner reference to one of our resources."""
+    owner = {"apiVersion": API_VERSION, "kind": kind, "name": name, "uid": uid}
+    return {**owner, "controller": True, "blockOwnerDeletion": True}
+
+
+def manifest(api_version: str, kind: str, metadata: Object, **fields: object) -> Object:
+    """A whole Kubernetes object."""
+    return {"apiVersion": api_version, "kind": kind, "metadata": metadata, **fields}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from dwcp_operator.kube.objects.names import (
     ALL_FAMILIES,
     CLIENT_PORT,
@@ -9,6 +11,7 @@ from dwcp_operator.kube.objects.names import (
     PEER_PORT,
     Object,
     Subject,
+    manifest,
 )
 
 _PORTS = ({"name": "client", "port": CLIENT_PORT, "targetPort": CLIENT_PORT},)
@@ -20,33 +23,25 @@ def members_service(subject: Subject) -> Object:
     Members must be reachable to receive the genesis, and are not ready until then.
     """
     ports = [*_PORTS, {"name": "peer", "port": PEER_PORT, "targetPort": PEER_PORT}]
-    return {
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": subject.service_metadata(subject.members_service),
-        "spec": {
-            "clusterIP": "None",
-            **ALL_FAMILIES,
-            "publishNotReadyAddresses": True,
-            "selector": subject.selector,
-            "ports": ports,
-        },
+    spec = {
+        "clusterIP": "None",
+        **ALL_FAMILIES,
+        "publishNotReadyAddresses": True,
+        "selector": subject.selector,
+        "ports": ports,
     }
+    return manifest("v1", "Service", subject.service_metadata(subject.members_service), spec=spec)
 
 
 def client_service(subject: Subject) -> Object:
     """The Service in front of the members that vote."""
-    return {
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": subject.service_metadata(subject.client_service),
-        "spec": {
-            "type": "ClusterIP",
-            **ALL_FAMILIES,
-            "selector": subject.selector,
-            "ports": list(_PORTS),
-        },
+    spec = {
+        "type": "ClusterIP",
+        **ALL_FAMILIES,
+        "selector": subject.selector,
+        "ports": list(_PORTS),
     }
+    return manifest("v1", "Service", subject.service_metadata(subject.client_service), spec=spec)
 
 
 def network_policy(subject: Subject) -> Object:
@@ -55,29 +50,24 @@ def network_policy(subject: Subject) -> Object:
     Other sites come through a load balancer or a node, so the firewall there must filter them.
     """
     ports = (CLIENT_PORT, PEER_PORT, METRICS_PORT) if subject.cluster.spec.site else (CLIENT_PORT,)
-    return {
-        "apiVersion": "networking.k8s.io/v1",
-        "kind": "NetworkPolicy",
-        "metadata": subject.metadata(subject.name),
-        "spec": {
-            "podSelector": {"matchLabels": subject.selector},
-            "policyTypes": ["Ingress"],
-            "ingress": [
-                {"ports": [{"protocol": "TCP", "port": port} for port in ports]},
-                {
-                    "from": [{"podSelector": {"matchLabels": subject.selector}}],
-                    "ports": [{"protocol": "TCP", "port": PEER_PORT}],
-                },
-            ],
-        },
-    }
+    members = subject.selector
+    return ingress_policy(subject.metadata(subject.name), members, ports, PEER_PORT, [members])
+
+
+def ingress_policy(
+    metadata: Object, pods: Object, public: Iterable[int], private: int, callers: Iterable[Object]
+) -> Object:
+    """Open the `public` ports of Pods with these labels to all, and `private` only to `callers`."""
+    sources = [{"podSelector": {"matchLabels": labels}} for labels in callers]
+    ingress = [
+        {"ports": [{"protocol": "TCP", "port": port} for port in public]},
+        {"from": sources, "ports": [{"protocol": "TCP", "port": private}]},
+    ]
+    spec = {"podSelector": {"matchLabels": pods}, "policyTypes": ["Ingress"], "ingress": ingress}
+    return manifest("networking.k8s.io/v1", "NetworkPolicy", metadata, spec=spec)
 
 
 def account(subject: Subject) -> Object:
     """The members' ServiceAccount. It has no permissions and no token."""
-    return {
-        "apiVersion": "v1",
-        "kind": "ServiceAccount",
-        "metadata": subject.metadata(subject.account),
-        "automountServiceAccountToken": False,
-    }
+    metadata = subject.metadata(subject.account)
+    return manifest("v1", "ServiceAccount", metadata, automountServiceAccountToken=False)

@@ -14,6 +14,7 @@ from dwcp_operator.kube.objects.names import (
     RESTORED_LABEL,
     Object,
     Subject,
+    manifest,
 )
 from dwcp_operator.kube.objects.probes import probes
 from dwcp_operator.kube.objects.resources import MEMBER_REQUESTS, with_defaults
@@ -55,10 +56,16 @@ class PodSettings:
     allowed_template_fields: tuple[str, ...] = field(default=("*",), kw_only=True)
     """The fields of `metadata` and `spec` that a template may set; * stands for all."""
 
-    def image_fields(self, image: str | None = None) -> Object:
-        """A container's image, by default the operator's, and its pull policy."""
+    def container_fields(self, image: str | None = None) -> Object:
+        """What all our containers share: the image, and the restricted security profile."""
         policy = {} if self.pull_policy is None else {"imagePullPolicy": self.pull_policy}
-        return {"image": image or self.image, **policy}
+        security = {"allowPrivilegeEscalation": False, "readOnlyRootFilesystem": True}
+        return {
+            "image": image or self.image,
+            **policy,
+            "terminationMessagePolicy": "FallbackToLogsOnError",
+            "securityContext": {**security, "capabilities": {"drop": ["ALL"]}},
+        }
 
     def pod_fields(self, subject: Subject) -> Object:
         """The unprivileged user and the pull secret of every Pod.
@@ -69,7 +76,8 @@ class PodSettings:
         ids = {} if self.assigned_ids else {"runAsUser": USER, "runAsGroup": USER, "fsGroup": USER}
         security = {"runAsNonRoot": True, **ids, "seccompProfile": {"type": "RuntimeDefault"}}
         pull = {"imagePullSecrets": [{"name": subject.pull_secret}]} if self.pull_secrets else {}
-        return {"securityContext": security, **pull}
+        unused = {"automountServiceAccountToken": False, "enableServiceLinks": False}
+        return {**unused, "securityContext": security, **pull}
 
 
 def pod(
@@ -93,26 +101,20 @@ def pod(
     affinity, spread = anti_affinity(voters), _spread(voters)
     if is_local(subject):  # load balancers choose nodes for a whole Service, not for each port
         affinity, spread = {"podAffinity": affinity["podAntiAffinity"]}, []
-    body = {
-        "apiVersion": "v1",
-        "kind": "Pod",
-        "metadata": metadata,
-        "spec": {
-            "hostname": member,
-            "subdomain": subject.members_service,
-            "restartPolicy": "Always",
-            "terminationGracePeriodSeconds": GRACE_PERIOD_S,
-            "serviceAccountName": subject.account,
-            "automountServiceAccountToken": False,
-            "enableServiceLinks": False,
-            **settings.pod_fields(subject),
-            "tolerations": _tolerations(),
-            "topologySpreadConstraints": spread,
-            "affinity": affinity,
-            "containers": [container],
-            "volumes": _volumes(subject, member, with_token=with_token),
-        },
+    spec = {
+        "hostname": member,
+        "subdomain": subject.members_service,
+        "restartPolicy": "Always",
+        "terminationGracePeriodSeconds": GRACE_PERIOD_S,
+        "serviceAccountName": subject.account,
+        **settings.pod_fields(subject),
+        "tolerations": _tolerations(),
+        "topologySpreadConstraints": spread,
+        "affinity": affinity,
+        "containers": [container],
+        "volumes": _volumes(subject, member, with_token=with_token),
     }
+    body = manifest("v1", "Pod", metadata, spec=spec)
     return with_overrides(body, template.pod_template)
 
 
@@ -133,13 +135,9 @@ def environment(variables: Mapping[str, str]) -> list[Object]:
     return [{"name": name, "value": value} for name, value in variables.items()]
 
 
-def container_security() -> Object:
-    """The `securityContext` of every container."""
-    return {
-        "allowPrivilegeEscalation": False,
-        "readOnlyRootFilesystem": True,
-        "capabilities": {"drop": ["ALL"]},
-    }
+def secret_volume(name: str, secret: str) -> Object:
+    """A volume with a Secret's files, which only the Pod's user and group can read."""
+    return {"name": name, "secret": {"secretName": secret, "defaultMode": 0o440}}
 
 
 def _container(
@@ -162,7 +160,7 @@ def _container(
     tracing = tracing_variables(template.tracing, f"{subject.name}-member")
     return {
         "name": CONTAINER,
-        **settings.image_fields(template.image),
+        **settings.container_fields(template.image),
         "command": ["python", "-m", "dwcp_replica"],
         "args": [
             *_arguments(subject, member, with_token=with_token),
@@ -173,8 +171,6 @@ def _container(
         "env": [*environment({"DWCP_STAY_ON_REFUSAL": "1", **tracing}), *_copy_checks()],
         "ports": [{"name": name, "containerPort": port} for name, port in ports.items()],
         "resources": with_defaults(template.resources, MEMBER_REQUESTS),
-        "terminationMessagePolicy": "FallbackToLogsOnError",
-        "securityContext": container_security(),
         **probes(next(iter(ports)), CLIENT_PORT, "/healthz", tls=True),
         "volumeMounts": mounts,
     }
@@ -217,11 +213,9 @@ def _volumes(subject: Subject, member: str, *, with_token: bool) -> list[Object]
     claim = {"claimName": subject.claim(member)}
     volumes: list[Object] = [{"name": "data", "persistentVolumeClaim": claim}]
     if with_token:
-        secret = {"secretName": subject.token_secret(member), "defaultMode": 0o440}
-        volumes.append({"name": _TOKEN_KEY, "secret": secret})
+        volumes.append(secret_volume(_TOKEN_KEY, subject.token_secret(member)))
     if subject.tls_secret is not None:
-        secret = {"secretName": subject.tls_secret, "defaultMode": 0o440}
-        volumes.append({"name": _TLS, "secret": secret})
+        volumes.append(secret_volume(_TLS, subject.tls_secret))
     if _restores(subject, member):
         volumes.append(restore_keys.volume(subject, restore_keys.MEMBER))
     return volumes

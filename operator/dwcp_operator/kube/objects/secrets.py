@@ -7,7 +7,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from dwcp_operator.kube.objects.names import Object, Subject
+from dwcp_operator.kube.objects.names import Object, Subject, manifest
 from dwcp_operator.resource.access import rotations
 from dwcp_operator.resource.cluster import ROTATE_ADMIN_KEY_ANNOTATION
 
@@ -28,14 +28,7 @@ def _secret(
     metadata: Object, data: Mapping[str, bytes], *, immutable: bool, kind: str = "Opaque"
 ) -> Object:
     encoded = {name: base64.b64encode(value).decode() for name, value in data.items()}
-    return {
-        "apiVersion": "v1",
-        "kind": "Secret",
-        "metadata": metadata,
-        "type": kind,
-        "immutable": immutable,
-        "data": encoded,
-    }
+    return manifest("v1", "Secret", metadata, type=kind, immutable=immutable, data=encoded)
 
 
 def data_of(resource: Mapping[str, Any]) -> dict[str, bytes]:

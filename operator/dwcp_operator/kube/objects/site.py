@@ -18,6 +18,7 @@ from dwcp_operator.kube.objects.names import (
     PEER_PORT,
     Object,
     Subject,
+    manifest,
 )
 from dwcp_operator.resource.sites import OwnSite, slot_ports
 from dwcp_runtime.addresses import join_address, split_address
@@ -100,4 +101,4 @@ def service(subject: Subject, site: OwnSite, urls: Iterable[str]) -> Object:
     if asked.type == "LoadBalancer" and (ranges := asked.load_balancer_source_ranges):
         spec["loadBalancerSourceRanges"] = [str(ip_network(one, strict=False)) for one in ranges]
     metadata = asked.added_to(subject.metadata(subject.site_service))
-    return {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}
+    return manifest("v1", "Service", metadata, spec=spec)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 
-from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, Object, Subject
+from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, Object, Subject, manifest
 from dwcp_operator.resource.cluster import ORIGINAL_ANNOTATION
 
 AccessMode = Literal["ReadWriteOnce", "ReadWriteOncePod"]
@@ -33,12 +33,7 @@ def claim(subject: Subject, member: str, access_mode: AccessMode) -> Object:
     metadata["annotations"][BLANK] = str(subject.cluster.metadata.generation)
     # Storage drivers read labels and annotations only when they create the volume.
     metadata |= {part: {**added, **metadata[part]} for part, added in _added(subject).items()}
-    return {
-        "apiVersion": "v1",
-        "kind": "PersistentVolumeClaim",
-        "metadata": metadata,
-        "spec": spec,
-    }
+    return manifest("v1", "PersistentVolumeClaim", metadata, spec=spec)
 
 
 def _added(subject: Subject) -> dict[str, dict[str, str]]:
