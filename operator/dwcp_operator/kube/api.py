@@ -111,6 +111,10 @@ def kind_of(body: Mapping[str, Any]) -> Kind:
     return Kind(body["apiVersion"], body["kind"])
 
 
+def _path_of(body: Mapping[str, Any]) -> str:
+    return kind_of(body).path(body["metadata"]["namespace"], body["metadata"]["name"])
+
+
 class KubeApi:
     """One connection pool to the API server; use it in `async with`. Methods raise ApiError."""
 
@@ -172,12 +176,7 @@ class KubeApi:
 
     async def get(self, kind: Kind, namespace: str, name: str) -> Object | None:
         """One object, or None when there is none."""
-        try:
-            return await self._request("get", kind.path(namespace, name))
-        except ApiError as error:
-            if error.is_missing:
-                return None
-            raise
+        return await self._unless_missing("get", kind.path(namespace, name))
 
     async def list(
         self,
@@ -189,7 +188,7 @@ class KubeApi:
         """List all objects with these labels and fields, bypassing the API server's cache."""
         selectors = {
             name: ",".join(f"{k}={v}" for k, v in wanted.items()) if wanted else None
-            for name, wanted in (("label_selector", labels), ("field_selector", fields))
+            for name, wanted in (("labelSelector", labels), ("fieldSelector", fields))
         }
         listing = await self._request("get", kind.path(namespace), **selectors)
         # Items of a list do not name their kind.
@@ -200,20 +199,15 @@ class KubeApi:
         """All objects of a kind, read in pages so that they need little memory."""
         after = None
         while after != "":
-            page = await self._request("get", kind.path(None), limit="100", after=after)
+            page = await self._request("get", kind.path(None), limit="100", **{"continue": after})
             after = page.get("metadata", {}).get("continue", "")
             for item in page["items"]:
                 yield item
 
     async def serves(self, kind: Kind) -> bool:
         """Whether the API server knows the kind, that is, whether its CRD is installed."""
-        try:
-            discovery = await self._request("get", f"/apis/{kind.api_version}")
-        except ApiError as error:
-            if error.is_missing:
-                return False
-            raise
-        return any(r["kind"] == kind.kind for r in discovery["resources"])
+        found = await self._unless_missing("get", f"/apis/{kind.api_version}")
+        return found is not None and any(r["kind"] == kind.kind for r in found["resources"])
 
     async def schemas(self, api_version: str) -> Mapping[str, Any]:
         """The API server's schemas for the kinds of a group, by name. Raises ApiError."""
@@ -246,68 +240,44 @@ class KubeApi:
         With `dry_run`, the server only validates the object.
         """
         path = kind_of(body).path(body["metadata"]["namespace"])
-        asked = {"dry_run": "All"} if dry_run else {}
-        return await self._request("post", path, body=body, field_manager=self._manager, **asked)
+        asked = {"dryRun": "All"} if dry_run else {}
+        return await self._request("post", path, body=body, fieldManager=self._manager, **asked)
 
     async def apply(self, body: Object) -> Object:
         """Server-side apply: our fields become as in `body`; those of others stay."""
-        metadata = body["metadata"]
-        return await self._request(
-            "patch",
-            kind_of(body).path(metadata["namespace"], metadata["name"]),
-            body=body,
-            content_type="application/apply-patch+yaml",
-            field_manager=self._manager,
-            force_conflicts="true",
-        )
+        return await self._patch(body, body, "apply-patch+yaml", force="true")
 
     async def merge(
         self, existing: Mapping[str, Any], patch: Object, *, dry_run: bool = False
     ) -> Object:
         """Apply a merge patch to an object that was read."""
-        metadata = existing["metadata"]
-        return await self._request(
-            "patch",
-            kind_of(existing).path(metadata["namespace"], metadata["name"]),
-            body=patch,
-            content_type="application/merge-patch+json",
-            dry_run="All" if dry_run else None,
-            field_manager=self._manager,
-        )
+        dry = "All" if dry_run else None
+        return await self._patch(existing, patch, "merge-patch+json", dryRun=dry)
 
     async def replace(self, body: Object, subresource: str = "") -> Object:
         """Write back an object that was read. Fails with a conflict if it has changed since."""
         metadata = body["metadata"]
         assert "resourceVersion" in metadata, "what is replaced was read before"
         path = kind_of(body).path(metadata["namespace"], metadata["name"], subresource)
-        return await self._request("put", path, body=body, field_manager=self._manager)
+        return await self._request("put", path, body=body, fieldManager=self._manager)
 
     async def replace_spec(self, existing: Mapping[str, Any], spec: Object) -> Object:
         """Replace the whole spec of an object, unless the object has changed since it was read."""
         metadata = existing["metadata"]
         changes = {"/metadata/resourceVersion": metadata["resourceVersion"], "/spec": spec}
-        return await self._request(
-            "patch",
-            kind_of(existing).path(metadata["namespace"], metadata["name"]),
-            body=[{"op": "replace", "path": path, "value": new} for path, new in changes.items()],
-            content_type="application/json-patch+json",
-            field_manager=self._manager,
-        )
+        patch = [{"op": "replace", "path": path, "value": new} for path, new in changes.items()]
+        return await self._patch(existing, patch, "json-patch+json")
+
+    async def _patch(self, old: Mapping[str, Any], body: object, form: str, **query: Any) -> Object:
+        query |= {"content_type": f"application/{form}", "fieldManager": self._manager}
+        return await self._request("patch", _path_of(old), body=body, **query)
 
     async def delete(self, existing: Mapping[str, Any]) -> None:
         """Delete exactly the object that was read. It is not an error if it is already gone."""
         metadata = existing["metadata"]
         # Names are reused. Without preconditions, a late request could delete the successor.
         preconditions = {"uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"]}
-        try:
-            await self._request(
-                "delete",
-                kind_of(existing).path(metadata["namespace"], metadata["name"]),
-                body={"preconditions": preconditions},
-            )
-        except ApiError as error:
-            if not error.is_missing:
-                raise
+        await self._unless_missing("delete", _path_of(existing), {"preconditions": preconditions})
 
     async def evict(self, pod: Mapping[str, Any]) -> None:
         """Remove exactly the Pod that was read, unless its disruption budget forbids it now.
@@ -323,11 +293,15 @@ class KubeApi:
             "deleteOptions": {"preconditions": preconditions},
         }
         path = POD.path(metadata["namespace"], metadata["name"], "eviction")
+        await self._unless_missing("post", path, body)
+
+    async def _unless_missing(self, method: str, path: str, body: object = None) -> Object | None:
         try:
-            await self._request("post", path, body=body)
+            return await self._request(method, path, body=body)
         except ApiError as error:
-            if not error.is_missing:
-                raise
+            if error.is_missing:
+                return None
+            raise
 
     async def _request(self, method: str, path: str, **parameters: Any) -> Object:
         what = f"{method.upper()} {path}"
@@ -354,7 +328,7 @@ class KubeApi:
         """Send one request. We avoid DynamicClient, which formats a stack trace for each missing
         object. That took a seventh of the operator's time with many new clusters."""
         headers = {**self._headers, "Content-Type": content_type}
-        asked = [(_QUERY.get(name, name), one) for name, one in query.items() if one is not None]
+        asked = [(name, one) for name, one in query.items() if one is not None]
         request = await self._client.param_serialize(
             method.upper(),
             path,
@@ -376,16 +350,6 @@ def proxy_for(url: str) -> str | None:
     if not parts.hostname or proxy_bypass(parts.hostname):
         return None
     return getproxies().get(parts.scheme)
-
-
-_QUERY: Final = {
-    "after": "continue",
-    "dry_run": "dryRun",
-    "field_manager": "fieldManager",
-    "field_selector": "fieldSelector",
-    "force_conflicts": "force",
-    "label_selector": "labelSelector",
-}
 
 
 def _reason_and_message(error: ApiException) -> tuple[str, str]:
