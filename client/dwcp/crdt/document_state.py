@@ -37,7 +37,6 @@ from dwcp.wire.documents.operations import (
     Increment,
     Insert,
     Kind,
-    Make,
     Remove,
 )
 
@@ -174,46 +173,34 @@ class DocumentState:
                 self._map_at(path[:-1]).remove(path[-1], kept)
         for edit, is_undone in zip(edits, reversed(undone), strict=True):
             if not is_undone:
-                _APPLY[type(edit)](self, edit, names)
+                self._apply_one(edit, names)
             elif isinstance(edit, Insert):  # later edits may refer to its elements
                 elements = cast("SequenceObject", self.object_at(edit.path, edit.kind)).elements
                 parent, right = _place(elements, edit, names)
                 first = elements.insert(names[0], parent, edit.content, right=right)
                 elements.delete(first, len(edit.content))
 
-    def _touched(self, edit: Any, operation: int) -> Object:
-        """Return the edited object and mark it as changed.
+    def _apply_one(self, edit: Edit, names: Sequence[int]) -> None:
+        assert not isinstance(edit, Remove), "removals are applied first"
+        item = self.object_at(edit.path, edit.kind)
+        if not isinstance(edit, (Discard, Delete)):
+            item.touch(names[0])
+        match edit, item:
+            case Insert(), SequenceObject(elements=elements):
+                parent, right = _place(elements, edit, names)
+                elements.insert(names[0], parent, edit.content, right=right)
+            case Delete(), SequenceObject(elements=elements):
+                self._delete(elements, edit, names)
+            case Assign(), Register():
+                item.assign(names[0], edit.value, [names[k] for k in edit.over])
+            case Increment(), Counter():
+                item.increment(names[0], edit.amount)
+            case Add(), SetObject():
+                item.add(names[0], edit.value)
+            case Discard(), SetObject():
+                item.discard(names[0], edit.value, [names[k] for k in edit.over])
 
-        Removals don't call this, so they never bring back a removed key.
-        """
-        edited = self.object_at(edit.path, edit.kind)
-        edited.touch(operation)
-        return edited
-
-    def _make(self, edit: Make, names: Sequence[int]) -> None:
-        self._touched(edit, names[0])
-
-    def _assign(self, edit: Assign, names: Sequence[int]) -> None:
-        register = cast("Register", self._touched(edit, names[0]))
-        register.assign(names[0], edit.value, [names[k] for k in edit.over])
-
-    def _increment(self, edit: Increment, names: Sequence[int]) -> None:
-        cast("Counter", self._touched(edit, names[0])).increment(names[0], edit.amount)
-
-    def _add(self, edit: Add, names: Sequence[int]) -> None:
-        cast("SetObject", self._touched(edit, names[0])).add(names[0], edit.value)
-
-    def _discard(self, edit: Discard, names: Sequence[int]) -> None:
-        members = cast("SetObject", self.object_at(edit.path, edit.kind))
-        members.discard(names[0], edit.value, [names[k] for k in edit.over])
-
-    def _insert(self, edit: Insert, names: Sequence[int]) -> None:
-        elements = cast("SequenceObject", self._touched(edit, names[0])).elements
-        parent, right = _place(elements, edit, names)
-        elements.insert(names[0], parent, edit.content, right=right)
-
-    def _delete(self, edit: Delete, names: Sequence[int]) -> None:
-        elements = cast("SequenceObject", self.object_at(edit.path, edit.kind)).elements
+    def _delete(self, elements: ElementSequence, edit: Delete, names: Sequence[int]) -> None:
         for reference, offset, count in edit.ranges:
             if (first := _element(elements, (reference, offset), names)) is not None:
                 # A reference by dot is not checked, and must stay within its operation.
@@ -274,14 +261,3 @@ def _check_references(references: Sequence[int], names: Sequence[int]) -> None:
     for reference in references:
         if not 0 <= reference < len(names):
             raise BadEdit(f"reference {reference} does not exist")
-
-
-_APPLY: dict[type, Callable[..., None]] = {
-    Make: DocumentState._make,
-    Assign: DocumentState._assign,
-    Increment: DocumentState._increment,
-    Add: DocumentState._add,
-    Discard: DocumentState._discard,
-    Insert: DocumentState._insert,
-    Delete: DocumentState._delete,
-}
