@@ -87,7 +87,7 @@ class Signer:
         while True:
             with suppress(ApiError):  # the machine is busy: retry in the next round
                 pod_list = await self._api._request(
-                    "get", "/api/v1/pods", label_selector=CLUSTER_LABEL
+                    "get", "/api/v1/pods", labelSelector=CLUSTER_LABEL
                 )
                 self._pods = {pod["status"].get("podIP", ""): pod for pod in pod_list["items"]}
             known = len(self._members)
