@@ -176,9 +176,9 @@ generate: reference ## regenerate CRDs, reference pages, traces and latency tabl
 	@cp crds/dwcpclusters.yaml charts/dwcp-operator/files/dwcpclusters.yaml
 	@$(BIN)/python -m dwcp_operator.resource.crds backups > crds/dwcpbackups.yaml
 	@cp crds/dwcpbackups.yaml charts/dwcp-operator/files/dwcpbackups.yaml
-	@$(BIN)/python -m dwcp_operator.resource.reference backups > docs/reference/dwcpbackup.md
-	@$(BIN)/python -m dwcp_operator.resource.values_schema > charts/dwcp-cluster/values.schema.json
-	@$(BIN)/python -m dwcp_operator.resource.reference > docs/reference/dwcpcluster.md
+	@$(BIN)/python -m tools.resource_reference backups > docs/reference/dwcpbackup.md
+	@$(BIN)/python -m tools.values_schema > charts/dwcp-cluster/values.schema.json
+	@$(BIN)/python -m tools.resource_reference > docs/reference/dwcpcluster.md
 	@$(BIN)/python -m grpc_tools.protoc -I gateway --python_out=gateway --pyi_out=gateway gateway/dwcp_gateway/proto/*.proto
 	@$(BIN)/pytest -q tests/replica/consensus/test_traces.py --rewrite
 	@$(BIN)/dwcp sim latency --write docs/reference

@@ -71,7 +71,6 @@ NOT_FOLLOWED = {
         "operator/cluster/other_sites.py: up",
         "operator/diagnostics/report.py: report",
         "operator/local/restore.py: backup export",
-        "operator/resource/reference.py: up",
         "replica/api/backup.py: backup",
         "replica/api/problems.py: del",
         "replica/api/problems.py: gateway",

@@ -7,8 +7,9 @@ from typing import Any, get_args
 import pytest
 import yaml
 
-from dwcp_operator.resource import crds, reference, rules
+from dwcp_operator.resource import crds, rules
 from dwcp_operator.resource.cluster import ClusterSpec, ConditionType
+from tools import resource_reference as reference
 
 ROOT = Path(__file__).parents[3]
 
@@ -30,7 +31,7 @@ def test_the_definition_is_not_stale() -> None:
 def test_the_reference_page_is_not_stale() -> None:
     path = ROOT / "docs" / "reference" / "dwcpcluster.md"
     assert path.read_text() == reference.render(), (
-        "repeat: python -m dwcp_operator.resource.reference > docs/reference/dwcpcluster.md"
+        "repeat: python -m tools.resource_reference > docs/reference/dwcpcluster.md"
     )
 
 

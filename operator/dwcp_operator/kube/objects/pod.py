@@ -68,7 +68,7 @@ class PodSettings:
         }
 
     def pod_fields(self, subject: Subject) -> Object:
-        """The unprivileged user and the pull secret of every Pod.
+        """What all our Pods share: an unprivileged user, the pull secret, and no API token.
 
         Without fsGroupChangePolicy, the kubelet gives the group access to all files at each mount.
         A volume then stays usable if the user id changes.

@@ -10,9 +10,9 @@ import pytest
 import yaml
 
 from dwcp_operator.kube.objects.storage import AccessMode
-from dwcp_operator.resource import values_schema as cluster_chart
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.crds import backup_definition, definition, render
+from tools import values_schema as cluster_chart
 
 pytestmark = pytest.mark.lint
 

@@ -1,4 +1,4 @@
-"""The reference page of the resource, generated: `python -m dwcp_operator.resource.reference`."""
+"""The reference page of the resource, generated: `python -m tools.resource_reference`."""
 
 from __future__ import annotations
 
