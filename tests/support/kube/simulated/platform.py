@@ -62,7 +62,7 @@ class DirectApi(KubeApi):
         request = SimpleNamespace(
             method=method.upper(),
             path=path,
-            query={name[0] + name.title().replace("_", "")[1:]: v for name, v in query.items()},
+            query=query,
             headers={"Content-Type": content_type},
             can_read_body=body is not None,
             text=text,
