@@ -183,7 +183,7 @@ class DocumentState:
     def _apply_one(self, edit: Edit, names: Sequence[int]) -> None:
         assert not isinstance(edit, Remove), "removals are applied first"
         item = self.object_at(edit.path, edit.kind)
-        if not isinstance(edit, (Discard, Delete)):
+        if not isinstance(edit, (Discard, Delete)):  # these never bring back a removed key
             item.touch(names[0])
         match edit, item:
             case Insert(), SequenceObject(elements=elements):
