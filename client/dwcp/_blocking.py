@@ -90,7 +90,7 @@ class LoopThread:
     """One client's access to the thread that runs the event loop. Any other thread may use it."""
 
     def __init__(self, deadline_ms: int = DEADLINE_MS) -> None:
-        self._deadline_ms = deadline_ms
+        self.deadline_ms = deadline_ms
         self._is_stopped = False
         self.twins: WeakSet[Twin] = WeakSet()
         self._document_locks: dict[int, threading.RLock] = {}
@@ -142,7 +142,7 @@ class LoopThread:
 
         future = asyncio.run_coroutine_threadsafe(awaited(), loop)
         try:
-            return self._wait(future, jobs, kwargs.get("timeout_ms") or self._deadline_ms)
+            return self._wait(future, jobs, kwargs.get("timeout_ms") or self.deadline_ms)
         except errors.DWCPError:
             future.cancel()  # a blocked loop cannot clean up now
             raise
@@ -158,13 +158,13 @@ class LoopThread:
             return function(*args, **kwargs)
         future = Future[_T]()
         _loop().call_soon_threadsafe(_complete, future, partial(function, *args, **kwargs))
-        return self._wait(future, queue.SimpleQueue(), self._deadline_ms)
+        return self._wait(future, queue.SimpleQueue(), self.deadline_ms)
 
     @contextmanager
     def using_documents(self) -> Iterator[None]:
         """Keep other threads away from the documents while a block runs. The loop continues."""
         lock = self._document_locks.setdefault(os.getpid(), threading.RLock())
-        if not lock.acquire(timeout=min(self._deadline_ms / 1000, threading.TIMEOUT_MAX)):
+        if not lock.acquire(timeout=min(self.deadline_ms / 1000, threading.TIMEOUT_MAX)):
             raise errors.TimedOut("another thread is still inside `doc.edit()`: keep that short")
         outer = self._editor
         try:
@@ -298,19 +298,6 @@ def blocking(
 def plain(method: Callable[Concatenate[Any, _P], _T]) -> Callable[Concatenate[Any, _P], _T]:
     """The twin of a method that does not wait."""
     return cast("Callable[Concatenate[Any, _P], _T]", _forwarding(method))
-
-
-def between_edits(
-    method: Callable[Concatenate[Any, _P], _T],
-) -> Callable[Concatenate[Any, _P], _T]:
-    """Like `plain`, for a method that must not see half of another thread's edit."""
-
-    @wraps(forward := plain(method))
-    def call(self: Twin, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        with self._thread.using_documents():
-            return forward(self, *args, **kwargs)
-
-    return call
 
 
 def returning(

@@ -380,7 +380,7 @@ class Client(AdminCalls):
         """Open a shared document. It syncs in the background until the client is closed.
 
         This does not wait for the network. The document starts empty, or with the copy in
-        `documents_dir`. Call `Doc.synced` before you read it.
+        `documents_dir`. Call `Doc.synced` before you read or edit it.
 
         Args:
             name: The document's name, 1 to 256 characters. The first edit creates the document.
@@ -396,6 +396,7 @@ class Client(AdminCalls):
 
         Example:
             >>> doc = client.doc("notes")
+            >>> await doc.synced()
             >>> with doc.edit() as edit:
             ...     edit.insert("body", 0, "Hello")
             >>> await doc.safe()

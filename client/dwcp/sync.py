@@ -9,9 +9,19 @@ import asyncio
 import atexit
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from types import AsyncGeneratorType
-from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Literal,
+    ParamSpec,
+    Self,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from dwcp import errors
 from dwcp._arguments import check_created, checked
@@ -20,7 +30,6 @@ from dwcp._blocking import (
     IteratorTwin,
     LoopThread,
     Twin,
-    between_edits,
     blocking,
     like,
     plain,
@@ -41,6 +50,7 @@ from dwcp.wire.operations import KeyValue
 from dwcp.wire.records import EpochRecord
 
 _P = ParamSpec("_P")
+_T = TypeVar("_T")
 _OPEN: set[SyncClient] = set()
 
 
@@ -149,6 +159,18 @@ class SyncMirror(Twin, of=Mirror):
         self._started.pop(os.getpid(), None)
 
 
+def _reading(method: Callable[Concatenate[Any, _P], _T]) -> Callable[Concatenate[Any, _P], _T]:
+    """Like `plain`, for a method that uses a document's content."""
+    forward = plain(method)
+
+    @like(method)
+    def call(self: SyncDoc, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        with self._using():
+            return forward(self, *args, **kwargs)
+
+    return call
+
+
 class SyncDoc(Twin, of=Doc):
     """A `Doc` whose methods block. Use `document` only inside `edit`, when nothing changes it."""
 
@@ -156,11 +178,11 @@ class SyncDoc(Twin, of=Doc):
     document: Document
     heads: list[bytes]
     status: Literal["local", "safe", "deleted"]
-    view = between_edits(Doc.view)
-    get = between_edits(Doc.get)
-    conflicts = between_edits(Doc.conflicts)
+    view = _reading(Doc.view)
+    get = _reading(Doc.get)
+    conflicts = _reading(Doc.conflicts)
     strategy = plain(Doc.strategy)
-    settle = between_edits(Doc.settle)
+    settle = _reading(Doc.settle)
     follow_strategies = blocking(Doc.follow_strategies)
     conflict_report = blocking(Doc.conflict_report)
     synced = blocking(Doc.synced)
@@ -172,9 +194,16 @@ class SyncDoc(Twin, of=Doc):
     def edit(self) -> Iterator[Transaction]:
         """The edit begins and ends on the loop. In between, only this thread uses documents."""
         entered, call = ExitStack(), self._thread.call
-        with self._thread.using_documents(), ExitStack() as leaving:
+        with self._using(), ExitStack() as leaving:
             leaving.push(lambda *error: call(entered.__exit__, *error))  # first, in case of Ctrl-C
             yield call(entered.enter_context, self._inner.edit())
+
+    def _using(self) -> AbstractContextManager[None]:
+        """Wait for the content, and keep other threads from seeing half an edit."""
+        # A write to the empty copy would be concurrent with all older ones, and could lose to them.
+        if self._inner.name in self._inner._documents.unread:
+            self.synced(self._thread.deadline_ms)
+        return self._thread.using_documents()
 
 
 def _reset_clients(genesis: EpochRecord) -> None:
@@ -209,6 +238,9 @@ class SyncClient(Twin, of=Client):
     It runs a `Client` on a background thread, which renews leases and locks while your code runs.
     Inside `with doc.edit()`, received edits wait, and so do other threads that use documents. A
     call inside that block that needs the cluster raises `RuntimeError`.
+
+    Without `documents_dir`, a process's first read or edit of a document is such a call. It waits
+    for `Doc.synced`, for at most `deadline_ms`, and can raise its errors.
 
     All clients of a process share that thread. If something blocks it for 1 s longer than a call's
     `timeout_ms=`, or else `deadline_ms`, the call raises `ClientFailed`.

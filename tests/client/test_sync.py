@@ -138,6 +138,20 @@ def test_other_threads_never_see_half_an_edit(client: SyncClient) -> None:
     assert doc.view() == {"a": 1, "b": 2}
 
 
+def test_a_new_copy_reads_and_replaces_what_was_safe_before(client: SyncClient) -> None:
+    def new_copy() -> dwcp.sync.SyncDoc:
+        client._thread.call(lambda: client._inner._driver.close_documents())
+        return client.doc("order")
+
+    for states in (("new", "paid"), ("sent",)):  # the longer history would win a conflict
+        doc = new_copy()
+        for state in states:
+            with doc.edit() as edit:
+                edit.set("state", state)
+        doc.safe()
+    assert new_copy().view() == {"state": "sent"}
+
+
 def test_closing_ends_the_calls_of_other_threads(client: SyncClient) -> None:
     lost = pytest.raises(dwcp.LockLost, match="client was closed")
     with lost, ThreadPoolExecutor() as pool, client.lease(60) as lease:

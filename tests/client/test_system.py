@@ -7,6 +7,7 @@ These tests need only the client and pytest, so that they also run on Windows:
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import subprocess
 import sys
@@ -98,9 +99,22 @@ def test_closing_warns_of_edits_that_are_only_in_memory(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dwcp.documents._sync.synchronizer.FLUSH_S", 0.01)
-    with SyncClient.connect(genesis_at(1), KEY) as client, client.doc("notes").edit() as edit:
-        edit.set("title", "unsent")
+
+    async def write() -> None:
+        async with dwcp.Client.connect(genesis_at(1), KEY) as client:
+            for title in ("unsent", "still unsent"):
+                with client.doc("notes").edit() as edit:
+                    edit.set("title", title)
+
+    asyncio.run(write())
     assert "edits of 'notes' were not safe" in caplog.text
+    assert caplog.text.count("await doc.synced() first") == 1
+
+
+def test_a_blocking_client_does_not_edit_a_document_that_it_cannot_load() -> None:
+    client = SyncClient.connect(genesis_at(1), KEY, deadline_ms=50)
+    with client, pytest.raises(errors.TimedOut), client.doc("notes").edit():
+        pytest.fail("the block ran")
 
 
 def test_the_client_begins_tls_and_gives_up_on_silent_members() -> None:

@@ -126,9 +126,9 @@ class Doc:
 
         Example:
             >>> doc, theirs = client.doc("agenda"), other_client.doc("agenda")
-            >>> for copy, title in ((doc, "Plan"), (theirs, "Draft")):
-            ...     with copy.edit() as edit:  # neither has seen the other's edit
-            ...         edit.set("title", title)
+            >>> with doc.edit() as edit, theirs.edit() as other:  # at the same time
+            ...     edit.set("title", "Plan")
+            ...     other.set("title", "Draft")
             >>> async for _ in doc.changes():
             ...     if doc.conflicts():
             ...         break
@@ -164,6 +164,9 @@ class Doc:
         `documents_dir`, if it has one, and sent in the background. If the block raises an
         exception, the document stays unchanged.
 
+        An edit replaces only what this copy has seen, so call `synced` before the first one.
+        Otherwise an older value can win. A `SyncClient` without `documents_dir` does that itself.
+
         Returns:
             A context manager that gives a `Transaction`.
 
@@ -176,6 +179,7 @@ class Doc:
 
         Example:
             >>> doc = client.doc("page")
+            >>> await doc.synced()
             >>> with doc.edit() as edit:
             ...     edit.set("title", "Home")
             ...     edit.increment("visits")
@@ -208,9 +212,9 @@ class Doc:
 
         Example:
             >>> doc, theirs = client.doc("minutes"), other_client.doc("minutes")
-            >>> for copy, title in ((doc, "Plan"), (theirs, "Draft")):
-            ...     with copy.edit() as edit:  # neither has seen the other's edit
-            ...         edit.set("title", title)
+            >>> with doc.edit() as edit, theirs.edit() as other:  # at the same time
+            ...     edit.set("title", "Plan")
+            ...     other.set("title", "Draft")
             >>> async for _ in doc.changes():
             ...     if doc.conflicts():
             ...         break
@@ -289,6 +293,7 @@ class Doc:
         seen: set[int] = set()
         what = f"{self._owner.sync_quorum} members show the same version"
         await self._until(lambda: self._is_synced(seen), timeout_ms, what)
+        self._owner.unread.discard(self.name)
 
     async def safe(self, timeout_ms: int = 15_000) -> None:
         """Wait until enough members have signed that they stored every edit of this client.

@@ -54,9 +54,7 @@ from dwcp.wire.documents.gossip import (
     decode_replica_gossip,
     encode_gossip,
 )
-from dwcp.wire.documents.names import (
-    DocumentCreateRequest,
-)
+from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp.wire.documents.operations import (
     STAMP_MAX,
     Receipt,
@@ -117,6 +115,8 @@ class Documents:
         self._outboxes: dict[str, Outbox] = {}
         self._listeners: dict[str, set[asyncio.Event]] = {}
         self._open: set[str] = set()
+        self.unread: set[str] = set()
+        """The documents that began empty in memory, and for which `synced` has not returned yet."""
         self._behind: set[str] = set()
         """The documents that may have a newer image."""
         self._without_log: set[str] = set()
@@ -150,6 +150,8 @@ class Documents:
             message = f"a client opens at most {OPENED_MAX} documents: use a new client for more"
             raise errors.Refused(Code.RESOURCE_EXHAUSTED, message)
         self._open.add(name)
+        if self._file is None:
+            self.unread.add(name)
         self._behind.add(name)
         if not self._loops:
             self._loops = (
@@ -322,6 +324,8 @@ class Documents:
     @contextmanager
     def editing(self, name: str) -> Iterator[None]:
         """Hold back received changes during an edit. A `SyncClient`'s loop runs meanwhile."""
+        if name in self.unread and not len(self.store.find(name).graph):
+            _log.warning("older values of %r may hide this edit: await doc.synced() first", name)
         self._editing.append(name)
         try:
             yield
@@ -351,7 +355,7 @@ class Documents:
         self.store.reset(name, 0)
         self.exchanges.reset(name)
         self.resolutions.forget(name)
-        for names in (self._open, self._behind, self._without_log, self.foreign):
+        for names in (self._open, self._behind, self._without_log, self.foreign, self.unread):
             names.discard(name)
         for member in self._connections:
             self._send(member, encode_gossip(Close(name)))
