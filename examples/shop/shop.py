@@ -10,14 +10,14 @@ import dwcp
 
 # Each process connects at its first call, also after a fork.
 client = dwcp.SyncClient.from_directory(os.environ.get("SHOP_DWCP", ".dwcp"), deadline_ms=10_000)
-config, sales = client.mirror("config/"), client.doc("sales")
+config = client.mirror("config/")
 config.catch_up()  # fail at the start if the cluster cannot be reached
 
 
 def sell(order: str) -> dict[str, int]:
     """Give an order its invoice number, and record the sale. Repeat it after any DWCPError."""
     sale = write_invoice(order)
-    sales.synced()
+    sales = client.doc("sales")  # cheap, and it still works after the document was deleted
     with sales.edit() as edit:
         edit.set(order, sale)  # unlike an increment, this can be repeated
     sales.safe()

@@ -14,4 +14,4 @@ def test_the_price_can_be_configured():
 
 def test_a_repeated_order_counts_once():
     assert shop.sell("pears") == shop.sell("pears")
-    assert shop.sales.view() == {"pears": {"invoice": 1, "price": 10}}
+    assert shop.client.doc("sales").view() == {"pears": {"invoice": 1, "price": 10}}
