@@ -48,7 +48,7 @@ class Doc:
         self.name = name
         self._documents = owner
         self._outbox = owner.outbox(name)
-        self._doubtful = self._outbox.doubtful
+        self._doubtful = self._outbox.reported
 
     @property
     def _owner(self) -> Documents:
@@ -319,7 +319,7 @@ class Doc:
         what = f"{self._owner.faulty_max + 1} members hold every edit"
         reported = self._doubtful  # read first: every caller that waits must get the error
         await self._until(lambda: self.status == "safe", timeout_ms, what)
-        self._doubtful = self._outbox.doubtful
+        self._doubtful = self._outbox.reported = self._outbox.doubtful
         if count := self._doubtful - reported:
             raise errors.Indeterminate(
                 f"{count} edits of {self.name!r} are too old to merge, and may be lost: check the "

@@ -10,7 +10,10 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
+from dwcp import errors
+from dwcp.crdt.coverage import Coverage, author_of
 from dwcp.wire.documents.gossip import sign_read_token
+from dwcp.wire.documents.operations import STAMP_MAX
 from support.client.documents import Cluster, cluster, shows, typed
 from support.replica.wait import until
 
@@ -36,6 +39,16 @@ async def test_two_clients_edit_one_text_and_their_edits_become_safe(here: Clust
         await shows(mine, "Hello world")
         await other.safe()
         assert mine.view() == other.view() == {"body": "Hello world"}
+
+
+async def test_a_doc_that_is_opened_again_reports_a_dropped_edit(here: Cluster) -> None:
+    async with here.client(0) as ann:
+        typed(first := ann.doc("dropped"), "late")
+        first._outbox.compacted(Coverage(floors={author_of(ann.public_key): STAMP_MAX}))
+        for doc in (ann.doc("dropped"), first):
+            with pytest.raises(errors.Indeterminate, match="may be lost"):
+                await doc.safe()
+        await ann.doc("dropped").safe()
 
 
 async def test_receipts_come_from_all_members_though_one_took_the_edit(here: Cluster) -> None:

@@ -73,6 +73,8 @@ class Outbox:
     verifier: Verifier
     refused: int = 0
     doubtful: int = 0
+    reported: int = 0
+    """How many of the `doubtful` operations the application has been told about."""
     is_deleted: bool = False
     _waiting: dict[bytes, _Waiting] = field(default_factory=dict)
     _safe: dict[bytes, None] = field(default_factory=dict)
