@@ -32,8 +32,11 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
             (row,) = await asyncio.to_thread(rows, "create", "--data", tmp_path, "--to", tmp_path)
             with notes.edit() as edit:
                 edit.set("mistake", 1)
-            await notes.safe()
+            typed(ann.doc("newer"), "undone")
+            await asyncio.gather(notes.safe(), ann.doc("newer").safe())
     async with old.client(0, folder) as ann:
+        with ann.doc("newer").edit() as edit:
+            edit.increment("offline")
         typed(ann.doc("notes"), " offline")
         typed(ann.doc("draft"), "new")
 
@@ -53,6 +56,8 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
                 assert notes.view() == {"body": "kept offline", "count": 1}
                 heads = notes.heads
                 assert draft.view() == {"body": "new"}
+                await (newer := client.doc("newer")).synced()
+                assert newer.view() == {"offline": 1}
         # If members held that edit in two forms, a compaction would release the second one.
         for service in Cluster(new, new.genesis.record, old.keys).documents().values():
             stored = service.member.store.find("notes")

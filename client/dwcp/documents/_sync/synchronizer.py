@@ -399,7 +399,8 @@ class Documents:
             return
         outbox, document = self.outbox(name), self.store.document(name)
         # One request, so that a log that answers too late still creates the document.
-        is_new = not document.incarnation and outbox.unsafe()
+        # After a restore, the document may be newer than the backup. Its offline edits must stay.
+        is_new = self._is_draft(name) and outbox.unsafe()
         request = DocumentCreateRequest(name) if is_new else FrontierGetRequest(name)
         try:
             _, agreed = await self._hooks.ask(request, FrontierResponse, FOLLOW_MS)
@@ -410,7 +411,7 @@ class Documents:
             return
         self._without_log.discard(name)
         frontier = agreed.frontier or Frontier((), b"", 0)
-        is_deleted = document.incarnation not in (0, frontier.incarnation)
+        is_deleted = not is_new and document.incarnation not in (0, frontier.incarnation)
         image = document.image if frontier.number else None
         if frontier.number and not is_deleted and image_digest(image or b"") != frontier.image:
             async with self._fetching:
