@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from dwcp import errors
 from dwcp.client import Client
 from dwcp.crdt import Operation, Refused
 from dwcp.documents._sync.strategies import choose
@@ -100,3 +101,20 @@ async def test_edits_receipts_and_compaction_go_on_after_a_flood(
                 typed(ben.doc("paris/plan"), "not mine")
         app, guest = (key("perth", name).public_key for name in ("app", "guest"))
         assert threads[0]._owner(app) == threads[0]._owner(guest)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_a_site_deletes_only_documents_that_it_may_edit(tmp_path: Path) -> None:
+    async with Tasks(tmp_path) as tasks:
+        here = Cluster(tasks, await found(tasks), [key(site) for site in SITES])
+        async with here.client(PARIS) as ann, here.client(PERTH) as eve:
+            for name in ("paris/plan", "all/notes"):
+                typed(ann.doc(name), "text")
+                await ann.doc(name).safe()
+            with pytest.raises(errors.Refused, match="documents/paris/plan"):
+                await eve.delete_document("paris/plan")
+            assert await eve.delete_document("all/notes")
+            assert await ann.delete_document("paris/plan")
+        bills = [one.member.quotas.by_site for one in here.documents().values()]
+        await until(lambda: not any(any(one.values()) for one in bills), what="no site pays")

@@ -103,6 +103,24 @@ async def test_without_a_quorum_a_new_client_edits_an_existing_document(tmp_path
 
 
 @pytest.mark.slow
+async def test_drafts_of_a_new_document_merge_when_the_quorum_returns(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as here:
+        for place in here.tasks.places[2:]:
+            await here.tasks.stop(place)
+        async with here.client(0) as ann, here.client(1) as bob:
+            for doc in (docs := [ann.doc("new"), bob.doc("new")]):
+                with doc.edit() as edit:
+                    edit.increment("count")
+            await until(lambda: "creating it failed" in doc._owner.last_denial, what="a failure")
+            for place in here.tasks.places[2:]:
+                here.tasks.start(place, token=False)
+            await asyncio.gather(*(doc.safe(60_000) for doc in docs))
+        async with here.client(0) as reader:
+            await reader.doc("new").synced()
+            assert reader.doc("new").view() == {"count": 2}
+
+
+@pytest.mark.slow
 async def test_a_chain_of_backups_restores_no_deleted_document(tmp_path: Path) -> None:
     create = "create", "--data", tmp_path, "--to", tmp_path, "--incremental", "1"
     async with cluster(tmp_path / "old", "raft") as old, old.client(0) as ann:
