@@ -83,8 +83,10 @@ def members() -> Iterator[Loopback]:
 
 
 @pytest.fixture
-def client(members: Loopback) -> Iterator[SyncClient]:
-    with SyncClient.connect(members.members.genesis, members.members.client) as started:
+def client(members: Loopback, tmp_path: Path) -> Iterator[SyncClient]:
+    """These members serve no documents, so the client edits offline."""
+    genesis, key = members.members.genesis, members.members.client
+    with SyncClient.connect(genesis, key, documents_dir=tmp_path) as started:
         yield started
 
 
@@ -136,20 +138,6 @@ def test_other_threads_never_see_half_an_edit(client: SyncClient) -> None:
         edit.set("a", 3)
         raise KeyboardInterrupt
     assert doc.view() == {"a": 1, "b": 2}
-
-
-def test_a_new_copy_reads_and_replaces_what_was_safe_before(client: SyncClient) -> None:
-    def new_copy() -> dwcp.sync.SyncDoc:
-        client._thread.call(lambda: client._inner._driver.close_documents())
-        return client.doc("order")
-
-    for states in (("new", "paid"), ("sent",)):  # the longer history would win a conflict
-        doc = new_copy()
-        for state in states:
-            with doc.edit() as edit:
-                edit.set("state", state)
-        doc.safe()
-    assert new_copy().view() == {"state": "sent"}
 
 
 def test_closing_ends_the_calls_of_other_threads(client: SyncClient) -> None:

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from dwcp import errors
+from dwcp import SyncClient, errors
 from dwcp.crdt.coverage import Coverage, author_of
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.documents.operations import STAMP_MAX
@@ -49,6 +49,21 @@ async def test_a_doc_that_is_opened_again_reports_a_dropped_edit(here: Cluster) 
             with pytest.raises(errors.Indeterminate, match="may be lost"):
                 await doc.safe()
         await ann.doc("dropped").safe()
+
+
+async def test_a_new_blocking_client_reads_and_replaces_what_was_safe(here: Cluster) -> None:
+    def run(*states: str) -> object:
+        with SyncClient.connect(here.genesis, here.keys[0]) as client:
+            doc = client.doc("order")
+            for state in states:
+                with doc.edit() as edit:
+                    edit.set("state", state)
+            doc.safe()
+            return doc.view()
+
+    await asyncio.to_thread(run, "new", "paid")  # the longer history would win a conflict
+    await asyncio.to_thread(run, "sent")
+    assert await asyncio.to_thread(run) == {"state": "sent"}
 
 
 async def test_receipts_come_from_all_members_though_one_took_the_edit(here: Cluster) -> None:
