@@ -15,3 +15,9 @@ def test_the_price_can_be_configured():
 def test_a_repeated_order_counts_once():
     assert shop.sell("pears") == shop.sell("pears")
     assert shop.client.doc("sales").view() == {"pears": {"invoice": 1, "price": 10}}
+
+
+def test_selling_goes_on_after_the_sales_are_deleted():
+    shop.sell("pears")
+    shop.client.delete_document("sales")
+    assert shop.sell("plums") == {"invoice": 2, "price": 10}

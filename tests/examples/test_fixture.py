@@ -90,7 +90,7 @@ def write_project(folder: Path, machine: str) -> None:
 @pytest.mark.main_path
 def test_the_shops_own_tests_pass(tmp_path: Path) -> None:
     folder = shutil.copytree(EXAMPLES / "shop", tmp_path / "shop")
-    assert "= 2 passed in" in (output := run_pytest(folder, "-W", "error")), output
+    assert "= 3 passed in" in (output := run_pytest(folder, "-W", "error")), output
 
 
 @pytest.mark.slow
