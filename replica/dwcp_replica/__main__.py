@@ -69,10 +69,10 @@ def _is_restored_pod(namespace: str) -> bool:
     return has_moved or bool(os.environ.get("DWCP_POD_RESTORED_BY"))
 
 
-def _require(context: click.Context, _: click.Parameter, machine: tuple[str, int] | None) -> None:
+def _require(context: click.Context, _: click.Parameter, machines: list[tuple[str, int]]) -> None:
     """Exit unless this code is there. Only epoch records decide what is executed."""
     try:
-        if machine is not None:
+        for machine in machines:
             load_machine(MachineSetting(*machine))
     except MachineError as error:
         configure_logging()
@@ -149,6 +149,7 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
 @click.option(
     "--require",
     type=(str, int),
+    multiple=True,
     callback=_require,
     is_eager=True,
     expose_value=False,

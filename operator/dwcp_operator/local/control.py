@@ -179,6 +179,9 @@ def check_machine(path: Path, wanted: DWCPCluster) -> None:
     # Members inherit the PYTHONPATH of a running supervisor. With --help, a replica only checks.
     parent = find_supervisor(read_supervisor(layout)) if status else None
     command = [sys.executable, "-P", "-m", REPLICA_MODULE, *template.arguments(), "--help"]
+    if status and status.machine and wanted.spec.site is None:  # other sites could lie about it
+        for version in filter(None, (status.machine.version, status.oldest_machine_version)):
+            command += ["--require", status.machine.name, str(version)]
     with suppress(psutil.Error, OSError):  # then the first member finds out
         env, cwd = (parent.environ(), parent.cwd()) if parent else (None, None)
         done = subprocess.run(command, env=env, cwd=cwd, capture_output=True, check=False)  # noqa: S603

@@ -68,6 +68,10 @@ def test_answers_survive_wrong_code_an_update_a_restore_and_a_recovery(
         assert "Nothing was changed" in local.refused("up", "-f", manifest(2))
 
         install(tmp_path / "code", 2)
+        assert "version 1 of the machine" in local.refused("up", "-f", manifest(2), "--dry-run")
+        # As on Kubernetes, only a member finds out: the check of `dwcp up` runs with --help.
+        deceptive = CODE.format("(1, 2) if '--help' in sys.argv else (2,)")
+        (tmp_path / "code/history.py").write_text(f"import sys{deceptive}")
         before = local.pids()
         local.refused("up", "-f", manifest(2), "--timeout=1s")
         assert "version 1" in wait_for_refusal(local)
