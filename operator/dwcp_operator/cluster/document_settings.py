@@ -41,6 +41,10 @@ class AgreedSettings:
                 return
             self._task = asyncio.create_task(self._apply(settings))
 
+    def is_pending(self, settings: DocumentSettings) -> bool:
+        """Whether these settings are not yet known to apply, and no attempt has failed."""
+        return self._applied != settings and not self.problem
+
     async def close(self) -> None:
         """Cancel any running work."""
         if self._task is not None:

@@ -60,7 +60,7 @@ from dwcp_operator.status.confirmation import QuorumLossFilter
 from dwcp_operator.status.event_reasons import EventReason
 from dwcp_operator.status.failures import FailureClock, failing_since, observed_at, with_failing
 from dwcp_operator.status.grouping import grouped
-from dwcp_operator.status.readiness import Readiness
+from dwcp_operator.status.readiness import Readiness, held_conditions
 from dwcp_operator.status.sites import policy_status, site_concerns, with_sites
 from dwcp_operator.status.transitions import Transition, transitions
 from dwcp_operator.status.upgrade import machine_status, upgrade_status
@@ -225,8 +225,14 @@ class Reconciler:
         state = self._platform.state
         documents, before = state.cluster.spec.documents, state.status
         ready = self._genesis.published and has_quorum(before)
-        if documents is not None and ready and not paused and self._genesis.is_admin:
+        can_write = seen.begun and len(seen.good) >= seen.quorum and not paused
+        if documents is not None and can_write and self._genesis.is_admin:
             self._agreed.want(documents.settings())
+            # A restarted operator checks the settings again. That must not end Ready.
+            was_ready = "Ready" in held_conditions(before, state.cluster.metadata.generation)
+            if self._agreed.is_pending(documents.settings()) and not was_ready:
+                wait = WaitFor(WaitReason.SETTINGS, ("spec.documents",))
+                seen = replace(seen, steps=(*seen.steps, wait))
         if ready and self._genesis.is_admin and (asked := state.cluster.spec.policy):
             policy = asked.encoded()
             await self._first_policy.ask({policy: partial(self._warn_of_read_only, policy)})

@@ -19,7 +19,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from dwcp.client import Client
 from dwcp_operator.local.control import check_machine
 from dwcp_operator.local.gateway import answers
 from dwcp_operator.local.layout import Layout, open_layout, prepare
@@ -41,7 +40,7 @@ def _wanted(manifest: str | None = None) -> DWCPCluster:
     return DWCPCluster.model_validate(resource)
 
 
-async def _create(layout: Layout, wanted: DWCPCluster) -> None:
+async def _create(layout: Layout) -> None:
     """Run the cluster until it has all its settings."""
     statuses = asyncio.Queue[ClusterStatus]()
     supervisor = Supervisor(layout, emit=lambda _: None, on_status=statuses.put_nowait)
@@ -50,10 +49,6 @@ async def _create(layout: Layout, wanted: DWCPCluster) -> None:
         status = await statuses.get()
         while not any(one.type == "Ready" and one.status == "True" for one in status.conditions):
             status = await statuses.get()
-        if documents := wanted.spec.documents:  # the status does not show whether they are set
-            async with Client.from_directory(layout.root) as client:
-                while await client.document_settings() != documents.settings():
-                    await statuses.get()
     finally:
         supervisor.stop()
         await running
@@ -68,7 +63,7 @@ def main() -> None:
     with TemporaryDirectory(prefix="dwcp-test-") as folder, ExitStack() as running:
         check_machine(Path(folder), wanted)
         layout, _lock = prepare(Path(folder, "cluster"), wanted)
-        asyncio.run(asyncio.wait_for(_create(layout, wanted), START_S_MAX))
+        asyncio.run(asyncio.wait_for(_create(layout), START_S_MAX))
         cluster = open_layout(layout.root)[1]
         (place,) = cluster.members
         command, volume = member_command(layout, cluster, place), layout.volume(place.name)

@@ -27,6 +27,12 @@ _Verdict = tuple[Status, str, str]
 _NOT_STALLED: Final[_Verdict] = ("False", Reason.NOT_STALLED, "no lasting problem")
 
 
+def held_conditions(status: ClusterStatus | None, generation: int) -> set[ConditionType]:
+    """The conditions that are True for this generation of the spec."""
+    conditions = status.conditions if status else ()
+    return {c.type for c in conditions if (c.status, c.observed_generation) == ("True", generation)}
+
+
 class Readiness:
     """Adds Ready and Stalled to the statuses of one cluster."""
 
@@ -50,9 +56,7 @@ class Readiness:
         """
         shown, generation = {c.type: c for c in after.conditions}, after.observed_generation
         old = {c.type: c for c in (before.conditions if before else ())}
-        held = {
-            k for k, c in old.items() if (c.status, c.observed_generation) == ("True", generation)
-        }
+        held = held_conditions(before, generation)
         ready, problem = _ready(shown), _problem(shown)
         states = {"unready": ready[0] != "True", "problem": problem is not None}
         keys = [(name, generation) for name, holds in states.items() if holds]
