@@ -105,4 +105,6 @@ class Machine(ABC):
 
         It runs before the first command of a new version. `previous` is the last version that
         executed a command, or 0. After an exception, that command fails and the next tries again.
+        Replays run it for older versions too, including the first. So put the conversion to
+        version 2 under `if previous < 2 <= self.version:`.
         """
