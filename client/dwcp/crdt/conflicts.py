@@ -1,6 +1,6 @@
 """Conflicts: what a register shows when several people wrote it at the same time.
 
-Two writes conflict if neither author had seen the other's write. Clocks don't matter. The document
+Two writes conflict if neither author had seen the other's write. The document
 keeps all concurrent values. A strategy looks at them and returns the value to show, without
 changing the document. Replicas can therefore use different strategies, or switch to another one,
 and their documents stay the same.

@@ -30,6 +30,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any, Final, Literal, assert_never, get_args
 
+from dwcp.crdt.coverage import stamp_of
 from dwcp.crdt.sequence import ElementSequence, Ranker, SequenceImage
 from dwcp.crdt.values import Value, canonical, plain
 from dwcp.wire.documents.operations import Add, Discard, Edit, Kind, Remove
@@ -170,7 +171,16 @@ class Register(Object):
         """The remaining writes as (operation, value). The last write comes last."""
         if len(self.writes) == 1:  # it may be that of an open transaction, which has no order yet
             return list(self.writes.items())
-        return sorted(self.writes.items(), key=lambda item: self._orders.order(item[0]))
+        orders = {number: self._orders.order(number) for number in self.writes}
+        highest = {author: lamport for lamport, author, _, _ in sorted(orders.values())}
+
+        def position(write: tuple[int, Value]) -> tuple[object, ...]:
+            # A run that has not synced yet has the lowest Lamport time, although it came last. So
+            # an author's clock orders its own writes. It gains nothing against other authors.
+            _, author, dot, _ = order = orders[write[0]]
+            return highest[author], author, stamp_of(dot), order
+
+        return sorted(self.writes.items(), key=position)
 
     def contributors(self) -> Iterator[int]:
         """Also the writes."""

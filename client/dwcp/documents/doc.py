@@ -165,7 +165,9 @@ class Doc:
         exception, the document stays unchanged.
 
         An edit replaces only what this copy has seen, so call `synced` before the first one.
-        Otherwise an older value can win. A `SyncClient` without `documents_dir` does that itself.
+        Otherwise it merges with older edits like a concurrent one: a plain value wins over those
+        of this client's earlier runs, but may lose to another client's. A `SyncClient` without
+        `documents_dir` calls `synced` itself.
 
         Returns:
             A context manager that gives a `Transaction`.

@@ -66,6 +66,18 @@ async def test_a_new_blocking_client_reads_and_replaces_what_was_safe(here: Clus
     assert await asyncio.to_thread(run) == {"state": "sent"}
 
 
+async def test_a_later_run_wins_even_if_it_has_not_synced(here: Cluster) -> None:
+    for states in (("new", "paid"), ("sent",)):
+        async with here.client(0) as ann:
+            doc = ann.doc("parcel")
+            for state in states:
+                with doc.edit() as edit:
+                    edit.set("state", state)
+            await doc.safe()
+            await doc.synced()
+            assert doc.view() == {"state": states[-1]}
+
+
 async def test_receipts_come_from_all_members_though_one_took_the_edit(here: Cluster) -> None:
     """Members forward edits. A client that reaches f+1 members gets its receipts."""
     async with here.client(0, None, 0, 1) as ann:
