@@ -186,6 +186,8 @@ def receipts(history: History) -> Count:
 
 def in_the_store(history: History, operation: FrontierVote | NetworkReport) -> Count:
     store = Store(history.genesis)
+    frontiers = store.key_store.frontiers
+    frontiers.create("notes", b"", 1)
 
     def say(key: int, _epoch: int) -> None:
         body = msgspec.msgpack.encode((0, 0, 0, (operation,), 0))
@@ -194,7 +196,7 @@ def in_the_store(history: History, operation: FrontierVote | NetworkReport) -> C
 
     yield say
     store.enter(history.next)
-    yield lambda: store.key_store.frontiers.agreed("notes") or store.modes.network(1).rtt_us
+    yield lambda: frontiers.agreed("notes").number or store.modes.network(1).rtt_us
 
 
 COUNTS: dict[str, Callable[[History], Count]] = {
@@ -208,7 +210,7 @@ COUNTS: dict[str, Callable[[History], Count]] = {
     "compactions": partial(watch, compacted=True),
     "receipts": receipts,
     "frontier votes": partial(
-        in_the_store, operation=FrontierVote(1, "notes", Frontier((bytes(32),), bytes(32)))
+        in_the_store, operation=FrontierVote(1, "notes", Frontier((bytes(32),), bytes(32), 1, 1))
     ),
     "network reports": partial(in_the_store, operation=NetworkReport(1, 900, 1, 0, 1)),
 }
