@@ -57,7 +57,7 @@ class Records:
 
     def set(self, key: bytes, value: bytes | None) -> None:
         """Set a key, or delete it with None. A key can have up to 16 KiB, and a value 8 MiB."""
-        if not (isinstance(key, bytes) and isinstance(value, bytes | None)):
+        if type(key) is not bytes or not isinstance(value, bytes | None):
             raise TypeError("a machine's keys and values must be bytes")
         self._written[key] = value
 
