@@ -28,6 +28,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "watch": ["config/ --prefix", "greeting --rev 2 --count 1"],
     "doc": ["edit notes --append body=Hello", "get notes"],
     "doc conflicts": ["notes"],
+    "doc delete": ["notes"],
     "doc edit": ["notes --set 'title=\"Plan\"' --append body=Hello"],
     "doc get": ["notes"],
     "doc history": ["notes"],
