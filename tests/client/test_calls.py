@@ -71,7 +71,8 @@ async def test_a_serializable_transaction_of_reads_skips_the_log(
     assert loopback.operations() == ordered
     await client.txn(then=[old, RangeRequest(b"k")])
     await client.txn(then=[old], otherwise=[PutRequest(b"k", b"w")])
-    assert loopback.operations() == ordered + 2, "not everything in them may be old"
+    assert loopback.operations() == ordered + 1, "only the one that could write"
+    assert client._driver.reads == {"fast": 1, "serializable": 1}
 
 
 async def test_a_refused_operation_does_not_end_the_session(

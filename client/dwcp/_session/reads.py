@@ -1,26 +1,23 @@
-"""Reads that bypass the log. They go to all replicas, and succeed if enough of them agree.
+"""Reads that bypass the log. They succeed if enough members agree.
 
     add ──> waiting ──fold──> asked ──enough equal replies──> Answered
                                  └──too few can be equal, or too late──> through the log
 
-*A fast read* is linearizable. It needs a reply from every member. Those with the highest
-revision must be equal, and there must be f+1 of them. Whatever was answered before the read began
-was signed by f+1 members, so an honest member had executed it. That member is among those who
-reply, so the highest revision includes it. And one of the f+1 is honest, so the result is true, and
-later reads cannot miss it. A slow member or a liar can only send the read through the log. After
-that, the client uses the log for a while without trying.
+*A fast read* is linearizable. It needs f+1 equal replies, so the result is true. And it needs a
+quorum whose replies show that state or an older one. A member replies only after executing all that
+it had voted to commit. Whatever anybody saw before the read began was committed by a quorum, and
+two quorums share an honest member. So the result includes it.
 
 Under Crash trust one reply does: only the leader answers a linearizable read, after a quorum has
 confirmed that it still leads (the read index; Ongaro 2014, section 6.4). Others say Busy.
 
-*A serializable read* takes f+1 replies: one honest replica held this state. It may be old. Usually
-only the f+1 members that were quickest lately are asked. If they differ or are slow, all are.
+*A serializable read* takes f+1 replies: one honest replica held this state. It may be old.
 
 *A serializable page at a fixed revision* is sent by only one of the f+1, see pages.py.
 
-Replies can differ during concurrent writes. In that case, or if a member is silent, the read goes
-through the log, where f members cannot block it. A read changes nothing, so repeating it is
-harmless.
+Usually only as many members are asked as must reply: those that were quickest lately. If they are
+slow, all are asked. Replies can differ during concurrent writes. Then all are asked again, and the
+earlier replies still count. As a last resort, the read goes through the log.
 
 A member counts as silent only once all but f have replied. Until then, the delay comes from our own
 link or from the size of the replies, and the log would send the same bytes again.
@@ -36,6 +33,7 @@ from typing import Final
 
 import msgspec
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from dwcp._session.operation_queue import Group, Limits, OperationQueue
 from dwcp._session.outcomes import Answered, TicketProgress
@@ -49,18 +47,16 @@ from dwcp._session.reply_checker import (
     results_of,
 )
 from dwcp._session.request_pacer import FULL_QUERY, RequestPacer
-from dwcp.limits import Backoff
 from dwcp.limits.transfer import TLS_RECORD_BYTES, transfer_ms
-from dwcp.wire.accounts import AccountsResponse
 from dwcp.wire.envelope import Busy, Rejected, Reply
 from dwcp.wire.operations import (
     Deferred,
-    Failure,
-    Operation,
-    PageRequest,
-    PutRequest,
-    RangeRequest,
+    LeaseTimeToLiveResponse,
+    PageHash,
+    PageResponse,
+    RangeResponse,
     Result,
+    TxnResponse,
 )
 from dwcp.wire.query import (
     MAX_QUERY_BYTES,
@@ -76,12 +72,12 @@ from dwcp.wire.signing import Signer, digest
 
 SEED_BYTES: Final = 16
 NONCE_BYTES: Final = 16
-OVERHEAD_BYTES: Final = 64
-"""An upper bound for a query's body without its operations."""
-VOTES_PER_MEMBER_MAX: Final = 2
-"""A duplicated query is answered twice, perhaps at two revisions."""
+READS_BYTES_MAX: Final = MAX_QUERY_BYTES - 64
+"""The room for operations in a query's body."""
+ROUNDS_MAX: Final = 4
+"""How often a member is asked for one query, and so how many of its replies are kept."""
 ASK_ALL_EVERY: Final = 16
-"""After this many serializable queries, all members are asked again to find the fastest."""
+"""After this many queries of one kind, all members are asked again to find the fastest."""
 WIDEN_SHARE: Final = 4
 """After this share of a read's timeout, the other members are asked too."""
 SETTLED_MAX: Final = 64
@@ -89,10 +85,6 @@ SETTLED_BYTES_MAX: Final = 64 * 1024
 """Larger answers are not kept, so late lies about them go unreported."""
 COPIES_BYTES_MAX: Final = 8 * 1024 * 1024
 """The limit for the results that repeat others in one query. A gateway encodes them all at once."""
-GRACE_MS_MIN: Final = 20
-"""Once a quorum has replied, the others get as much time again, and at least this much."""
-PAUSE: Final = Backoff(20, 10_000)
-"""How long reads use the log after asking all members has failed. Each failure doubles the time."""
 
 Content = tuple[int, bytes]
 """What must match: revision and results."""
@@ -119,6 +111,7 @@ class _PendingQuery(Struct):
     votes: dict[int, list[QueryReply]] = field(default_factory=dict)
     busy: set[int] = field(default_factory=set)
     withdrawn: set[int] = field(default_factory=set)
+    rounds: int = 1
     accepted: tuple[QueryReply, ...] = ()
     hashed: tuple[bytes, bytes] | None = None
 
@@ -128,23 +121,27 @@ class _PendingQuery(Struct):
             self.hashed = results, results_hash(results)
         return self.hashed[1]
 
-    def best(self) -> tuple[QueryReply, ...]:
-        """The largest set of equal replies."""
+    def equal_replies(self) -> Iterable[tuple[QueryReply, ...]]:
+        """The replies, grouped by their content. A member has at most one in each group."""
         by_content: dict[Content, list[QueryReply]] = {}
         for own in self.votes.values():
             for vote in own:
                 by_content.setdefault(_content(vote), []).append(vote)
-        best: list[QueryReply] = []
-        for replies in by_content.values():
-            best = replies if len(replies) > len(best) else best
-        return tuple(best)
+        return map(tuple, by_content.values())
 
-    def newest(self) -> tuple[QueryReply, ...]:
-        """The replies with the highest revision. Empty if they differ."""
-        replies = [own[0] for own in self.votes.values()]
-        revision = max((reply.revision for reply in replies), default=0)
-        newest = tuple(reply for reply in replies if reply.revision == revision)
-        return newest if all(reply.results == newest[0].results for reply in newest) else ()
+    def supporters(self, reply: QueryReply, index: int) -> set[int]:
+        """The members that agree with a reply, which an honest one gave at `index` or later.
+
+        In a fast read, a member with an older state agrees that the reply is new enough. An equal
+        revision alone does not show that: leases and rights change without a new one.
+        """
+        return {
+            member
+            for member, own in self.votes.items()
+            for vote in own
+            if _content(vote) == _content(reply)
+            or (self.fast and (vote.revision < reply.revision or vote.index < index))
+        }
 
 
 class Reads:
@@ -163,8 +160,9 @@ class Reads:
         """How reads ended: "fast", "serializable", or the reason why they went through the log."""
         self._genesis_hash = genesis.hash()
         self._is_crash_trust = genesis.trust == "Crash"
-        self._needs_all = not self._is_crash_trust
-        self._failures = self._resume_ms = self._now_ms = 0
+        self._now_ms = 0
+        self._members: Sequence[int] = ()
+        """Those that were connected at the last poll."""
         self.is_sending: Callable[[int], bool] = lambda _member: False
         """Tells whether a part of a member's next message has arrived. The shell sets it."""
         self._read_ms = limits.read_ms + self._is_crash_trust * transfer_ms(TLS_RECORD_BYTES)
@@ -173,8 +171,10 @@ class Reads:
         self._limits = limits
         self._seed = seed
         self._queries = 0
-        self._quickest: frozenset[int] = frozenset()
-        """The members whose equal replies arrived first when all were asked."""
+        self._quickest: dict[bool, set[int]] = {False: set(), True: set()}
+        """For each kind, the members whose replies were enough when all were asked."""
+        self._sent: Counter[bool] = Counter()
+        limits = replace(limits, envelope_bytes_max=min(limits.envelope_bytes_max, READS_BYTES_MAX))
         self._waiting = {fast: OperationQueue(limits) for fast in (False, True)}
         self._pacers = {fast: RequestPacer(limits.apart_ms, FULL_QUERY) for fast in (False, True)}
         self._asked: dict[bytes, _PendingQuery] = {}
@@ -192,20 +192,6 @@ class Reads:
         is_busy = self._asked or self._waiting[True].groups or self._waiting[False].groups
         return not is_busy and self._pages.idle
 
-    def is_fast(self, operations: Sequence[Operation]) -> bool | None:
-        """True for a fast read, False for a serializable one, None if they go through the log."""
-        is_paused = self._now_ms < self._resume_ms
-        if len(operations) == 1:  # the usual cases, without the general functions
-            if type(only := operations[0]) is PutRequest:
-                return None
-            if type(only) is RangeRequest and (only.serializable or not is_paused):
-                return not only.serializable
-        if may_be_old(operations):
-            return False
-        if not is_paused and all(isinstance(one, RangeRequest | PageRequest) for one in operations):
-            return True
-        return None
-
     def deadline_ms(self) -> int | None:
         """The time at which the next `tick` matters."""
         if self.idle:
@@ -214,7 +200,7 @@ class Reads:
         times += [
             self._pacers[fast].due_ms(*queue.load)
             for fast, queue in self._waiting.items()
-            if self._may_send(queue)
+            if self._members and queue.may_send
         ]
         return min(times + self._pages.deadlines_ms(), default=None)
 
@@ -227,7 +213,7 @@ class Reads:
             if any(group.ticket == ticket for group in asked.groups):
                 return TicketProgress(
                     sent=True,
-                    matching=len(asked.best()),
+                    matching=max(map(len, asked.equal_replies()), default=0),
                     needed=self._replies_needed(fast=asked.fast),
                     heard=frozenset(asked.votes),
                     busy=frozenset(asked.busy),
@@ -236,8 +222,9 @@ class Reads:
 
     # --- inputs --------------------------------------------------------------------------------
 
-    def add(self, group: Group, *, fast: bool) -> None:
+    def add(self, group: Group) -> None:
         """Queue reads for one query. Raises errors.Busy."""
+        fast = not may_be_old(group.operations)
         if not fast and is_fixed_page(group.operations):
             self._pages.add(group)
         else:
@@ -250,6 +237,11 @@ class Reads:
                 asked.withdrawn.add(ticket)
         is_queued = any(queue.withdraw(ticket) for queue in self._waiting.values())
         return is_queued or self._pages.withdraw(ticket)
+
+    def connected(self, member: int) -> None:
+        """This member can be asked too, if the others are not enough."""
+        for asked in self._asked.values():
+            asked.others.add(member)
 
     def disconnected(self, member: int) -> None:
         """Stop waiting for replies from this member."""
@@ -304,7 +296,7 @@ class Reads:
         self._now_ms = now_ms
         if self.idle and not (self._answered or self._out.ordered or self._out.send):
             return None
-        members = sorted(self._checker.members.intersection(connected))
+        members = self._members = sorted(self._checker.members.intersection(connected))
         if not self._pages.idle:
             self._pages.poll(now_ms, members, self._out, self.counts)
         for asked in self._answered:
@@ -316,12 +308,11 @@ class Reads:
             self._pacers[fast].note_waiting(len(queue.groups), now_ms)
             if queue.groups and self._pacers[fast].due_ms(*queue.load) > now_ms:
                 continue
-            while self._may_send(queue):
+            while members and queue.may_send:  # a new client waits for its connections
                 if not (groups := queue.fold(now_ms, self._out.answers)):
                     break
-                if (is_cut_off := len(members) < self._replies_needed(fast=fast)) or _too_large(
-                    groups
-                ):
+                is_cut_off = len(members) < self._replies_needed(fast=fast)
+                if is_cut_off or groups[0].size_bytes > READS_BYTES_MAX:
                     queue.window.remove(groups[0].ticket)
                     self._order(groups, "too-few-connected" if is_cut_off else "too-large")
                 else:
@@ -332,16 +323,9 @@ class Reads:
 
     # --- inside --------------------------------------------------------------------------------
 
-    def _may_send(self, queue: OperationQueue) -> bool:
-        # Each kind always has one place: fast reads keep theirs for long if a quorum is silent.
-        has_room = len(self._asked) < self._limits.in_flight_max or not queue.window.sent
-        return has_room and queue.may_send
-
     def _replies_needed(self, *, fast: bool) -> int:
         """How many replies a query needs. The newest record decides, also for queries in flight."""
-        if fast and self._needs_all:
-            return len(self._checker.members)
-        return self._checker.f + 1
+        return self._checker.quorum if fast and not self._is_crash_trust else self._checker.f + 1
 
     def _forget_outdated(self, asked: _PendingQuery) -> None:
         """Drop the replies that do not count under the newest record.
@@ -358,9 +342,7 @@ class Reads:
         """Don't let the slowest f members delay a read for long."""
         for asked in self._asked.values():
             if not asked.others and self._checker.may_be_faulty(asked.waits_for):
-                until_ms = now_ms + max(GRACE_MS_MIN, now_ms - asked.began_ms)
-                if not (asked.fast and self._needs_all):
-                    until_ms = max(until_ms, asked.began_ms + self._read_ms)
+                until_ms = asked.began_ms + max(self._read_ms, 2 * (now_ms - asked.began_ms))
                 asked.deadline_ms = min(asked.deadline_ms, until_ms)
 
     def _sign(self, operations: Iterable[bytes]) -> Query:
@@ -383,11 +365,10 @@ class Reads:
         ]
         query = self._sign(positions)
         self._pacers[fast].sent(now_ms)
-        targets = set(members)
-        fastest = targets & self._quickest
-        is_enough = len(fastest) >= self._replies_needed(fast=False)
-        if not fast and is_enough and self._queries % ASK_ALL_EVERY:
-            targets = fastest
+        self._sent[fast] += 1
+        targets = self._quickest[fast].intersection(members)
+        if len(targets) < self._replies_needed(fast=fast) or not self._sent[fast] % ASK_ALL_EVERY:
+            targets = set(members)
         read_ms, queue = self._limits.read_ms, self._waiting[fast]
         # With a backlog, all members are slow, and asking more of them would double the work.
         slow_ms = (
@@ -413,26 +394,24 @@ class Reads:
         self._out.send.extend((member, asked.query) for member in sorted(asked.others))
         asked.waits_for |= asked.others
         asked.others = set()
-        self._quickest = frozenset()
+        self._quickest[asked.fast] = set()
 
     @staticmethod
     def _is_known(asked: _PendingQuery, member: int, reply: QueryReply) -> bool:
         """True if the reply cannot change anything, so its signature need not be checked."""
-        content = _content(reply)
-        own = asked.votes.get(member, ())
-        if not own and not asked.accepted:
+        if not asked.accepted and member in asked.waits_for:
             return False
-        return (
-            any(_content(vote) == content for vote in (*own, *asked.accepted[:1]))
-            or len(own) >= VOTES_PER_MEMBER_MAX
-        )
+        own = asked.votes.get(member, ())
+        known = map(_content, (*own, *asked.accepted[:1]))
+        return _content(reply) in known or len(own) >= ROUNDS_MAX
 
     def _vote(self, asked: _PendingQuery, member: int, reply: QueryReply) -> Finding:
         own = asked.votes.setdefault(member, [])
         for vote in own:
             if contradict(vote, reply):
                 return Finding(lies=(Lie(member, (vote, reply), ()),))
-        own.append(reply)
+        if len(own) < ROUNDS_MAX and _content(reply) not in map(_content, own):
+            own.append(reply)
         if asked.accepted and contradict(asked.accepted[0], reply):
             return Finding(lies=(Lie(member, (reply,), asked.accepted),))
         return NOTHING
@@ -440,32 +419,29 @@ class Reads:
     def _judge(self, asked: _PendingQuery) -> tuple[Lie, ...]:
         """Answer when enough members agree, give up when they no longer can."""
         self._forget_outdated(asked)
-        if asked.fast and self._needs_all:
-            return self._judge_all(asked)
-        best = asked.best()
-        if len(best) >= self._replies_needed(fast=asked.fast):
-            return self._settle(asked, best)
-        if len(best) + len(asked.waits_for) < self._replies_needed(fast=asked.fast):
+        needed, f = self._replies_needed(fast=asked.fast), self._checker.f
+        if len(asked.votes) >= needed:
+            for equal in asked.equal_replies():
+                # f+1 members, including an honest one, had executed at least this far
+                index = agreed_highest((reply.index for reply in equal), f, 0)
+                if len(equal) > f and len(members := asked.supporters(equal[0], index)) >= needed:
+                    self._quickest[asked.fast] = members
+                    return self._settle(asked, equal, index)
+            # The missing replies may never come, and those that were behind may have caught up.
+            if asked.rounds < ROUNDS_MAX and self._checker.may_be_faulty(asked.waits_for):
+                asked.rounds += 1
+                asked.others |= set(self._members).intersection(asked.votes) - asked.waits_for
+                self._widen(asked)
+        if not asked.waits_for or len(asked.waits_for.union(asked.votes)) < needed:
             if asked.others:
                 self._widen(asked)
             else:
                 self._fall_back(asked, "different")
         return ()
 
-    def _judge_all(self, asked: _PendingQuery) -> tuple[Lie, ...]:
-        """Answer when every member has replied and f+1 agree on the newest state."""
-        # Only one honest member is sure to have the latest acknowledged write, and it can be any of
-        # them (docs/design/engine.md, Reads beside the log).
-        missing = self._replies_needed(fast=True) - len(asked.votes)
-        if asked.waits_for and len(asked.waits_for) >= missing:
-            return ()
-        if missing <= 0 and len(newest := asked.newest()) > self._checker.f:
-            self._failures = max(0, self._failures - 1)
-            return self._settle(asked, newest)
-        self._fall_back(asked, "different")
-        return ()
-
-    def _settle(self, asked: _PendingQuery, best: tuple[QueryReply, ...]) -> tuple[Lie, ...]:
+    def _settle(
+        self, asked: _PendingQuery, best: tuple[QueryReply, ...], index: int
+    ) -> tuple[Lie, ...]:
         results = results_of(best[0].results)
         if results is None or len(results) != max(asked.order) + 1:
             self._fall_back(asked, "unfit")
@@ -476,15 +452,10 @@ class Reads:
             return ()
         asked.accepted = best
         del self._asked[asked.request]
-        # f+1 members, including an honest one, had executed at least this far
-        index = agreed_highest((reply.index for reply in best), self._checker.f, 0)
+        if age_s := agreed_highest((reply.age_s for reply in best), self._checker.f, 0):
+            results = tuple(_aged(result, age_s) for result in results)
         self._share_out(asked, index, results)
         self._answered.append(asked)
-        if not asked.fast and not asked.others:
-            agreed = _content(best[0])
-            self._quickest = frozenset(
-                member for member, own in asked.votes.items() if agreed in map(_content, own)
-            )
         self._remember(asked)
         return tuple(
             Lie(member, (vote,), best)
@@ -524,10 +495,6 @@ class Reads:
         del self._asked[asked.request]
         answered_ms = self._now_ms if asked.votes or asked.busy else None
         self._waiting[asked.fast].window.remove(asked.groups[0].ticket, answered_ms)
-        if asked.fast and self._needs_all:
-            pause_ms = PAUSE.wait_ms(self._failures)
-            self._resume_ms = self._now_ms + pause_ms
-            self._failures += pause_ms < PAUSE.longest_ms  # a few successes undo a long outage
         self._order((group for group in asked.groups if group.ticket not in asked.withdrawn), why)
 
     def _order(self, groups: Iterable[Group], why: str) -> None:
@@ -540,16 +507,19 @@ def contradict(one: QueryReply, other: QueryReply) -> bool:
     """True if one of two replies must be a lie: same state, different contents.
 
     A failure or a deferral may depend on more than the keys (how far the history is kept), and
-    proves nothing. Neither do the accounts, which change without a new revision.
+    proves nothing. Neither do leases, accounts and all else that changes without a new revision.
     """
     if one.revision != other.revision or one.results == other.results:
         return False
-    decoded = (results_of(one.results), results_of(other.results))
-    unversioned = (Failure, Deferred, AccountsResponse)
-    return not any(
-        results is not None and any(isinstance(result, unversioned) for result in results)
-        for results in decoded
-    )
+    results = (*(results_of(one.results) or ()), *(results_of(other.results) or ()))
+    return set(map(type, results)) <= {RangeResponse, TxnResponse, PageResponse, PageHash}
+
+
+def _aged(result: Result, age_s: int) -> Result:
+    """Members must agree on a lease's remaining time, so they name it as of their last entry."""
+    if type(result) is LeaseTimeToLiveResponse and result.ttl > 0:
+        return replace(result, ttl=max(1, result.ttl - age_s))
+    return result
 
 
 def _content(reply: QueryReply) -> Content:
@@ -562,7 +532,3 @@ def _is_multiplied(results: Sequence[Result], size_bytes: int, order: Sequence[i
         return False
     sizes = [len(msgspec.msgpack.encode(result)) for result in results]
     return sum(map(sizes.__getitem__, order)) - sum(sizes) > COPIES_BYTES_MAX
-
-
-def _too_large(groups: Sequence[Group]) -> bool:
-    return sum([group.size_bytes for group in groups]) > MAX_QUERY_BYTES - OVERHEAD_BYTES

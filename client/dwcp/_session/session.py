@@ -250,9 +250,8 @@ class SessionCore:
             self.check_room(owner, now_ms)
         group = group_of(self._next_ticket, operations, timeout_ms)
         group.began_ms, group.owner = now_ms, owner
-        fast = None if self.reads is None else self.reads.is_fast(group.operations)
-        if self.reads is not None and fast is not None:
-            self.reads.add(group, fast=fast)
+        if self.reads is not None and all(map(reads_only, group.operations)):
+            self.reads.add(group)
         else:
             self._waiting.add(group)
         self._next_ticket += 1
@@ -287,6 +286,8 @@ class SessionCore:
     def connected(self, member: int) -> None:
         """A member has connected. Send it the broadcast requests, and those not yet sent."""
         self._connected.add(member)
+        if self.reads is not None:
+            self.reads.connected(member)
         for item in self._in_flight.values():
             if item.broadcast or not item.sent_to:
                 self._send_to(item, (member,))

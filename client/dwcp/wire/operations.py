@@ -645,7 +645,7 @@ Result = (
 
 
 def reads_only(operation: Operation) -> bool:
-    """True if the operation can never change anything."""
+    """True if the operation can never change anything, and so needs no log entry."""
     if type(operation) is TxnRequest:
         return all(map(reads_only, operation.success)) and all(map(reads_only, operation.failure))
     return (
@@ -653,7 +653,7 @@ def reads_only(operation: Operation) -> bool:
     )
 
 
-_READS: Final = (
+_READS: Final = {
     RangeRequest,
     PageRequest,
     ListRequest,
@@ -667,7 +667,7 @@ _READS: Final = (
     StrategiesGetRequest,
     FrontierGetRequest,
     DocumentListRequest,
-)
+}
 
 
 def nests_too_deep(operations: Iterable[Operation]) -> bool:

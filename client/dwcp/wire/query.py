@@ -6,32 +6,24 @@ executed. The client then compares their signed replies.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
 from msgspec import Struct
 
-from dwcp.wire.accounts import AccountsGetRequest
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.envelope import envelope_scope
-from dwcp.wire.operations import (
-    Nonce,
-    Operation,
-    PageRequest,
-    RangeRequest,
-    TxnRequest,
-    nests_too_deep,
-)
+from dwcp.wire.operations import KeyOperation, Nonce, Operation, TxnRequest, nests_too_deep
 from dwcp.wire.signing import Count, Hash, PublicKey, Scope, Signature, digest
 
 MAX_QUERY_BYTES: Final = 256 * 1024
 """The maximum size of a query's body. Queries contain only keys, so this is enough for many."""
 
 
-Read = RangeRequest | PageRequest | TxnRequest | AccountsGetRequest
-"""A transaction in a query must not contain writes."""
-_PLAIN_READS: Final = (RangeRequest, PageRequest, AccountsGetRequest)
+Read = KeyOperation
+"""Members refuse a query unless each operation `reads_only`."""
 
 
 class QueryBody(Struct, frozen=True, array_like=True):
@@ -62,7 +54,8 @@ class QueryReply(Struct, frozen=True, array_like=True, tag="query-reply"):
 
     `results` is the MessagePack of a tuple of Result. Two replies match if `request`, `revision`
     and `results` are equal. `index` is the last entry that the replica executed. It is signed but
-    not compared, because entries without writes increase it as well.
+    not compared, because entries without writes increase it as well. Neither is `age_s`, the whole
+    seconds since the replica executed that entry.
     """
 
     request: Hash
@@ -73,20 +66,22 @@ class QueryReply(Struct, frozen=True, array_like=True, tag="query-reply"):
     view: Count
     member: Count
     sig: Signature
+    age_s: Count = 0
 
 
 def may_be_old(operations: Sequence[Operation]) -> bool:
     """True if all operations are serializable reads, which a replica that is behind may answer.
 
-    As in etcd, this includes a transaction whose ranges are all serializable.
+    As in etcd, this includes a transaction whose ranges are all serializable. One that only
+    compares has not asked for old data.
     """
     for operation in operations:
         if type(operation) is TxnRequest:
             if not may_be_old((*operation.success, *operation.failure)):
                 return False
-        elif not (isinstance(operation, _PLAIN_READS) and operation.serializable):
+        elif not getattr(operation, "serializable", False):
             return False
-    return True
+    return bool(operations)
 
 
 _decode_body: Callable[[bytes], QueryBody] = canonical_decoder_of(QueryBody)
@@ -107,15 +102,8 @@ def query_reply_signing_bytes(scope: Scope, reply: QueryReply, hashed: bytes = b
 
     `hashed` is the reply's `results_hash`, if the caller has computed it already.
     """
-    payload = b"".join(
-        (
-            reply.request,
-            reply.index.to_bytes(8, "big"),
-            reply.revision.to_bytes(8, "big"),
-            reply.epoch.to_bytes(8, "big"),
-            hashed or results_hash(reply.results),
-        )
-    )
+    numbers = struct.pack(">4Q", reply.index, reply.revision, reply.epoch, reply.age_s)
+    payload = reply.request + numbers + (hashed or results_hash(reply.results))
     return scope.signing_bytes("query-reply", payload)
 
 

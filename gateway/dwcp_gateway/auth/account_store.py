@@ -254,7 +254,7 @@ class AccountStore:
         if self._file is not None:
             raise errors.Refused(Code.UNIMPLEMENTED, IN_A_FILE)
         for _ in range(TRIES):
-            revision = await self._read_through_log()
+            revision = await self._read_newest()
             before = self._complete()
             after = change(before)
             if after is before:
@@ -294,9 +294,9 @@ class AccountStore:
         # A liar and a member that is cut off could confirm old accounts forever.
         is_recent = answered.revision >= seen
         if not (is_recent and isinstance(response, AccountsResponse) and self._accept(response)):
-            await self._read_through_log()
+            await self._read_newest()
 
-    async def _read_through_log(self) -> int:
+    async def _read_newest(self) -> int:
         asked = self._request(serializable=False)
         header, response = await self._driver.ask(asked, AccountsResponse, self._timeout_ms)
         self._accept(response)

@@ -1,8 +1,7 @@
 """Finds out whether a write would succeed, by sending a request as a new client would.
 
 Members can vote while no request gets through: a leader may ignore clients, or sessions may be
-refused. So each check connects, opens a session, and asks for the store's status through the log.
-It changes no key.
+refused. So each check connects, opens a session, and sends a write that changes nothing.
 """
 
 from __future__ import annotations
@@ -16,8 +15,11 @@ from dwcp import errors
 from dwcp.client import Client
 from dwcp.limits import Backoff
 from dwcp.wire.codes import Code
+from dwcp.wire.operations import LeaseKeepAliveRequest
 from dwcp_operator.plan.observation import RequestResult
 
+PROBE: Final = LeaseKeepAliveRequest(0)
+"""No lease has this id. If the client may not write, the refusal also comes from the log."""
 RETRY: Final = Backoff(500, 5000)
 NEW_KEY_S_MAX: Final = 15.0
 """While the client's key is being replaced, no check can be made. The last result then stands."""
@@ -76,7 +78,7 @@ class RequestCheck:
             try:
                 connection, was_sent = self._connect(name), True
                 async with connection as client:
-                    await client.store_status(timeout_ms=timeout_ms)
+                    await client.execute(PROBE, timeout_ms=timeout_ms)
                     return self._note(RequestResult())
             except (errors.TimedOut, errors.NotEnoughReplies):
                 problem = f"it got no answer within {timeout_ms / 1000:g} s"

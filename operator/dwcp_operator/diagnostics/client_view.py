@@ -29,7 +29,7 @@ from dwcp_operator.admin.directory import load_trust
 from dwcp_operator.admin.errors import NoClusterError
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.probe import NEARBY_S_MAX, Probe, remote_probe
-from dwcp_operator.cluster.request_check import REQUEST_TIMEOUTS, TIMEOUT_MS_MIN
+from dwcp_operator.cluster.request_check import PROBE, REQUEST_TIMEOUTS, TIMEOUT_MS_MIN
 from dwcp_operator.plan.observation import (
     Desired,
     GenesisHeld,
@@ -101,7 +101,7 @@ class ClientView:
         files = msgspec.structs.replace(self._files, records=tuple(self._chain.shortest()))
         try:
             async with client_of(files, deadline_ms=timeout_ms) as client:
-                await client.store_status()
+                await client.execute(PROBE)
         except errors.DWCPError as error:
             # A revoked key says nothing about the cluster.
             is_ours = isinstance(error, errors.BadCluster | errors.Refused)

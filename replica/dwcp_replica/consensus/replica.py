@@ -309,6 +309,7 @@ class Replica:
             last=core.log.last,
             prepared=core.certificates.prepared,
             final=core.certificates.final,
+            read_index=core.certificates.read_index,
             applied=max(core.execution.applied, self._manager.applied),
             stable=core.checkpoints.low,
             stable_state=core.checkpoints.stable.state if core.checkpoints.stable else b"",

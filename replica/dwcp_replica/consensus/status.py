@@ -16,6 +16,7 @@ class EngineStatus(Struct, frozen=True, kw_only=True):
     - `peers` use the numbers of the record. `outsiders` (learners and former members) use the
       directory's.
     - `history_base`: the entries of ended epochs above this index are still kept.
+    - `read_index`: a linearizable read that arrives now waits until this entry is executed.
     - `sealed`: this epoch has ended here, and the next one is being decided.
     - `waiting`: entries before the epoch's start are being fetched.
     - `waits_since_ms`: since when a request has been its signer's oldest (core time).
@@ -53,6 +54,7 @@ class EngineStatus(Struct, frozen=True, kw_only=True):
     sealed: bool
     waiting: bool
     unchecked_bytes: int = 0
+    read_index: int = 0
 
     def shows_newest(self, applied: int) -> bool:
         """True if the state at `applied` may answer a linearizable read.

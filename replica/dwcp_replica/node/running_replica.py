@@ -502,11 +502,12 @@ class RunningReplica:
             self.supervisor.guard("documents", self.documents.deliver)(request)
 
     def advanced(self) -> None:
-        """Announce the time, notify the watches, and report steps that have failed."""
+        """Announce the time, notify watches and reads, and report steps that have failed."""
         # Also without requests: an empty entry can expire sessions, and so outdate the last time.
         self.admission.replies.note_time(self.store.stamp_ms)
         self._failures.catch_up()
         self.admission.pulls.catch_up()
+        self.admission.reads.catch_up()
 
     def publish(self, events: list[Event]) -> None:
         """Log and count. Raises StateDivergedError, HaltedError and MachineError."""

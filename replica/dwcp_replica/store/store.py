@@ -407,6 +407,7 @@ class Store:
                 )
             self.applied_index = root.applied_index
             self.stamp_ms, self.start_ms, self.wall_ms = root.stamp_ms, root.start_ms, root.wall_ms
+            self._keys.leases.set_time(self.stamp_ms)  # reads may come before the next entry
             self._spent = dict(root.spent)
             self._sessions.load(self.storage, root.next_session, root.sessions_known_from_ms)
 

@@ -290,7 +290,7 @@ _BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = 
     ("lost-writes", quorum_bugs.lost_writes, ANY, 30),
     ("one-reply-is-enough", quorum_bugs.one_reply_is_enough, lying("wrong-replies", 2), 30),
     ("fast-reads-of-f+1", quorum_bugs.fast_reads_of_f_plus_1, READING, 60),
-    ("fast-reads-without-the-slowest", quorum_bugs.fast_reads_without_the_slowest, READING, 60),
+    ("fast-reads-without-waiting", quorum_bugs.fast_reads_without_waiting, READING, 60),
     ("fast-reads-of-the-majority", quorum_bugs.fast_reads_of_the_majority, READING, 60),
     ("fast-reads-without-results", quorum_bugs.fast_reads_without_results, MIXED_READS, 30),
     ("fast-reads-without-revision", quorum_bugs.fast_reads_without_revision, MIXED_READS, 30),

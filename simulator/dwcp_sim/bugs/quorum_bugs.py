@@ -35,6 +35,7 @@ from dwcp_replica.consensus.log.chain import LogEntry
 from dwcp_replica.consensus.pbft import normal
 from dwcp_replica.consensus.pbft.state import PbftCore
 from dwcp_replica.consensus.rules import evidence, proposals
+from dwcp_replica.consensus.state.certificates import Certificates
 from dwcp_replica.consensus.status import EngineStatus
 from dwcp_replica.consensus.transfer import catchup, checkpoints
 from dwcp_replica.store.kv.mvcc import Mvcc
@@ -319,33 +320,17 @@ def one_reply_is_enough(patches: Patches) -> None:
 
 def fast_reads_of_f_plus_1(patches: Patches) -> None:
     """A client accepts a linearizable fast read if f+1 replies agree."""
-    original = Reads.is_fast
-
-    def is_fast(self: Reads, operations: Any) -> bool | None:
-        return None if original(self, operations) is None else False
-
-    patches.set(Reads, "is_fast", is_fast)
+    patches.set(Reads, "_replies_needed", lambda self, **_: self._checker.f + 1)
 
 
-def fast_reads_without_the_slowest(patches: Patches) -> None:
-    """A client accepts a fast read that only a quorum has answered."""
-    original = Reads._judge_all
-
-    def judge_all(self: Reads, asked: Any) -> Any:
-        if len(asked.votes) >= self._checker.quorum:
-            asked.waits_for.clear()
-        return original(self, asked)
-
-    def replies_needed(self: Reads, *, fast: bool) -> int:
-        return self._checker.quorum if fast else self._checker.f + 1
-
-    patches.set(Reads, "_judge_all", judge_all)
-    patches.set(Reads, "_replies_needed", replies_needed)
+def fast_reads_without_waiting(patches: Patches) -> None:
+    """A member answers a fast read before it has executed what it has voted to commit."""
+    patches.set(Certificates, "read_index", 0)
 
 
 def fast_reads_of_the_majority(patches: Patches) -> None:
-    """A client takes the most common reply instead of the newest."""
-    patches.set(reads._PendingQuery, "newest", reads._PendingQuery.best)
+    """A client takes f+1 equal replies, although another one in the quorum is newer."""
+    patches.set(reads._PendingQuery, "supporters", lambda self, *_: set(self.votes))
 
 
 def fast_reads_without_results(patches: Patches) -> None:

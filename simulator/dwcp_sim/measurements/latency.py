@@ -97,9 +97,8 @@ def measured_ms(n: int, client: str, one_way_ms: OneWay) -> dict[str, int]:
     """
     plain = [call for call in _calls(n, client, one_way_ms, fast_reads=False) if _linear(call)]
     beside = [call for call in _calls(n, client, one_way_ms, fast_reads=True) if _linear(call)]
-    # If one member is much farther away than the others, all reads go through the log.
     kinds = {ORDERED: plain, FAST_READ: [call for call in beside if not _ordered(call)]}
-    return {kind: _median_ms(calls) for kind, calls in kinds.items() if calls}
+    return {kind: _median_ms(calls) for kind, calls in kinds.items()}
 
 
 def _calls(n: int, client: str, one_way_ms: OneWay, *, fast_reads: bool) -> list[Call]:
@@ -160,7 +159,7 @@ def floor_ms(n: int, client: str, one_way_ms: OneWay) -> dict[str, int]:
     committed = [sorted(prepared[j] + between(j, i) for j in members)[2 * f] for i in members]
     answered = sorted(max(prepared[i], committed[i]) + back[i] for i in members)
     read = sorted(there[i] + back[i] for i in members)
-    return {ORDERED: answered[f], FAST_READ: read[-1]}
+    return {ORDERED: answered[f], FAST_READ: read[2 * f]}
 
 
 def rows() -> list[Row]:

@@ -43,8 +43,7 @@ def table(rows: Sequence[Row]) -> str:
 
 
 def _cell(group: Sequence[Row], kind: str) -> str:
-    if (row := next((row for row in group if row.kind == kind), None)) is None:
-        return "through the log"
+    (row,) = (row for row in group if row.kind == kind)
     return f"{row.measured_ms} ({row.floor_ms}), {row.delays:.2f}"
 
 

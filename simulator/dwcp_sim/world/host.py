@@ -225,6 +225,7 @@ class Host:
         self._stepped_ms = -CLOCK_STEP_MS
         self._process = Process(self._random)
         self._read_from = self.core.status().last
+        self._early: list[tuple[int, int, Query]] = []
         self.observer.started(self)
         self.feed(None)
 
@@ -424,11 +425,24 @@ class Host:
             return
         # Checked now: a read index stays valid if the epoch ends before the answer leaves.
         self.observer.answered(self, operations)
-        if self.genesis.trust == "Crash" and not may_be_old(operations):
+        if may_be_old(operations):
+            self._answer_query(query)
+        elif self.genesis.trust == "Crash":
             self._proving[query.digest()] = query
             self.feed(ReadIndex(query.digest()))
         else:
-            self._answer_query(query)
+            status = self.core.status()
+            self._early.append((status.epoch, status.read_index, query))
+            self._answer_early()
+
+    def _answer_early(self) -> None:
+        """Answer the linearizable reads whose index is executed, unless their epoch has ended."""
+        early, self._early = self._early, []
+        for epoch, index, query in early:
+            if epoch == self.record.epoch and index > self.store.applied_index:
+                self._early.append((epoch, index, query))
+            elif epoch == self.record.epoch:
+                self._answer_query(query)
 
     def _on_read_answer(self, answer: ReadAnswer) -> None:
         """The engine has proven that it leads, or that it cannot answer this read."""
@@ -556,6 +570,7 @@ class Host:
         if self.core.is_timing:
             self.feed(Executed(batch.envelopes, self._timing(), self._rtts_ms()))
         self.reads.answer_pulls()
+        self._answer_early()
         if (state := self.checkpoints.executed(len(entry.body))) is not None:
             self.observer.digested(self, index, state)
         self.feed(Applied(index, state, self.checkpoints.saved, self.store.has_garbage))

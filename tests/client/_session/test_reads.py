@@ -11,17 +11,21 @@ from hypothesis import strategies as st
 
 from dwcp._session.operation_queue import Limits
 from dwcp._session.outcomes import Answered, Declined
-from dwcp._session.reads import COPIES_BYTES_MAX, GRACE_MS_MIN, SEED_BYTES
+from dwcp._session.reads import COPIES_BYTES_MAX, ROUNDS_MAX, SEED_BYTES
 from dwcp._session.session import SessionCore
 from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse
 from dwcp.wire.codes import Code
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.operations import (
+    Compare,
     Failure,
     KeyValue,
+    LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
     PutRequest,
     RangeRequest,
     RangeResponse,
+    TxnRequest,
 )
 from dwcp.wire.query import Query, decode_query_body, query_reply_signing_bytes, results_hash
 from dwcp.wire.records import scope_of
@@ -40,7 +44,7 @@ def test_a_fast_read_reports_an_index_that_an_honest_member_has_reached(n: int) 
     asking = Asking(n)
     ticket, query = asking.ask(READ)
     f = asking.members.f
-    for member in range(n):
+    for member in range(n - f):
         asking.poll()
         assert ticket not in asking.outcomes
         asking.say(member, query, NEW, index=5 + member)
@@ -48,7 +52,7 @@ def test_a_fast_read_reports_an_index_that_an_honest_member_has_reached(n: int) 
     outcome = asking.outcomes[ticket]
     assert isinstance(outcome, Answered)
     assert (outcome.revision, outcome.ordered) == (3, False)
-    assert outcome.index == 4 + n - f, "as far as an honest one is, at least"
+    assert outcome.index == 5 + f, "as far as an honest one is, at least"
     assert asking.core.idle
 
 
@@ -57,7 +61,7 @@ def test_equal_results_are_hashed_once_and_every_signature_is_checked() -> None:
     ticket, query = asking.ask(READ)
     replies = [asking.members.query_reply(member, query, NEW) for member in range(4)]
     with cProfile.Profile() as profile:
-        for member in range(3):
+        for member in range(2):
             asking.core.received(member, replies[member], asking.now_ms)
     assert [e.callcount for e in profile.getstats() if e.code is results_hash.__code__] == [1]
     for forged in ({"results": OLD}, {"sig": replies[0].sig}):
@@ -114,7 +118,7 @@ def test_when_the_quickest_members_differ_or_are_silent_the_others_are_asked() -
             due_ms = asking.core.deadline_ms()
             assert due_ms is not None
             asking.now_ms = due_ms
-        assert asking.poll() == [(2, query), (3, query)]
+        assert asking.poll() == [(member, query) for member in range(0 if differ else 2, 4)]
         asking.say(3, query, OLD)
         asking.poll()
         outcome = asking.outcomes[ticket]
@@ -123,13 +127,13 @@ def test_when_the_quickest_members_differ_or_are_silent_the_others_are_asked() -
 
 
 @pytest.mark.parametrize("n", [4, 7])
-def test_all_members_must_reply_and_the_newest_state_wins(n: int) -> None:
+def test_a_quorum_must_reply_and_its_newest_state_wins(n: int) -> None:
     asking = Asking(n)
     ticket, query = asking.ask(READ)
-    for member in range(n):
+    for member in range(n - asking.members.f):
         asking.poll()
         assert ticket not in asking.outcomes
-        has_executed = member >= n - asking.members.f - 1
+        has_executed = member <= asking.members.f
         asking.say(member, query, NEW if has_executed else OLD, revision=2 + has_executed)
     assert asking.poll() == []
     outcome = asking.outcomes[ticket]
@@ -137,58 +141,67 @@ def test_all_members_must_reply_and_the_newest_state_wins(n: int) -> None:
     assert (outcome.revision, outcome.ordered) == (3, False)
 
 
-@pytest.mark.parametrize("last", [(NEW, 4), (OLD, 3)], ids=["alone ahead", "another result"])
-def test_one_member_can_only_force_the_log(last: tuple[bytes, int]) -> None:
+@pytest.mark.parametrize("lie", [(NEW, 4), (OLD, 3)], ids=["alone ahead", "another result"])
+def test_a_liar_cannot_force_the_log_and_is_left_out_next_time(lie: tuple[bytes, int]) -> None:
     asking = Asking()
     ticket, query = asking.ask(READ)
-    for member, (content, revision) in enumerate([(NEW, 3), (NEW, 3), (NEW, 3), last]):
+    for member, (content, revision) in enumerate([lie, (NEW, 3), (NEW, 3), (NEW, 3)]):
         asking.say(member, query, content, revision=revision)
+    asking.poll()
+    assert results(*asking.outcomes[ticket].results) == NEW
+    asking.core.submit([READ])
+    assert [member for member, _ in asking.poll()] == [1, 2, 3]
+
+
+@pytest.mark.parametrize("revision", [2, 3], ids=["a change without a revision", "a put"])
+def test_members_that_are_behind_are_asked_again(revision: int) -> None:
+    asking = Asking()
+    ticket, query = asking.ask(AccountsGetRequest())
+    old, new = results(AccountsResponse(1)), results(AccountsResponse(2))
+    for _ in range(2):  # a repeated reply must not count twice
+        asking.say(0, query, new, revision=revision, index=8)
+        for member in (1, 2):
+            asking.say(member, query, old, revision=2, index=7)
+        assert asking.poll() == [(member, query) for member in range(3)]
+        assert not asking.outcomes
+    asking.say(1, query, new, revision=revision, index=8)
+    asking.poll()
+    assert (asking.outcomes[ticket].results, asking.lies) == ((AccountsResponse(2),), [])
+
+
+def disagree(asking: Asking, query: Query) -> None:
+    """Each member has another revision, however often it is asked."""
+    for member in [0, 1, 2] * (ROUNDS_MAX - 1):
+        asking.say(member, query, NEW, revision=member + 2)
+    assert len(asking.poll()) == 3 * (ROUNDS_MAX - 1)
+    for member in range(4):
+        asking.say(member, query, NEW, revision=member + 2)
+
+
+def test_replies_that_keep_differing_send_the_read_through_the_log() -> None:
+    asking = Asking()
+    ticket, query = asking.ask(READ)
+    disagree(asking, query)
     assert asking.is_ordered(ticket)
+    assert asking.core.reads.counts == {"different": 1}
 
 
-def test_a_hung_member_delays_few_reads_and_only_briefly() -> None:
-    """Reads every 10 ms for a minute, and counts the reads that query all members."""
+def test_a_transaction_that_only_compares_is_linearizable() -> None:
     asking = Asking()
-    reads, tried = asking.core.reads, 0
-    assert reads is not None
-    while asking.now_ms < 60_000:
-        asking.now_ms += 10
-        asking.poll()
-        if reads.is_fast([READ]):
-            tried += 1
-            asking.core.submit([READ])
-            query = next(sent for _, sent in asking.poll() if isinstance(sent, Query))
-            for member in range(3):
-                asking.say(member, query, NEW)
-            asking.poll()
-            asking.now_ms += GRACE_MS_MIN
-            asking.poll()
-            assert reads.counts == {"late": tried}
-    assert 10 < tried < 20, "in the end one in ten seconds, so that a recovery is noticed"
-
-
-def test_a_read_uses_the_log_while_a_member_is_disconnected() -> None:
-    asking = Asking()
-    asking.core.disconnected(3, asking.now_ms)
-    assert asking.is_ordered(asking.core.submit([READ]))
+    ticket, _ = asking.ask(TxnRequest((Compare(b"k", "MOD"),)))
+    assert asking.core.progress(ticket).needed == 3
 
 
 @pytest.mark.parametrize(
-    "others",
-    [
-        [(OLD, 2), (OLD, 2), (OLD, 2), (NEW, 3)],  # a write is in progress
-        [(OLD, 3), (NEW, 3)] * 2,  # somebody lies
-        [(NEW, 4), (NEW, 3), (NEW, 3), (NEW, 3)],  # one result, two states
-    ],
+    ("ttl", "lie_s", "left"), [(60, 0, 53), (60, 999, 53), (5, 7, 1), (-1, 7, -1)]
 )
-def test_replies_that_differ_send_the_read_through_the_log(others: list[tuple[bytes, int]]) -> None:
+def test_a_lease_runs_down_between_entries(ttl: int, lie_s: int, left: int) -> None:
     asking = Asking()
-    ticket, query = asking.ask(READ)
-    for member, (content, revision) in enumerate(others):
-        asking.say(member, query, content, revision=revision)
-    assert asking.is_ordered(ticket)
-    assert asking.core.reads is not None
-    assert asking.core.reads.counts == {"different": 1}
+    ticket, query = asking.ask(LeaseTimeToLiveRequest(1))
+    for member, age_s in enumerate((lie_s, 7, 7)):
+        asking.say(member, query, results(LeaseTimeToLiveResponse(1, ttl)), age_s=age_s)
+    asking.poll()
+    assert asking.outcomes[ticket].results == (LeaseTimeToLiveResponse(1, left),)
 
 
 def test_an_unanswered_read_goes_through_the_log_after_its_timeout() -> None:
@@ -205,8 +218,7 @@ def test_a_read_that_falls_back_to_the_log_makes_the_shell_open_a_session() -> N
     """The shell checks for a session before it polls, but the poll triggers the fallback."""
     asking = Asking()
     _, query = asking.ask(READ)
-    for member in range(4):
-        asking.say(member, query, NEW, revision=member + 2)
+    disagree(asking, query)
     out = asking.core.poll(asking.now_ms)
     assert not out.send
     assert asking.core.deadline_ms() == asking.now_ms
@@ -260,7 +272,8 @@ def test_a_reply_to_an_earlier_query_does_not_count() -> None:
     for reply in earlier:
         asking.core.received(reply.member, reply, asking.now_ms)
     asking.poll()
-    ticket, again = asking.ask(READ)
+    ticket = asking.core.submit([READ])
+    (_, again), *_ = asking.poll()
     assert again.digest() != query.digest()
     for reply in earlier:
         asking.core.received(reply.member, reply, asking.now_ms)
@@ -317,8 +330,8 @@ def test_a_full_queue_is_reported_to_the_caller() -> None:
     asking = Asking(limits=Limits(waiting_operations_max=1))
     ticket, query = asking.ask(READ)
     asking.core.submit([PutRequest(b"k")])
-    for member in range(4):
-        asking.say(member, query, NEW, revision=member + 2)
+    asking.poll()
+    disagree(asking, query)
     asking.poll()
     outcome = asking.outcomes[ticket]
     assert isinstance(outcome, Declined)
@@ -337,11 +350,11 @@ CONTENTS = [(OLD, 2), (OLD, 3), (NEW, 3), (NEW, 4), (NOTHING, 1), (b"", 9)]
 @settings(max_examples=200)
 @given(data=st.data(), n=st.sampled_from([4, 7]))
 def test_f_liars_never_hide_a_confirmed_write(data: st.DataObject, n: int) -> None:
-    """As few honest members as possible have executed the confirmed write of revision 3."""
+    """As few honest members as possible have voted to commit the write of revision 3."""
     asking = Asking(n)
     f = asking.members.f
     liars = set(range(f))
-    lagging = set(range(f, n - 1))
+    lagging = set(range(f, 2 * f))
     ticket, query = asking.ask(READ)
     messages = []
     for member in range(f, n):
@@ -411,18 +424,16 @@ def test_a_read_asked_of_four_is_not_answered_by_the_liars_among_seven() -> None
     assert isinstance(asking.outcomes[ticket], Answered)
 
 
-def test_a_fast_read_asked_of_too_few_goes_through_the_log() -> None:
-    """Four members were asked, but all seven must answer."""
+def test_a_fast_read_asked_of_four_needs_a_quorum_of_the_seven() -> None:
     asking = Growing()
-    asking.core.submit([READ])
+    ticket = asking.core.submit([READ])
     (_, query), *_ = asking.poll()
     assert isinstance(query, Query)
     asking.grow()
-    for member in range(3):
+    for member in range(5):
+        assert not asking.outcomes
         asking.say_in(1, member, query, NEW)
-    assert not asking.outcomes
-    assert asking.core.reads is not None
-    assert asking.core.reads.counts == {"different": 1}
+    assert isinstance(asking.outcomes[ticket], Answered)
 
 
 def test_replies_under_the_old_record_count_towards_the_new_threshold() -> None:
@@ -477,18 +488,16 @@ def test_accounts_that_differ_at_one_revision_prove_no_lie() -> None:
     assert not asking.core.lies
 
 
-@pytest.mark.parametrize("is_last_silent", [False, True])
-def test_a_read_waits_for_a_slow_link_but_not_for_one_silent_member(is_last_silent: bool) -> None:
+def test_a_read_waits_for_a_slow_link_but_not_for_one_silent_member() -> None:
     asking = Asking()
     ticket = asking.core.submit([RangeRequest(b"large")], 60_000)
-    for member, query in asking.poll()[: 4 - is_last_silent]:
+    for member, query in asking.poll()[:3]:
         assert isinstance(query, Query)
         asking.now_ms += 2000
         assert asking.poll() == []
         asking.say(member, query, results(RangeResponse((), more=False, count=0)))
         assert asking.poll() == []
-    asking.now_ms += 6000
-    assert asking.is_ordered(ticket) if is_last_silent else ticket in asking.outcomes
+    assert ticket in asking.outcomes
 
 
 def test_fast_reads_that_wait_for_a_quorum_leave_room_for_a_serializable_one() -> None:

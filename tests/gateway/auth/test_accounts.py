@@ -22,6 +22,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
+from dwcp.wire.query import may_be_old
 from dwcp_cli.group import dwcp as command
 from dwcp_gateway.auth import account_store
 from dwcp_gateway.auth.accounts import Accounts, Permission, User
@@ -168,17 +169,21 @@ async def test_a_gateway_that_cannot_read_the_users_answers_nobody(
 async def test_members_that_are_behind_cannot_keep_old_users_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Reads beside the log get an old state, as from a liar and a member that is cut off."""
+    """Serializable reads get an old state, as from a liar and a member that is cut off."""
     async with cluster(tmp_path) as members:
         one, other = await members.gateway(), await members.gateway()
         old = Store(members.loopback.members.genesis)
         await other.ok("kv/put", key=KEY)
-        for node in members.loopback.nodes:
-            monkeypatch.setattr(node.store, "read", old.read)
+        read = Store.read
+        monkeypatch.setattr(
+            Store,
+            "read",
+            lambda new, key, asked: read(old if may_be_old(asked) else new, key, asked),
+        )
         store = other.backends.own.accounts
         assert store is not None
         await one.enable()
-        await until(lambda: store.is_known and store.current().enabled, what="it asks the log")
+        await until(lambda: store.is_known and store.current().enabled, what="it asks a quorum")
 
 
 async def test_damaged_accounts_lock_everyone_out_until_disable_auth(tmp_path: Path) -> None:

@@ -119,6 +119,7 @@ async def test_health_and_metrics_reflect_the_connected_replicas(
     monkeypatch: pytest.MonkeyPatch, caller: Caller
 ) -> None:
     assert await caller.raw("/health", b"", "GET") == (200, {"health": "true", "reason": ""})
+    await caller.client.lease_grant(60)  # an entry without a revision
     status = await caller.ok("/v3/maintenance/status")
     assert status["version"] == "3.6.0"
     assert status["header"]["revision"] == "1"

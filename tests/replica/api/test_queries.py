@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from pathlib import Path
 
 import msgspec
@@ -11,10 +12,12 @@ import pytest
 from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
 from dwcp.identity import Ed25519Signer
+from dwcp.wire.chain import Entry
 from dwcp.wire.envelope import Busy, Rejected, Reply, decode_results
-from dwcp.wire.operations import Failure, RangeRequest, RangeResponse
+from dwcp.wire.operations import AlarmRequest, Failure, PutRequest, RangeRequest, RangeResponse
 from dwcp.wire.query import MAX_QUERY_BYTES, QueryBody, QueryReply
-from support.replica.harness import RawClient, Tasks, refusal_metric
+from dwcp_replica.node.clients import read_queue
+from support.replica.harness import PATIENT, RawClient, Tasks, refusal_metric
 from support.replica.wait import until
 
 READ = RangeRequest(b"k")
@@ -59,6 +62,8 @@ async def test_bad_queries_are_refused_with_a_signed_reason(tmp_path: Path) -> N
             (client.query(*[READ] * 5000), "too-large"),
             (client.query(RangeRequest(bytes(MAX_QUERY_BYTES))), "too-large"),
             # a write cannot be signed as a read
+            (client.query(PutRequest(b"k")), "malformed"),
+            (client.query(AlarmRequest("ACTIVATE", "CORRUPT")), "malformed"),
             (client.sign_query(client.put(b"k").body), "malformed"),
         ]:
             metric = refusal_metric(reason)
@@ -105,7 +110,7 @@ async def test_fast_reads_return_the_right_values_despite_one_liar(tmp_path: Pat
                 assert kv is not None
                 assert kv.value == str(n).encode()
             await asyncio.gather(*(client.get("k") for _ in range(100)))
-            assert client._driver.reads["different"], "the liar can only force the log"
+            assert client._driver.reads == {"fast": 130}, "the liar cannot force the log"
             old = await client.get("k", serializable=True)
             assert old is not None
             assert client._driver.reads["serializable"] == 1
@@ -150,3 +155,45 @@ async def test_a_restarted_replica_answers_no_query_until_it_has_executed_its_lo
 
 async def _runs(process: object) -> bool:
     return getattr(process, "running", None) is not None
+
+
+async def test_a_member_does_not_hide_a_write_that_it_has_voted_to_commit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Tasks(tmp_path) as cluster:
+        client = await cluster.bootstrap(PATIENT)
+        place = cluster.places[3]
+        member, resume = cluster.running[place.name].running, asyncio.Event()
+        execute = member.engine._execute
+
+        async def late(entries: list[Entry]) -> None:
+            await resume.wait()
+            await execute(entries)
+
+        monkeypatch.setattr(member.engine, "_execute", late)
+        written = await cluster.http.post(cluster.places[0], client.put(b"k", b"v"))
+        await until(lambda: member.engine.status.prepared >= written.index, what="its vote")
+        old = await cluster.http.post(place, client.query(RangeRequest(b"k", serializable=True)))
+        assert old.revision < written.revision
+        monkeypatch.setattr(read_queue, "WAIT_S_MAX", 0.05)
+        assert isinstance(await cluster.http.post(place, client.query(READ)), Busy)
+        monkeypatch.setattr(read_queue, "WAIT_S_MAX", 60)
+        reading = asyncio.create_task(cluster.http.post(place, client.query(READ)))
+        await until(lambda: member.admission.reads._early, what="the read waits")
+        resume.set()
+        assert (await reading).revision == written.revision
+
+
+@pytest.mark.slow
+async def test_a_lease_runs_down_while_nobody_writes(tmp_path: Path) -> None:
+    async with Tasks(tmp_path) as cluster:
+        await cluster.bootstrap(PATIENT)
+        async with Client.connect(cluster.genesis, cluster.client) as client:
+            lease, seen = await client.lease_grant(600), defaultdict(set)
+
+            async def has_run_down() -> bool:
+                answer = await client.lease_time_to_live(lease.id)
+                seen[answer.header.index].add(answer.ttl_s)
+                return len(seen[answer.header.index]) > 1
+
+            await cluster.http.eventually(has_run_down, what="two remaining times at one entry")

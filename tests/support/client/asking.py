@@ -7,10 +7,7 @@ from dwcp._session.outcomes import TicketOutcome
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.session import SessionCore
 from dwcp.wire.envelope import Envelope, decode_body
-from dwcp.wire.operations import (
-    RangeRequest,
-)
-from dwcp.wire.query import Query
+from dwcp.wire.query import Query, Read
 from support.client.members import Members
 
 
@@ -36,7 +33,7 @@ class Asking:
         self.lies += [lie.member for lie in out.lies]
         return out.send
 
-    def ask(self, *reads: RangeRequest) -> tuple[int, Query]:
+    def ask(self, *reads: Read) -> tuple[int, Query]:
         """Submit reads, and return the query that is sent to every member."""
         ticket = self.core.submit(reads)
         sends = self.poll()

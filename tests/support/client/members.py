@@ -133,9 +133,10 @@ class Members:
         *,
         revision: int = 3,
         index: int = 7,
+        age_s: int = 0,
         signed_by: int | None = None,
     ) -> QueryReply:
-        reply = QueryReply(query.digest(), index, revision, content, 0, 1, member, bytes(64))
+        reply = QueryReply(query.digest(), index, revision, content, 0, 1, member, bytes(64), age_s)
         key = self.signers[member if signed_by is None else signed_by]
         sig = key.sign(query_reply_signing_bytes(self.scope, reply))
         return msgspec.structs.replace(reply, sig=sig)

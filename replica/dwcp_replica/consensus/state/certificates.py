@@ -33,6 +33,15 @@ class Certificates:
         self.prepares = VoteSet("prepare")
         self.commits = VoteSet("commit")
 
+    @property
+    def read_index(self) -> int:
+        """What a linearizable read must see: each entry that our COMMIT may have made final.
+
+        `prepared` would not do, because a new view resets it. A certificate of a later term
+        extends every final entry of earlier ones.
+        """
+        return max(self.final, self.highest_prepared.header.index if self.highest_prepared else 0)
+
     # --- the first certificate -------------------------------------------------------------------
 
     def prepared_in(self, view: int) -> Certificate | None:

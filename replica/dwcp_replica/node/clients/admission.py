@@ -174,7 +174,7 @@ class Admission:
         refuse = partial(self._refuse_read, query, answer, sender)
         if not self.reads.admits(query):
             return refuse()
-        body = parsed
+        body, status, is_fast = parsed, self._engine.status, not may_be_old(parsed.operations)
         self.reads.hold(query)
 
         def on_verified(is_valid: bool) -> None:
@@ -182,23 +182,27 @@ class Admission:
                 self.reads.leave(query)
                 message = "the signature on the query does not verify"
                 self._reject(query, SIGNATURE, message, answer)
-            elif self.genesis.trust == "Crash" and not may_be_old(body.operations):
+            elif self.genesis.trust == "Crash" and is_fast:
                 # Under Crash trust the client believes one answer. A deposed leader could give an
                 # old one, so it first confirms that it still leads (Raft paper, section 8).
                 self._engine.prove_newest(request, self._supervisor.guard("answers", proven))
             else:
-                self.reads.enter(query, body, read, refuse)
+                self.reads.enter(query, body, read, refuse, status.read_index if is_fast else 0)
 
         def proven(newest: bool) -> None:
             if newest:
-                self.reads.enter(query, body, read, refuse)
+                self.reads.enter(query, body, read, refuse, 0)
                 return
             self.reads.leave(query)
             answer(self._busy(request, query.sig))
 
         def read(index: int, revision: int, results: bytes) -> None:
-            self._metrics.queries.labels("answered").inc()
-            answer(self._query_reply(request, index, revision, results))
+            # A reply counts towards the quorum of the epoch that it names. Our votes in another
+            # epoch say nothing about that one.
+            is_outdated = is_fast and status.epoch != self._epoch
+            reply = None if is_outdated else self._query_reply(request, index, revision, results)
+            self._metrics.queries.labels("answered" if reply else "busy").inc()
+            answer(reply or self._busy(request, query.sig))
 
         then = self._supervisor.guard("answers", on_verified)
         return self._gate.push_envelope(self._signatures.query(query), then)
@@ -320,9 +324,9 @@ class Admission:
         return msgspec.structs.replace(page, sig=sig)
 
     def _query_reply(self, request: bytes, index: int, revision: int, results: bytes) -> QueryReply:
-        unsigned = bytes(SIGNATURE_BYTES)
+        unsigned, view, age_s = bytes(SIGNATURE_BYTES), self._engine.view, self.reads.age_s
         reply = QueryReply(
-            request, index, revision, results, self._epoch, self._engine.view, self.me, unsigned
+            request, index, revision, results, self._epoch, view, self.me, unsigned, age_s
         )
         if self._reply_hook is not None:
             reply = self._reply_hook(reply)
@@ -344,7 +348,7 @@ class Admission:
     def _was_removed_before(self, index: int) -> bool:
         """True if this replica was no longer a member at this entry.
 
-        Fast reads rely on an honest member of the entry's epoch being among those who answered.
+        It could only sign under its old record, which would keep clients from the new one.
         """
         engine = self._engine
         if engine.record.epoch == self._epoch or engine.status.me is not None:

@@ -1,8 +1,7 @@
 """Answers reads that need no log entry. Clients are served in turn, for a short time each.
 
-A replica may answer only if it has executed at least as far as ever before. Clients rely
-on a replica never hiding a write that it has confirmed (client/dwcp/_session/reads.py). After a
-restart, the replica replays its log and must learn again which of the last entries are final.
+Clients rely on a replica never hiding a write that it has voted to commit
+(client/dwcp/_session/reads.py). So a linearizable read waits until those entries are executed.
 """
 
 from __future__ import annotations
@@ -18,13 +17,8 @@ import msgspec
 
 from dwcp.limits import FairQueue, Owner
 from dwcp.wire.envelope import MAX_ENVELOPE_OPERATIONS
-from dwcp.wire.operations import TxnRequest, reads_only
-from dwcp.wire.query import (
-    MAX_QUERY_BYTES,
-    Query,
-    QueryBody,
-    decode_query_body,
-)
+from dwcp.wire.operations import reads_only
+from dwcp.wire.query import MAX_QUERY_BYTES, Query, QueryBody, decode_query_body
 from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.store.sessions import RefusalReason
 from dwcp_replica.store.store import Store
@@ -41,13 +35,14 @@ INDEX_PAUSE_S: Final = 1.0
 OnRead = Callable[[int, int, bytes], None]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class _Waiting:
     query: Query
     body: QueryBody
     then: OnRead
     refuse: Callable[[], None]
     since_s: float
+    index: int
 
 
 class ReadQueue:
@@ -62,6 +57,15 @@ class ReadQueue:
         self._held: Counter[bytes] = Counter()
         self._held_bytes: Counter[bytes] = Counter()
         self._filled = asyncio.Event()
+        self._early: dict[_Waiting, asyncio.TimerHandle] = {}
+        """The queries whose index is not executed yet."""
+        self._executed, self._executed_s = store.applied_index, time.monotonic()
+
+    @property
+    def age_s(self) -> int:
+        """The whole seconds since the store last changed."""
+        is_current = self._executed == self._store.applied_index
+        return int(time.monotonic() - self._executed_s) if is_current else 0
 
     def admits(self, query: Query) -> bool:
         """True if this client may queue another query."""
@@ -82,11 +86,32 @@ class ReadQueue:
             del self._held[query.client], self._held_bytes[query.client]
 
     def enter(
-        self, query: Query, body: QueryBody, then: OnRead, refuse: Callable[[], None]
+        self, query: Query, body: QueryBody, then: OnRead, refuse: Callable[[], None], index: int
     ) -> None:
-        """Queue a counted query. `then` gets the index, the revision and the encoded results."""
-        owner = shares_of(self._store.record).owner(query.client)
-        self._queue.put(owner, _Waiting(query, body, then, refuse, time.monotonic()))
+        """Queue a counted query that must see entry `index`.
+
+        `then` gets the last executed index, the revision and the encoded results.
+        """
+        waiting = _Waiting(query, body, then, refuse, time.monotonic(), index)
+        if self._has_executed(index):
+            self._put(waiting)
+        else:
+            loop = asyncio.get_running_loop()
+            self._early[waiting] = loop.call_later(WAIT_S_MAX, self._put, waiting)
+
+    def catch_up(self) -> None:
+        """Entries were executed. Queue the queries that have waited for them."""
+        self._executed, self._executed_s = self._store.applied_index, time.monotonic()
+        for waiting in [one for one in self._early if self._has_executed(one.index)]:
+            self._put(waiting)
+
+    def _has_executed(self, index: int) -> bool:
+        return self._store.applied_index - self._store.in_entry >= index
+
+    def _put(self, waiting: _Waiting) -> None:
+        if timer := self._early.pop(waiting, None):
+            timer.cancel()
+        self._queue.put(shares_of(self._store.record).owner(waiting.query.client), waiting)
         self._filled.set()
 
     async def run(self) -> None:
@@ -119,7 +144,7 @@ class ReadQueue:
     def _serve(self, owner: Owner, waiting: _Waiting) -> None:
         self.leave(waiting.query)
         began_s = time.monotonic()
-        is_late = began_s - waiting.since_s > WAIT_S_MAX
+        is_late = began_s - waiting.since_s > WAIT_S_MAX or not self._has_executed(waiting.index)
         # The state was usable when the query was admitted, but may not be now.
         if is_late or self._store.target is not None or self._store.failed.state.pending:
             waiting.refuse()
@@ -144,7 +169,6 @@ def read_query(query: Query) -> QueryBody | tuple[RefusalReason, str]:
         return RefusalReason.TOO_LARGE, message
     # A query bypasses the log. A write in it would change only this member, and its state would
     # diverge.
-    transactions = [one for one in body.operations if type(one) is TxnRequest]
-    if not all(map(reads_only, transactions)):
+    if not all(map(reads_only, body.operations)):
         return RefusalReason.MALFORMED, "a query only reads: send writes in an envelope"
     return body

@@ -45,10 +45,10 @@ async def test_clients_take_turns_and_reading_yields_to_the_event_loop(
     for number in range(20):
         query = _query(b"a", number)
         queue.hold(query)
-        queue.enter(query, BODY, lambda *_: served.append(b"a"), pytest.fail)
+        queue.enter(query, BODY, lambda *_: served.append(b"a"), pytest.fail, 0)
     late = _query(b"b")
     queue.hold(late)
-    queue.enter(late, BODY, lambda *_: served.append(b"b"), pytest.fail)
+    queue.enter(late, BODY, lambda *_: served.append(b"b"), pytest.fail, 0)
     tasks = [asyncio.create_task(others()), asyncio.create_task(queue.run())]
     await until(lambda: len(served) == 21, what="all served")
     assert served[:3] == [b"a", b"b", b"a"], "one client's flood is its own"
@@ -118,7 +118,7 @@ async def test_a_query_that_has_waited_too_long_is_refused(monkeypatch: pytest.M
     monkeypatch.setattr(read_queue, "WAIT_S_MAX", -1.0)
     queue, ended = ReadQueue(Store(GENESIS)), []
     queue.hold(query := _query(b"a"))
-    queue.enter(query, BODY, lambda *_: ended.append("read"), lambda: ended.append("refused"))
+    queue.enter(query, BODY, lambda *_: ended.append("read"), lambda: ended.append("refused"), 0)
     task = asyncio.create_task(queue.run())
     await until(lambda: ended, what="the query has ended")
     assert ended == ["refused"]

@@ -111,7 +111,7 @@ async def test_a_frame_has_a_limited_number_of_replies(tmp_path: Path) -> None:
 async def test_a_removed_member_shares_no_replies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Fast reads rely on that, see Admission._was_removed_before."""
+    """See Admission._was_removed_before."""
     async with raft(tmp_path) as cluster, AsyncExitStack() as stack:
         await cluster.bootstrap(PATIENT)
         ((client, socket),) = await open_sessions(cluster, stack, shared=[True])

@@ -117,7 +117,7 @@ class Members:
     def connect(self, *_args: Any, **_options: Any) -> Any:
         return nullcontext(self)
 
-    async def store_status(self, **_options: Any) -> None:
+    async def execute(self, _probe: Any, **_options: Any) -> None:
         if not self.is_quorum(self.voters):
             raise DWCPError("no quorum")
 

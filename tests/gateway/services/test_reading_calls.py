@@ -1,0 +1,139 @@
+"""No call that only reads adds an entry to the log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+from dwcp import Client, Get, Limits
+from dwcp.wire import operations as wire
+from dwcp_gateway.backend import Backend
+from dwcp_gateway.services.methods import METHODS, STREAMS, UNARY
+from support.gateway.harness import TIMEOUT_MS, running, serving
+from support.replica.harness import PATIENT, Tasks
+
+RANGE = {"request_range": {"key": b"e/", "range_end": b"e0", "limit": 10}}
+NESTED = {"request_txn": {"success": [RANGE]}}
+READING: dict[str, list[dict[str, Any]]] = {
+    "KV.Range": [{"key": b"e/7"}, RANGE["request_range"]],
+    "KV.Txn": [{"success": [RANGE]}, {"success": [NESTED]}, {"compare": [{"key": b"e/7"}]}],
+    "Watch.Watch": [{"create_request": {"key": b"quiet"}}, {"progress_request": {}}],
+    "Lease.LeaseTimeToLive": [{"ID": 7, "keys": True}],
+    "Lease.LeaseLeases": [{}],
+    "Cluster.MemberList": [{"linearizable": True}],
+    "Maintenance.Status": [{}],
+    "Maintenance.Alarm": [{}],
+    "Maintenance.Hash": [{}],
+    "Maintenance.HashKV": [{}],
+    "Maintenance.Snapshot": [{}],
+    "Auth.AuthStatus": [{}],
+    "Auth.UserGet": [{"name": "ann"}],
+    "Auth.UserList": [{}],
+    "Auth.RoleGet": [{"role": "web"}],
+    "Auth.RoleList": [{}],
+    "Election.Leader": [{"name": b"e"}],
+    "Election.Observe": [{"name": b"e"}],
+}
+WRITING: dict[str, list[dict[str, Any]]] = {
+    "Lease.LeaseGrant": [{"ID": 7, "TTL": 3600}],
+    "KV.Txn": [{"success": [{"request_put": {"key": b"e/7", "lease": 7}}]}],
+    "Auth.UserAdd": [{"name": "ann", "options": {"no_password": True}}],
+    "Auth.RoleAdd": [{"name": "web"}],
+}
+
+
+async def call(name: str, fields: list[dict[str, Any]], backend: Backend) -> None:
+    """Send these requests to a method, and wait for as many answers."""
+
+    async def requests() -> AsyncIterator[Any]:
+        for one in fields:
+            yield METHODS[name].request(**one)
+
+    if name in UNARY:
+        async for request in requests():
+            await UNARY[name][0](backend, request)
+        return
+    async with aclosing(STREAMS[name][0](backend, requests())) as answers:
+        for _ in fields:
+            await anext(answers)
+
+
+async def fetch(path: str, backend: Backend) -> None:
+    async with aiohttp.request("GET", backend.address + path) as answer:
+        assert answer.status == 200
+
+
+async def watch(backend: Backend) -> None:
+    async with backend.client.watch("quiet"):
+        pass
+
+
+CALLS: dict[str, Callable[[Backend], Awaitable[object]]] = {
+    **{name: partial(call, name, fields) for name, fields in READING.items()},
+    **{path: partial(fetch, path) for path in ("/health", "/readyz", "/livez")},
+    "the console's list": lambda b: b.ask(wire.ListRequest(b""), wire.ListResponse),
+    "the console's history": lambda b: b.ask(wire.HistoryRequest(b"e/7"), wire.HistoryResponse),
+    "get": lambda b: b.client.get(prefix="e/"),
+    "txn": lambda b: b.client.txn(then=[Get("e/7")]),
+    "execute": lambda b: b.client.execute(Get("e/7"), wire.AlarmRequest()),
+    "watch": watch,
+    "leases": lambda b: b.client.leases(),
+    "lease_time_to_live": lambda b: b.client.lease_time_to_live(7),
+    "store_status": lambda b: b.client.store_status(),
+    "access": lambda b: b.client.access(b.client.public_key),
+    "list_documents": lambda b: b.client.list_documents(),
+    "document_settings": lambda b: b.client.document_settings(),
+}
+
+
+async def calls_that_write(backend: Backend, count: Callable[[], int]) -> list[str]:
+    """The reading calls that increase a count of writes."""
+    for name, fields in WRITING.items():
+        before = count()
+        await call(name, fields, backend)
+        assert count() > before, name
+    found = []
+    for name, read in CALLS.items():
+        before = count()
+        await asyncio.wait_for(read(backend), TIMEOUT_MS / 1000)
+        found += [name] * (count() - before)
+    return found
+
+
+async def test_no_reading_call_adds_a_log_entry() -> None:
+    async with running(accounts=True) as gateway:
+        assert await calls_that_write(gateway.backend, lambda: len(gateway.loopback.log)) == []
+
+
+async def test_a_new_client_that_only_reads_opens_no_session() -> None:
+    async with running() as gateway:
+        members = gateway.loopback.members
+        async with Client.connect(members.genesis, members.client) as client:
+            await client.get("k")
+        assert gateway.loopback.log == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", ["raft", "pbft"])
+@pytest.mark.parametrize("fault", ["down", pytest.param("lies", marks=pytest.mark.liars)])
+async def test_one_faulty_member_sends_no_read_through_the_log(
+    tmp_path: Path, protocol: str, fault: str
+) -> None:
+    """Real members also write entries of their own, so this counts the client's envelopes."""
+    async with Tasks(tmp_path, liars={2: "wrong-replies"} if fault == "lies" else {}) as cluster:
+        cluster.operator.protocol = protocol
+        genesis = await cluster.operator.bootstrap(cluster.places, PATIENT)
+        if fault == "down":
+            await cluster.stop(cluster.places[2])
+        async with (
+            Client.connect(genesis, cluster.client, limits=Limits(read_ms=TIMEOUT_MS)) as client,
+            serving(client, accounts=True) as (backend, _),
+        ):
+            assert await calls_that_write(backend, lambda: backend.driver.envelopes) == []
