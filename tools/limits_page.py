@@ -277,7 +277,7 @@ ROWS: Final = (
     Row(
         "parts of a request to a gateway",
         f"{json_mapping.ITEMS_MAX:,} items of JSON, {messages.ITEMS_MAX:,} items of a `Txn`, "
-        f"{http2_headers.FIELDS_MAX} headers with {_size(http2.HEADERS_BYTES_MAX)}. "
+        f"{http2_headers.FIELDS_MAX} headers with {_size(http2_headers.HEADERS_BYTES_MAX)}. "
         f"{_size(backend.SMALL_REQUEST_BYTES_MAX)} for a login or health check",
         "generated requests",
         "The request is refused",

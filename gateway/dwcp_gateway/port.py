@@ -16,7 +16,7 @@ from typing import Final, cast
 from aiohttp import web
 from msgspec import structs
 
-from dwcp_gateway.grpc.http2 import PREFACE
+from dwcp_gateway.grpc.http2_headers import PREFACE
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.certificates import TlsFiles, renewing_context

@@ -23,7 +23,15 @@ from dwcp import Code
 from dwcp_gateway import health
 from dwcp_gateway.grpc import http2, rpc
 from dwcp_gateway.grpc.framing import framed
-from dwcp_gateway.grpc.http2 import frame
+from dwcp_gateway.grpc.http2_headers import (
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEADERS,
+    RST_STREAM,
+    SETTINGS,
+    frame,
+)
 from dwcp_gateway.json_mapping import BadMessageError, decode_json, message_of
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.messages import txn_of
@@ -43,8 +51,8 @@ def opened(client: RawClient, count: int, path: str = RANGE, then: bytes | None 
     """Frames that open streams. `then` is the code with which each is reset at once."""
     blocks = client.headers(path), client.headers(path)
     return b"".join(
-        frame(http2.HEADERS, http2.END_HEADERS, number, blocks[number > 1])
-        + (b"" if then is None else frame(http2.RST_STREAM, 0, number, then))
+        frame(HEADERS, END_HEADERS, number, blocks[number > 1])
+        + (b"" if then is None else frame(RST_STREAM, 0, number, then))
         for number in range(1, 2 * count, 2)
     )
 
@@ -74,17 +82,15 @@ async def no_stall() -> AsyncIterator[None]:
 
 
 async def reset_code(client: RawClient) -> int:
-    while (received := await client.frame())[0] != http2.RST_STREAM:
+    while (received := await client.frame())[0] != RST_STREAM:
         pass
     return int.from_bytes(received[3])
 
 
 FLOODS: dict[str, Callable[[RawClient], bytes]] = {
     "rapid-reset": lambda c: opened(c, 5000, WATCH, CANCEL),
-    "one-long-settings": lambda c: (
-        opened(c, 5000) + frame(http2.SETTINGS, 0, 0, window(9) * 2730) * 4
-    ),
-    "many-settings": lambda c: opened(c, 5000) + frame(http2.SETTINGS, 0, 0, window(9)) * 5000,
+    "one-long-settings": lambda c: opened(c, 5000) + frame(SETTINGS, 0, 0, window(9) * 2730) * 4,
+    "many-settings": lambda c: opened(c, 5000) + frame(SETTINGS, 0, 0, window(9)) * 5000,
     "window-updates": lambda c: opened(c, 5000) + frame(http2.WINDOW_UPDATE, 0, 0, CANCEL) * 10_000,
 }
 
@@ -95,9 +101,9 @@ async def test_a_flood_of_frames_stalls_nobody(name: str) -> None:
     async with running() as gateway, raw_client(gateway) as client:
         client.send(
             FLOODS[name](client),
-            frame(http2.HEADERS, http2.END_HEADERS, 99_999, client.headers()),
-            frame(http2.DATA, http2.END_STREAM, 99_999, RANGE_MESSAGE),
-            frame(http2.SETTINGS, 0, 0, window(65_535)),
+            frame(HEADERS, END_HEADERS, 99_999, client.headers()),
+            frame(DATA, END_STREAM, 99_999, RANGE_MESSAGE),
+            frame(SETTINGS, 0, 0, window(65_535)),
         )
         async with no_stall():
             assert await client.status(99_999) == Code.OK
@@ -152,11 +158,11 @@ async def test_the_unfinished_requests_of_a_connection_are_limited(
     async with running() as gateway, raw_client(gateway) as client:
         client.send(opened(client, 8, PUT))
         for number in range(1, 16, 2):
-            client.send(frame(http2.DATA, 0, number, message_prefix(2_000_000) + bytes(16_000)))
+            client.send(frame(DATA, 0, number, message_prefix(2_000_000) + bytes(16_000)))
         assert await reset_code(client) == http2.ENHANCE_YOUR_CALM
         client.send(
-            frame(http2.HEADERS, http2.END_HEADERS, 17, client.headers()),
-            frame(http2.DATA, http2.END_STREAM, 17, RANGE_MESSAGE),
+            frame(HEADERS, END_HEADERS, 17, client.headers()),
+            frame(DATA, END_STREAM, 17, RANGE_MESSAGE),
         )
         assert await client.status(17) == Code.OK, "the connection still works"
 
@@ -170,13 +176,10 @@ async def test_a_client_that_does_not_read_is_disconnected(
     async with running() as gateway, raw_client(gateway) as client:
         await gateway.client.put(b"k", bytes(500_000))
         client.send(
-            frame(http2.SETTINGS, 0, 0, window(size)),
+            frame(SETTINGS, 0, 0, window(size)),
             frame(http2.WINDOW_UPDATE, 0, 0, (2**30).to_bytes(4)),
             opened(client, 40),
-            *(
-                frame(http2.DATA, http2.END_STREAM, number, RANGE_MESSAGE)
-                for number in range(1, 80, 2)
-            ),
+            *(frame(DATA, END_STREAM, number, RANGE_MESSAGE) for number in range(1, 80, 2)),
         )
         name, reason = "dwcp_refusals_total", {"limit": "too-much-memory", "owner": "other"}
         await until(
@@ -187,18 +190,18 @@ async def test_a_client_that_does_not_read_is_disconnected(
 async def open_watches(client: RawClient, count: int, encoding: str) -> None:
     """Watch one key on many streams, with windows that never close."""
     request = framed(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
-    client.send(frame(http2.SETTINGS, 0, 0, window(2**30)))
+    client.send(frame(SETTINGS, 0, 0, window(2**30)))
     client.send(frame(http2.WINDOW_UPDATE, 0, 0, (2**30).to_bytes(4)))
     for number in range(1, 2 * count, 2):
         block = client.headers(WATCH, **{"grpc-encoding": encoding})
-        client.send(frame(http2.HEADERS, http2.END_HEADERS, number, block))
-        client.send(frame(http2.DATA, 0, number, request))
+        client.send(frame(HEADERS, END_HEADERS, number, block))
+        client.send(frame(DATA, 0, number, request))
     await read_data(client, count)
 
 
 async def read_data(client: RawClient, count: int) -> None:
     while count:
-        count -= (await client.frame())[0] == http2.DATA
+        count -= (await client.frame())[0] == DATA
 
 
 @pytest.mark.parametrize("encoding", ["identity", "gzip"])
@@ -269,10 +272,8 @@ async def test_no_body_is_awaited_from_a_caller_without_credentials() -> None:
             (AUTHENTICATE, Code.RESOURCE_EXHAUSTED),
         ):
             async with raw_client(gateway) as client:
-                client.send(
-                    opened(client, 1, path), frame(http2.DATA, 0, 1, message_prefix(1_000_000))
-                )
-                client.send(frame(http2.DATA, 0, 1, bytes(16_384)) * 2)
+                client.send(opened(client, 1, path), frame(DATA, 0, 1, message_prefix(1_000_000)))
+                client.send(frame(DATA, 0, 1, bytes(16_384)) * 2)
                 assert await client.status() == code
         host, port = gateway.address.split(":")
         for path in ("/v3/kv/put", "/v3/watch", "/v3/auth/authenticate"):

@@ -12,6 +12,11 @@ from dwcp.wire.operations import LeaseLeasesResponse, PutRequest
 from dwcp_gateway.auth.rights import LISTED_LEASES_MAX, Rights
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc import http2
+from dwcp_gateway.grpc.http2_headers import (
+    END_HEADERS,
+    HEADERS,
+    frame,
+)
 from dwcp_gateway.json_mapping import ITEMS_MAX
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_replica.node.clients import pending_pulls
@@ -38,9 +43,9 @@ async def test_too_many_items_of_json(path: str, before: str) -> None:
 async def test_too_many_headers(fields: int, frames: int) -> None:
     async with running() as gateway, raw_client(gateway) as client:
         client.send(
-            http2.frame(http2.HEADERS, 0, 1, b""),
-            *[http2.frame(http2.CONTINUATION, 0, 1, b"\x82" * fields)] * frames,
-            http2.frame(http2.CONTINUATION, http2.END_HEADERS, 1, b""),
+            frame(HEADERS, 0, 1, b""),
+            *[frame(http2.CONTINUATION, 0, 1, b"\x90" * fields)] * frames,
+            frame(http2.CONTINUATION, END_HEADERS, 1, b""),
         )
         await until(lambda: counted(gateway.metrics) == 1, what="it is counted")
 

@@ -6,7 +6,8 @@ other may send before the next window update (flow control), per stream and per 
 
 We parse frames ourselves because grpcio can't take over an accepted connection, so it can't share a
 port; `h2` needs several times the processor time for a call; and `zttp` closes a connection after
-4,096 calls. The `hpack` library compresses headers.
+4,096 calls. nghttp2 only decodes the headers: it ignores some invalid frames, and visits all
+streams for a SETTINGS frame.
 
 The port (dwcp_runtime.listener) limits a connection's time and memory. For that, no frame may take
 time in proportion to the number of streams, and the connection reports the memory that it holds.
@@ -21,18 +22,27 @@ from contextlib import contextmanager
 from itertools import islice
 from typing import Final, Protocol, cast
 
-import hpack
-
 from dwcp.limits import Limit
-from dwcp_gateway.grpc.http2_headers import FIELDS_MAX, is_request
+from dwcp_gateway.grpc.http2_headers import (
+    ACK,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    FRAME,
+    HEADERS,
+    HEADERS_BYTES_MAX,
+    PADDED,
+    PRIORITY,
+    RST_STREAM,
+    SETTINGS,
+    STREAM_PRIORITY,
+    HeaderDecoder,
+    Http2Error,
+    frame,
+)
 from dwcp_runtime.listener import ANSWER_BYTES_MAX
 
-PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-"""The first bytes that a client sends."""
-
-DATA, HEADERS, STREAM_PRIORITY, RST_STREAM, SETTINGS = range(5)
 PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(5, 10)
-END_STREAM, ACK, END_HEADERS, PADDED, PRIORITY = 0x1, 0x1, 0x4, 0x8, 0x20
 _LAST_HEADERS: Final = END_HEADERS | END_STREAM
 
 NO_ERROR, PROTOCOL_ERROR, FLOW_CONTROL_ERROR, STREAM_CLOSED, FRAME_SIZE_ERROR = 0, 1, 3, 5, 6
@@ -40,7 +50,6 @@ REFUSED_STREAM, CANCEL, COMPRESSION_ERROR, ENHANCE_YOUR_CALM = 7, 8, 9, 11
 
 FRAME_BYTES_MAX: Final = 16_384
 """The maximum payload of a frame, in both directions. Every client accepts this size."""
-HEADERS_BYTES_MAX: Final = 32_768
 STREAMS_MAX: Final = 32_768
 """Concurrent streams per connection. etcd has no limit, and some clients use one per watch."""
 STREAM_WINDOW: Final = 4 * 1024 * 1024
@@ -58,18 +67,12 @@ UNSENT_BYTES_MAX: Final = 1024 * 1024
 PING_GAP_S: Final = 0.5
 """The pause between our answers to a client that pings again as soon as it has an answer."""
 _PUSH_BYTES: Final = 16 * FRAME_BYTES_MAX
-_CACHED_BLOCKS_MAX: Final = 64
 _STREAM_BYTES: Final = 1024
 """About the memory of a stream, without its headers and data."""
 _RESETS_MAX: Final = 1024
-_REASON_LENGTH_MAX: Final = 128
 _CANCELLATIONS_MAX: Final = 64
-_MALFORMED: Final = b""
-"""No field has this name. It marks headers that are not a well-formed request."""
 
-_FRAME: Final = struct.Struct(">HBBBL")
-"""Length in 16 and 8 bits, type, flags, stream."""
-_FRAME_BYTES: Final = _FRAME.size
+_FRAME_BYTES: Final = FRAME.size
 _SETTING: Final = struct.Struct(">HL")
 _NUMBER: Final = struct.Struct(">L")
 _SETTINGS_PUSH, _SETTINGS_STREAMS, _SETTINGS_WINDOW = 2, 3, 4
@@ -77,20 +80,6 @@ _SETTINGS_FRAME, _SETTINGS_HEADERS = 5, 6
 _CONTROL_BYTES: Final = {STREAM_PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
 _FOR_CONNECTION: Final = (SETTINGS, PING, GOAWAY)
 _FOR_STREAM: Final = (STREAM_PRIORITY, RST_STREAM)
-
-
-class Http2Error(Exception):
-    """The client violated the protocol. `code` is the error code to send to it."""
-
-    def __init__(self, code: int, message: str) -> None:
-        super().__init__(message)
-        self.code = code
-
-
-def frame(kind: int, flags: int, number: int, payload: bytes | memoryview = b"") -> bytes:
-    """Encode a frame."""
-    size = len(payload)
-    return _FRAME.pack(size >> 8, size & 255, kind, flags, number) + payload
 
 
 class Work(Protocol):
@@ -213,9 +202,9 @@ class Stream:
 
 
 class Connection(asyncio.Protocol):
-    """Reads frames and sends answers. `accept` is called with each new stream."""
+    """Reads frames and sends answers. `accept` gets each new stream."""
 
-    def __init__(self, accept: Callable[[Stream], None]) -> None:
+    def __init__(self, accept: Callable[[Stream], None], *, is_client: bool = False) -> None:
         self._accept = accept
         self.on_refusal: Callable[[Limit], None] = lambda _limit: None
         """Called if the open calls, or the headers of one, are too many or too large."""
@@ -231,8 +220,7 @@ class Connection(asyncio.Protocol):
         self._last = 0
         self._closing = False
         self._rest = b""
-        self._decoder = hpack.Decoder(max_header_list_size=HEADERS_BYTES_MAX)
-        self._blocks: dict[bytes, dict[bytes, bytes]] = {}
+        self._decoder = HeaderDecoder(is_client=is_client)
         self._partial_block: tuple[int, int, bytearray] | None = None
         """An incomplete header block, which the next frame must continue: stream, flags, data."""
         self._window = DEFAULT_WINDOW
@@ -269,7 +257,7 @@ class Connection(asyncio.Protocol):
         at, end = 0, len(data)
         try:
             while (start := at + _FRAME_BYTES) <= end:
-                high, low, kind, flags, number = _FRAME.unpack_from(data, at)
+                high, low, kind, flags, number = FRAME.unpack_from(data, at)
                 # Refuse before buffering: a frame can announce 16 MiB (section 4.2).
                 if (size := high << 8 | low) > FRAME_BYTES_MAX:
                     self.close(FRAME_SIZE_ERROR, f"frames have up to {FRAME_BYTES_MAX} bytes")
@@ -287,6 +275,8 @@ class Connection(asyncio.Protocol):
                 else:
                     self._on_control(kind, flags, number, payload)
         except Http2Error as error:
+            if error.code == ENHANCE_YOUR_CALM:
+                self.on_refusal("too-large")
             self.close(error.code, str(error))
             return
         self._rest = data[at:]
@@ -376,7 +366,7 @@ class Connection(asyncio.Protocol):
 
     def answer(self, stream: Stream, head: bytes, data: bytes, tail: bytes) -> None:
         """See Stream.answer. Data beyond the client's windows is sent later."""
-        number, size, pack = stream.number, len(data), _FRAME.pack
+        number, size, pack = stream.number, len(data), FRAME.pack
         if number not in self._streams:
             return
         stream.begun = True
@@ -481,8 +471,7 @@ class Connection(asyncio.Protocol):
             _check_priority(number, payload)
             payload = payload[5:]
         if flags & END_HEADERS:
-            headers = self._blocks.get(payload) or self._decoded(payload)
-            self._on_block(number, headers, len(payload), ended=bool(flags & END_STREAM))
+            self._on_block(number, payload, ended=bool(flags & END_STREAM))
         else:
             self._partial_block = (number, flags, bytearray(payload))
 
@@ -494,68 +483,43 @@ class Connection(asyncio.Protocol):
         block += payload
         # Endless CONTINUATION frames would otherwise fill the memory.
         if len(block) > HEADERS_BYTES_MAX:
-            self.on_refusal("too-large")
             raise Http2Error(ENHANCE_YOUR_CALM, "the headers are too large")
         if flags & END_HEADERS:
             self._partial_block = None
-            headers = self._decoded(bytes(block))
-            self._on_block(number, headers, len(block), ended=bool(first_flags & END_STREAM))
+            self._on_block(number, bytes(block), ended=bool(first_flags & END_STREAM))
 
-    def _on_block(
-        self, number: int, headers: dict[bytes, bytes], size: int, *, ended: bool
-    ) -> None:
-        stream = self._streams.get(number)
+    def _on_block(self, number: int, block: bytes, *, ended: bool) -> None:
+        headers = self._decoder.decode(block, is_trailers=number <= self._last)
         # A client's streams have odd, increasing numbers (section 5.1.1).
-        if stream is None and number > self._last and number % 2 == 1:
+        if number > self._last and number % 2 == 1:
             self._last = number
-            held_bytes = _STREAM_BYTES + 2 * size + 64 * len(headers)
-            if _MALFORMED in headers:
+            if headers is None:
                 self.reset(number, PROTOCOL_ERROR)
-            elif self._closing or len(self._streams) >= STREAMS_MAX:
+                return
+            # The block's size says nothing: one byte can stand for a field of 4 KiB.
+            size = len(b"".join((*headers, *headers.values())))
+            held_bytes = _STREAM_BYTES + size + 96 * len(headers)
+            if self._closing or len(self._streams) >= STREAMS_MAX:
                 self.reset(number, REFUSED_STREAM)
             elif self.requests_bytes + held_bytes > REQUESTS_BYTES_MAX:
                 self.reset(number, ENHANCE_YOUR_CALM)
             else:
-                stream = self._streams[number] = Stream(self, number, headers, ended=ended)
-                stream.held_bytes = held_bytes
+                opened = self._streams[number] = Stream(self, number, headers, ended=ended)
+                opened.held_bytes = held_bytes
                 self.requests_bytes += held_bytes
-                self._accept(stream)
+                self._accept(opened)
                 if ended:
-                    stream.receive(b"", ended=True)
-        elif stream is None:
+                    opened.receive(b"", ended=True)
+        elif (stream := self._streams.get(number)) is None:
             if number not in self._resets:
                 code = PROTOCOL_ERROR if number % 2 == 0 else STREAM_CLOSED
                 raise Http2Error(code, f"a client can't open stream {number}")
         elif stream.ended:
             self.reset(number, STREAM_CLOSED)
-        elif not ended or stream.missing_bytes > 0 or any(name[:1] == b":" for name in headers):
+        elif not ended or stream.missing_bytes > 0 or headers is None:
             self.reset(number, PROTOCOL_ERROR)  # they are not trailers
         else:
             stream.receive(b"", ended=True)
-
-    def _decoded(self, block: bytes) -> dict[bytes, bytes]:
-        """Decode a header block, and remember it in `_blocks` if it can be reused.
-
-        Clients repeat the same few bytes for each call. A block that contains only table references
-        (all bytes above 127) keeps its meaning until another block changes the table.
-        """
-        try:
-            fields: list[tuple[bytes, bytes]] = list(self._decoder.decode(block, raw=True))
-        except hpack.HPACKError as error:
-            if isinstance(error, hpack.OversizedHeaderListError):
-                self.on_refusal("too-large")
-            # The message can quote the whole block, and must fit into a frame.
-            raise Http2Error(COMPRESSION_ERROR, str(error)[:_REASON_LENGTH_MAX]) from None
-        if is_large := len(fields) > FIELDS_MAX:
-            self.on_refusal("too-large")
-        headers = dict(fields)
-        if not is_request(fields, headers):
-            headers[_MALFORMED] = b""
-        if is_large or min(block, default=0) < 128 or len(self._blocks) >= _CACHED_BLOCKS_MAX:
-            self._blocks.clear()
-        else:
-            self._blocks[block] = headers
-        return headers
 
     def _on_settings(self, flags: int, payload: bytes) -> None:
         if len(payload) % _SETTING.size or (flags & ACK and payload):
@@ -607,7 +571,7 @@ class Connection(asyncio.Protocol):
             part = first[:count]
             for at in range(0, len(part), FRAME_BYTES_MAX):
                 data = part[at : at + FRAME_BYTES_MAX]
-                self._send(_FRAME.pack(len(data) >> 8, len(data) & 255, DATA, 0, stream.number))
+                self._send(FRAME.pack(len(data) >> 8, len(data) & 255, DATA, 0, stream.number))
                 self._out.append(data)
             if len(part) == len(first):
                 del stream.unsent[0]

@@ -1,20 +1,85 @@
-"""Encodes and checks the header blocks of HTTP/2 (RFC 7541; RFC 9113, section 8)."""
+"""Encodes frames, and encodes and decodes the header blocks of HTTP/2 (RFC 7541)."""
 
 from __future__ import annotations
 
-import re
-from typing import Final
+import struct
+from typing import Any, Final
+
+import ngh2
 
 FIELDS_MAX: Final = 128
-_NAME: Final = re.compile(rb"[!-9;-@\[-~]{1,256}")
-"""Visible characters, but no colon and no capital letter."""
-_REQUIRED: Final = [b":method", b":path", b":scheme"]
-_FOR_HTTP1: Final = frozenset(
-    (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
+HEADERS_BYTES_MAX: Final = 32_768
+PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+"""The first bytes that a client sends."""
+DATA, HEADERS, STREAM_PRIORITY, RST_STREAM, SETTINGS = range(5)
+END_STREAM, ACK, END_HEADERS, PADDED, PRIORITY = 0x1, 0x1, 0x4, 0x8, 0x20
+FRAME: Final = struct.Struct(">HBBBL")
+"""Length in 16 and 8 bits, type, flags, stream."""
+_CONFIGURATION: Final = ngh2.Configuration(
+    max_inbound_header_list_size=HEADERS_BYTES_MAX,
+    max_inbound_header_count=FIELDS_MAX,
+    stream_reset_rate_limit=(2**32, 0),  # the resets are our own
+    glitch_rate_limit=(2**32, 0),  # the port limits a connection's time
 )
-_valid_names: Final[set[tuple[bytes, ...]]] = set()
-"""Clients send the same names in each call, so they are checked once."""
-_VALID_NAMES_MAX: Final = 64
+_REQUEST: Final = ((b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b"host", b"x"))
+
+
+class Http2Error(Exception):
+    """The client violated the protocol. `code` is the error code to send to it."""
+
+    def __init__(self, code: int, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class HeaderDecoder:
+    """Decompresses and checks the header blocks that one connection receives, with nghttp2.
+
+    The library's public API takes only frames. So each block gets a stream of its own in a session
+    that sees nothing else, and whose output is dropped. We reset that stream at once.
+    """
+
+    def __init__(self, *, is_client: bool) -> None:
+        self._is_client, self._number = is_client, -1
+        role, preface = (ngh2.Role.CLIENT, b"") if is_client else (ngh2.Role.SERVER, PREFACE)
+        self._session = session = ngh2.Connection(role, _CONFIGURATION)
+        session.initiate_connection({ngh2.Setting.MAX_FRAME_SIZE: HEADERS_BYTES_MAX})
+        session.data_to_send()
+        session.receive_data(preface + frame(SETTINGS, 0, 0) + frame(SETTINGS, ACK, 0))
+        session.events()
+
+    def decode(self, block: bytes, *, is_trailers: bool) -> dict[bytes, bytes] | None:
+        """The fields by name, or None if HTTP forbids them. Raises Http2Error."""
+        session, flags, pack = self._session, END_HEADERS, FRAME.pack
+        self._number = number = self._number + 2
+        if self._is_client:
+            session.send_request(_REQUEST)
+            session.data_to_send()
+        if is_trailers:  # they need headers before them, and these leave the table as it is
+            first = header_block(*([(b":status", b"200")] if self._is_client else _REQUEST))
+            session.receive_data(frame(HEADERS, flags, number, first))
+            session.events()
+            flags |= END_STREAM
+        head = pack(len(block) >> 8, len(block) & 255, HEADERS, flags, number)
+        try:
+            session.receive_data(
+                b"%b%b%b\0\0\0\0" % (head, block, pack(0, 4, RST_STREAM, 0, number))
+            )
+        except ngh2.DenialOfServiceError as error:
+            raise Http2Error(ngh2.ErrorCode.ENHANCE_YOUR_CALM, str(error)) from None
+        events: list[Any] = session.events()
+        if events and hasattr(events[0], "headers"):
+            return dict(events[0].headers)
+        session.data_to_send()  # it reports the end only after its own GOAWAY
+        if any(type(event) is ngh2.ConnectionClosed for event in session.events()):
+            raise Http2Error(ngh2.ErrorCode.COMPRESSION_ERROR, "the headers cannot be decoded")
+        return None
+
+
+def frame(kind: int, flags: int, number: int, payload: bytes | memoryview = b"") -> bytes:
+    """Encode a frame."""
+    size = len(payload)
+    return FRAME.pack(size >> 8, size & 255, kind, flags, number) + payload
 
 
 def header_block(*fields: tuple[bytes, bytes]) -> bytes:
@@ -25,31 +90,6 @@ def header_block(*fields: tuple[bytes, bytes]) -> bytes:
         for text in field:
             block += _length(len(text)) + text
     return bytes(block)
-
-
-def is_request(fields: list[tuple[bytes, bytes]], headers: dict[bytes, bytes]) -> bool:
-    """True if the fields are a well-formed request. `headers` has the same fields by name."""
-    names = tuple(headers) if len(headers) == len(fields) else tuple(name for name, _ in fields)
-    if names not in _valid_names:
-        if not _are_request_names(names):
-            return False
-        if len(_valid_names) >= _VALID_NAMES_MAX:
-            _valid_names.clear()
-        _valid_names.add(names)
-    length = headers.get(b"content-length", b"0")
-    is_number = length.isdigit() and len(length) < 20
-    return is_number and headers[b":path"] != b"" and headers.get(b"te", b"trailers") == b"trailers"
-
-
-def _are_request_names(names: tuple[bytes, ...]) -> bool:
-    count = sum(name.startswith(b":") for name in names)
-    pseudo, others = sorted(names[:count]), names[count:]
-    return (
-        len(names) <= FIELDS_MAX
-        and pseudo in (_REQUIRED, [b":authority", *_REQUIRED])
-        and all(map(_NAME.fullmatch, others))
-        and _FOR_HTTP1.isdisjoint(others)
-    )
 
 
 def _length(size: int) -> bytes:

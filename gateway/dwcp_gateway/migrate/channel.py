@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-import struct
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from functools import lru_cache
 from pathlib import Path
@@ -20,19 +19,24 @@ from google.protobuf.message import Message
 from dwcp import errors
 from dwcp._net.transports import abort_transport
 from dwcp.wire.codes import Code
-from dwcp_gateway.grpc import http2
-from dwcp_gateway.grpc.http2 import Connection, Stream, frame
-from dwcp_gateway.grpc.http2_headers import header_block
+from dwcp_gateway.grpc.framing import PREFIX, framed
+from dwcp_gateway.grpc.http2 import CANCEL, Connection, Stream
+from dwcp_gateway.grpc.http2_headers import (
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEADERS,
+    PREFACE,
+    frame,
+    header_block,
+)
 from dwcp_gateway.services.methods import METHODS
 
 CONNECT_S: Final = 2.0
 CALLS_MAX: Final = 2**29
 """The number of calls before a new connection is opened, because stream ids are limited."""
-CANCEL: Final = 8
-"""The HTTP/2 error code for a cancelled call."""
 INVALID_TOKEN: Final = "nobody"  # noqa: S105 no store accepts it
 """A store without authentication ignores it."""
-_PREFIX: Final = struct.Struct(">BL")
 
 
 def tls_context(
@@ -63,11 +67,11 @@ class Call(Stream):
         while True:
             if self.body:
                 self.received += self.take(len(self.body))
-            if len(self.received) >= _PREFIX.size:
-                _, size = _PREFIX.unpack_from(self.received)
-                end = _PREFIX.size + size
+            if len(self.received) >= PREFIX.size:
+                _, size = PREFIX.unpack_from(self.received)
+                end = PREFIX.size + size
                 if len(self.received) >= end:
-                    message = bytes(self.received[_PREFIX.size : end])
+                    message = bytes(self.received[PREFIX.size : end])
                     del self.received[:end]
                     return message
             if self.ended:
@@ -98,14 +102,14 @@ class ClientConnection(Connection):
     """A connection on which this side makes the calls."""
 
     def __init__(self) -> None:
-        super().__init__(lambda _stream: None)
+        super().__init__(lambda _stream: None, is_client=True)
         self._is_connected = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the preface, and our settings after it."""
         super().connection_made(transport)
         self._is_connected = True
-        self.transport.write(http2.PREFACE)
+        self.transport.write(PREFACE)
         self._flush()  # if connecting is cancelled now, uvloop closes the transport without notice
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -128,7 +132,7 @@ class ClientConnection(Connection):
         self._last += 2 if self._last else 1
         call = Call(self, self._last)
         self._streams[call.number] = call
-        self._send(frame(http2.HEADERS, http2.END_HEADERS, call.number, head))
+        self._send(frame(HEADERS, END_HEADERS, call.number, head))
         return call
 
     def send(self, call: Call, data: bytes, *, last: bool) -> None:
@@ -148,16 +152,16 @@ class ClientConnection(Connection):
         assert isinstance(stream, Call), "only this side opens streams"
         if stream.last and not stream.unsent:
             stream.last = False
-            self._send(frame(http2.DATA, http2.END_STREAM, stream.number))
+            self._send(frame(DATA, END_STREAM, stream.number))
 
-    def _on_block(
-        self, number: int, headers: dict[bytes, bytes], _size: int, *, ended: bool
-    ) -> None:
+    def _on_block(self, number: int, block: bytes, *, ended: bool) -> None:
         stream = self._streams.get(number)
+        headers = self._decoder.decode(block, is_trailers=bool(stream.headers) if stream else ended)
         if stream is None:
             return
-        stream.headers = {**stream.headers, **headers}
-        stream.receive(b"", ended=ended)
+        if headers is not None:
+            stream.headers |= headers
+            stream.receive(b"", ended=ended)
         if ended:
             self._cancel(stream)
 
@@ -201,7 +205,7 @@ class Channel:
         method = METHODS[name]
         call = connection.open(_head(method.path, token))
         try:
-            connection.send(call, _framed(request), last=True)
+            connection.send(call, framed(request), last=True)
             async with asyncio.timeout(self._timeout_s if limited else None):
                 data = await call.message()
                 await call.finish()
@@ -261,17 +265,12 @@ async def _send_all(
 ) -> None:
     try:
         async for request in requests:
-            connection.send(call, _framed(request), last=False)
+            connection.send(call, framed(request), last=False)
             await call.wait_for_room()
     except Exception as error:  # noqa: BLE001 raised again by the reader of the answers
         call.fail(error)
     else:
         connection.send(call, b"", last=True)
-
-
-def _framed(request: Message) -> bytes:
-    data = request.SerializeToString()
-    return _PREFIX.pack(0, len(data)) + data
 
 
 @lru_cache(1024)

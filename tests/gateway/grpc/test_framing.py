@@ -10,7 +10,13 @@ import pytest
 from dwcp.wire.codes import Code
 from dwcp_gateway.grpc import http2
 from dwcp_gateway.grpc.framing import PREFIX
-from dwcp_gateway.grpc.http2 import frame
+from dwcp_gateway.grpc.http2_headers import (
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEADERS,
+    frame,
+)
 from dwcp_gateway.proto import lock_pb2
 from dwcp_gateway.proto import rpc_pb2 as pb
 from support.gateway.grpc_client import WatchStream
@@ -32,8 +38,8 @@ def message(data: bytes, flag: int = 1) -> bytes:
 
 def call(client: RawClient, number: int, path: str, body: bytes, headers: dict[str, str]) -> None:
     client.send(
-        frame(http2.HEADERS, http2.END_HEADERS, number, client.headers(path, **headers)),
-        frame(http2.DATA, http2.END_STREAM, number, body),
+        frame(HEADERS, END_HEADERS, number, client.headers(path, **headers)),
+        frame(DATA, END_STREAM, number, body),
     )
 
 
@@ -46,7 +52,7 @@ async def test_requests_and_answers_can_be_compressed(gateway: Running) -> None:
         assert (await stream.next()).events[0].kv.value == value
     async with raw_client(gateway) as client:
         call(client, 1, RANGE, RANGE_MESSAGE, GZIP)
-        while (answer := await client.frame())[0] != http2.DATA:
+        while (answer := await client.frame())[0] != DATA:
             pass
     assert pb.RangeResponse.FromString(gzip.decompress(answer[3][5:])).kvs[0].value == value
 

@@ -16,7 +16,17 @@ import pytest_asyncio
 
 from dwcp.wire.codes import Code
 from dwcp_gateway.grpc import http2
-from dwcp_gateway.grpc.http2 import frame
+from dwcp_gateway.grpc.http2_headers import (
+    ACK,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEADERS,
+    PADDED,
+    PRIORITY,
+    RST_STREAM,
+    frame,
+)
 from dwcp_gateway.grpc.rpc import REQUEST_BYTES_MAX
 from dwcp_gateway.proto import rpc_pb2 as pb
 from support.gateway.harness import Running, running
@@ -72,44 +82,44 @@ async def test_a_request_can_be_split_into_any_valid_frames(gateway: Running) ->
         block = client.headers()
         padded = b"\x03" + bytes(5) + block[:9] + bytes(3)
         client.send(
-            frame(http2.HEADERS, http2.PADDED | http2.PRIORITY, 1, padded),
+            frame(HEADERS, PADDED | PRIORITY, 1, padded),
             frame(http2.CONTINUATION, 0, 1, block[9:20]),
-            frame(http2.CONTINUATION, http2.END_HEADERS, 1, block[20:]),
-            frame(http2.DATA, 0, 1, RANGE_MESSAGE[:3]),
+            frame(http2.CONTINUATION, END_HEADERS, 1, block[20:]),
+            frame(DATA, 0, 1, RANGE_MESSAGE[:3]),
             frame(77, 0, 0, b"unknown"),
-            frame(http2.DATA, http2.PADDED, 1, b"\x01" + RANGE_MESSAGE[3:] + b"\0"),
-            frame(http2.DATA, http2.END_STREAM, 1),
+            frame(DATA, PADDED, 1, b"\x01" + RANGE_MESSAGE[3:] + b"\0"),
+            frame(DATA, END_STREAM, 1),
         )
         assert await client.status() == Code.OK
         for at, byte in enumerate(RANGE_MESSAGE):  # and byte by byte
-            first = frame(http2.HEADERS, http2.END_HEADERS, 3, client.headers()) if at == 0 else b""
-            ended = http2.END_STREAM if at == len(RANGE_MESSAGE) - 1 else 0
-            for one in first + frame(http2.DATA, ended, 3, bytes((byte,))):
+            first = frame(HEADERS, END_HEADERS, 3, client.headers()) if at == 0 else b""
+            ended = END_STREAM if at == len(RANGE_MESSAGE) - 1 else 0
+            for one in first + frame(DATA, ended, 3, bytes((byte,))):
                 client.send(bytes((one,)))
                 await client.writer.drain()
         assert await client.status(3) == Code.OK
-        client.send(frame(http2.HEADERS, http2.END_HEADERS | http2.END_STREAM, 5, client.headers()))
+        client.send(frame(HEADERS, END_HEADERS | END_STREAM, 5, client.headers()))
         assert await client.status(5) == Code.INVALID_ARGUMENT, "no message"
         nothing = client.headers("/etcdserverpb.KV/Nothing")
-        client.send(frame(http2.HEADERS, http2.END_HEADERS | http2.END_STREAM, 7, nothing))
+        client.send(frame(HEADERS, END_HEADERS | END_STREAM, 7, nothing))
         assert await client.status(7) == Code.UNIMPLEMENTED
         client.send(frame(http2.PING, 0, 0, b"12345678"))
         while (answer := await client.frame())[0] != http2.PING:
             pass
-        assert answer == (http2.PING, http2.ACK, 0, b"12345678")
+        assert answer == (http2.PING, ACK, 0, b"12345678")
 
 
 async def test_a_protocol_violation_closes_the_connection_with_its_code(gateway: Running) -> None:
     block = RawClient.headers
     cases = {
         http2.PROTOCOL_ERROR: [
-            lambda c: frame(http2.DATA, 0, 1, b"x"),
-            lambda c: frame(http2.HEADERS, http2.END_HEADERS, 2, block(c)),
-            lambda c: frame(http2.HEADERS, 0, 1, b"") + frame(http2.PING, 0, 0, bytes(8)),
-            lambda c: frame(http2.HEADERS, http2.PADDED | http2.END_HEADERS, 1, b"\x09"),
+            lambda c: frame(DATA, 0, 1, b"x"),
+            lambda c: frame(HEADERS, END_HEADERS, 2, block(c)),
+            lambda c: frame(HEADERS, 0, 1, b"") + frame(http2.PING, 0, 0, bytes(8)),
+            lambda c: frame(HEADERS, PADDED | END_HEADERS, 1, b"\x09"),
         ],
         http2.COMPRESSION_ERROR: [
-            lambda c: frame(http2.HEADERS, http2.END_HEADERS, 1, b"\xff\xff\xff\xff\xff\x0f")
+            lambda c: frame(HEADERS, END_HEADERS, 1, b"\xff\xff\xff\xff\xff\x0f")
         ],
         http2.FRAME_SIZE_ERROR: [
             lambda c: frame(http2.PING, 0, 0, b"short"),
@@ -135,16 +145,16 @@ async def test_a_watch_ends_when_its_client_cancels_or_disconnects(gateway: Runn
         async with raw_client(gateway) as client:
             client.send(
                 frame(
-                    http2.HEADERS,
-                    http2.END_HEADERS,
+                    HEADERS,
+                    END_HEADERS,
                     1,
                     client.headers("/etcdserverpb.Watch/Watch"),
                 ),
-                frame(http2.DATA, 0, 1, struct.pack(">BL", 0, len(data)) + data),
+                frame(DATA, 0, 1, struct.pack(">BL", 0, len(data)) + data),
             )
             await until(lambda: core._watches, what="the watch is there")
             if not gone:
-                client.send(frame(http2.RST_STREAM, 0, 1, bytes((0, 0, 0, 8))))
+                client.send(frame(RST_STREAM, 0, 1, bytes((0, 0, 0, 8))))
                 await until(lambda: not core._watches, what="the watch ends")
         await until(lambda: not core._watches, what="the watch ends with its connection")
 
@@ -181,15 +191,15 @@ async def test_mutated_frames_never_stop_the_gateway() -> None:
                 for number in range(1, 21, 2):
                     client.send(
                         mutated(
-                            frame(http2.HEADERS, http2.END_HEADERS, number, client.headers())
-                            + frame(http2.DATA, http2.END_STREAM, number, RANGE_MESSAGE)
+                            frame(HEADERS, END_HEADERS, number, client.headers())
+                            + frame(DATA, END_STREAM, number, RANGE_MESSAGE)
                         )
                     )
                 await client.writer.drain()
         async with raw_client(gateway) as client:
             client.send(
-                frame(http2.HEADERS, http2.END_HEADERS, 1, client.headers()),
-                frame(http2.DATA, http2.END_STREAM, 1, RANGE_MESSAGE),
+                frame(HEADERS, END_HEADERS, 1, client.headers()),
+                frame(DATA, END_STREAM, 1, RANGE_MESSAGE),
             )
             assert await client.status() == Code.OK
     assert not problems
@@ -214,5 +224,5 @@ async def test_a_ping_right_after_an_answer_is_answered_after_a_pause(gateway: R
             client.send(frame(http2.PING, 0, 0, ping))
             while (answer := await client.frame())[0] != http2.PING:
                 pass
-            assert answer == (http2.PING, http2.ACK, 0, ping)
+            assert answer == (http2.PING, ACK, 0, ping)
             assert time.monotonic() - began_s >= pauses * http2.PING_GAP_S

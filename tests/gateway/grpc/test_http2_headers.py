@@ -1,15 +1,26 @@
-"""Header blocks: their limits, and the cache of decoded ones."""
+"""Header blocks: their table, their limits, and hostile ones."""
 
 from __future__ import annotations
 
+import random
 from collections.abc import AsyncIterator
 
+import hpack
 import pytest
 import pytest_asyncio
 
 from dwcp.wire.codes import Code
 from dwcp_gateway.grpc import http2
-from dwcp_gateway.grpc.http2 import frame
+from dwcp_gateway.grpc.http2_headers import (
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEADERS,
+    RST_STREAM,
+    HeaderDecoder,
+    Http2Error,
+    frame,
+)
 from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import RANGE, RANGE_MESSAGE, raw_client
 
@@ -28,12 +39,12 @@ async def test_a_block_changes_its_meaning_with_the_table(gateway: Running) -> N
 
         async def call(number: int, block: bytes) -> Code:
             client.send(
-                frame(http2.HEADERS, http2.END_HEADERS, number, block),
-                frame(http2.DATA, http2.END_STREAM, number, RANGE_MESSAGE),
+                frame(HEADERS, END_HEADERS, number, block),
+                frame(DATA, END_STREAM, number, RANGE_MESSAGE),
             )
             return await client.status(number)
 
-        post = b"\x83\x86"
+        post = b"\x83\x86\x01\x01x"
         newest_two = post + b"\xbf\xbe"
         for number, (path, code) in enumerate(((RANGE, Code.OK), ("/no", Code.UNIMPLEMENTED))):
             added = b"\x44%c%b\x5f\x10application/grpc" % (len(path), path.encode())
@@ -41,11 +52,66 @@ async def test_a_block_changes_its_meaning_with_the_table(gateway: Running) -> N
             assert await call(4 * number + 3, newest_two) == code
 
 
-@pytest.mark.parametrize(
-    "block", [b"\xfe", b"\x82" * 16_000, b"\x82\x20", b"\x7f" + b"\xff" * 9000], ids=len
-)
-async def test_an_invalid_block_closes_the_connection(gateway: Running, block: bytes) -> None:
-    """An unknown index, too many fields, a late change of the table's size, an endless number."""
+INVALID = {
+    "unknown index": (b"\xfe", http2.COMPRESSION_ERROR),
+    "late change of the table's size": (b"\x82\x20", http2.COMPRESSION_ERROR),
+    "table of 4097 bytes": (b"\x3f\xe2\x1f", http2.COMPRESSION_ERROR),
+    "endless number": (b"\x7f" + b"\xff" * 9000, http2.COMPRESSION_ERROR),
+    "name without a value": (b"\x00\x01a", http2.COMPRESSION_ERROR),
+    "too many fields": (b"\x90" * 200, http2.ENHANCE_YOUR_CALM),
+    "bomb": (hpack.Encoder().encode([("a", "b" * 4000)] * 100), http2.ENHANCE_YOUR_CALM),
+}
+
+
+@pytest.mark.parametrize("name", INVALID)
+async def test_an_invalid_block_closes_the_connection(gateway: Running, name: str) -> None:
+    block, code = INVALID[name]
     async with raw_client(gateway) as client:
-        client.send(frame(http2.HEADERS, http2.END_HEADERS, 1, block))
-        assert await client.end() == http2.COMPRESSION_ERROR
+        client.send(frame(HEADERS, END_HEADERS, 1, block))
+        assert await client.end() == code
+
+
+async def test_headers_count_with_their_decoded_size(
+    gateway: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http2, "REQUESTS_BYTES_MAX", 100_000)
+    async with raw_client(gateway) as client:
+        for number in range(1, 60, 2):
+            client.send(frame(HEADERS, END_HEADERS, number, client.headers(a="b" * 3500)))
+        while (received := await client.frame())[0] != RST_STREAM:
+            pass
+        assert int.from_bytes(received[3]) == http2.ENHANCE_YOUR_CALM
+
+
+REQUEST = {b":method": b"POST", b":scheme": b"http", b":path": b"/", b":authority": b"x"}
+
+
+@pytest.mark.parametrize("first", [REQUEST, {b":status": b"200"}], ids=["server", "client"])
+async def test_trailers_and_forbidden_fields_keep_the_table_right(
+    first: dict[bytes, bytes],
+) -> None:
+    """These are also more resets than the library allows by default."""
+    encode, decode = hpack.Encoder().encode, HeaderDecoder(is_client=first is not REQUEST).decode
+    for number in range(400):
+        new = {b"n": b"%d" % number}
+        assert decode(encode(first | {b"a": b"\r\n"} | new), is_trailers=False) is None
+        assert decode(encode(new), is_trailers=False) is None
+        assert decode(encode(first), is_trailers=True) is None
+        assert decode(encode(first | new), is_trailers=False) == first | new
+        assert decode(encode(new), is_trailers=True) == new
+
+
+async def test_a_mutated_block_is_refused_or_means_the_same_as_to_another_decoder() -> None:
+    draw, accepted = random.Random(1), 0
+    valid = hpack.Encoder().encode(REQUEST | {b"grpc-timeout": b"4999871u", b"token": b"a" * 30})
+    for _ in range(3000):
+        at = draw.randrange(len(valid))
+        block = valid[:at] + draw.randbytes(1) + valid[at + draw.choice((0, 1, 99)) :]
+        try:
+            headers = HeaderDecoder(is_client=False).decode(block, is_trailers=False)
+        except Http2Error:
+            continue
+        if headers is not None:
+            assert headers == dict(hpack.Decoder().decode(block, raw=True))
+            accepted += 1
+    assert 100 < accepted < 2000

@@ -11,7 +11,13 @@ import hpack
 
 from dwcp import Code
 from dwcp_gateway.grpc import http2
-from dwcp_gateway.grpc.http2 import frame
+from dwcp_gateway.grpc.http2_headers import (
+    END_STREAM,
+    HEADERS,
+    PREFACE,
+    SETTINGS,
+    frame,
+)
 from dwcp_gateway.proto import rpc_pb2 as pb
 from support.gateway.harness import Running
 
@@ -51,9 +57,9 @@ class RawClient:
         """The status of a call, from its trailers."""
         while True:
             kind, flags, of, payload = await self.frame()
-            if kind == http2.HEADERS:
+            if kind == HEADERS:
                 fields = dict(self._decoder.decode(payload))
-                if of == number and flags & http2.END_STREAM:
+                if of == number and flags & END_STREAM:
                     return Code(int(fields["grpc-status"]))
 
     async def end(self) -> int:
@@ -70,7 +76,7 @@ class RawClient:
 async def raw_client(gateway: Running) -> AsyncIterator[RawClient]:
     host, port = gateway.address.split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
-    writer.write(http2.PREFACE + frame(http2.SETTINGS, 0, 0))
+    writer.write(PREFACE + frame(SETTINGS, 0, 0))
     try:
         yield RawClient(reader, writer)
     finally:
