@@ -242,9 +242,4 @@ def key_value(key: bytes, version: Version) -> KeyValue:
 
 def stored_bytes(kv: KeyValue) -> int:
     """The size of one version, as it counts towards the size of an answer."""
-    return version_bytes(kv.key, kv.value)
-
-
-def version_bytes(key: bytes, value: bytes) -> int:
-    """Like `stored_bytes`, from the key and the value."""
-    return len(key) + len(value) + VERSION_OVERHEAD_BYTES
+    return len(kv.key) + len(kv.value) + VERSION_OVERHEAD_BYTES

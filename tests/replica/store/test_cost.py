@@ -227,25 +227,24 @@ def test_a_range_far_larger_than_the_budget_can_be_paged_and_counted(order: Any)
         assert result.kvs[0].key == (b"8999" if order == "DESCEND" else b"0000")
 
 
-@pytest.mark.parametrize("keys", [1500, 3000])
-def test_a_long_list_is_counted_from_the_index_for_the_same_charge(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys: int
-) -> None:
+@pytest.mark.parametrize("limit", [1, 10, 200])
+def test_a_limited_range_is_counted_without_passing_its_keys(tmp_path: Path, limit: int) -> None:
+    """In a transaction that has written, at an old revision, and while deleted keys are pending."""
     records = LmdbRecords(tmp_path)
-    store, request = KeyStore(records), RangeRequest(*EVERYTHING, limit=200)
-    store.put_run([PutRequest(b"%04d" % number) for number in range(keys)], 0, b"")
-
-    def read() -> tuple[object, int]:
-        before = store.meter.used
-        return store.execute(request, ANSWER_BYTES), store.meter.used - before
-
-    read()  # builds the index
-    with cProfile.Profile() as profile:
-        from_index = read()
-    passed = sum(e.callcount for e in profile.getstats() if e.code is records._merged.__code__)
-    assert request.limit < passed < 2 * request.limit
-    monkeypatch.setattr(ranges, "LONG_LIST_KEYS", keys)
-    assert read() == from_index
+    store, now = KeyStore(records), RangeRequest(b"0010", b"1400", limit=limit)
+    store.execute(nested([PutRequest(b"%04d" % number) for number in range(1500)]), ANSWER_BYTES)
+    records.commit()
+    store.execute(now, ANSWER_BYTES)  # builds the index
+    store.execute(DeleteRangeRequest(b"1000", b"1300"), ANSWER_BYTES)
+    assert store.keys.records.pending_count
+    before = msgspec.structs.replace(now, revision=store.revision)
+    for request, count in ((before, 1090), (now, 1092)):
+        write = PutRequest(b"0500/%d" % count)
+        with cProfile.Profile() as profile:
+            result: Any = store.execute(TxnRequest(success=(write, request)), ANSWER_BYTES)[0]
+        assert (len(result.responses[1].kvs), result.responses[1].count) == (limit, count)
+        passed = sum(e.callcount for e in profile.getstats() if e.code is records._merged.__code__)
+        assert limit < passed < limit + 80
     records.close()
 
 

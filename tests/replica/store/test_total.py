@@ -102,7 +102,6 @@ def test_wherever_an_operation_fails_it_is_as_if_it_was_skipped(
     operation: Operation, bug: pytest.MonkeyPatch
 ) -> None:
     """The later operations use all caches. Their answers are part of the digest."""
-    bug.setattr(ranges, "COUNTED_MAX", 0)  # counts use the index
     count = RangeRequest(b"\0", b"\0", count_only=True)
     failed = 0
     for fails_at in itertools.count(1):

@@ -52,7 +52,6 @@ THRESHOLDS: Final[dict[str, tuple[Any, ...]]] = {
     "store.kv.pending_deletes.LIST_KEYS_MAX": (2, 5, 128),
     "store.kv.pending_deletes.PENDING_KEYS_MAX": (6, 10**6),
     "store.kv.pending_deletes.SLICE_KEYS_MAX": (1, 4, 100),
-    "store.kv.ranges.COUNTED_MAX": (3, 20, 2000),
     "store.kv.ranges.PAGE_KEYS_MAX": (3, 4096),
     "store.kv.ranges.TOMBSTONES_MAX": (1, 3, 256),
 }

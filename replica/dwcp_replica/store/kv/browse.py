@@ -26,14 +26,13 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc
-from dwcp_replica.store.kv.ranges import COUNTED_MAX
 from dwcp_replica.store.layout import VERSION_OVERHEAD_BYTES, stored_bytes
 
 READ_BYTES_MAX: Final = 16 * 1024**2
 """An answer ends early once the values that were read for it have this size."""
 _KEY_WEIGHT: Final = 8
 """In a history, keys count more, because the answer contains them whole."""
-LIST_UNITS_MAX: Final = 30_000
+LIST_UNITS_MAX: Final = 40_000
 """A list ends early after this much work (meter.py), which also limits the size of its keys."""
 
 
@@ -55,8 +54,7 @@ def _list(keys: Mvcc, request: ListRequest) -> ListResponse:
             return ListResponse(tuple(entries), count, folder or kv.key)
         read_bytes += len(kv.value)
         if folder:
-            inside = keys.ranges.count(folder, prefix_end(folder), use_index=count > COUNTED_MAX)
-            entries.append(Folder(folder, inside))
+            entries.append(Folder(folder, keys.ranges.count(folder, prefix_end(folder))))
         else:
             entries.append(_preview(kv))
     return ListResponse(tuple(entries), count)

@@ -1,16 +1,18 @@
-"""The number of existing keys in each of many short ranges, to count large ranges quickly.
+"""The number of existing keys in each of many short ranges, to count any range quickly.
 
 It is not part of the replicated state. Results and their reported cost are the same without it. A
 block that has grown too large, or whose changes were undone, is stale: its keys are counted again.
 At first there is one stale block with all keys. A running member counts stale blocks in the
-background, so that a request rarely has to.
+background, so that a request rarely has to. If it must, it counts only those in its own range.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
+
+from sortedcontainers import SortedSet
 
 from dwcp_replica.store.layout import LIVE, after
 from dwcp_replica.store.records import Reading
@@ -31,12 +33,18 @@ class KeyIndex:
         """Block n has the keys from bound n up to bound n + 1."""
         self._counts = [0]
         self._weights = [0]
-        self._stale = {LIVE}
+        self._stale: Any = SortedSet([LIVE])
         """The lower bounds of the stale blocks."""
 
     def count(self, low: bytes, high: bytes) -> int:
         """Count the keys in [low, high)."""
-        while self.refresh():
+        at = bisect_right(self._bounds, low) - 1
+        if low < high and self._bounds[at] in self._stale:
+            # After a restart, this block can have millions of keys before the range.
+            key = next(self._records.keys(low, high), _END)
+            if self._bounds[at] < key < self._bounds[at + 1]:
+                self._split(at, key)
+        while self._stale and self.refresh(low, high):
             pass
         first, last = bisect_left(self._bounds, low), bisect_right(self._bounds, high) - 1
         if first > last:
@@ -44,18 +52,14 @@ class KeyIndex:
         edges = self._walk(low, self._bounds[first]) + self._walk(self._bounds[last], high)
         return edges + sum(self._counts[first:last])
 
-    def refresh(self) -> bool:
-        """Count the beginning of one stale block. Returns False if there is none."""
-        if not self._stale:
+    def refresh(self, start: bytes = LIVE, end: bytes = _END) -> bool:
+        """Count the beginning of a stale block that begins in [start, end), or return False."""
+        if (low := next(self._stale.irange(start), end)) >= end:
             return False
-        low = next(iter(self._stale))
         at, count, weight = bisect_left(self._bounds, low), 0, 0
         for key in self._records.keys(low, self._bounds[at + 1]):
             if weight >= BLOCK_WEIGHT:
-                self._bounds.insert(at + 1, key)
-                self._counts.insert(at + 1, 0)
-                self._weights.insert(at + 1, 0)
-                self._stale.add(key)
+                self._split(at, key)
                 break
             count += 1
             weight += KEY_WEIGHT + len(key)
@@ -94,9 +98,16 @@ class KeyIndex:
             if key.startswith(LIVE):
                 self._stale.add(self._bounds[bisect_right(self._bounds, key) - 1])
 
+    def _split(self, at: int, key: bytes) -> None:
+        """Cut a stale block into two stale ones."""
+        self._bounds.insert(at + 1, key)
+        self._counts.insert(at + 1, 0)
+        self._weights.insert(at + 1, 0)
+        self._stale.add(key)
+
     def _drop_if_empty(self, at: int) -> None:
         if at and not self._counts[at] and self._bounds[at] not in self._stale:
             del self._bounds[at], self._counts[at], self._weights[at]
 
     def _walk(self, low: bytes, high: bytes) -> int:
-        return sum(1 for _ in self._records.keys(low, high)) if low < high else 0
+        return len(list(self._records.keys(low, high))) if low < high else 0

@@ -220,13 +220,14 @@ class Mvcc:
 
     # --- for other modules ---------------------------------------------------------------------
 
-    def seek(self) -> None:
+    def seek(self, times: int = 1) -> None:
         """Charge for finding the start of a range.
 
         On disk, the search may pass a long key that it does not return, such as one that was just
         deleted. That differs between members, so the price is that of the longest key.
         """
-        self.meter.charge(SEEK_UNITS + self.head.longest_key_bytes // SCANNED_KEY_BYTES_PER_UNIT)
+        key_units = self.head.longest_key_bytes // SCANNED_KEY_BYTES_PER_UNIT
+        self.meter.charge(times * (SEEK_UNITS + key_units))
 
     def live(self, key: bytes) -> Live | None:
         """Return the current version of a key, or None."""
@@ -242,9 +243,9 @@ class Mvcc:
         elif (live := self.live(key)) is not None:
             yield live.now
 
-    def current(self, key: bytes, range_end: bytes) -> Iterator[KeyValue]:
-        """Return the existing keys in [key, range_end), in ascending order."""
-        for record_key, data in self.scan(*bounds(LIVE, key, range_end)):
+    def current(self, key: bytes, range_end: bytes, *, reverse: bool = False) -> Iterator[KeyValue]:
+        """Return the existing keys in [key, range_end), in order."""
+        for record_key, data in self.scan(*bounds(LIVE, key, range_end), reverse=reverse):
             yield key_value(record_key[1:], _decode_live(data).now)
 
     def changes(self, key: bytes) -> Iterator[KeyValue]:

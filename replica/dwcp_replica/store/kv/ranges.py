@@ -7,7 +7,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
-from itertools import chain, islice, starmap
+from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, Final, Protocol
 
@@ -46,15 +46,10 @@ from dwcp_replica.store.layout import (
 from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, Meter
 from dwcp_replica.store.records import Reading
 
-COUNTED_MAX: Final = 2000
-"""Up to this many short keys are counted one by one."""
-LONG_LIST_KEYS: Final = 100
-"""A read that stops after more keys than this is probably a page of a large range."""
-COUNTED_PER_UNIT: Final = 4
-"""Counting keys without their values is this much cheaper than reading them."""
-
-EDGE_KEYS: Final = 20
-"""About how many keys a count from the index passes."""
+SEEKS_PER_COUNT: Final = 4
+"""The index finds both ends of a range, and passes a few keys at each."""
+COUNTED_PER_UNIT: Final = 2048
+"""Between the ends, it only adds up numbers."""
 
 HELD_BYTES_MAX: Final = 32 * 1024**2
 """A read holds at most about this much in memory, however large its range is."""
@@ -187,13 +182,17 @@ class _KeySpace(Protocol):
     @property
     def newest_revision(self) -> int: ...
 
-    def seek(self) -> None: ...
+    def seek(self, times: int = 1) -> None: ...
 
     def live(self, key: bytes) -> Live | None: ...
 
     def scan(
         self, low: bytes, high: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]: ...
+
+    def current(
+        self, key: bytes, range_end: bytes, *, reverse: bool = False
+    ) -> Iterator[KeyValue]: ...
 
     def events(self, start: Position, end: int) -> Iterator[tuple[Position, Event]]: ...
 
@@ -273,15 +272,12 @@ class Ranges:
             count = len(rows) + self._count_at(next_key, request.range_end, revision)
         return PageResponse(encode(rows), len(rows), next_key, count)
 
-    def count(self, key: bytes, range_end: bytes, *, use_index: bool = False) -> int:
-        """Count the keys in [key, range_end). Set `use_index` only after a large count."""
-        low, high = bounds(LIVE, key, range_end)
-        if not use_index:
-            return self._count(low, high)
-        count = self._count_in_index(low, high)
-        # The index passes some keys at both ends. Which ones differs between members.
-        self._keys.seek()
-        self._keys.meter.charge(min(count, EDGE_KEYS) // COUNTED_PER_UNIT)
+    def count(self, key: bytes, range_end: bytes) -> int:
+        """Count the keys in [key, range_end). All members charge the same for it."""
+        self._keys.seek(SEEKS_PER_COUNT)
+        with self._keys.meter.paused():  # members differ in how much the index has to read
+            count = self._index.count(*bounds(LIVE, key, range_end))
+        self._keys.meter.charge(count // COUNTED_PER_UNIT)
         return count
 
     def _get(self, request: RangeRequest, answer_bytes_max: int) -> RangeResponse | Failure:
@@ -298,65 +294,33 @@ class Ranges:
 
     def _fetch(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
         """Read the needed keys, see `_gather`. Also returns the number of all keys in the range."""
-        if 0 < request.revision < self._keys.newest_revision:
-            return self._fetch_past(request)
-        if not request.range_end:
-            live = self._keys.live(request.key)
-            kvs = [] if live is None else [key_value(request.key, live.now)]
-            return [kv for kv in kvs if not _is_pruned(kv, request)], len(kvs)
-        low, high = bounds(LIVE, request.key, request.range_end)
-        records = self._keys.scan(low, high, reverse=_is_reversed(request))
-        candidates = (key_value(key[1:], _decode_live(data).now) for key, data in records)
-        kept, count, is_all = _gather(candidates, request)
-        if not is_all:
-            count = self._count(low, high, is_large=count > LONG_LIST_KEYS)
-        return kept, count
-
-    def _count(self, low: bytes, high: bytes, *, is_large: bool = False) -> int:
-        """Count the keys between two record keys. `is_large` is a guess that only saves time."""
-        self._keys.seek()
-        # If all keys are short, the loop's charge follows from their number.
-        if is_large and len(LIVE) + self._keys.head.longest_key_bytes < SCANNED_KEY_BYTES_PER_UNIT:
-            count = self._count_in_index(low, high)
-            self._keys.meter.charge(min(count, COUNTED_MAX + 1) // COUNTED_PER_UNIT)
-            return count
-        count = work = 0
-        for key in self._records.keys(low, high):
-            count += 1
-            work += 1 + len(key) // SCANNED_KEY_BYTES_PER_UNIT * COUNTED_PER_UNIT
-            if work > COUNTED_MAX:
-                count = self._count_in_index(low, high)
-                break
-        self._keys.meter.charge(work // COUNTED_PER_UNIT)
-        return count
-
-    def _count_in_index(self, low: bytes, high: bytes) -> int:
-        with self._keys.meter.paused():  # members differ in how much the index has to read
-            return self._index.count(low, high)
-
-    def _fetch_past(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
-        span = request.key, request.range_end, request.revision
-        past = starmap(key_value, self._versions(*span, reverse=_is_reversed(request)))
-        kvs, count, is_all = _gather(past, request)
-        return kvs, count if is_all else self._count_at(*span)
+        span, reverse = (request.key, request.range_end), _is_reversed(request)
+        revision = request.revision if request.revision > 0 else self._keys.newest_revision
+        if revision < self._keys.newest_revision:
+            kvs = self._past(*span, revision, reverse=reverse)
+        else:
+            kvs = self._keys.current(*span, reverse=reverse)
+        kept, count, is_all = _gather(kvs, request)
+        return kept, count if is_all else self._count_at(*span, revision)
 
     def _count_at(self, key: bytes, range_end: bytes, revision: int) -> int:
         """Count the keys at a revision, from the later events or one by one: whichever is less."""
-        low, high = bounds(LIVE, key, range_end)
-        count_now = self._count(low, high)
-        removed = self._removed_since(revision, low, high, events_max=count_now)
+        count_now = self.count(key, range_end)
+        if revision == self._keys.newest_revision:
+            return count_now
+        removed = self._removed_since(revision, *bounds(LIVE, key, range_end), events_max=count_now)
         if removed is None:
-            return sum(1 for _ in self._versions(key, range_end, revision))
+            return sum(1 for _ in self._past(key, range_end, revision))
         return count_now + sum(removed.values())
 
-    def _versions(
+    def _past(
         self, key: bytes, range_end: bytes, revision: int, *, reverse: bool = False
-    ) -> Iterator[tuple[bytes, Version]]:
+    ) -> Iterator[KeyValue]:
         """The keys that existed at a revision, whether or not they still exist."""
         records = self._candidates(self._keys.scan, key, range_end, revision, reverse=reverse)
         for record_key, data in records:
             if (version := self._version(record_key, data, revision)) is not None:
-                yield record_key[1:], version
+                yield key_value(record_key[1:], version)
 
     def _candidates(
         self, scan: _Scan, key: bytes, range_end: bytes, revision: int, *, reverse: bool = False
@@ -407,8 +371,6 @@ class Ranges:
         newest, removed = self._keys.newest_revision, Counter[bytes]()
         if newest - revision > events_max:
             return None
-        if newest == revision:
-            return removed
         for number, (_, event) in enumerate(self._keys.events((revision + 1, 0), newest + 1)):
             if number == events_max:
                 return None

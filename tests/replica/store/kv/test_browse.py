@@ -83,11 +83,11 @@ def test_the_work_depends_only_on_the_answer() -> None:
         run(store, PutRequest(b"flat/%d" % number, lease=1))
         run(store, PutRequest(b"tree/%03d/%d" % (number % 15, number)))
         run(store, PutRequest(b"hot"))
-    counting = 2000 // 4
+    counting = 30
     for prefix, first in ((b"", Folder(b"flat/", 3000)), (b"tree/", Folder(b"tree/000/", 200))):
         page, cost = cost_of(store, ListRequest(prefix, limit=10))
         assert page.entries[0] == first
-        assert cost < counting + 10 * 20
+        assert cost < 11 * (counting + 10)
     page, cost = cost_of(store, ListRequest(b"flat/", b"flat/5", limit=10))
     assert (len(page.entries), page.count, cost < counting + 40) == (10, 3000, True)
     for key, length in ((b"hot", 10), (b"flat/0", 1)):

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dwcp.wire.operations import DeleteRangeRequest, PutRequest, RangeRequest
-from dwcp_replica.store.kv import index, mvcc, ranges
+from dwcp_replica.store.kv import index, mvcc
 from dwcp_replica.store.layout import LIVE, after
 from dwcp_replica.store.records import MemoryRecords
 from support.store.key_store import make, run
@@ -56,7 +56,6 @@ def test_the_index_keeps_one_of_many_keys_and_forgets_deleted_ones() -> None:
 
 def test_a_count_costs_the_same_with_a_stale_index(monkeypatch: pytest.MonkeyPatch) -> None:
     """Passing the long keys of a delete that is not finished is work that the store meters."""
-    monkeypatch.setattr(ranges, "COUNTED_MAX", 0)
     monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 1)
     store, _ = make()
     for key in (b"a", b"b" * 500, b"c" * 500, b"d" * 500):
@@ -69,3 +68,12 @@ def test_a_count_costs_the_same_with_a_stale_index(monkeypatch: pytest.MonkeyPat
         assert run(store, RangeRequest(b"a", b"b", count_only=True)).count == 1
         costs.add(store.meter.used - before)
     assert len(costs) == 1
+
+
+def test_after_a_restart_a_count_reads_only_its_own_range() -> None:
+    records, keys = MemoryRecords(), [LIVE + b"%04d" % number for number in range(5000)]
+    records.update(dict.fromkeys(keys, b""))
+    counter = index.KeyIndex(records)
+    assert counter.count(keys[2000], keys[2100]) == 100
+    assert 100 <= sum(counter._counts) < 150, "a second count must not walk the range again"
+    assert counter.count(LIVE, after(LIVE)) == 5000

@@ -59,7 +59,7 @@ def test_all_operations_give_the_same_answers_as_the_model(
     Neither do the size limit of answers, the way keys are counted, or deleting them in slices.
     """
     with pytest.MonkeyPatch.context() as patches:
-        patches.setattr("dwcp_replica.store.kv.ranges.COUNTED_MAX", counted_max)
+        patches.setattr("dwcp_replica.store.kv.index.BLOCK_WEIGHT", 1 + 256 * counted_max)
         if again:
             patches.setattr("dwcp_replica.store.kv.mvcc.AT_ONCE_KEYS_MAX", 1)
         patches.setattr("dwcp_replica.store.kv.ranges.TOMBSTONES_MAX", counted_max)

@@ -24,7 +24,7 @@ from dwcp.wire.operations import (
     TxnRequest,
 )
 from dwcp_replica.store import checkpoint_store, failures
-from dwcp_replica.store.kv import mvcc, pending_deletes, ranges
+from dwcp_replica.store.kv import index, mvcc, pending_deletes, ranges
 from dwcp_replica.store.kv.keystore import KeyLimits, KeyStore
 from dwcp_replica.store.layout import ATTACHED, HISTORY, LIVE, PENDING, after, record_bytes, signed
 from dwcp_replica.store.records import MemoryRecords
@@ -108,7 +108,7 @@ def test_a_store_that_deletes_at_once_gives_the_same_answers(
     monkeypatch.setattr(pending_deletes, "PENDING_KEYS_MAX", 20)
     monkeypatch.setattr(pending_deletes, "GAPS_BYTES_MIN", (4000, 400)[seed // 2])
     monkeypatch.setattr(pending_deletes, "LARGE_VALUE_BYTES", 1000)
-    monkeypatch.setattr(ranges, "COUNTED_MAX", 3)
+    monkeypatch.setattr(index, "BLOCK_WEIGHT", 3 * index.KEY_WEIGHT)
     monkeypatch.setattr(ranges, "TOMBSTONES_MAX", 4)
 
     def answers(at_once_max: int) -> list[object]:
