@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 import click
-from prometheus_client import CollectorRegistry
+from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.metrics import MetricWrapperBase
 
 from dwcp import errors
@@ -20,6 +20,7 @@ from dwcp_cli.examples import walk
 from dwcp_cli.group import LazyGroup, dwcp
 from dwcp_cli.plugin.group import plugin
 from dwcp_gateway.metrics import GatewayMetrics
+from dwcp_gateway.services.methods import METHODS
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.store import failures
@@ -109,11 +110,13 @@ def metrics_page() -> Iterator[str]:
     """Yield the paragraphs of the page with all Prometheus metrics."""
     replica, gateway = ReplicaMetrics(), GatewayMetrics()
     replica.committed(0.0)  # some metrics appear only after the first request
-    gateway.answered("/health", "200", 0.0)
+    gateway.calls[METHODS["KV.Put"]].started += 1
     yield "# Metrics"
     yield (
         "Each process serves its metrics at `/metrics`, in Prometheus format. A metric with\n"
-        "labels appears once it has a value. See also the [alerts](../how-to/alerts.md)."
+        "labels appears once it has a value. See also the [alerts](../how-to/alerts.md).\n"
+        "On Linux, all servers also have the usual `process_*` metrics for processor time, memory\n"
+        "and open files."
     )
     for title, port, registry in (
         ("Replica", "On the client port.", replica.registry),
@@ -127,6 +130,8 @@ def metrics_page() -> Iterator[str]:
 def _metrics(registry: CollectorRegistry) -> Iterator[tuple[str, ...]]:
     # prometheus_client has no public way to get the labels of a metric without samples.
     for collector in registry._collector_to_names:
+        if isinstance(collector, ProcessCollector):  # the page must be the same on all systems
+            continue
         declared = collector._labelnames if isinstance(collector, MetricWrapperBase) else ()
         for metric in collector.collect():
             labels = set(declared).union(*(sample.labels for sample in metric.samples)) - {"le"}

@@ -6,14 +6,13 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 
 from aiohttp import web
-from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
 from dwcp_console.server import BODY_BYTES_MAX, PREFIX, Console
 from dwcp_console.site import Site
 from dwcp_gateway.process import stop_on_signal
 from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
 from dwcp_runtime.http_server import CONSOLE_LINE_BYTES_MAX, HttpServer, redirect_to, runner_of
+from dwcp_runtime.metrics import metrics_response, new_registry
 
 
 async def serve(
@@ -27,7 +26,7 @@ async def serve(
 
     `on_ready` gets the port once it is open. `prefix` is the page's path. It may be a secret.
     """
-    registry = CollectorRegistry()
+    registry = new_registry()
     monitor = TlsMonitor(registry)
     context = None if tls is None else renewing_context(tls, monitor)
 
@@ -36,8 +35,7 @@ async def serve(
         return web.Response(text=f"{problem or 'ok'}\n", status=503 if problem else 200)
 
     async def scrape(_request: web.Request) -> web.Response:
-        headers = {"Content-Type": CONTENT_TYPE_PLAIN_0_0_4}
-        return web.Response(body=generate_latest(registry), headers=headers)
+        return metrics_response(registry)
 
     stop = stop_on_signal()
     async with opened_site as site:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from bisect import bisect_left
 from collections import defaultdict
@@ -10,64 +11,54 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final
 
-from prometheus_client import CollectorRegistry, Gauge
+from prometheus_client import Gauge
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from dwcp._client.calls import driver_of
 from dwcp.client import Client
+from dwcp.wire.codes import Code
 from dwcp_gateway.auth.rights import TOO_MANY_LISTED
 from dwcp_gateway.auth.tokens import TOO_MANY_LOGINS
-from dwcp_gateway.backend import TOO_LARGE
+from dwcp_gateway.backend import TOO_LARGE, code_of
 from dwcp_gateway.json_mapping import TOO_MANY_ITEMS, TOO_MANY_OPERATIONS
+from dwcp_gateway.services.methods import Method
 from dwcp_runtime.certificates import TlsMonitor
+from dwcp_runtime.metrics import new_registry
 from dwcp_runtime.refusals import Refusals
 
 _TOO_LARGE: Final = (TOO_LARGE, TOO_MANY_OPERATIONS, TOO_MANY_ITEMS, TOO_MANY_LISTED)
 _SECONDS: Final = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0)
 _BOUNDS: Final = (*map(str, _SECONDS), "+Inf")
+_LABELS: Final = ("grpc_service", "grpc_method", "grpc_type")
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class _Times:
-    """How many requests fell into each bucket, and their total time."""
+class Calls:
+    """The calls of one method. The library's own metrics would take three locks for each."""
 
+    started: int = 0
+    codes: list[int] = field(default_factory=lambda: [0] * len(Code))
     buckets: list[int] = field(default_factory=lambda: [0] * len(_BOUNDS))
     total_s: float = 0.0
 
-
-class _Requests(Collector):
-    """Requests by path and code. The library's own metrics take three locks for each request."""
-
-    def __init__(self) -> None:
-        self.times: defaultdict[tuple[str, str], _Times] = defaultdict(_Times)
-
-    def collect(self) -> Iterator[Metric]:
-        """The samples for Prometheus."""
-        counts = CounterMetricFamily(
-            "dwcp_gateway_requests", "Requests answered.", labels=("path", "code")
-        )
-        seconds = HistogramMetricFamily(
-            "dwcp_gateway_seconds", "Time from a request's arrival to its answer.", labels=("path",)
-        )
-        by_path: defaultdict[str, list[_Times]] = defaultdict(list)
-        for (path, code), times in self.times.items():
-            counts.add_metric((path, code), sum(times.buckets))
-            by_path[path].append(times)
-        for path, parts in by_path.items():
-            totals = accumulate(map(sum, zip(*(part.buckets for part in parts), strict=True)))
-            buckets = list(zip(_BOUNDS, totals, strict=True))
-            seconds.add_metric((path,), buckets, sum(part.total_s for part in parts))
-        yield from (counts, seconds)
+    def handled(self, code: int, began_s: float) -> None:
+        """Count the end of a call that started at `began_s` of the monotonic clock."""
+        took_s = time.monotonic() - began_s
+        self.codes[code if 0 <= code < len(self.codes) else Code.UNKNOWN] += 1
+        self.buckets[bisect_left(_SECONDS, took_s)] += 1
+        self.total_s += took_s
 
 
-class GatewayMetrics:
-    """The metrics, in their own registry. Labels are known paths and status codes."""
+class GatewayMetrics(Collector):
+    """The metrics, in their own registry. Labels are known methods and status codes."""
 
     def __init__(self) -> None:
-        self.registry = CollectorRegistry()
-        self.requests = _Requests()
-        self.registry.register(self.requests)
+        self.registry = new_registry()
+        self.calls: defaultdict[Method, Calls] = defaultdict(Calls)
+        self.registry.register(self)
         self.tls = TlsMonitor(self.registry)
         self.liars = Gauge(
             "dwcp_gateway_liars",
@@ -93,19 +84,34 @@ class GatewayMetrics:
         )
         self.refusals = Refusals(self.registry)
 
-    def failed(self, text: str) -> None:
-        """Count an error if it comes from one of the gateway's own limits."""
+    def failed(self, error: Exception) -> tuple[int, str]:
+        """An error's code and text for the caller. Counts it if one of our limits has caused it."""
+        if (failure := code_of(error)) is None:
+            _log.error("a call failed", exc_info=error)
+        code, text = failure or (Code.INTERNAL, "internal error: see the gateway's log")
         if text == TOO_MANY_LOGINS:
             self.refusals.count("logins")
         elif text.endswith(_TOO_LARGE) or "larger than max" in text:
             self.refusals.count("too-large")
+        return code, text
 
-    def answered(self, path: str, code: str, began_s: float) -> None:
-        """Count a request that arrived at `began_s` of the monotonic clock."""
-        took_s = time.monotonic() - began_s
-        times = self.requests.times[path, code]
-        times.buckets[bisect_left(_SECONDS, took_s)] += 1
-        times.total_s += took_s
+    def collect(self) -> Iterator[Metric]:
+        """The calls, with the names and labels that etcd has. It counts JSON calls here, too."""
+        started = CounterMetricFamily("grpc_server_started", "Calls started.", labels=_LABELS)
+        handled = CounterMetricFamily(
+            "grpc_server_handled", "Calls that have ended.", labels=(*_LABELS, "grpc_code")
+        )
+        seconds = HistogramMetricFamily(
+            "grpc_server_handling_seconds", "Time from a call's start to its end.", labels=_LABELS
+        )
+        for method, calls in self.calls.items():
+            labels = (*method.path.split("/")[1:], method.kind)
+            started.add_metric(labels, calls.started)
+            for code in Code:  # also those without a call, or `rate` would miss the first errors
+                handled.add_metric((*labels, code.go_name), calls.codes[code])
+            buckets = list(zip(_BOUNDS, accumulate(calls.buckets), strict=True))
+            seconds.add_metric(labels, buckets, calls.total_s)
+        yield from (started, handled, seconds)
 
     def update(self, client: Client) -> None:
         """Update the metrics from the client's state."""

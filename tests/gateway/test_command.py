@@ -54,7 +54,7 @@ async def test_two_gateways_serve_the_same_keys_after_a_replica_is_killed(tmp_pa
 async def test_workers_share_a_port_and_exit_together(directory: Path) -> None:
     async with gateway_process(directory, "--workers", "2") as gateway:
         workers = psutil.Process(gateway.process.pid).children()
-        counted = 'dwcp_gateway_requests_total{code="200",path="/v3/kv/put"}'
+        counted = 'grpc_server_started_total{grpc_method="Put"'
         assert (await post(f"{gateway.url}/v3/kv/put", key=b64("workers")))[0] == 200
         seen = set()
         async with asyncio.timeout(60):

@@ -56,13 +56,13 @@ async def answers() -> list[object]:
 
 async def test_calls_without_a_task_get_the_same_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     started: list[str] = []
-    start = rpc._start
+    start = rpc._Call.start
 
     def counted(*arguments: Any) -> None:
-        started.append(arguments[2].name)
+        started.append(arguments[0]._method.name)
         start(*arguments)
 
-    monkeypatch.setattr(rpc, "_start", counted)
+    monkeypatch.setattr(rpc._Call, "start", counted)
     direct = await answers()
     assert started == ["KV.Range", "KV.Range"], "only lists, which may take several pages"
     started.clear()
@@ -73,8 +73,8 @@ async def test_calls_without_a_task_get_the_same_answers(monkeypatch: pytest.Mon
 
 def counts(gateway: Running) -> list[str]:
     lines = generate_latest(gateway.metrics.registry).decode().splitlines()
-    wanted = ("dwcp_gateway_requests_total", "dwcp_gateway_seconds_count")
-    return [line for line in lines if line.startswith(wanted)]
+    wanted = ("grpc_server_started", "grpc_server_handled", "grpc_server_handling_seconds_count")
+    return [line for line in lines if line.startswith(wanted) and not line.endswith(" 0.0")]
 
 
 async def test_a_cancelled_call_is_withdrawn_and_counted() -> None:
@@ -88,8 +88,10 @@ async def test_a_cancelled_call_is_withdrawn_and_counted() -> None:
         await until(lambda: not gateway.client._driver._waiters, what="the call is withdrawn")
         with pytest.raises(asyncio.CancelledError):
             await waiting
+        put = 'grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"'
         assert counts(gateway) == [
-            'dwcp_gateway_requests_total{code="grpc-0",path="/etcdserverpb.KV/Put"} 1.0',
-            'dwcp_gateway_requests_total{code="grpc-1",path="/etcdserverpb.KV/Put"} 1.0',
-            'dwcp_gateway_seconds_count{path="/etcdserverpb.KV/Put"} 2.0',
+            f"grpc_server_started_total{{{put}}} 2.0",
+            f'grpc_server_handled_total{{grpc_code="OK",{put}}} 1.0',
+            f'grpc_server_handled_total{{grpc_code="Canceled",{put}}} 1.0',
+            f"grpc_server_handling_seconds_count{{{put}}} 2.0",
         ]

@@ -57,7 +57,7 @@ async def test_too_many_leases_to_list() -> None:
 
     with pytest.raises(errors.Refused) as refused:
         await User().visible(LeaseLeasesResponse(tuple(range(LISTED_LEASES_MAX + 1))))
-    (metrics := GatewayMetrics()).failed(refused.value.message)
+    (metrics := GatewayMetrics()).failed(refused.value)
     assert counted(metrics) == 1
 
 

@@ -7,11 +7,10 @@ An answer ends with trailers that hold the status: a number, and a text when it 
 from __future__ import annotations
 
 import asyncio
-import logging
+import math
 import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
@@ -27,7 +26,6 @@ from dwcp_gateway.backend import (
     REQUEST_BYTES_MAX,
     SMALL_REQUEST_BYTES_MAX,
     Backend,
-    code_of,
 )
 from dwcp_gateway.backends import PUBLIC_METHODS, Backends
 from dwcp_gateway.grpc import health
@@ -60,8 +58,6 @@ _GZIP_HEAD: Final = _HEAD + header_block((b"grpc-encoding", b"gzip"))
 _OK: Final = header_block((b"grpc-status", b"%d" % Code.OK))
 _UNKNOWN: Final = header_block((b"grpc-status", b"%d" % Code.UNKNOWN))
 _NOT_GRPC: Final = b"\x08\x03415" + header_block((b"content-type", b"text/plain"))
-_SUCCEEDED: Final = f"grpc-{Code.OK}"
-_CANCELLED: Final = f"grpc-{Code.CANCELLED}"
 _MESSAGE_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
 """Characters that need no escaping, besides letters and digits: all printable ones except `%`."""
 
@@ -72,12 +68,11 @@ _LARGE_BYTES: Final = 48 * 1024
 _TASK_S: Final = 0.0001
 """About the processor time for a call's task, or for one message of a stream."""
 _AFTER_DEADLINE_MS: Final = 20
-"""The stream's own timer must end a call first, so that the caller gets DEADLINE_EXCEEDED."""
+"""The loop's clock is coarse, and the client must not give up before the call's deadline."""
 _BUSY_READ_S: Final = 0.25
 """A read's refusal waits this long. etcd's Go client repeats it every 25 ms, up to 100 times."""
 
 _Work = Callable[[], Coroutine[Any, Any, None]]
-_log = logging.getLogger(__name__)
 
 
 class RpcServer:
@@ -124,34 +119,31 @@ class RpcServer:
         if method is None:
             _refuse(stream, Code.UNIMPLEMENTED, f"unknown method {path.decode('utf-8', 'replace')}")
             return
+        call = stream.work = _Call(self.metrics, stream, method)
         try:
             if (encoding := headers.get(b"grpc-encoding")) is not None:
                 check_encoding(encoding)
             if (timeout := headers.get(b"grpc-timeout")) is not None:
-                stream.deadline = stream.connection.loop.call_later(
-                    timeout_s(timeout), _expire, stream
-                )
+                call.timeout_s = timeout_s(timeout)
         except errors.Refused as refused:
-            code = _fail(self.metrics, stream, method, refused)
-            self.metrics.answered(method.path, code, time.monotonic())
+            call.set_exception(refused)
             return
         if method.server_streams:
             stream.reserve(_CALL_BYTES)
-            _start(self.metrics, stream, method, partial(self._stream, stream, method))
+            call.start(partial(self._stream, stream, method))
         else:
             stream.ready_bytes = SMALL_REQUEST_BYTES_MAX + PREFIX.size
-            stream.on_ready = partial(self._call, stream, method)
+            stream.on_ready = partial(self._call, stream, method, call)
 
-    def _call(self, stream: Stream, method: Method) -> None:
+    def _call(self, stream: Stream, method: Method, call: _Call) -> None:
         """Start a unary call whose request has arrived, or is too large to wait for."""
-        began_s = time.monotonic()
         try:
-            if not (stream.ended and self._call_directly(stream, method, began_s)):
-                _start(self.metrics, stream, method, partial(self._unary, stream, method))
+            if not (stream.ended and self._call_directly(stream, method, call)):
+                call.start(partial(self._unary, stream, method))
         except Exception as error:  # noqa: BLE001 the caller gets the error
-            self.metrics.answered(method.path, _fail(self.metrics, stream, method, error), began_s)
+            call.set_exception(error)
 
-    def _call_directly(self, stream: Stream, method: Method, began_s: float) -> bool:
+    def _call_directly(self, stream: Stream, method: Method, call: _Call) -> bool:
         """Start a call without a task. Returns False if it needs one."""
         direct = self.direct.get(method.name)
         if direct is None or stream.body[:1] != b"\0" or _uses_gzip(stream):
@@ -166,11 +158,9 @@ class RpcServer:
         if not backend.rights.permits_now(operation):
             return False
         if type(operation) is RangeRequest and is_list(operation):
-            _start(
-                self.metrics, stream, method, partial(_list, stream, backend, operation), began_s
-            )
+            call.start(partial(_list, stream, backend, operation))
         else:
-            _DirectCall(self.metrics, stream, method, direct, backend, operation, began_s).submit()
+            call.submit(direct, backend, operation)
         return True
 
     async def _choose(self, stream: Stream, method: Method) -> Backend:
@@ -212,35 +202,59 @@ class RpcServer:
         stream.answer(b"" if stream.begun else _HEAD, b"", _OK)
 
 
-@dataclass(slots=True, eq=False)
-class _DirectCall:
-    """A call that consists of one operation. The client passes the outcome to it (Waiter).
+class _Call:
+    """A call from its headers to its status. It runs in a task, unless it is one operation.
 
-    A task and its chain of coroutines would take longer than the rest of the call.
+    Then the client passes the outcome to it (Waiter), and also watches its deadline. A task and a
+    timer would take longer than the rest of such a call.
     """
 
-    _metrics: GatewayMetrics
-    _stream: Stream
-    _method: Method
-    _direct: Direct
-    _backend: Backend
-    _operation: Operation
-    _began_s: float
-    _ticket: int = 0
+    def __init__(self, metrics: GatewayMetrics, stream: Stream, method: Method) -> None:
+        self._metrics, self._stream, self._method = metrics, stream, method
+        self._began_s, self.timeout_s = time.monotonic(), math.inf
+        self._stop: Callable[[], object] | None = None
+        self._is_counted = False
+        metrics.calls[method].started += 1
 
-    def submit(self) -> None:
-        """Send the operation. Raises errors.DWCPError."""
-        backend, stream = self._backend, self._stream
-        timeout_ms, owner = backend.timeout_ms, backend.rights.owner
-        if (timeout := stream.headers.get(b"grpc-timeout")) is not None:
-            timeout_ms = min(timeout_ms, int(timeout_s(timeout) * 1000) + _AFTER_DEADLINE_MS)
-        self._ticket = backend.driver.submit((self._operation,), self, timeout_ms, owner)
-        self._stream.work = self
+    def submit(self, direct: Direct, backend: Backend, operation: Operation) -> None:
+        """Send the call's only operation. Raises errors.DWCPError."""
+        self._direct, self._backend, self._operation = direct, backend, operation
+        timeout_ms = int(min(backend.timeout_ms, self.timeout_s * 1000 + _AFTER_DEADLINE_MS))
+        ticket = backend.driver.submit((operation,), self, timeout_ms, backend.rights.owner)
+        self._stop = partial(backend.driver.withdraw, ticket)
 
-    def cancel(self) -> None:
-        """Withdraw the operation, because the caller has cancelled the call."""
-        self._backend.driver.withdraw(self._ticket)
-        self._metrics.answered(self._method.path, _CANCELLED, self._began_s)
+    def start(self, work: _Work) -> None:
+        """Run the call in a task. `work` sends the answer."""
+        if (left_s := self._began_s + self.timeout_s - time.monotonic()) < math.inf:
+            self._stream.deadline = self._stream.connection.loop.call_later(left_s, self._expire)
+        _port(self._stream).charge(_TASK_S)
+        self._stop = asyncio.create_task(self._run(work)).cancel
+
+    async def _run(self, work: _Work) -> None:
+        try:
+            await work()
+            self._count(Code.OK)
+        except Exception as error:  # noqa: BLE001 the caller gets the error
+            self.set_exception(error)
+
+    def cancel(self, code: int = Code.CANCELLED) -> None:
+        """Stop working, because the caller does not wait any longer."""
+        stop, self._stop = self._stop, None  # a cancelled task refers to the call
+        if stop is not None:
+            stop()
+        self._count(code)
+
+    def _expire(self) -> None:
+        self.cancel(Code.DEADLINE_EXCEEDED)
+        if self._stream.unsent:  # trailers would wait behind data that the client does not read
+            self._stream.connection.reset(self._stream.number, CANCEL)
+        else:
+            _refuse(self._stream, Code.DEADLINE_EXCEEDED, "context deadline exceeded")
+
+    def _count(self, code: int) -> None:
+        if not self._is_counted:
+            self._is_counted = True
+            self._metrics.calls[self._method].handled(code, self._began_s)
 
     def done(self) -> bool:
         """See Waiter. A cancelled call is withdrawn at once."""
@@ -258,12 +272,18 @@ class _DirectCall:
             self._stream.answer(_HEAD, framed(answer), _OK)
         except Exception as error:  # noqa: BLE001 the caller gets the error
             return self.set_exception(error)
-        return self._metrics.answered(self._method.path, _SUCCEEDED, self._began_s)
+        return self._count(Code.OK)
 
     def set_exception(self, error: Exception) -> None:
-        """See Waiter."""
-        code = _fail(self._metrics, self._stream, self._method, error)
-        self._metrics.answered(self._method.path, code, self._began_s)
+        """End the call with an error."""
+        stream, failure = self._stream, self._metrics.failed(error)
+        if time.monotonic() >= self._began_s + self.timeout_s:
+            self._expire()
+        elif type(error) is errors.Busy and self._method.name == "KV.Range":
+            stream.work = stream.connection.loop.call_later(_BUSY_READ_S, _refuse, stream, *failure)
+        else:
+            _refuse(stream, *failure)
+        self._count(failure[0])
 
     def _handle_failure(self, result: object) -> None:
         asked = self._operation
@@ -271,8 +291,7 @@ class _DirectCall:
             what = f"{asked!r:.100} was answered by {result!r:.100}"
             self.set_exception(errors.BrokenAnswer(what))
         elif isinstance(asked, RangeRequest) and result.code == Code.RESOURCE_EXHAUSTED:
-            work = partial(self._read_pages, asked)
-            _start(self._metrics, self._stream, self._method, work, self._began_s)
+            self.start(partial(self._read_pages, asked))
         else:
             self.set_exception(errors.Refused(result.code, result.message))
 
@@ -291,44 +310,6 @@ async def _list(stream: Stream, backend: Backend, asked: RangeRequest) -> None:
     for part in parts:
         stream.answer(b"" if stream.begun else _HEAD, part, b"")
     return stream.answer(b"", b"", _OK)
-
-
-def _start(
-    metrics: GatewayMetrics,
-    stream: Stream,
-    method: Method,
-    work: _Work,
-    began_s: float | None = None,
-) -> None:
-    """Run a call in a task, send its status to the client, and count it."""
-    began_s = time.monotonic() if began_s is None else began_s
-
-    async def run() -> None:
-        code = _CANCELLED
-        try:
-            await work()
-            code = _SUCCEEDED
-        except Exception as error:  # noqa: BLE001 the caller gets the error
-            code = _fail(metrics, stream, method, error)
-        finally:
-            metrics.answered(method.path, code, began_s)
-
-    _port(stream).charge(_TASK_S)
-    stream.work = asyncio.create_task(run())
-
-
-def _fail(metrics: GatewayMetrics, stream: Stream, method: Method, error: Exception) -> str:
-    """End a call with an error. Returns its code for the metrics."""
-    failure = code_of(error)
-    if failure is None:
-        _log.error("%s failed", method.name, exc_info=error)
-        failure = Code.INTERNAL, "internal error: see the gateway's log"
-    metrics.failed(failure[1])
-    if type(error) is errors.Busy and method.name == "KV.Range":
-        stream.work = stream.connection.loop.call_later(_BUSY_READ_S, _refuse, stream, *failure)
-    else:
-        _refuse(stream, *failure)
-    return f"grpc-{failure[0]}"
 
 
 class _RpcConnection(Connection):
@@ -356,17 +337,6 @@ class _RpcConnection(Connection):
 def _port(stream: Stream) -> Accepted:
     assert isinstance(stream.connection, _RpcConnection), "it was accepted here"
     return stream.connection.port
-
-
-def _expire(stream: Stream) -> None:
-    """End a call whose deadline has passed."""
-    if stream.unsent:  # trailers would wait behind data that the client does not read
-        stream.connection.reset(stream.number, CANCEL)
-        return
-    work = stream.work
-    _refuse(stream, Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-    if work is not None:
-        work.cancel()
 
 
 def _uses_gzip(stream: Stream) -> bool:

@@ -15,13 +15,12 @@ from typing import Final
 
 import msgspec
 from aiohttp import web
-from prometheus_client import generate_latest
-from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.health import Health, SharedCheck, check_backend
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_runtime.http_server import runner_of
+from dwcp_runtime.metrics import metrics_response
 from dwcp_runtime.probe_settings import QUERY
 from dwcp_runtime.readiness import KubeletProbes
 
@@ -68,8 +67,7 @@ async def run_checks(health: Health, metrics: GatewayMetrics, request: web.Reque
 def show_metrics(backend: Backend, metrics: GatewayMetrics) -> web.Response:
     """Serve the metrics for Prometheus."""
     metrics.update(backend.client)
-    text = generate_latest(metrics.registry)
-    return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
+    return metrics_response(metrics.registry)
 
 
 def probes_runner(

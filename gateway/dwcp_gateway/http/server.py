@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from contextlib import aclosing
 from typing import Final
 from urllib.parse import urlsplit
 
 import msgspec
 from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError
 from google.protobuf.message import Message
 
 from dwcp import errors
@@ -32,7 +33,6 @@ from dwcp_gateway.backend import (
     TOO_LARGE,
     Backend,
     check_size,
-    code_of,
 )
 from dwcp_gateway.backends import PUBLIC_METHODS, Backends
 from dwcp_gateway.http.health import CHECKS, run_checks, show_metrics, why_unhealthy
@@ -42,6 +42,7 @@ from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.services.methods import METHODS, PATHS, STREAMS, UNARY
 from dwcp_runtime.http_server import (
     CONSOLE_LINE_BYTES_MAX,
+    Handler,
     redirect_to,
     release,
     runner_of,
@@ -76,7 +77,9 @@ HTTP_STATUS: Final[dict[int, int]] = {
 }
 """HTTP's status for each gRPC code, as etcd's gateway maps them."""
 
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+_CALLERS_FAULTS: Final = (ConnectionResetError, HttpProcessingError)
+_CODE: Final = web.ResponseKey("code", int)
+"""The gRPC code of a call that has failed."""
 
 
 class JsonServer:
@@ -148,7 +151,7 @@ class JsonServer:
             await response.prepare(request)
             if first is not None:
                 await response.write(_result(first))
-                async for line in _lines(answers, self._metrics):
+                async for line in _lines(answers, response, self._metrics):
                     await response.write(line)
                     del line
             await response.write_eof()
@@ -162,7 +165,7 @@ class JsonServer:
         await socket.prepare(request)
         messages = _socket_requests(METHODS[name].request, request, socket)
         async with aclosing(self.streams[name][0](backend, messages)) as answers:
-            async for line in _lines(answers, self._metrics):
+            async for line in _lines(answers, socket, self._metrics):
                 await socket.send_str(line.decode())
                 del line
         await socket.close()
@@ -198,19 +201,22 @@ class JsonServer:
 
     @web.middleware
     async def _middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Count and time requests, and convert errors to etcd's format."""
-        resource = request.match_info.route.resource
-        path = resource.canonical if resource is not None else "other"
-        began_s = time.monotonic()
+        """Count and time calls, and convert errors to etcd's format."""
         if any(request.path.startswith(f"{prefix}/") for prefix in self._mounts):
-            response: web.StreamResponse = await handler(request)
-        elif _is_cross_origin(request):
-            response = _error(
-                Code.PERMISSION_DENIED, "requests from web pages of another origin aren't allowed"
-            )
-        else:
+            return await handler(request)
+        if _is_cross_origin(request):
+            text = "requests from web pages of another origin aren't allowed"
+            return _error(Code.PERMISSION_DENIED, text)
+        if request.path not in PATHS:
+            return await _with_etcd_errors(request, handler, self._metrics)
+        calls, began_s = self._metrics.calls[METHODS[PATHS[request.path]]], time.monotonic()
+        calls.started += 1
+        code: int = Code.CANCELLED
+        try:
             response = await _with_etcd_errors(request, handler, self._metrics)
-        self._metrics.answered(path, str(response.status), began_s)
+            code = response.get(_CODE, Code.OK)
+        finally:
+            calls.handled(code, began_s)
         return response
 
 
@@ -220,22 +226,16 @@ async def _with_etcd_errors(
     """Run the handler, and return its answer or its error in etcd's format."""
     try:
         return await handler(request)
-    except ConnectionResetError:
-        # Never read: the client has disconnected.
-        return web.Response(status=HTTP_STATUS[Code.CANCELLED])
+    except _CALLERS_FAULTS:
+        return _error(Code.CANCELLED, "the request has broken off")
     except web.HTTPRequestEntityTooLarge:
-        metrics.failed(TOO_LARGE)
-        return _error(Code.INVALID_ARGUMENT, TOO_LARGE)
+        return _error(*metrics.failed(errors.Refused(Code.INVALID_ARGUMENT, TOO_LARGE)))
     except web.HTTPException as error:
         code = Code.NOT_FOUND if error.status == 404 else Code.UNIMPLEMENTED
         message = f"{request.method} {request.path}: {error.reason}"
         return _error(code, message, error.status, error.headers.get("Allow"))
-    except Exception as error:
-        failure = code_of(error)
-        if failure is None:
-            raise
-        metrics.failed(failure[1])
-        return _error(*failure)
+    except Exception as error:  # noqa: BLE001 the caller gets the error
+        return _error(*metrics.failed(error))
 
 
 def _caller(request: web.Request) -> Caller:
@@ -295,19 +295,18 @@ async def _socket_requests(
 
 
 async def _lines(
-    answers: AsyncGenerator[Message, None], metrics: GatewayMetrics
+    answers: AsyncGenerator[Message, None], response: web.StreamResponse, metrics: GatewayMetrics
 ) -> AsyncIterator[bytes]:
     """One line for each answer. An error ends the stream."""
     try:
         async for answer in answers:
             yield _result(answer)
             del answer  # or each idle stream would keep its last one
-    except Exception as error:
-        failure = code_of(error)
-        if failure is None:
-            raise
-        code, message = failure
-        metrics.failed(message)
+    except _CALLERS_FAULTS:
+        raise
+    except Exception as error:  # noqa: BLE001 the caller gets the error
+        code, message = metrics.failed(error)
+        response[_CODE] = code
         yield _line({"error": {"code": code, "message": message}})
 
 
@@ -332,6 +331,7 @@ def _error(
     response = _json(
         {"code": code, "message": message}, HTTP_STATUS.get(code, 503) if status is None else status
     )
+    response[_CODE] = code
     if allow is not None:
         response.headers["Allow"] = allow
     return response

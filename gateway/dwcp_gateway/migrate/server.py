@@ -20,8 +20,6 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 from google.protobuf.message import Message
-from prometheus_client import generate_latest
-from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
 from dwcp import errors
 from dwcp_gateway.auth.tokens import Caller
@@ -37,6 +35,7 @@ from dwcp_gateway.port import open_port, url_of
 from dwcp_gateway.process import stop_on_signal
 from dwcp_gateway.services.methods import STREAMS, UNARY, Direct, Stream, Unary
 from dwcp_runtime.certificates import TlsFiles
+from dwcp_runtime.metrics import metrics_response
 
 STATUS_S: Final = 1.0
 
@@ -108,8 +107,7 @@ class _Http(JsonServer):
     streams = _STREAMS
 
     async def _show_metrics(self, _request: web.Request) -> web.Response:
-        text = generate_latest(self._metrics.registry)
-        return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4})
+        return metrics_response(self._metrics.registry)
 
 
 def servers(proxy: Proxy) -> tuple[web.AppRunner, RpcServer]:

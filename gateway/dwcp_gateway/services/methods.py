@@ -127,9 +127,10 @@ PATHS: Final = {
     for path in paths.split()
 }
 """The method of each JSON path."""
+_KINDS: Final = ("unary", "server_stream", "bidi_stream")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class Method:
     """One of etcd's methods. `name` has the form Service.Method."""
 
@@ -138,6 +139,8 @@ class Method:
     request: type[Message]
     response: type[Message]
     server_streams: bool
+    kind: str
+    """The label `grpc_type` of its metrics."""
 
 
 def methods(*files: FileDescriptor) -> Iterator[Method]:
@@ -155,6 +158,7 @@ def _method(service_path: str, service: str, descriptor: MethodDescriptor) -> Me
         GetMessageClass(descriptor.input_type),
         GetMessageClass(descriptor.output_type),
         descriptor.server_streaming,
+        _KINDS[descriptor.server_streaming + descriptor.client_streaming],
     )
 
 

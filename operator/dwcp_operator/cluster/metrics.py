@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Final
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+from prometheus_client import Counter, Gauge, Histogram, generate_latest
 
 from dwcp_runtime.expiry import Validity
+from dwcp_runtime.metrics import new_registry
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _BUCKETS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
@@ -17,7 +18,7 @@ class OperatorMetrics:
     """The operator's metrics. Only figures for alerts have names of resources as labels."""
 
     def __init__(self) -> None:
-        self._registry = CollectorRegistry()
+        self._registry = new_registry()
         self.rounds = Histogram(
             "dwcp_operator_reconcile_seconds",
             "Duration of a reconcile round",

@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from typing import Final, cast, get_args
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+from prometheus_client import Counter, Gauge, Histogram, generate_latest
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
 
 from dwcp.limits import Limit, Owner
@@ -16,6 +16,7 @@ from dwcp.wire.status import PeerView, StoreView
 from dwcp_replica.api.components import Component, ComponentCollector, ConsensusCollector
 from dwcp_replica.consensus.modes.reach import Link
 from dwcp_runtime.certificates import TlsMonitor
+from dwcp_runtime.metrics import new_registry
 from dwcp_runtime.refusals import Refusals
 
 CONTENT_TYPE: Final = CONTENT_TYPE_PLAIN_0_0_4
@@ -55,7 +56,7 @@ class ReplicaMetrics:
     """All metrics of a replica process. Names get the prefix dwcp_. Gauges are set on a scrape."""
 
     def __init__(self) -> None:
-        self.registry = CollectorRegistry()
+        self.registry = new_registry()
         self.tls = TlsMonitor(self.registry)
         self.refusals = Refusals(self.registry)
         self.owners: dict[bytes | None, Owner] = {}

@@ -110,8 +110,8 @@ async def test_errors_have_etcds_codes_and_texts(
     gateway.backend.timeout_ms = 100
     code, text = await fails("KV.Put", PUT)
     assert (code, text.split(":")[1]) == (Code.UNAVAILABLE, " request timed out")
-    codes = {code for path, code in gateway.metrics.requests.times if path.endswith("KV/Put")}
-    assert codes == {"grpc-3", "grpc-14"}
+    counts = gateway.metrics.calls[METHODS["KV.Put"]].codes
+    assert {code for code in Code if counts[code]} == {Code.INVALID_ARGUMENT, Code.UNAVAILABLE}
 
 
 async def test_missing_revisions_have_the_same_values_as_in_etcd(gateway: Running) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import aiohttp
 import pytest
 
+from dwcp import system
 from dwcp.wire.codes import Code
 from dwcp_gateway import health
 from dwcp_gateway.http.server import BODY_BYTES_MAX
@@ -130,7 +131,9 @@ async def test_health_and_metrics_reflect_the_connected_replicas(
     await caller.error("/v3/kv/put")
     async with caller.http.get("/metrics") as answer:
         text = await answer.text()
-    assert 'dwcp_gateway_requests_total{code="400",path="/v3/kv/put"} 1.0' in text
+    put = 'grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"'
+    assert f'grpc_server_handled_total{{grpc_code="InvalidArgument",{put}}} 1.0' in text
+    assert "process_cpu_seconds_total" in text or not system.IS_LINUX
     assert "dwcp_gateway_replicas_connected 4.0" in text
     for node in caller.loopback.nodes[:3]:
         await node.stop()

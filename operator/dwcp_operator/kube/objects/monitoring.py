@@ -33,6 +33,8 @@ _PANELS: Final = (
     ("Term", "max by (pod) (dwcp_term{%s})", "short"),
     ("Log index: final", "max by (pod) (dwcp_final_index{%s})", "short"),
     ("Log index: executed", "max by (pod) (dwcp_applied_index{%s})", "short"),
+    ("Processor", "max by (pod) (rate(process_cpu_seconds_total{%s}[1m]))", "percentunit"),
+    ("Memory", "max by (pod) (process_resident_memory_bytes{%s})", "bytes"),
     ("Disk: used", "max by (pod) (dwcp_disk_used_bytes{%s})", "bytes"),
     ("Disk: free", "min by (pod) (dwcp_disk_free_bytes{%s})", "bytes"),
     ("Store: data", "max(dwcp_store_data_bytes{%s})", "bytes"),
