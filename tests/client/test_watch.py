@@ -246,6 +246,24 @@ async def test_watches_end_with_their_client(client: Client) -> None:
         client.watch("b", "a")
 
 
+async def test_a_watch_that_ends_with_a_deletion_leaves_no_pull(
+    loopback: Loopback, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dwcp._watches.subscription.AFTER_DELETE_S", 0.5)
+    await client.put("ended", "v")
+    await client.put("kept", "v")
+    async with client.watch("kept") as kept:
+        async with client.watch("ended") as ended:
+            await client.delete("ended")
+            await anext(ended)
+        await client.delete("kept")
+        await anext(kept)
+        await client.put("kept", "again")
+        assert (await anext(kept)).events[0].kv.value == b"again"
+        held = {one.pull.key for node in loopback.nodes for one in node.pulls._waiting.values()}
+        assert b"ended" not in held
+
+
 async def test_pulls_of_a_lost_connection_are_forgotten(loopback: Loopback, client: Client) -> None:
     pulls = loopback.nodes[0].pulls
     async with client.watch("k"), client.watch("l"):

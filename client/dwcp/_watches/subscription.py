@@ -21,6 +21,9 @@ BYTES_WAITING_MAX: Final = 4 * 1024 * 1024
 """A watch pauses while this many events, or bytes, wait for its consumer."""
 TICK_S: Final = 1.0
 """The period in which each member's empty pages are limited."""
+AFTER_DELETE_S: Final = 0.025
+"""Most watches of one key end with its deletion, as those of locks do. So their next pull waits.
+Otherwise each member would hold it, and sign a page that nobody reads."""
 
 
 class Guard(Protocol):
@@ -237,7 +240,8 @@ class Subscriptions:
             asyncio.get_running_loop().call_later(later_s, self._retry)
         elif self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
-        self._carry_out()
+        # A wrong guess only delays this member's next page.
+        self._carry_out(member if type(message) is Page and b"DELETE" in message.events else None)
 
     def fail(self, failure: errors.DWCPError) -> None:
         """End all watches, also those that begin later."""
@@ -257,11 +261,19 @@ class Subscriptions:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
         self._carry_out()
 
-    def _carry_out(self) -> None:
+    def _send_if_wanted(self, member: int, pull: Pull) -> None:
+        if self.core.is_mine(member, pull.digest()):
+            self._send(member, pull)
+
+    def _carry_out(self, reported_delete: int | None = None) -> None:
         """Process the core's output. Delivering events may produce more output."""
         while out := self.core.poll():
             for member, pull in out.send:
-                self._send(member, pull)
+                if member != reported_delete or pull.range_end or pull.prompt_at:
+                    self._send(member, pull)
+                else:
+                    later = asyncio.get_running_loop().call_later
+                    later(AFTER_DELETE_S, self._send_if_wanted, member, pull)
             for update in out.updates:
                 self.streams.take(update, time.monotonic())
             for member, what in out.liars:
