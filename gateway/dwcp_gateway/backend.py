@@ -74,6 +74,8 @@ class Backend:
         self.watch_quota = WatchQuota()
         self.counts: dict[tuple[bytes, int], int] = {}
         """How many keys are left in recent lists (services/ranges.py). All callers share this."""
+        self.halfway_s: dict[int, float] = {}
+        """Until when each renewed lease has half of its TTL left. All callers share this."""
         self._shared = _Shared()
         self._empty = EmptyAnswer(header=self.header(0))
         self._empty_index = -1
@@ -119,11 +121,14 @@ class Backend:
         term = record.epoch * TERMS_PER_EPOCH + min(view, TERMS_PER_EPOCH - 1)
         return member_id_of(record.members[record.primary(view)].identity), term
 
-    async def ask(self, operation: Operation, kind: type[_Response]) -> tuple[Header, _Response]:
-        """Execute one operation. Raises errors.DWCPError."""
+    async def ask(
+        self, operation: Operation, kind: type[_Response], wait_ms: int = 0
+    ) -> tuple[Header, _Response]:
+        """Execute one operation, which may wait `wait_ms` for others. Raises errors.DWCPError."""
         if not self.rights.permits_now(operation):
             await self.rights.permit(operation)
-        header, result = await self.driver.ask(operation, kind, self.timeout_ms, self.rights.owner)
+        timeout_ms, owner = self.timeout_ms + wait_ms, self.rights.owner
+        header, result = await self.driver.ask(operation, kind, timeout_ms, owner, wait_ms)
         self.newest = max(self.newest, header.revision)
         return header, await self.rights.visible(result)
 

@@ -292,9 +292,10 @@ class Driver:
         kind: type[_Response],
         timeout_ms: int | None = None,
         owner: Owner | None = None,
+        wait_ms: int = 0,
     ) -> tuple[Header, _Response]:
         """Execute one operation. Raises BrokenAnswer if its result is not of this kind."""
-        answered = await self.execute((operation,), timeout_ms, owner)
+        answered = await self.execute((operation,), timeout_ms, owner, wait_ms)
         (result,) = answered.results
         if isinstance(result, Failure):
             raise _rights.refusal(result.code, result.message, operation, self.record)
@@ -303,11 +304,15 @@ class Driver:
         return self.header_of(answered), result
 
     async def execute(
-        self, operations: tuple[Operation, ...], timeout_ms: int | None, owner: Owner | None = None
+        self,
+        operations: tuple[Operation, ...],
+        timeout_ms: int | None,
+        owner: Owner | None = None,
+        wait_ms: int = 0,
     ) -> Answered:
-        """Send operations in one envelope, and wait for the answer."""
+        """Send operations in one envelope, and get the answer. They wait `wait_ms` for others."""
         future: asyncio.Future[Answered] = asyncio.Future()
-        ticket = self.submit(operations, future, timeout_ms, owner)
+        ticket = self.submit(operations, future, timeout_ms, owner, wait_ms)
         if self._spans is not None:
             self._spans.start(ticket, operations, future)
         try:
@@ -326,6 +331,7 @@ class Driver:
         waiter: Waiter,
         timeout_ms: int | None = None,
         owner: Owner | None = None,
+        wait_ms: int = 0,
     ) -> int:
         """Like `execute`, but pass the outcome to `waiter`, so that the caller needs no task.
 
@@ -338,7 +344,7 @@ class Driver:
         if math.isnan(deadline_ms):  # also raises TypeError, before anything is queued
             raise ValueError("timeout_ms is not a number")
         try:
-            ticket = self._core.submit(operations, deadline_ms, self._now_ms(), owner)
+            ticket = self._core.submit(operations, deadline_ms, self._now_ms(), owner, wait_ms)
         except errors.Busy:
             self.on_busy(owner)
             raise

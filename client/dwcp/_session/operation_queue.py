@@ -138,6 +138,8 @@ class Group(Struct):
     """Its owner, and whether it is vital. Vital calls have a turn of their own."""
     weight_bytes: int = 0
     """What it counts for in the window."""
+    due_ms: int = 0
+    """Until this time it leaves only together with others. 0 if it cannot wait."""
 
     def deferred(self, results: Sequence[Result]) -> Group | None:
         """The operations that must be sent again after these results, or None."""
@@ -164,6 +166,8 @@ class OperationQueue:
         self._overloaded: Allowance[Owner | None] = Allowance(1, 0, wait_ms_max=OVERLOAD_MS)
         self._operations = self._bytes = self._weight_bytes = self._now_ms = self._overtaking = 0
         self._has_backlog = False
+        self.due_ms = 0
+        """The earliest `due_ms` of any group since the queue was last empty."""
 
     @property
     def may_send(self) -> bool:
@@ -178,13 +182,13 @@ class OperationQueue:
         return self._next(only_vital=True) is not None
 
     @property
-    def load(self) -> tuple[float, int]:
-        """For the pacer: how many calls wait, and how many requests are in flight.
+    def load(self) -> tuple[float, int, int]:
+        """For the pacer: how many calls wait, how many requests are in flight, and `due_ms`.
 
         If more calls would not fit into the next request, there is nothing to wait for.
         """
         is_full = self._weight_bytes >= min(self._room_bytes(), self._limits.envelope_bytes_max)
-        return (inf, 0) if is_full else (len(self.groups), len(self.window.sent))
+        return (inf, 0, 0) if is_full else (len(self.groups), len(self.window.sent), self.due_ms)
 
     def check_room(self, owner: Owner | None, now_ms: int) -> None:
         """Raise Busy if an owner's next call must be refused, unless it is vital."""
@@ -313,6 +317,8 @@ class OperationQueue:
         return self.groups[self._turns.peek()[1]] if self.groups else None
 
     def _put(self, group: Group, *, is_urgent: bool = False) -> None:
+        if group.due_ms < self.due_ms or not self.groups:
+            self.due_ms = group.due_ms
         self.groups[group.ticket] = group
         self._turns.put(group.line, group.ticket, is_urgent=is_urgent)
         self._operations += len(group.encoded)

@@ -11,6 +11,9 @@ arrives. It is sent earlier in two cases. If the members are far away, several r
 flight at a time, a quarter of the round trip apart. And a request that takes three times as long as
 usual no longer blocks the next one.
 
+A call may say that it can wait, as a gateway's lease renewals do. It then leaves with the next call
+that is due, or with a full request.
+
 Very many callers are split over a few requests. The client then prepares one request while the
 replicas work on another, instead of both waiting for each other.
 
@@ -77,11 +80,11 @@ class RequestPacer:
             self._extend_wait(now_ms)
         self._seen = waiting
 
-    def due_ms(self, waiting: float, out: int) -> int:
+    def due_ms(self, waiting: float, out: int, earliest_ms: int = 0) -> int:
         """When to send `waiting` operations while `out` requests are in flight."""
         if not self._apart_ms or (waiting >= self._full and out < OVERLAP_MAX):
             return 0
-        due_ms = 0 if waiting >= self._expected else self._until_ms
+        due_ms = max(earliest_ms, 0 if waiting >= self._expected else self._until_ms)
         if out:
             due_ms = max(due_ms, self._sent_ms + self._gap_ms())
         return due_ms

@@ -242,6 +242,7 @@ class SessionCore:
         timeout_ms: int = 0,
         now_ms: int = 0,
         owner: Owner | None = None,
+        wait_ms: int = 0,
     ) -> int:
         """Queue operations for one envelope. Returns a ticket. Raises Busy, Refused, TypeError."""
         if (
@@ -249,7 +250,7 @@ class SessionCore:
         ):  # encoding it could be most of the work
             self.check_room(owner, now_ms)
         group = group_of(self._next_ticket, operations, timeout_ms)
-        group.began_ms, group.owner = now_ms, owner
+        group.began_ms, group.owner, group.due_ms = now_ms, owner, wait_ms and now_ms + wait_ms
         if self.reads is not None and all(map(reads_only, group.operations)):
             self.reads.add(group)
         else:
@@ -497,7 +498,9 @@ class SessionCore:
         if item.session:
             took_ms = now_ms - item.started_ms
             self._waiting.window.remove(item.groups[0].ticket, now_ms)
-            self._pacer.answered(len(item.groups), len(self._waiting.groups), took_ms, now_ms)
+            # Callers that could wait do not come back at once, so nobody should wait for them.
+            callers = [group.due_ms for group in item.groups].count(0)
+            self._pacer.answered(callers, len(self._waiting.groups), took_ms, now_ms)
             # A slow link is not the leader's fault. But the link is not slow if a large envelope is
             # answered as soon as the backups have it.
             is_small = item.size_bytes <= SAMPLE_BYTES_MAX

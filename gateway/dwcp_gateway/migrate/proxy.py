@@ -32,7 +32,7 @@ from dwcp_gateway.migrate.revisions import Revisions
 from dwcp_gateway.migrate.roles import LEADER, LeaderRecord, Roles
 from dwcp_gateway.migrate.stores import MigrationError, Store, first, header_of
 from dwcp_gateway.proto import rpc_pb2 as pb
-from dwcp_gateway.services.batches import batches
+from dwcp_gateway.services.batches import pipelined
 
 CATCH_UP_S: Final = 10.0
 """How long the follower may take to catch up before writes pause."""
@@ -144,7 +144,7 @@ class Proxy:
                 member.clientURLs[:] = [self.address] if is_reached else []
         return roles.revisions.for_client(answer)
 
-    async def keep_alive(
+    def keep_alive(
         self, requests: AsyncIterator[pb.LeaseKeepAliveRequest], token: str = ""
     ) -> AsyncGenerator[pb.LeaseKeepAliveResponse, None]:
         """Lease.LeaseKeepAlive."""
@@ -157,10 +157,7 @@ class Proxy:
                 answer = await first(self.roles.leader, "Lease.LeaseKeepAlive", request, token)
             return self.roles.revisions.for_client(answer)
 
-        async with aclosing(batches(requests)) as arriving:
-            async for batch in arriving:
-                for answer in await asyncio.gather(*map(renew, batch)):
-                    yield answer
+        return pipelined(requests, renew)
 
     def watch(
         self, requests: AsyncIterator[pb.WatchRequest], token: str = ""

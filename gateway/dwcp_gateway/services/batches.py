@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
 from typing import Final, TypeVar
 
 from google.protobuf.message import Message
@@ -12,6 +14,7 @@ BATCH_REQUESTS_MAX: Final = 500
 BATCH_BYTES: Final = 1024 * 1024
 
 _Request = TypeVar("_Request", bound=Message)
+_Answer = TypeVar("_Answer")
 
 
 async def batches(requests: AsyncIterator[_Request]) -> AsyncGenerator[list[_Request], None]:
@@ -49,3 +52,24 @@ async def batches(requests: AsyncIterator[_Request]) -> AsyncGenerator[list[_Req
     finally:
         reading.cancel()
         await asyncio.gather(reading, return_exceptions=True)
+
+
+async def pipelined(
+    requests: AsyncIterator[_Request], answer: Callable[[_Request], Awaitable[_Answer]]
+) -> AsyncGenerator[_Answer, None]:
+    """Start each request when it arrives, and yield the answers in order. Two batches may run."""
+    running: deque[asyncio.Future[_Answer]] = deque()
+
+    async def start() -> AsyncIterator[_Request]:
+        async for request in requests:
+            running.append(asyncio.ensure_future(answer(request)))
+            yield request
+
+    try:
+        async with aclosing(batches(start())) as arriving:
+            async for batch in arriving:
+                for _ in batch:
+                    yield await running.popleft()
+    finally:
+        for task in running:
+            task.cancel()

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
+import time
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing
+from math import inf
+from typing import Final
 
 from dwcp.wire.operations import (
     CompactionRequest,
@@ -27,8 +28,13 @@ from dwcp.wire.operations import (
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import messages
-from dwcp_gateway.services.batches import batches
+from dwcp_gateway.services.batches import pipelined
 from dwcp_gateway.services.ranges import is_list, read_list, read_range
+
+WAIT_S_MAX: Final = 0.25
+"""etcd's Go client repeats a renewal that has no answer after 500 ms."""
+WAITS_PER_TTL: Final = 40
+REMEMBERED_LEASES_MAX: Final = 131_072
 
 
 async def get(backend: Backend, m: pb.RangeRequest) -> pb.RangeResponse:
@@ -84,21 +90,37 @@ async def revoke(backend: Backend, m: pb.LeaseRevokeRequest) -> pb.LeaseRevokeRe
     return pb.LeaseRevokeResponse(header=backend.header(header.revision))
 
 
-async def keep_alive(
+def keep_alive(
     backend: Backend, requests: AsyncIterator[pb.LeaseKeepAliveRequest]
 ) -> AsyncGenerator[pb.LeaseKeepAliveResponse, None]:
-    """Lease.LeaseKeepAlive: an answer for each request. Clients renew all leases on one stream."""
-    async with aclosing(batches(requests)) as arriving:
-        async for batch in arriving:
-            for answer in await asyncio.gather(*(_renew(backend, m.ID) for m in batch)):
-                yield answer
+    """Lease.LeaseKeepAlive: an answer for each request. Clients renew all leases on one stream.
 
+    A log entry costs as much as dozens of renewals, so a renewal may wait for others. It waits:
 
-async def _renew(backend: Backend, lease: int) -> pb.LeaseKeepAliveResponse:
-    header, result = await backend.ask(LeaseKeepAliveRequest(lease), LeaseKeepAliveResponse)
-    return pb.LeaseKeepAliveResponse(
-        header=backend.header(header.revision), ID=result.id, TTL=result.ttl
-    )
+    - only while its lease is known to have half of its TTL left.
+    - no longer than the caller has paused since its last answer. So a caller that renews one lease
+      after another does not wait, and neither does one that opens a stream for each renewal.
+    - for at most a small part of the TTL.
+
+    A stream's shortest TTL counts for all its leases, since the caller may renew that one next.
+    """
+    answered_s = ttl_s = inf
+
+    async def renew(m: pb.LeaseKeepAliveRequest) -> pb.LeaseKeepAliveResponse:
+        nonlocal answered_s, ttl_s
+        now_s, request = time.monotonic(), LeaseKeepAliveRequest(m.ID)
+        spare_s = min(backend.halfway_s.get(m.ID, 0) - now_s, now_s - answered_s)
+        wait_ms = int(1000 * max(0, min(spare_s, ttl_s / WAITS_PER_TTL, WAIT_S_MAX)))
+        header, result = await backend.ask(request, LeaseKeepAliveResponse, wait_ms)
+        answered_s, ttl_s = time.monotonic(), min(ttl_s, result.ttl or inf)
+        if len(backend.halfway_s) >= REMEMBERED_LEASES_MAX:
+            backend.halfway_s.clear()
+        backend.halfway_s[m.ID] = now_s + min(ttl_s, result.ttl) / 2
+        return pb.LeaseKeepAliveResponse(
+            header=backend.header(header.revision), ID=result.id, TTL=result.ttl
+        )
+
+    return pipelined(requests, renew)
 
 
 async def time_to_live(

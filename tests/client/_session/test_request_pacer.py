@@ -43,6 +43,35 @@ def test_a_single_caller_never_waits() -> None:
     assert world.core.envelopes == 1 + 5
 
 
+def test_calls_that_can_wait_leave_together_when_the_first_is_due() -> None:
+    world = opened(Limits())
+    before = world.core.envelopes
+    for wait_ms in (250, 100, 200):
+        world.core.submit([put(wait_ms)], now_ms=world.now_ms, wait_ms=wait_ms)
+    world.now_ms += 99
+    world.poll()
+    assert (world.core.envelopes, world.core.deadline_ms()) == (before, world.now_ms + 1)
+    world.now_ms += 1
+    assert len(body_of(world.poll()[0][1]).operations) == 3
+
+
+def test_calls_that_can_wait_join_another_caller_and_never_delay_it() -> None:
+    world = opened(Limits())
+    for waiting in (5, 0, 2):
+        for number in range(waiting):
+            world.core.submit([put(number)], now_ms=world.now_ms, wait_ms=250)
+        ask(world, 1)
+        assert len(body_of(world.sends[-1][1]).operations) == waiting + 1
+        reply(world, world.sends[-1][1])
+
+
+def test_a_full_envelope_of_calls_that_can_wait_leaves_at_once() -> None:
+    world = opened(Limits())
+    for number in range(FULL_ENVELOPE):
+        world.core.submit([put(number)], now_ms=world.now_ms, wait_ms=250)
+    assert world.poll()
+
+
 def test_callers_in_a_loop_share_one_envelope() -> None:
     """Each of 16 callers sends its next request as soon as it gets an answer."""
     world = opened(Limits())
