@@ -7,7 +7,6 @@
     13  fe, revision, block in it    up to 32 small events of a large delete
     13  ff, number of the block      up to 32 small events, see kv/event_log.py
     14  lease id                     Lease
-    15  00, number of a renewal      the id of the lease, while this is its latest renewal
     15  01, owner                    the number of leases that a client or a site owns
     15  02                           a Voter for each member that has voted on leases
     16  lease id, key                (nothing): a key attached to a lease
@@ -51,7 +50,6 @@ LIVE: Final = b"\x11"
 DEAD: Final = b"\x12"
 EVENT: Final = b"\x13"
 LEASE: Final = b"\x14"
-RENEWAL: Final = b"\x15\x00"
 OWNED: Final = b"\x15\x01"
 VOTERS: Final = b"\x15\x02"
 ATTACHED: Final = b"\x16"

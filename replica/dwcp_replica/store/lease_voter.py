@@ -22,13 +22,12 @@ from __future__ import annotations
 
 import heapq
 from collections import defaultdict
-from itertools import islice
 from typing import Final
 
 import msgspec
 
 from dwcp.wire.envelope import Envelope, decode_body
-from dwcp.wire.members.leases import RENEWALS_PER_VOTE, LeaseVote
+from dwcp.wire.members.leases import RENEWALS_PER_VOTE, LeaseVote, Renewal, Renewals
 from dwcp.wire.operations import LeaseKeepAliveRequest
 from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.replica import Replica
@@ -51,8 +50,8 @@ IDLE_MS: Final = AHEAD_MS // 2
 RENEWALS_PER_POLL: Final = 4096
 """Limits the work after a start, when all leases are new to the member."""
 
-_Timers = list[tuple[int, int]]
-"""A heap of (when to vote, number of the renewal)."""
+_Timers = list[tuple[int, Renewal]]
+"""A heap of (when to vote, the renewal)."""
 _Kind = tuple[bool, bytes]
 """(True for the end of a lease and False for its half, the lease's owner)."""
 
@@ -75,6 +74,8 @@ class LeaseVoter:
         """Give all leases their full time."""
         self._since_ms = now_ms
         self._seen = 0
+        """The renewals up to this number have timers."""
+        self._store.key_store.leases.forget_taken()
         self._applied, self._applied_ms = self._store.applied_index, now_ms
         self._timers: defaultdict[_Kind, _Timers] = defaultdict(list)
         self._counted: defaultdict[_Kind, _Timers] = defaultdict(list)
@@ -118,19 +119,19 @@ class LeaseVoter:
         """Start the timers of new renewals, and from time to time drop those of old ones."""
         head = keys.keys.head
         if head.renewals > self._seen:
-            renewals = list(islice(keys.leases.renewals(self._seen), RENEWALS_PER_POLL))
-            self._seen = renewals[-1] if len(renewals) == RENEWALS_PER_POLL else head.renewals
-            for _, lease in filter(None, map(keys.leases.renewed_by, renewals)):
-                for expired, after_ms in ((False, lease.ttl * 500), (True, lease.ttl * 1000)):
-                    timer = (now_ms + after_ms, lease.renewal)
-                    heapq.heappush(self._timers[expired, lease.owner], timer)
+            for id_ in (ids := keys.leases.take_renewed(RENEWALS_PER_POLL)):
+                if (lease := keys.leases.get(id_)) and lease.renewal > self._seen:
+                    for expired, after_ms in ((False, lease.ttl * 500), (True, lease.ttl * 1000)):
+                        timer = (now_ms + after_ms, (lease.renewal, id_))
+                        heapq.heappush(self._timers[expired, lease.owner], timer)
+            self._seen = self._seen if len(ids) == RENEWALS_PER_POLL else head.renewals
         if self._epoch != self._store.record.epoch:
             self._epoch = self._store.record.epoch
             while self._counted:
                 kind, timers = self._counted.popitem()
                 self._timers[kind] = sorted(self._timers[kind] + timers)
         if self.timers > 4 * head.leases + RENEWALS_PER_VOTE:
-            latest = set(keys.leases.renewals())
+            latest = {(lease.renewal, id_) for id_, lease in keys.leases.items()}
             for table in (self._timers, self._counted):
                 for kind in list(table):
                     if kept := sorted(one for one in table.pop(kind) if one[1] in latest):
@@ -155,8 +156,8 @@ class LeaseVoter:
         sequence = max(self._sequence, counted) + 1
         if self._first is None:
             self._first = sequence
-        expired: tuple[int, ...] = ()
-        halfway: tuple[int, ...] = ()
+        expired: Renewals = ()
+        halfway: Renewals = ()
         # The first vote only voids the earlier ones. Until then, they seem to count.
         if me in voters and voters[me].first == self._first:
             expired = self._due(keys, now_ms, me, voters, expired=True)
@@ -170,7 +171,7 @@ class LeaseVoter:
 
     def _due(
         self, keys: KeyStore, now_ms: int, me: bytes, voters: Voters, *, expired: bool
-    ) -> tuple[int, ...]:
+    ) -> Renewals:
         """The renewals to vote on. Their timers stay until the state shows the vote."""
         due = [
             (kind, timers)
@@ -178,15 +179,14 @@ class LeaseVoter:
             if kind[0] == expired and timers and timers[0][0] <= now_ms
         ]
         renewing = self._renewing(keys) if due and expired else frozenset()
-        chosen: list[int] = []
+        chosen: list[Renewal] = []
         for kind, timers in due:
             count_max = min(len(chosen) + max(1, RENEWALS_PER_VOTE // len(due)), RENEWALS_PER_VOTE)
             again: _Timers = []
             while timers and timers[0][0] <= now_ms and len(chosen) < count_max:
-                timer = heapq.heappop(timers)
-                if (renewed := keys.leases.renewed_by(timer[1])) is None:
+                timer = _, (renewal, id_) = heapq.heappop(timers)
+                if (lease := keys.leases.renewed_by(renewal, id_)) is None:
                     continue
-                id_, lease = renewed
                 # After members were removed, the stored votes may be enough. A vote counts them.
                 is_counted = vote_of(me, lease, voters) in (True, expired)
                 if is_counted and not keys.leases.has_enough_votes(lease, voters):

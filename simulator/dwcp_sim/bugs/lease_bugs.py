@@ -17,16 +17,7 @@ def one_vote_ends_a_lease(patches: Patches) -> None:
 
 def old_renewal_counts(patches: Patches) -> None:
     """A vote on an earlier renewal of a lease counts for the latest one."""
-    original = Leases.renewed_by
-
-    def renewed_by(self: Leases, renewal: int) -> Any:
-        ids = vars(self).setdefault("ids", {})
-        if (renewed := original(self, renewal)) is not None:
-            ids[renewal] = renewed[0]
-        lease = self.get(ids.get(renewal, 0))
-        return None if lease is None else (ids[renewal], lease)
-
-    patches.set(Leases, "renewed_by", renewed_by)
+    patches.set(Leases, "renewed_by", lambda self, _renewal, id_: self.get(id_))
 
 
 def timers_run_fast(patches: Patches) -> None:

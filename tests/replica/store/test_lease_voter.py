@@ -104,6 +104,23 @@ def test_renewed_and_revoked_leases_cost_no_votes_and_leave_no_timers() -> None:
     assert alone.voter.timers < 2 * RENEWALS_PER_VOTE
 
 
+def test_each_lease_gets_its_timers_once_also_after_a_state_transfer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("dwcp_replica.store.lease_voter.RENEWALS_PER_POLL", 4)
+    alone = Alone()
+    for id_ in range(20, 0, -1):
+        alone.keys.execute(LeaseGrantRequest(4, id_), 1000)
+        if id_ == 11:
+            alone.wait(500)
+    alone.store.begin_transfer((alone.store.applied_index, alone.store.digest()))
+    alone.store.end_transfer()
+    alone.wait(500)
+    assert alone.voter.timers == 2 * 20
+    alone.wait(4000)
+    assert alone.store.key_store.keys.head.leases == 0
+
+
 def test_a_member_that_was_not_running_gives_leases_their_full_time() -> None:
     alone = Alone()
     alone.keys.execute(LeaseGrantRequest(2, 1), 1000)

@@ -53,7 +53,7 @@ ALL_OF_KEYS = {
     layout.DEAD,
     layout.EVENT,
     layout.LEASE,
-    layout.RENEWAL[:1],
+    layout.OWNED[:1],
     layout.ATTACHED,
 }
 

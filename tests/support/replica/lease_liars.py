@@ -78,7 +78,8 @@ def _make_it_lie(liar: RunningReplica, lie: str) -> None:
         return honest(event)
 
     def vote_for_all(_now_ms: int, signer: Any) -> Envelope:
-        vote = LeaseVote(next(sequences), 1, 0, tuple(range(8)))
+        renewals = tuple((one.renewal, id_) for id_, one in liar.store.key_store.leases.items())
+        vote = LeaseVote(next(sequences), 1, 0, renewals)
         return member_envelope(liar.genesis.hash(), signer, vote)
 
     core.step = step

@@ -99,7 +99,8 @@ class _Workload:
         if self._sent and dice.chance(0.1):
             envelopes.append(dice.choice(self._sent))
         if dice.chance(0.25):
-            vote = LeaseVote(index, 1, 0, tuple(self._store.key_store.leases.renewals())[:1])
+            renewals = ((one.renewal, id_) for id_, one in self._store.key_store.leases.items())
+            vote = LeaseVote(index, 1, 0, tuple(sorted(renewals))[:1])
             report = dice.pick(vote, vote, DiskReport(index, dice.chance(0.3)))
             member = dice.choice(GENESIS.members).identity
             envelopes.append(_envelope(member, EnvelopeBody(0, 0, 0, (report,))))

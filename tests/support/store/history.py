@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "7913ee5e8d467e0086b43ba8f6df25fa52a482ec3187def5ef20477567889122"
+GOLDEN = "471f0d5a89f8f4014ccea9e83a56f63ee5775ea54a46f15b44a9fb31b6762342"
 """The digest of the state after `scenario`."""
 
 
@@ -40,7 +40,8 @@ def scenario(driver: Driver) -> None:
     kept = TxnRequest((Compare(b"k6", "VALUE", "EQUAL", value=b"v83"),), (leased,), (PUT,))
     driver.one(envelope(alice, 91, kept, CompactionRequest(40), acked=86))
     driver.stamp_ms += 6000
-    votes = EnvelopeBody(0, 0, 0, (LeaseVote(1, 1, 9000, expired=(1,), halfway=(2,)),))
+    first, second = sorted((one.renewal, id_) for id_, one in driver.store.key_store.leases.items())
+    votes = EnvelopeBody(0, 0, 0, (LeaseVote(1, 1, 9000, expired=(first,), halfway=(second,)),))
     for member in GENESIS.members[:2]:
         driver.one(Envelope(member.identity, msgspec.msgpack.encode(votes), bytes(64)))
     driver.one(envelope(bob, 3, CloseSession(), signer=BOB))

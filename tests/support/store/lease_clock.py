@@ -9,9 +9,9 @@ from dwcp_replica.store.kv.keystore import KeyStore
 def pass_time(store: KeyStore, now_ms: int) -> None:
     store.advance(now_ms)
     leases = store.leases
-    renewed = filter(None, map(leases.renewed_by, list(leases.renewals())))
     ends = sorted(
-        (one.stamp_ms + one.ttl * 1000, id_, one.ttl, one.renewal) for id_, one in renewed
+        (one.stamp_ms + one.ttl * 1000, id_, one.ttl, (one.renewal, id_))
+        for id_, one in leases.items()
     )
     expired = tuple(renewal for end_ms, _, _, renewal in ends if end_ms <= now_ms)
     halfway = tuple(renewal for end_ms, _, ttl, renewal in ends if end_ms - ttl * 500 <= now_ms)

@@ -14,7 +14,9 @@ from msgspec import Meta, Struct
 from dwcp.wire.signing import Count
 
 RENEWALS_PER_VOTE: Final = 1024
-Renewals = Annotated[tuple[Count, ...], Meta(max_length=RENEWALS_PER_VOTE)]
+Renewal = tuple[Count, Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]]
+"""Its number, and the id of its lease."""
+Renewals = Annotated[tuple[Renewal, ...], Meta(max_length=RENEWALS_PER_VOTE)]
 
 
 class LeaseVote(Struct, frozen=True, array_like=True, tag="lease_vote"):

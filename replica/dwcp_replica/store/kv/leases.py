@@ -50,7 +50,6 @@ from dwcp_replica.store.layout import (
     ATTACHED,
     LEASE,
     OWNED,
-    RENEWAL,
     VOTERS,
     Lease,
     Voter,
@@ -77,7 +76,7 @@ CREDITS_PER_VOTE: Final = 32
 ID_OVERHEAD_BYTES: Final = 9
 _RESERVED_PART: Final = 8
 _QUOTA_BYTES_PER_LEASE: Final = 16 * 640
-"""Sixteen times the size of a lease and its renewal, rounded up."""
+"""Sixteen times the size of a lease, rounded up."""
 
 Voters = dict[bytes, Voter]
 """By the members' public keys."""
@@ -105,6 +104,8 @@ class Leases:
         self._members: tuple[bytes, ...] = (b"",)
         self._needed = self._clients = 1
         self._per_site: int | None = None
+        self._renewed: dict[int, None] | None = None
+        """The ids for `take_renewed`, or None for all. They are not part of the state."""
 
     def enter(self, record: EpochRecord) -> None:
         """Start an epoch: from now on, only the votes of its members count."""
@@ -155,7 +156,6 @@ class Leases:
         lease = self.get(request.id)
         if lease is None:
             return LeaseKeepAliveResponse(request.id)
-        self._records.remove(RENEWAL + number(lease.renewal))
         self._renew(request.id, lease.ttl, lease.owner)
         return LeaseKeepAliveResponse(request.id, lease.ttl)
 
@@ -179,11 +179,8 @@ class Leases:
         """List the ids of all leases, in the order in which they are expected to end."""
         if self._keys.head.leases * ID_OVERHEAD_BYTES > answer_bytes_max:
             return failures.ANSWER_TOO_LARGE
-        leases = (
-            (key, _decode_lease(data)) for key, data in self._records.scan(LEASE, after(LEASE))
-        )
-        order = sorted((lease.stamp_ms + lease.ttl * 1000, key) for key, lease in leases)
-        return LeaseLeasesResponse(tuple(unsigned(key[1:]) for _, key in order))
+        order = sorted((lease.stamp_ms + lease.ttl * 1000, id_) for id_, lease in self.items())
+        return LeaseLeasesResponse(tuple(id_ for _, id_ in order))
 
     # --- votes of members ---------------------------------------------------------------------
 
@@ -206,13 +203,12 @@ class Leases:
         meter = self._keys.meter
         used_max = meter.used + VOTE_BUDGET
         for expired, renewals in ((False, vote.halfway), (True, vote.expired)):
-            for renewal in renewals[: credit[expired]]:
+            for renewal, id_ in renewals[: credit[expired]]:
                 if meter.used >= used_max:
                     break
                 credit[expired] -= 1
-                if (renewed := self.renewed_by(renewal)) is None:
+                if (lease := self.renewed_by(renewal, id_)) is None:
                     continue
-                id_, lease = renewed
                 votes = {key: one for key, one in lease.votes.items() if key in voters}
                 votes[member] = (vote.sequence, expired)
                 voted = structs.replace(lease, votes=votes)
@@ -241,16 +237,27 @@ class Leases:
         data = self._records.get(LEASE + signed(id_))
         return None if data is None else _decode_lease(data)
 
-    def renewed_by(self, renewal: int) -> tuple[int, Lease] | None:
-        """Return the lease whose latest renewal has this number, with its id, or None."""
-        data = self._records.get(RENEWAL + number(renewal))
-        lease = None if data is None else self.get(unsigned(data))
-        return None if data is None or lease is None else (unsigned(data), lease)
+    def renewed_by(self, renewal: int, id_: int) -> Lease | None:
+        """Return a lease if its latest renewal has this number, or None."""
+        return lease if (lease := self.get(id_)) and lease.renewal == renewal else None
 
-    def renewals(self, above: int = 0) -> Iterator[int]:
-        """The numbers of all leases' latest renewals that are higher than `above`, ascending."""
-        keys = self._records.keys(RENEWAL + number(above + 1), after(RENEWAL))
-        return (int.from_bytes(key[len(RENEWAL) :], "big") for key in keys)
+    def items(self) -> Iterator[tuple[int, Lease]]:
+        """All leases, with their ids."""
+        for key, data in self._records.scan(LEASE, after(LEASE)):
+            yield unsigned(key[1:]), _decode_lease(data)
+
+    def take_renewed(self, count_max: int) -> tuple[int, ...]:
+        """The ids of leases that may have been granted or renewed since they were last taken."""
+        if self._renewed is None:
+            keys = self._records.keys(LEASE, after(LEASE))
+            self._renewed = dict.fromkeys(unsigned(key[1:]) for key in keys)
+        for id_ in (ids := tuple(islice(self._renewed, count_max))):
+            del self._renewed[id_]
+        return ids
+
+    def forget_taken(self) -> None:
+        """Let `take_renewed` begin again with all leases."""
+        self._renewed = None
 
     def attached(self, id_: int, limit: int = 0, start: bytes = b"") -> tuple[bytes, ...]:
         """The keys that belong to a lease, from `start` on: all, or the first `limit`."""
@@ -283,7 +290,8 @@ class Leases:
     def _renew(self, id_: int, ttl_s: int, owner: bytes) -> None:
         lease = Lease(ttl_s, owner, self._keys.head.next_renewal(), self.stamp_ms, {})
         self._records.set(LEASE + signed(id_), encode(lease))
-        self._records.set(RENEWAL + number(lease.renewal), signed(id_))
+        if self._renewed is not None:
+            self._renewed[id_] = None
 
     def _owned(self, client: bytes) -> int:
         return int.from_bytes(self._records.get(OWNED + client) or b"", "big")
@@ -302,7 +310,6 @@ class Leases:
         self._keys.delete(keys, prefix, after(prefix))
         self._keys.end_revision()
         self._records.remove(LEASE + signed(id_))
-        self._records.remove(RENEWAL + number(lease.renewal))
         self._count(lease.owner, -1)
         return len(keys)
 

@@ -23,6 +23,7 @@ from dwcp.wire.operations import (
     Result,
     TxnRequest,
 )
+from dwcp_replica.store import layout
 from dwcp_replica.store.kv.keystore import KeyLimits, KeyStore
 from dwcp_replica.store.kv.leases import CREDITS_PER_RENEWAL, CREDITS_PER_VOTE
 from dwcp_replica.store.records import MemoryRecords
@@ -44,7 +45,8 @@ class Leased(MemberLog):
     def vote(self, member: int, *expired: int, halfway: int = 0, first: int = 1) -> Result:
         self._votes += 1
         running_ms = 60_000 if first == 1 else 0
-        vote = LeaseVote(max(self._votes, first), first, running_ms, expired, (halfway,))
+        renewals = tuple((number, 7) for number in expired)
+        vote = LeaseVote(max(self._votes, first), first, running_ms, renewals, ((halfway, 7),))
         ((result,),) = self.entry(
             unsigned_envelope(self.store.record.members[member].identity, vote)
         )
@@ -81,6 +83,16 @@ def test_timestamps_neither_end_a_lease_nor_shift_its_time_by_more_than_half() -
     assert log.left_s == 10
     log.vote(1, halfway=2)
     assert log.left_s == 5
+
+
+def test_a_renewal_changes_one_record() -> None:
+    store = KeyStore(records := MemoryRecords())
+    store.execute(LeaseGrantRequest(10, 7), 1000)
+    store.save()
+    before = set(records.scan(layout.LIVE))
+    store.execute(LeaseKeepAliveRequest(7), 1000)
+    store.save()
+    assert len(dict(before ^ set(records.scan(layout.LIVE)))) == 1
 
 
 def test_a_renewal_voids_earlier_votes() -> None:
@@ -126,21 +138,21 @@ def test_a_liar_neither_grows_the_state_nor_repeats_a_vote() -> None:
         log.vote(0, 1, *range(start, start + 1000))
         sizes.add(sum(len(key + value) for key, value in log.store.records()))
     assert max(sizes) - min(sizes) <= 2, "only the encoding of its credits varies"
-    again = unsigned_envelope(log.genesis.members[0].identity, LeaseVote(1, 1, 0, (1,)))
+    again = unsigned_envelope(log.genesis.members[0].identity, LeaseVote(1, 1, 0, ((1, 7),)))
     assert log.entry(again) == [(STALE_VOTE,)]
 
 
 def test_a_liars_votes_cause_little_work_and_delay_no_honest_vote() -> None:
     store, count = KeyStore(MemoryRecords()), 1024
-    leases, renewals = store.leases, tuple(range(1, count + 1))
+    leases, renewals = store.leases, tuple((id_, id_) for id_ in range(1, count + 1))
     leases.enter(GENESIS)
     liar, *honest = (member.identity for member in GENESIS.members)
-    for id_ in renewals:
+    for _, id_ in renewals:
         store.execute(LeaseGrantRequest(10, id_), 1000)
     written = []
     for sequence in range(1, 11):
         leases.vote(liar, LeaseVote(sequence, sequence, 0, renewals))
-        votes = [lease.votes[liar] for lease in map(leases.get, renewals) if lease is not None]
+        votes = [lease.votes[liar] for _, lease in leases.items()]
         written.append(votes.count((sequence, True)))
     assert sum(written) == CREDITS_PER_RENEWAL * count + 10 * CREDITS_PER_VOTE
     assert written[-1] == CREDITS_PER_VOTE

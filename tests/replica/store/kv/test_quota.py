@@ -165,7 +165,7 @@ def test_the_votes_of_a_member_do_not_count() -> None:
     log = SmallStore()
     log.run(LeaseGrantRequest(60, 1))
     keys, before = log.store.key_store, log.quota.size_bytes
-    keys.leases.vote(GENESIS.members[0].identity, LeaseVote(1, 1, 0, (1,)))
+    keys.leases.vote(GENESIS.members[0].identity, LeaseVote(1, 1, 0, ((1, 1),)))
     assert (lease := keys.leases.get(1)) is not None
     assert (len(lease.votes), log.quota.size_bytes) == (1, before)
 
