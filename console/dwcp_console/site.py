@@ -94,7 +94,7 @@ class GatewaySite:
 
     def host_names(self) -> Collection[str]:
         """The name in --advertise."""
-        return {urlsplit(self._backends.own.address).hostname or ""}
+        return {urlsplit(self._backends.presence.address).hostname or ""}
 
     async def run(self) -> None:
         """Poll the members."""

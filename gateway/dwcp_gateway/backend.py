@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import re
 from copy import copy
 from dataclasses import dataclass
 from functools import lru_cache
@@ -17,9 +16,11 @@ from dwcp.client import Client
 from dwcp.results import Header
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Operation, RangeRequest
+from dwcp.wire.query import may_be_old
 from dwcp_gateway.auth.account_store import AccountStore
 from dwcp_gateway.auth.rights import Rights, WatchRights
 from dwcp_gateway.json_mapping import BadMessageError
+from dwcp_gateway.presence import Presence
 from dwcp_gateway.proto.rpc_pb2 import PutResponse as EmptyAnswer
 from dwcp_gateway.proto.rpc_pb2 import ResponseHeader, WatchResponse
 from dwcp_gateway.watch_quota import WatchQuota
@@ -36,8 +37,6 @@ PROGRESS_NOTIFY_MS: Final = 600_000
 TERMS_PER_EPOCH: Final = 1_000_000
 """Terms restart in each epoch, but clients such as Patroni reject a term that has gone back."""
 
-_HOST_AND_PORT: Final = re.compile(r"([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}")
-
 _Response = TypeVar("_Response")
 
 
@@ -49,10 +48,9 @@ class Unsupported(Exception):  # noqa: N818 named like the client's errors
 class _Shared:
     """What the backends of all callers of one client have in common."""
 
-    address: str = ""
-    advertises_dialed: bool = False
     newest: int = 1
     last_watch_response: tuple[results.WatchResponse, WatchResponse] | None = None
+    """The latest response of any watch, and its message. Watches of equal keys share both."""
 
 
 class Backend:
@@ -70,50 +68,25 @@ class Backend:
         self.cluster_id = int.from_bytes(client.genesis.cluster_id[:8], "big")
         self.accounts: AccountStore | None = None
         """The users and roles. None if the server authenticates callers in another way."""
+        self.presence = Presence()
         self.rights = Rights()
         self.watch_quota = WatchQuota()
         self.counts: dict[tuple[bytes, int], int] = {}
         """How many keys are left in recent lists (services/ranges.py). All callers share this."""
         self.halfway_s: dict[int, float] = {}
         """Until when each renewed lease has half of its TTL left. All callers share this."""
-        self._shared = _Shared()
+        self.shared = _Shared()
         self._empty = EmptyAnswer(header=self.header(0))
         self._empty_index = -1
 
     @property
-    def address(self) -> str:
-        """The URL at which clients reach the gateway, or "" if it isn't known."""
-        return self._shared.address
-
-    def set_address(self, address: str, *, dialed: bool = False) -> None:
-        """Set that URL. With `dialed`, a caller gets the host and port that it has used instead."""
-        self._shared.address, self._shared.advertises_dialed = address, dialed
-
-    @property
-    def advertised(self) -> str:
-        """The URL at which this caller reaches the gateway, or "" if it isn't known."""
-        dialed = self.rights.caller.dialed
-        if self._shared.advertises_dialed and _HOST_AND_PORT.fullmatch(dialed):
-            return f"{self.address.partition('://')[0]}://{dialed}"
-        return self.address
-
-    @property
     def newest(self) -> int:
         """The highest revision of any answer so far."""
-        return self._shared.newest
+        return self.shared.newest
 
     @newest.setter
     def newest(self, revision: int) -> None:
-        self._shared.newest = revision
-
-    @property
-    def last_watch_response(self) -> tuple[results.WatchResponse, WatchResponse] | None:
-        """The latest response of any watch, and its message. Watches of equal keys share both."""
-        return self._shared.last_watch_response
-
-    @last_watch_response.setter
-    def last_watch_response(self, last: tuple[results.WatchResponse, WatchResponse] | None) -> None:
-        self._shared.last_watch_response = last
+        self.shared.newest = revision
 
     def leader(self) -> tuple[int, int]:
         """The leader's member id and etcd's term, as of the members' latest replies."""
@@ -125,6 +98,8 @@ class Backend:
         self, operation: Operation, kind: type[_Response], wait_ms: int = 0
     ) -> tuple[Header, _Response]:
         """Execute one operation, which may wait `wait_ms` for others. Raises errors.DWCPError."""
+        if self.presence.is_lost and not may_be_old((operation,)):
+            self.presence.divert()
         if not self.rights.permits_now(operation):
             await self.rights.permit(operation)
         timeout_ms, owner = self.timeout_ms + wait_ms, self.rights.owner

@@ -25,6 +25,7 @@ from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.auth.user_file import UserFile
 from dwcp_gateway.backend import PROGRESS_NOTIFY_MS, Backend
 from dwcp_gateway.health import Health, check_backend
+from dwcp_gateway.presence import Presence
 from dwcp_runtime.refusals import Refusals
 
 _log = logging.getLogger(__name__)
@@ -44,6 +45,7 @@ class Backends:
 
     def __init__(self, own: Backend, by_client: Mapping[str, Backend] | None = None) -> None:
         self.own = own
+        self.presence = own.presence
         self.health = Health(partial(check_backend, own))
         self._by_client = by_client or {}
         self._backend_of = lru_cache(CALLERS_REMEMBERED_MAX)(self._new_backend)
@@ -53,6 +55,7 @@ class Backends:
         if (backend := self.choose_now(method, caller)) is not None:
             return backend
         if self.own.accounts is not None and self._has_to_wait(caller):
+            self.presence.divert()
             await self.own.accounts.refresh()
         backend = self._identify(caller)
         await backend.rights.permit_method(method)
@@ -102,11 +105,6 @@ class Backends:
             backend.driver.on_busy = partial(refusals.count, "gateway-queue")
             backend.watch_quota.on_refusal = refusals.count
 
-    def set_address(self, address: str, *, dialed: bool = False) -> None:
-        """See `Backend.set_address`."""
-        for backend in {self.own, *self._by_client.values()}:
-            backend.set_address(address, dialed=dialed)
-
 
 async def open_backends(
     stack: AsyncExitStack,
@@ -140,7 +138,9 @@ async def open_backends(
     accounts = await stack.enter_async_context(
         open_accounts(client, timeout_ms, secret, lambda: own.newest, file)
     )
+    own.presence = Presence(file)
     for backend in (own, *by_client.values()):
+        backend.presence = own.presence
         backend.accounts, backend.progress_notify_ms = accounts, progress_notify_ms
     return Backends(own, by_client)
 

@@ -92,12 +92,14 @@ class Health:
 
 
 async def check_backend(backend: Backend, *, serializable: bool) -> Checked:
-    """Try a request through the log, or a serializable read.
+    """Try a read, and unless it is serializable, check that the cluster has a leader.
 
-    A linearizable read would not do: members that cannot write may still answer it. A refusal
-    counts as success, because the gateway's client may lack the permission.
+    A read alone would not do: members that cannot write may still answer it. A refusal counts as
+    success, because the gateway's client may lack the permission.
     """
     try:
+        if not serializable:
+            backend.presence.require_leader()
         if (store := backend.accounts) is not None:
             async with asyncio.timeout(HEALTH_TIMEOUT_MS / 1000):
                 await store.wait_until_known()

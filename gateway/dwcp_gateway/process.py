@@ -37,6 +37,7 @@ from dwcp_runtime.readiness import KubeletProbes
 EXIT_NO_CLUSTER: Final = 3
 EXIT_ADDRESS: Final = 4
 EXIT_USERS: Final = 5
+ALL_ADDRESSES: Final = ("", "0.0.0.0", "::")  # noqa: S104
 
 Mount = Callable[[Backends], Mapping[str, web.Application]]
 """Creates further applications for the gateway's port, by path prefix. See JsonServer."""
@@ -155,7 +156,14 @@ async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None])
             stack.push_async_callback(probes.close)
             await probes.start(*options.probes)
         url = url_of(options.listen[0], port, options.tls)
-        backends.set_address(options.advertise or url, dialed=options.advertise_dialed)
+        presence = backends.presence
+        presence.address = options.advertise or url
+        # Without this, a client on another host would be sent to its own localhost.
+        is_nameless = not options.advertise and options.listen[0] in ALL_ADDRESSES
+        presence.advertises_dialed = options.advertise_dialed or is_nameless
+        needs_certificate = options.tls is not None and options.tls.authority is not None
+        following = presence.run(backends.own.driver, needs_certificate=needs_certificate)
+        stack.callback(asyncio.create_task(following).cancel)
         on_ready(url)
         collect_rarely()
         await stop.wait()

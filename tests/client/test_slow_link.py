@@ -162,7 +162,7 @@ async def test_a_gateway_keeps_a_lease_while_its_one_link_is_full(
     async with (
         behind_proxy(tmp_path, is_shared=True) as (client, link),
         serving(client, accounts=False) as (backend, _),
-        aiohttp.ClientSession(backend.address, raise_for_status=True) as http,
+        aiohttp.ClientSession(backend.presence.address, raise_for_status=True) as http,
     ):
 
         async def call(path: str, **body: object) -> Any:

@@ -33,7 +33,10 @@ def counted(metrics: GatewayMetrics) -> float | None:
 
 @pytest.mark.parametrize(("path", "before"), [("kv/put", ""), ("lease/keepalive", '{"ID":1}')])
 async def test_too_many_items_of_json(path: str, before: str) -> None:
-    async with running() as gateway, aiohttp.ClientSession(gateway.backend.address) as http:
+    async with (
+        running() as gateway,
+        aiohttp.ClientSession(gateway.backend.presence.address) as http,
+    ):
         async with http.post(f"/v3/{path}", data=before + "{" + "," * ITEMS_MAX + "}") as response:
             assert "send several requests" in await response.text()
         assert counted(gateway.metrics) == 1

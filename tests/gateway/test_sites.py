@@ -31,7 +31,7 @@ async def test_a_gateway_works_within_the_rights_of_its_site() -> None:
     async with running() as cluster:
         grow(cluster)
         async with serving(cluster.client, accounts=True) as (backend, _):
-            url = backend.address
+            url = backend.presence.address
             assert not await error_of(url, "lease/grant", ID=7, TTL=60)
             assert not await error_of(url, "kv/put", key=b64("paris/a"), lease=7)
             assert not await error_of(url, "lock/lock", name=b64("shared/lock"), lease=7)
@@ -48,7 +48,9 @@ async def test_the_first_policy_does_not_open_a_gateway_that_needed_a_login() ->
         await driver_of(cluster.client).ask(enable, AccountsResponse)
         grow(cluster)
         async with serving(cluster.client, accounts=True) as (backend, _):
-            assert "--users" in await error_of(backend.address, "kv/range", key=b64("paris/a"))
+            assert "--users" in await error_of(
+                backend.presence.address, "kv/range", key=b64("paris/a")
+            )
 
 
 async def test_an_open_watch_ends_with_the_right_to_read() -> None:

@@ -24,8 +24,16 @@ from support.replica.strangers.at_client import Answers
 
 FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "400"))
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))
-NEVER_REFUSED = {"Challenge", "ServerHello", "EnvelopeBody", "QueryBody", "Pull", "EpochNotice"}
-"""Any nonce is answered, a client may sign any request, and a member may name any epoch."""
+NEVER_REFUSED = {
+    "Challenge",
+    "ServerHello",
+    "EnvelopeBody",
+    "QueryBody",
+    "Pull",
+    "EpochNotice",
+    "GatewayNotice",
+}
+"""Any nonce is answered, a client may sign any request, and a member may name any epoch or URL."""
 
 
 @pytest.mark.slow

@@ -43,7 +43,7 @@ from dwcp.wire.documents.names import DocumentDeleteRequest, DocumentNames
 from dwcp.wire.envelope import Busy, ClaimSession, Envelope, Rejected
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.hello import EpochNotice, RefusalNote, client_hello
+from dwcp.wire.hello import EpochNotice, GatewayNotice, client_hello
 from dwcp.wire.operations import Failure, Operation, StatusRequest, StatusResponse
 from dwcp.wire.query import Query
 from dwcp.wire.records import EpochRecord, Member
@@ -84,6 +84,9 @@ class Driver:
             import_module("dwcp._net.http")
         self.on_busy: Callable[[Owner | None], None] = lambda _owner: None
         """Called for each call that fails with errors.Busy."""
+        self.on_members: Callable[[], None] = lambda: None
+        """Called when further members can be used."""
+        self.on_notice: Callable[[bytes, GatewayNotice], None] = lambda _member, _notice: None
         self.place: place.Place = (os.getpid(), None)
         """Where it may run. `Drivers` adds the loop."""
         self.releases: set[Callable[[], asyncio.Future[Answered]]] = set()
@@ -547,10 +550,11 @@ class Driver:
             self._claimed_session = session
             self.tell_members(ClaimSession(session, shared=True))
 
-    def tell_members(self, message: ClaimSession | RefusalNote) -> None:
-        """Send a message that has no answer to each connected member."""
+    def tell_members(self, message: msgspec.Struct, only: bytes | None = None) -> None:
+        """Send a message that is not signed to each connected member, or to the one with a key."""
         for connection in self._connections:
-            connection.send(msgspec.msgpack.encode(message))
+            if only in (None, self._core.checker.peers[connection.member].identity):
+                connection.send(msgspec.msgpack.encode(message))
 
     def _carry_out(self, out: Output) -> None:
         encoded: tuple[Envelope | Query, bytes] | None = None
@@ -668,6 +672,7 @@ class Driver:
             self._watches.changed(member, up=True)
             self._claimed_session = None
             self._core.connected(member)
+            self.on_members()
         self._wake()
 
     def _on_message(self, member: int, message: Incoming) -> None:
@@ -677,6 +682,8 @@ class Driver:
         # members may be liars. See Confirmations.
         elif member not in self._usable:
             return
+        elif isinstance(message, GatewayNotice):
+            self.on_notice(self._core.checker.peers[member].identity, message)
         elif isinstance(message, SharedReplies):
             for reply in message.replies:
                 self._on_message(member, reply)

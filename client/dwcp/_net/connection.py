@@ -24,7 +24,7 @@ from dwcp._session.reply_checker import ReplicaMessage
 from dwcp.limits import Backoff
 from dwcp.limits.channel import PART_BYTES, Assembler
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.hello import ClientHello, EpochNotice, ServerHello
+from dwcp.wire.hello import ClientHello, EpochNotice, GatewayNotice, ServerHello
 from dwcp.wire.shared_replies import SharedReplies
 from dwcp.wire.watch import Page
 
@@ -37,7 +37,7 @@ _random: Final = random.SystemRandom()
 
 
 _decode_hello: Callable[[bytes], ServerHello] = decoder_of(ServerHello)
-Incoming = ReplicaMessage | SharedReplies | Page | EpochNotice
+Incoming = ReplicaMessage | SharedReplies | Page | EpochNotice | GatewayNotice
 """What a replica sends over a connection."""
 _decode_message: Callable[[bytes], Any] = decoder_of(Incoming)
 MessageT = TypeVar("MessageT")

@@ -14,6 +14,9 @@ from dwcp.wire.envelope import envelope_scope
 from dwcp.wire.signing import Count, Hash, PublicKey, Signature, Signer
 
 NONCE_BYTES: Final = 32
+GATEWAY_NOTICE_S: Final = 1.0
+GATEWAYS_LISTED_MAX: Final = 64
+_Url = Annotated[str, Meta(max_length=300)]
 
 
 class ServerHello(Struct, frozen=True, omit_defaults=True):
@@ -86,6 +89,20 @@ class RefusalNote(Struct, frozen=True, array_like=True, tag="refusal"):
     """
 
     limit: GatewayLimit
+
+
+class GatewayNote(Struct, frozen=True, array_like=True, tag="gateway"):
+    """Introduces a gateway. It gets a GatewayNotice at once, and then every GATEWAY_NOTICE_S."""
+
+    group: Hash
+    url: _Url
+
+
+class GatewayNotice(Struct, frozen=True, array_like=True, tag="gateways"):
+    """Whether a replica can commit, and its gateways that have the same client key and group."""
+
+    has_leader: bool
+    urls: Annotated[frozenset[_Url], Meta(max_length=GATEWAYS_LISTED_MAX)]
 
 
 def client_hello_signing_bytes(genesis: bytes, hello: ServerHello) -> bytes:

@@ -315,8 +315,11 @@ class Connection(asyncio.Protocol):
 
     def go_away(self) -> None:
         """Accept no new streams. The client opens another connection for them."""
-        self._closing = True
-        self._send(frame(GOAWAY, 0, 0, _NUMBER.pack(self._last) + _NUMBER.pack(NO_ERROR)))
+        if not self._closing:
+            self._closing = True
+            self._send(frame(GOAWAY, 0, 0, _NUMBER.pack(self._last) + _NUMBER.pack(NO_ERROR)))
+        elif not self._streams:
+            self.close()
 
     def close(self, code: int = NO_ERROR, reason: str = "") -> None:
         """Close the connection and all its streams."""

@@ -84,6 +84,9 @@ class RpcServer:
 
     def __init__(self, backends: Backends, metrics: GatewayMetrics) -> None:
         self._backends = backends
+        self._presence = backends.presence
+        # Behind a Service or a proxy, only a new connection gets a client to another gateway.
+        self._presence.on_lost = self._go_away
         self.metrics = metrics
         served = (*METHODS.values(), health.CHECK, health.WATCH)
         self._methods = {method.path.encode(): method for method in served}
@@ -95,11 +98,14 @@ class RpcServer:
         connection.on_refusal = self.metrics.refusals.count
         return connection
 
+    def _go_away(self) -> None:
+        for connection in list(self._connections):
+            connection.go_away()
+
     async def stop(self) -> None:
         """Close all connections, after a short grace period for running calls."""
         connections = list(self._connections)
-        for connection in connections:
-            connection.go_away()
+        self._go_away()
         with suppress(TimeoutError):
             async with asyncio.timeout(SHUTDOWN_S):
                 for connection in connections:
@@ -149,7 +155,7 @@ class RpcServer:
         if direct is None or stream.body[:1] != b"\0" or _uses_gzip(stream):
             return False
         backend = self._backends.choose_now(method.name, _caller(stream))
-        if backend is None:
+        if backend is None or self._presence.is_lost:
             return False
         _port(stream).trust()  # only now: strangers must keep their small share of the port
         if method.name == "KV.Txn":  # converting it costs much more than refusing it
@@ -165,6 +171,8 @@ class RpcServer:
 
     async def _choose(self, stream: Stream, method: Method) -> Backend:
         """The caller's backend, by its headers alone. Raises errors.Refused."""
+        if _requires_leader(stream):
+            self._presence.require_leader()
         backend = await self._backends.choose(method.name, _caller(stream))
         if method.name not in PUBLIC_METHODS:
             _port(stream).trust()
@@ -195,6 +203,8 @@ class RpcServer:
             answers = health.watch(self._backends.health, requests)
         else:
             answers = self.streams[method.name][0](backend, requests)
+        if _requires_leader(stream):
+            answers = self._presence.while_led(answers)
         async with aclosing(answers):
             async for answer in answers:
                 await _send(stream, answer, b"")
@@ -337,6 +347,10 @@ class _RpcConnection(Connection):
 def _port(stream: Stream) -> Accepted:
     assert isinstance(stream.connection, _RpcConnection), "it was accepted here"
     return stream.connection.port
+
+
+def _requires_leader(stream: Stream) -> bool:
+    return stream.headers.get(b"hasleader") == b"true"
 
 
 def _uses_gzip(stream: Stream) -> bool:

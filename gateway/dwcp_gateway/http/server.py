@@ -145,7 +145,7 @@ class JsonServer:
         name = PATHS[request.path]
         backend = await self._choose(request)
         messages = _messages(METHODS[name].request, request)
-        async with aclosing(self.streams[name][0](backend, messages)) as answers:
+        async with aclosing(self._answers(request, backend, messages)) as answers:
             first = await anext(answers, None)
             response = web.StreamResponse(headers={"Content-Type": "application/json"})
             await response.prepare(request)
@@ -164,7 +164,7 @@ class JsonServer:
         socket = web.WebSocketResponse(max_msg_size=BODY_BYTES_MAX, compress=False)
         await socket.prepare(request)
         messages = _socket_requests(METHODS[name].request, request, socket)
-        async with aclosing(self.streams[name][0](backend, messages)) as answers:
+        async with aclosing(self._answers(request, backend, messages)) as answers:
             async for line in _lines(answers, socket, self._metrics):
                 await socket.send_str(line.decode())
                 del line
@@ -191,9 +191,17 @@ class JsonServer:
 
     # --- helpers -------------------------------------------------------------------------------
 
+    def _answers(
+        self, request: web.Request, backend: Backend, messages: AsyncIterator[Message]
+    ) -> AsyncGenerator[Message, None]:
+        answers = self.streams[PATHS[request.path]][0](backend, messages)
+        return self._backends.presence.while_led(answers) if _requires_leader(request) else answers
+
     async def _choose(self, request: web.Request) -> Backend:
         """The caller's backend, by its headers alone. Raises errors.Refused."""
         name = PATHS[request.path]
+        if _requires_leader(request):
+            self._backends.presence.require_leader()
         backend = await self._backends.choose(name, _caller(request))
         if name not in PUBLIC_METHODS:
             trust(request)
@@ -241,6 +249,10 @@ async def _with_etcd_errors(
 def _caller(request: web.Request) -> Caller:
     """The caller's credentials. As in etcd, the Authorization header holds the bare token."""
     return caller_of(request.headers.get("Authorization", ""), request.transport, request.host)
+
+
+def _requires_leader(request: web.Request) -> bool:
+    return request.headers.get("Grpc-Metadata-Hasleader") == "true"
 
 
 def _is_cross_origin(request: web.Request) -> bool:

@@ -32,6 +32,7 @@ from dwcp_gateway.migrate.endpoints import Sides
 from dwcp_gateway.migrate.proxy import Proxy
 from dwcp_gateway.migrate.stores import MigrationError, header_of, open_stores
 from dwcp_gateway.port import open_port, url_of
+from dwcp_gateway.presence import Presence
 from dwcp_gateway.process import stop_on_signal
 from dwcp_gateway.services.methods import STREAMS, UNARY, Direct, Stream, Unary
 from dwcp_runtime.certificates import TlsFiles
@@ -53,7 +54,7 @@ class _Clients(Backends):
 
     def __init__(self, proxy: Proxy) -> None:
         self._proxy = proxy
-        self.health = Health(self._check)
+        self.health, self.presence = Health(self._check), Presence()
 
     async def _check(self, *, serializable: bool) -> Checked:  # noqa: ARG002 both alike
         try:

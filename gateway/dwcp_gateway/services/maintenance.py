@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
-from typing import Final, Literal
+from typing import Final, Literal, NoReturn
 
 from dwcp import errors
 from dwcp.wire.codes import Code
@@ -45,6 +45,7 @@ CHECKSUM_BYTES: Final = 32
 
 async def status(backend: Backend, _m: pb.StatusRequest) -> pb.StatusResponse:
     """Maintenance.Status: the store's status, and the leader."""
+    backend.presence.require_leader()
     read, result = await backend.ask(StatusRequest(), StatusResponse)
     header, size_bytes = backend.header(read.revision), max(result.db_size, DB_BYTES_MIN)
     return pb.StatusResponse(
@@ -161,53 +162,26 @@ async def refuse_downgrade(_backend: Backend, _m: pb.DowngradeRequest) -> pb.Dow
     raise Unsupported("the cluster version never goes down")
 
 
-async def members(backend: Backend, _m: pb.MemberListRequest) -> pb.MemberListResponse:
-    """Cluster.MemberList: lists the members, with the gateway's URL as the leader's client URL.
+async def members(backend: Backend, m: pb.MemberListRequest) -> pb.MemberListResponse:
+    """Cluster.MemberList: lists the members, with the gateways' URLs as the leader's client URLs.
 
-    Members accept only signed envelopes, so etcd's clients must use the gateway. If all members had
-    its URL, tools that visit each endpoint would see the same one several times.
+    Members accept only signed envelopes, so etcd's clients must use gateways. If all members had
+    their URLs, tools that visit each endpoint would see the same one several times.
     """
-    header = backend.header(0)  # without a revision, as in etcd
-    urls = {header.member_id: [backend.advertised]} if backend.address else {}
-    listed = [
-        pb.Member(
-            ID=member_id_of(member.identity),
-            name=member.name,
-            peerURLs=[member.peer],
-            clientURLs=urls.get(member_id_of(member.identity)),
-        )
-        for member in backend.client.record.members
-    ]
-    return pb.MemberListResponse(header=header, members=listed)
+    if m.linearizable:
+        backend.presence.introduce()  # the members' notices arrive before their replies
+        await backend.ask(StatusRequest(), StatusResponse)
+    answer = pb.MemberListResponse(header=backend.header(0))  # without a revision, as in etcd
+    for one in backend.client.record.members:
+        row = answer.members.add(ID=member_id_of(one.identity), name=one.name, peerURLs=[one.peer])
+        if answer.header.member_id == row.ID:
+            row.clientURLs.extend(backend.presence.urls(backend.rights.caller.dialed))
+    return answer
 
 
-_USE_THE_MANIFEST: Final = "members are changed in the cluster's manifest, not through etcd's API"
-
-
-async def refuse_member_add(_backend: Backend, _m: pb.MemberAddRequest) -> pb.MemberAddResponse:
-    """Cluster.MemberAdd."""
-    raise Unsupported(_USE_THE_MANIFEST)
-
-
-async def refuse_member_remove(
-    _backend: Backend, _m: pb.MemberRemoveRequest
-) -> pb.MemberRemoveResponse:
-    """Cluster.MemberRemove."""
-    raise Unsupported(_USE_THE_MANIFEST)
-
-
-async def refuse_member_update(
-    _backend: Backend, _m: pb.MemberUpdateRequest
-) -> pb.MemberUpdateResponse:
-    """Cluster.MemberUpdate."""
-    raise Unsupported(_USE_THE_MANIFEST)
-
-
-async def refuse_member_promote(
-    _backend: Backend, _m: pb.MemberPromoteRequest
-) -> pb.MemberPromoteResponse:
-    """Cluster.MemberPromote."""
-    raise Unsupported(_USE_THE_MANIFEST)
+async def refuse_member_change(_backend: Backend, _m: object) -> NoReturn:
+    """Cluster.MemberAdd, MemberRemove, MemberUpdate and MemberPromote."""
+    raise Unsupported("members are changed in the cluster's manifest, not through etcd's API")
 
 
 def _first_32_bits(whole: bytes) -> int:

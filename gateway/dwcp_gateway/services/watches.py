@@ -364,12 +364,12 @@ class _Stream:
             self._advanced.set()
 
     def _responses_of(self, entry: _Entry, update: WatchResponse) -> Sequence[pb.WatchResponse]:
-        backend = self._backend
-        if backend.last_watch_response is None or backend.last_watch_response[0] is not update:
+        backend, shared = self._backend, self._backend.shared
+        if shared.last_watch_response is None or shared.last_watch_response[0] is not update:
             header, events = backend.header(update.revision), event_messages(update.events)
-            backend.last_watch_response = (update, pb.WatchResponse(header=header, events=events))
+            shared.last_watch_response = (update, pb.WatchResponse(header=header, events=events))
         whole = pb.WatchResponse()
-        whole.CopyFrom(backend.last_watch_response[1])
+        whole.CopyFrom(shared.last_watch_response[1])
         whole.watch_id = entry.number
         return _fragments(whole) if entry.wants_fragments else [whole]
 

@@ -121,7 +121,7 @@ class LocalGateway:
             return
         host = ports.LOOPBACK
         if os.environ.get(EXPOSE) == "1":
-            host, options = "0.0.0.0", (*options, "--advertise-dialed")  # noqa: S104
+            host = "0.0.0.0"  # noqa: S104
             self._emit(f"Warning: {EXPOSE} is set: anyone who reaches port {port} can use it")
         command = [
             *(sys.executable, "-P", "-m", "dwcp_operator.local.gateway_process"),

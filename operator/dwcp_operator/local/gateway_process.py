@@ -125,14 +125,9 @@ def main() -> int:
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--listen", metavar="HOST:PORT", required=True)
     parser.add_argument("--progress-notify-ms", type=int, default=PROGRESS_NOTIFY_MS)
-    parser.add_argument("--advertise-dialed", action="store_true")
     arguments = parser.parse_args()
-    options = process.Options(
-        arguments.data,
-        split_address(arguments.listen),
-        advertise_dialed=arguments.advertise_dialed,
-        progress_notify_ms=arguments.progress_notify_ms,
-    )
+    listen, notify_ms = split_address(arguments.listen), arguments.progress_notify_ms
+    options = process.Options(arguments.data, listen, progress_notify_ms=notify_ms)
     return run(options, actions=True)
 
 

@@ -25,9 +25,13 @@ from dwcp.limits.channel import QUEUE_FRAMES_MAX, ClientChannel
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope
 from dwcp.wire.hello import (
+    GATEWAY_NOTICE_S,
+    GATEWAYS_LISTED_MAX,
     NONCE_BYTES,
     ClientHello,
     EpochNotice,
+    GatewayNote,
+    GatewayNotice,
     RefusalNote,
     ServerHello,
     TraceNote,
@@ -236,6 +240,8 @@ class ConnectHandler:
         self._problems = problems
         self._metrics = metrics
         self._backlogs: dict[Owner, set[_AnswerWriter]] = {}
+        self._gateways: dict[_AnswerWriter, tuple[bytes, str]] = {}
+        """For each gateway's connection: its client key and group, and its URL."""
         self.sockets = ClientSockets(host, metrics, CONNECTIONS_MAX, MAX_ENVELOPE_BYTES)
 
     async def get(self, request: web.Request) -> web.StreamResponse:
@@ -268,6 +274,7 @@ class ConnectHandler:
                     service, socket, client, partial(self._take, service, client, answers)
                 )
             finally:
+                self._gateways.pop(answers, None)
                 service.unwatch(answers.answer)
                 if socket.unsent_bytes:  # or it would stay, uncounted
                     self._drop(request, socket, client)
@@ -279,6 +286,15 @@ class ConnectHandler:
             self._metrics.refused("slow-reader", client)
             _log.warning("client-too-slow", extra={"from": request.remote})
             socket.abort()
+
+    def _notify(self, gateway: _AnswerWriter, repeats: bool) -> None:
+        if (own := self._gateways.get(gateway)) is None:
+            return
+        urls = sorted({url for group, url in self._gateways.values() if group == own[0]})
+        notice = GatewayNotice(self._host.has_leader(), frozenset(urls[:GATEWAYS_LISTED_MAX]))
+        gateway.put(msgspec.msgpack.encode(notice))
+        if repeats:
+            asyncio.get_running_loop().call_later(GATEWAY_NOTICE_S, self._notify, gateway, repeats)
 
     def _take(
         self, service: ClientService, client: bytes, answers: _AnswerWriter, frame: bytes
@@ -300,5 +316,9 @@ class ConnectHandler:
             case RefusalNote(limit):
                 owner = self._metrics.owners.get(client)
                 self._metrics.refusals.remember(f"{limit} at a gateway", owner)
+            case GatewayNote(group, url):
+                is_new = answers not in self._gateways
+                self._gateways[answers] = client + group, url
+                self._notify(answers, repeats=is_new)
             case (reason, message):
                 answers.answer(service.unreadable(reason, message))

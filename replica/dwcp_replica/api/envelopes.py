@@ -13,7 +13,7 @@ from aiohttp import web
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Busy, ClaimSession, Envelope, Rejected, Reply
-from dwcp.wire.hello import RefusalNote, TraceNote
+from dwcp.wire.hello import GatewayNote, RefusalNote, TraceNote
 from dwcp.wire.query import Query, QueryReply
 from dwcp.wire.watch import Pull
 from dwcp_replica.api.host import ClientService, Host
@@ -34,7 +34,7 @@ STATUS_BY_REASON: Final[dict[str, int]] = {
 """Any other reason for which an envelope is rejected is a 400."""
 
 _decode: Callable[[bytes], Envelope | Query] = decoder_of(Envelope | Query)
-_Frame = Envelope | ClaimSession | Query | Pull | TraceNote | RefusalNote
+_Frame = Envelope | ClaimSession | Query | Pull | TraceNote | RefusalNote | GatewayNote
 _decode_frame: Callable[[bytes], _Frame] = decoder_of(_Frame)
 
 

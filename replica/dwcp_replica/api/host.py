@@ -193,6 +193,10 @@ class Host(Protocol):
         """Why this replica does not vote; None when it does."""
         ...
 
+    def has_leader(self) -> bool:
+        """True if this replica is healthy, and has just heard from a quorum."""
+        ...
+
     def identity(self) -> Identity | None:
         """The signed key and certificate; None when the data directory cannot be used."""
         ...

@@ -351,6 +351,11 @@ class ReplicaProcess:
             return self._why_not_started or "reading the log"
         return self.running.why_not_voting()
 
+    def has_leader(self) -> bool:
+        """True if this replica is healthy, and has just heard from a quorum."""
+        is_healthy = process_status.illness_of(self.readiness(), self.running) is None
+        return is_healthy and self.running is not None and self.running.engine.hears_quorum
+
     def identity(self) -> Identity | None:
         """The signed key and certificate; None when the directory cannot be used."""
         return None if self._genesis is None else self._genesis.identity

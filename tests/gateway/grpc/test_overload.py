@@ -29,7 +29,7 @@ async def test_a_refused_call_may_be_retried_and_is_counted(method: str) -> None
         async with (
             Client.connect(members.genesis, members.client, limits=limits) as client,
             serving(client, accounts=False) as (backend, metrics),
-            grpc.aio.insecure_channel(backend.address.removeprefix("http://")) as channel,
+            grpc.aio.insecure_channel(backend.presence.address.removeprefix("http://")) as channel,
         ):
             Backends(backend).count_refusals(metrics.refusals)
             call = channel.unary_unary(METHODS[method].path)(REQUEST, timeout=20)

@@ -47,6 +47,7 @@ class LoopbackMember:
         self.replies.note_time(cluster.stamp_ms)
         self.store = Store(self.genesis)
         self.deaf = False
+        self.is_led = True
         self.loses = 0
         """The number of answers to drop on their way to the client."""
         self.asked = 0
@@ -81,6 +82,9 @@ class LoopbackMember:
 
     def readiness(self) -> str | None:
         return None
+
+    def has_leader(self) -> bool:
+        return self.is_led
 
     async def start(self) -> None:
         await self.listen()

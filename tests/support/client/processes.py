@@ -47,7 +47,7 @@ async def dwcp(
 
 @asynccontextmanager
 async def process_cluster(
-    path: Path, liar: int | None = None, protocol: Protocol = "pbft"
+    path: Path, liar: int | None = None, protocol: Protocol = "pbft", settings: Settings = LENIENT
 ) -> AsyncIterator[tuple[Processes, Path]]:
     """Start four replicas. Yields them, and a data directory like that of `dwcp up`."""
     with Processes(path) as processes:
@@ -60,7 +60,7 @@ async def process_cluster(
             operator = Operator(http, [processes.client])
             if protocol == "raft":
                 operator.protocol, operator.modes = protocol, ModePolicy(first="Datacenter")
-            genesis = await operator.bootstrap(processes.places, LENIENT)
+            genesis = await operator.bootstrap(processes.places, settings)
         directory = path / "cluster"
         directory.mkdir()
         (directory / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))

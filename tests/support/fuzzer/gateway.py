@@ -58,7 +58,9 @@ def run(report: Report, draw: Random, *, large: bool) -> None:
             await cluster.bootstrap(PATIENT)
             client = await enter(Client.connect(cluster.genesis.record, cluster.client))
             backend, _ = await enter(serving(client, accounts=True))
-            addresses = (one.removeprefix("http://") for one in (backend.address, etcd.url))
+            addresses = (
+                one.removeprefix("http://") for one in (backend.presence.address, etcd.url)
+            )
             servers = [
                 _Server(await enter(grpc.aio.insecure_channel(a, _OPTIONS))) for a in addresses
             ]

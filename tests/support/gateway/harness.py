@@ -46,8 +46,8 @@ async def running(*, accounts: bool = False) -> AsyncIterator[Running]:
             Client.connect(loopback.members.genesis, key, limits=limits) as client,
             serving(client, accounts=accounts) as (backend, metrics),
         ):
-            address = backend.address.removeprefix("http://")
-            yield Running(loopback, client, backend, metrics, backend.address, address)
+            address = backend.presence.address.removeprefix("http://")
+            yield Running(loopback, client, backend, metrics, backend.presence.address, address)
 
 
 @asynccontextmanager
@@ -64,5 +64,5 @@ async def serving(
                 open_accounts(client, TIMEOUT_MS, b"secret", lambda: backend.newest)
             )
         port = await stack.enter_async_context(open_port(runner, rpc, "127.0.0.1", 0))
-        backend.set_address(f"http://127.0.0.1:{port}")
+        backend.presence.address = f"http://127.0.0.1:{port}"
         yield backend, metrics

@@ -59,7 +59,7 @@ class Node:
                 {
                     "scope": SCOPE,
                     "name": name,
-                    "etcd3": {"host": endpoint},
+                    "etcd3": {"hosts": endpoint},
                     "bootstrap": {"dcs": {}},
                     "restapi": {"listen": api, "connect_address": api},
                     "postgresql": {

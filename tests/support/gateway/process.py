@@ -32,13 +32,16 @@ class GatewayProcess:
 
 
 @asynccontextmanager
-async def gateway_process(directory: Path, *options: str) -> AsyncIterator[GatewayProcess]:
-    """Run a gateway on a free port. If it still runs at the end, SIGTERM must stop it cleanly."""
-    address = f"127.0.0.1:{free_port()}"
+async def gateway_process(
+    directory: Path, *options: str, port: int = 0, group: int | None = None
+) -> AsyncIterator[GatewayProcess]:
+    """Run a gateway. If it still runs at the end, SIGTERM must stop it cleanly."""
+    address = f"127.0.0.1:{port or free_port()}"
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-c", MAIN, "gateway", "--data", directory, "--listen", address),
         *options,
         stdout=asyncio.subprocess.PIPE,
+        group=group,
         env={**os.environ, "PYTHONDEVMODE": "1"},
     )
     scheme = "https" if "--tls-certificate" in options else "http"

@@ -15,6 +15,7 @@ from support.replica.ports import free_port
 from support.sandbox.shell import tail, wait_until
 
 WAIT_S = 100
+VAULT = "vault=1.21.4"
 
 
 class Vault:
@@ -23,6 +24,7 @@ class Vault:
     def __init__(self, address: str, log: Path) -> None:
         self._address, self._log = address, log
         self.token = ""
+        self.failures = 0
 
     def call(self, method: str, path: str, **body: Any) -> Any:
         """Return the answer's JSON. Repeats the call while the server is not ready for it."""
@@ -36,6 +38,7 @@ class Vault:
                 with urllib.request.urlopen(request, timeout=WAIT_S) as answer:
                     answers.append(json.loads(answer.read() or "null"))
             except urllib.error.HTTPError as error:
+                self.failures += 1
                 with error:
                     return f"{method} {path}: {error.read()!r}\n{tail(self._log)}"
             except OSError as error:
@@ -47,19 +50,20 @@ class Vault:
 
 
 @contextmanager
-def vault_server(directory: Path, endpoint: str) -> Iterator[Vault]:
+def vault_server(directory: Path, *endpoints: str) -> Iterator[Vault]:
     """Run a server, which is sealed at first. At the end, it gives up its lock."""
     directory.mkdir()
     address, cluster = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    urls = ",".join(f"http://{one}" for one in endpoints)
     config = {
-        "storage": {"etcd": {"address": f"http://{endpoint}", "ha_enabled": "true"}},
+        "storage": {"etcd": {"address": urls, "ha_enabled": "true"}},
         "listener": {"tcp": {"address": address, "cluster_address": cluster, "tls_disable": True}},
         "api_addr": f"http://{address}",
         "cluster_addr": f"https://{cluster}",
         "disable_mlock": True,
     }
     (directory / "vault.json").write_text(json.dumps(config))
-    command = [conda_with("vault=1.21.4") / "vault", "server", "-config", "vault.json"]
+    command = [conda_with(VAULT) / "vault", "server", "-config", "vault.json"]
     with (
         (directory / "log").open("wb") as log,
         subprocess.Popen(command, cwd=directory, stdout=log, stderr=log) as server,

@@ -228,6 +228,11 @@ class Engine:
         return self._core.clock_skew_ms
 
     @property
+    def hears_quorum(self) -> bool:
+        """True if a quorum has spoken within a request timeout. Connections fail much later."""
+        return self._core.quorum_silent_ms <= self.record.settings.request_timeout_ms
+
+    @property
     def takes_part(self) -> bool:
         """True while this replica takes part in a view (Replica.takes_part)."""
         return self._core.takes_part

@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from support.replica.mutations import Target
-from support.replica.strangers.at_client import SharedAnswers, answers, notices
+from support.replica.strangers.at_client import SharedAnswers, answers, gateway_notices, notices
 from support.replica.strangers.at_operator import shown_to_the_operator
 from support.replica.strangers.at_replica import batches, bootstrap, client_side, greetings
 
@@ -25,4 +25,5 @@ def targets(path: Path) -> list[Target]:
         *shown_to_the_operator(),
         SharedAnswers().target(),
         notices(),
+        gateway_notices(),
     ]

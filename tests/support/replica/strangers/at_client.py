@@ -13,7 +13,7 @@ from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import (
     Reply,
 )
-from dwcp.wire.hello import EpochNotice
+from dwcp.wire.hello import EpochNotice, GatewayNotice
 from dwcp.wire.operations import (
     KeyValue,
     PutRequest,
@@ -44,6 +44,17 @@ def notices() -> Target:
 
     frames = [encode(EpochNotice(epoch)) for epoch in (1, 2**40)]
     return Target("EpochNotice", frames, taken_or_not(decoder_of(EpochNotice), judge))
+
+
+def gateway_notices() -> Target:
+    """A gateway keeps each member's last notice, so it must be small."""
+
+    def judge(notice: GatewayNotice) -> str:
+        assert sum(map(len, notice.urls)) < 20_000
+        return "of no consequence"
+
+    frames = [encode(GatewayNotice(has_leader=True, urls=frozenset(["http://192.0.2.1:2379"])))]
+    return Target("GatewayNotice", frames, taken_or_not(decoder_of(GatewayNotice), judge))
 
 
 def answers() -> list[Target]:
