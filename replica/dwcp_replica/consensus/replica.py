@@ -320,7 +320,6 @@ class Replica:
             evidence=tuple(proofs[m] for m in sorted(proofs)),
             peers=dict(core.peers.statuses),
             outsiders=dict(self._manager.outsiders),
-            pre_prepare_log_size=core.log.last - core.checkpoints.low,
             prepare_log_size=len(core.certificates.prepares),
             commit_log_size=len(core.certificates.commits),
             log_base=core.log.base.index,

@@ -40,7 +40,6 @@ class EngineStatus(Struct, frozen=True, kw_only=True):
     evidence: tuple[EvidenceFound, ...]
     peers: dict[int, Status]
     outsiders: dict[int, Status]
-    pre_prepare_log_size: int
     prepare_log_size: int
     commit_log_size: int
     log_base: int

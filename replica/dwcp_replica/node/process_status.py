@@ -119,7 +119,7 @@ def refresh(
     metrics.show_store(running.store.key_store.quota.view())
     if (site_quota := running.store.key_store.quota.sites) is not None:
         metrics.show_prefixes(site_quota.view())
-    metrics.pre_prepare_log_size.set(status.pre_prepare_log_size)
+    metrics.pre_prepare_log_size.set(status.last - status.stable)
     metrics.prepare_log_size.set(status.prepare_log_size)
     metrics.commit_log_size.set(status.commit_log_size)
     metrics.log_base.set(status.log_base)

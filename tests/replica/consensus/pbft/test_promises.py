@@ -186,7 +186,7 @@ def test_votes_and_entries_below_a_stable_checkpoint_are_collected(n: int) -> No
     for replica in talk.replicas:
         status = replica.status()
         assert status.stable == 40
-        assert status.pre_prepare_log_size == 0
+        assert status.last == status.stable
         assert status.prepare_log_size == status.commit_log_size == 0
         assert len(replica._core.checkpoints.votes) <= n
         assert len(replica._core.checkpoints.my_states) <= 2
