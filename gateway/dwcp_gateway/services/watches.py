@@ -218,7 +218,7 @@ class _Stream:
                 prev_kv=request.prev_kv,
                 progress=True,
             )
-            revision, compacted = await self._read_history()
+            revision, compacted = await self._read_history(request.start_revision)
         except errors.Refused as refused:
             return await self._refuse(_reason(refused))
         if request.watch_id in self._watches and request.watch_id:
@@ -260,7 +260,11 @@ class _Stream:
     def _over_quota(self, number: int) -> pb.WatchResponse:
         return self._ended(number, errors.Refused(Code.RESOURCE_EXHAUSTED, TOO_MANY))
 
-    async def _read_history(self) -> tuple[int, int]:
+    async def _read_history(self, start_revision: int) -> tuple[int, int | None]:
+        # Locks and caches watch from the answer that they just got. That needs no second read,
+        # because the members report a later compaction themselves.
+        if 1 < (newest := self._backend.newest) <= start_revision <= newest + 1:
+            return newest, None
         if self._history is None:
             header, status = await self._backend.ask(StatusRequest(), StatusResponse)
             self._history = header.revision, status.compact_revision

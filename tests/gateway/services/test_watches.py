@@ -193,6 +193,18 @@ async def test_a_watch_that_nobody_reads_holds_few_bytes(monkeypatch: pytest.Mon
         assert seen == written
 
 
+async def test_a_watch_from_the_last_answer_needs_no_read_and_notices_a_compaction(
+    stream: WatchStream, gateway: Running
+) -> None:
+    revision = (await keys.put(gateway.backend, pb.PutRequest(key=b"k"))).header.revision
+    for _ in range(2):  # as through another gateway
+        await gateway.client.put("k", "v")
+    await gateway.client.compact(revision + 2)
+    assert (await stream.create(b"k", start_revision=revision)).created
+    assert (await stream.next()).compact_revision == revision + 2
+    assert "fast" not in gateway.backend.driver.reads
+
+
 async def log_index(gateway: Running) -> int:
     return (await gateway.client.store_status()).header.index
 
