@@ -62,8 +62,8 @@ class Compacted(Refused):
     ) -> None:
         super().__init__(
             Code.OUT_OF_RANGE,
-            f"etcdserver: mvcc: required revision has been compacted (at {compact_revision}): "
-            + advice,
+            "etcdserver: mvcc: required revision has been compacted",
+            f"the oldest one left is {compact_revision}, so {advice}",
         )
         self.compact_revision = compact_revision
         self.args = (compact_revision, advice)

@@ -160,6 +160,8 @@ class Console:
             if failure is None:
                 raise
             code, message = failure
+            if code == Code.UNAVAILABLE:  # etcd's text has no advice
+                message = str(error)
             return _problem(STATUS.get(code, 503), message.removeprefix("etcdserver: "))
 
     # --- the page and sign-in ------------------------------------------------------------------

@@ -19,6 +19,7 @@ from dwcp.wire.operations import Operation, RangeRequest
 from dwcp.wire.query import may_be_old
 from dwcp_gateway.auth.account_store import AccountStore
 from dwcp_gateway.auth.rights import Rights, WatchRights
+from dwcp_gateway.auth.tokens import TOO_MANY_REQUESTS
 from dwcp_gateway.json_mapping import BadMessageError
 from dwcp_gateway.presence import Presence
 from dwcp_gateway.proto.rpc_pb2 import PutResponse as EmptyAnswer
@@ -153,19 +154,22 @@ def member_id_of(public_key: bytes) -> int:
 
 
 def code_of(error: Exception) -> tuple[int, str] | None:
-    """The gRPC code and etcd's text for an error, or None if the error is unexpected."""
+    """The gRPC code and etcd's text for an error, or None if the error is unexpected.
+
+    etcd's clients compare the whole text, so advice must not be added to it.
+    """
     match error:
         case errors.TooLarge():
             return error.code, TOO_LARGE
         case errors.Refused():
-            return error.code, error.message  # etcd's clients compare the whole text
+            return error.code, error.message
         case BadMessageError():
             return error.code, str(error)
         case errors.Busy():
-            # Not etcd's code, and not exactly its text: its Go client would never retry either.
-            return Code.UNAVAILABLE, f"etcdserver: too many requests: {error}"
+            # With RESOURCE_EXHAUSTED, Go's client would give up all watches of a stream.
+            return Code.UNAVAILABLE, TOO_MANY_REQUESTS
         case errors.TimedOut() | errors.NotEnoughReplies():
-            return Code.UNAVAILABLE, f"etcdserver: request timed out: {error}"
+            return Code.UNAVAILABLE, "etcdserver: request timed out"
         case errors.DWCPError():
             return Code.UNAVAILABLE, str(error)
         case Unsupported():

@@ -17,6 +17,7 @@ from prometheus_client.registry import Collector
 
 from dwcp._client.calls import driver_of
 from dwcp.client import Client
+from dwcp.limits import Allowance
 from dwcp.wire.codes import Code
 from dwcp_gateway.auth.rights import TOO_MANY_LISTED
 from dwcp_gateway.auth.tokens import TOO_MANY_LOGINS
@@ -83,17 +84,22 @@ class GatewayMetrics(Collector):
             registry=self.registry,
         )
         self.refusals = Refusals(self.registry)
+        self._explained = Allowance[int](per_s=0.1, burst=0)
+        """Limits the log lines for each code, because all calls fail during an outage."""
 
     def failed(self, error: Exception) -> tuple[int, str]:
-        """An error's code and text for the caller. Counts it if one of our limits has caused it."""
+        """Count and log the error of a call. Returns the code and the text for the caller."""
         if (failure := code_of(error)) is None:
             _log.error("a call failed", exc_info=error)
-        code, text = failure or (Code.INTERNAL, "internal error: see the gateway's log")
-        if text == TOO_MANY_LOGINS:
+            return Code.INTERNAL, "internal error: see the gateway's log"
+        (code, text), detail = failure, str(error)
+        if detail != text and self._explained.take(code, 1, time.monotonic() * 1000):
+            _log.warning('a call failed with "%s": %s', text, detail.removeprefix(f"{text}: "))
+        if detail.endswith(TOO_MANY_LOGINS):
             self.refusals.count("logins")
         elif text.endswith(_TOO_LARGE) or "larger than max" in text:
             self.refusals.count("too-large")
-        return code, text
+        return failure
 
     def collect(self) -> Iterator[Metric]:
         """The calls, with the names and labels that etcd has. It counts JSON calls here, too."""

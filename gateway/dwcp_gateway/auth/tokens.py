@@ -26,7 +26,8 @@ from dwcp_runtime.addresses import source_of
 T = TypeVar("T")
 
 TOKEN_S: Final = 3600
-TOO_MANY_LOGINS: Final = "etcdserver: too many requests"
+TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
+TOO_MANY_LOGINS: Final = "too many logins are waiting: try again, or use client certificates"
 WAITING_MAX: Final = 64
 """The limit for one address's queued password checks. They are expensive, and open to anyone."""
 ADDRESSES_MAX: Final = 256
@@ -119,7 +120,7 @@ class Tokens:
         lines = self._waiting.lines
         is_full = address not in lines and len(lines) >= ADDRESSES_MAX
         if is_full or len(lines.get(address, ())) >= WAITING_MAX:
-            raise errors.Refused(Code.RESOURCE_EXHAUSTED, TOO_MANY_LOGINS)
+            raise errors.Refused(Code.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS, TOO_MANY_LOGINS)
         self._waiting.put(address, turn := asyncio.Event())
         try:
             self._start_next()

@@ -21,12 +21,8 @@ from dwcp import errors
 from dwcp._session.outcomes import Answered
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Failure, Operation, RangeRequest
-from dwcp_gateway.auth.tokens import Caller, caller_of
-from dwcp_gateway.backend import (
-    REQUEST_BYTES_MAX,
-    SMALL_REQUEST_BYTES_MAX,
-    Backend,
-)
+from dwcp_gateway.auth.tokens import TOO_MANY_REQUESTS, Caller, caller_of
+from dwcp_gateway.backend import REQUEST_BYTES_MAX, SMALL_REQUEST_BYTES_MAX, Backend
 from dwcp_gateway.backends import PUBLIC_METHODS, Backends
 from dwcp_gateway.grpc import health
 from dwcp_gateway.grpc.framing import (
@@ -69,8 +65,6 @@ _TASK_S: Final = 0.0001
 """About the processor time for a call's task, or for one message of a stream."""
 _AFTER_DEADLINE_MS: Final = 20
 """The loop's clock is coarse, and the client must not give up before the call's deadline."""
-_BUSY_READ_S: Final = 0.25
-"""A read's refusal waits this long. etcd's Go client repeats it every 25 ms, up to 100 times."""
 
 _Work = Callable[[], Coroutine[Any, Any, None]]
 
@@ -289,8 +283,6 @@ class _Call:
         stream, failure = self._stream, self._metrics.failed(error)
         if time.monotonic() >= self._began_s + self.timeout_s:
             self._expire()
-        elif type(error) is errors.Busy and self._method.name == "KV.Range":
-            stream.work = stream.connection.loop.call_later(_BUSY_READ_S, _refuse, stream, *failure)
         else:
             _refuse(stream, *failure)
         self._count(failure[0])
@@ -396,8 +388,8 @@ async def _decompress(stream: Stream, method: Method, data: bytes) -> bytes:
     size_bytes = plain_size(data, _bytes_max(method))
     # A few KiB on the wire can take 2 MiB for as long as the call waits.
     if not stream.connection.admit(stream, size_bytes):
-        text = "etcdserver: too many requests: this connection has too many large calls open"
-        raise errors.Refused(Code.RESOURCE_EXHAUSTED, text)
+        text = "a connection has too many large calls open"
+        raise errors.Refused(Code.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS, text)
     return await decompressed(data, size_bytes, _port(stream))
 
 
@@ -440,10 +432,8 @@ def _caller(stream: Stream) -> Caller:
 
 
 def decode(method: Method, data: bytes) -> Message:
-    """Decode a request. Raises BadMessageError."""
+    """Decode a request. Raises errors.Refused."""
     try:
         return method.request.FromString(data)
     except DecodeError as error:
-        raise BadMessageError(
-            f"the message is not a valid {method.request.__name__}: {error}"
-        ) from None
+        raise errors.Refused(Code.INTERNAL, f"grpc: error unmarshalling request: {error}") from None

@@ -76,6 +76,8 @@ HTTP_STATUS: Final[dict[int, int]] = {
     Code.UNAUTHENTICATED: 401,
 }
 """HTTP's status for each gRPC code, as etcd's gateway maps them."""
+_PATHS: Final = PATHS | {path.replace("/v3/", "/v3beta/"): name for path, name in PATHS.items()}
+"""Clients that were written for etcd 3.3 use the second prefix."""
 
 _CALLERS_FAULTS: Final = (ConnectionResetError, HttpProcessingError)
 _CODE: Final = web.ResponseKey("code", int)
@@ -108,7 +110,7 @@ class JsonServer:
 
     def _application(self) -> web.Application:
         app = web.Application(middlewares=[self._middleware], client_max_size=BODY_BYTES_MAX)
-        for path, name in PATHS.items():
+        for path, name in _PATHS.items():
             app.router.add_post(path, self._call if name in self.unary else self._stream)
             if name in self.streams:
                 app.router.add_get(path, self._socket)
@@ -130,7 +132,7 @@ class JsonServer:
 
     async def _call(self, request: web.Request) -> web.Response:
         """Handle a unary method."""
-        name = PATHS[request.path]
+        name = _PATHS[request.path]
         await self._choose(request)  # before the body, so that strangers cannot make us buffer it
         if name in PUBLIC_METHODS:
             request = request.clone(client_max_size=SMALL_REQUEST_BYTES_MAX)
@@ -142,7 +144,7 @@ class JsonServer:
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
         """Handle a streaming method: one JSON line per answer, until the caller disconnects."""
-        name = PATHS[request.path]
+        name = _PATHS[request.path]
         backend = await self._choose(request)
         messages = _messages(METHODS[name].request, request)
         async with aclosing(self._answers(request, backend, messages)) as answers:
@@ -159,7 +161,7 @@ class JsonServer:
 
     async def _socket(self, request: web.Request) -> web.StreamResponse:
         """Handle a streaming method over a WebSocket: one text message per request or answer."""
-        name = PATHS[request.path]
+        name = _PATHS[request.path]
         backend = await self._choose(request)
         socket = web.WebSocketResponse(max_msg_size=BODY_BYTES_MAX, compress=False)
         await socket.prepare(request)
@@ -194,12 +196,12 @@ class JsonServer:
     def _answers(
         self, request: web.Request, backend: Backend, messages: AsyncIterator[Message]
     ) -> AsyncGenerator[Message, None]:
-        answers = self.streams[PATHS[request.path]][0](backend, messages)
+        answers = self.streams[_PATHS[request.path]][0](backend, messages)
         return self._backends.presence.while_led(answers) if _requires_leader(request) else answers
 
     async def _choose(self, request: web.Request) -> Backend:
         """The caller's backend, by its headers alone. Raises errors.Refused."""
-        name = PATHS[request.path]
+        name = _PATHS[request.path]
         if _requires_leader(request):
             self._backends.presence.require_leader()
         backend = await self._backends.choose(name, _caller(request))
@@ -215,9 +217,9 @@ class JsonServer:
         if _is_cross_origin(request):
             text = "requests from web pages of another origin aren't allowed"
             return _error(Code.PERMISSION_DENIED, text)
-        if request.path not in PATHS:
+        if request.path not in _PATHS:
             return await _with_etcd_errors(request, handler, self._metrics)
-        calls, began_s = self._metrics.calls[METHODS[PATHS[request.path]]], time.monotonic()
+        calls, began_s = self._metrics.calls[METHODS[_PATHS[request.path]]], time.monotonic()
         calls.started += 1
         code: int = Code.CANCELLED
         try:
@@ -239,9 +241,7 @@ async def _with_etcd_errors(
     except web.HTTPRequestEntityTooLarge:
         return _error(*metrics.failed(errors.Refused(Code.INVALID_ARGUMENT, TOO_LARGE)))
     except web.HTTPException as error:
-        code = Code.NOT_FOUND if error.status == 404 else Code.UNIMPLEMENTED
-        message = f"{request.method} {request.path}: {error.reason}"
-        return _error(code, message, error.status, error.headers.get("Allow"))
+        return _error(Code.NOT_FOUND if error.status == 404 else Code.UNIMPLEMENTED, error.reason)
     except Exception as error:  # noqa: BLE001 the caller gets the error
         return _error(*metrics.failed(error))
 
@@ -336,14 +336,8 @@ def _json(body: Json, status: int = 200) -> web.Response:
     )
 
 
-def _error(
-    code: int, message: str, status: int | None = None, allow: str | None = None
-) -> web.Response:
+def _error(code: int, message: str) -> web.Response:
     """An error in the format of etcd 3.6."""
-    response = _json(
-        {"code": code, "message": message}, HTTP_STATUS.get(code, 503) if status is None else status
-    )
+    response = _json({"code": code, "message": message}, HTTP_STATUS.get(code, 503))
     response[_CODE] = code
-    if allow is not None:
-        response.headers["Allow"] = allow
     return response

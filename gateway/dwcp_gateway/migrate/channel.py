@@ -210,7 +210,7 @@ class Channel:
                 data = await call.message()
                 await call.finish()
         except TimeoutError:
-            raise errors.Indeterminate(f"no answer within {self._timeout_s:g} s") from None
+            raise errors.NotEnoughReplies(f"no answer within {self._timeout_s:g} s") from None
         finally:
             connection.close_call(call)
         return method.response.FromString(data or b"")

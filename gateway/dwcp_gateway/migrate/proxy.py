@@ -61,7 +61,8 @@ WRITES: Final = {
 }
 BLOCKING: Final = {"Lock.Lock", "Election.Campaign"}
 """These methods can block as long as another client holds a lock."""
-LEADER_CHANGED: Final = "etcdserver: the leader has changed during the request: try again"
+LEADER_CHANGED: Final = "etcdserver: request timed out, possibly due to previous leader failure"
+"""etcd's error for a request that may have been executed before the leader changed."""
 
 _T = TypeVar("_T")
 _log = logging.getLogger(__name__)

@@ -146,7 +146,7 @@ async def move_leader(backend: Backend, m: pb.MoveLeaderRequest) -> pb.MoveLeade
     if (target := known.get(m.targetID)) is None:
         raise errors.Refused(Code.FAILED_PRECONDITION, BAD_TARGET)
     if not backend.driver.connected.get(target.name):
-        raise errors.Refused(Code.FAILED_PRECONDITION, f"{BAD_TARGET}: {target.name} is down")
+        raise errors.Refused(Code.FAILED_PRECONDITION, BAD_TARGET, f"{target.name} is down")
     await backend.ask(HandOverRequest(target.identity), HandOverResponse)
     try:
         async with asyncio.timeout(backend.timeout_ms / 1000):

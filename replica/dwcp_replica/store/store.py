@@ -413,7 +413,7 @@ class Store:
 
     def _check_size(self, envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
         if len(envelope.body) > self._limits.envelope_bytes:
-            return too_large(f"etcdserver: request is too large ({len(envelope.body)} bytes)")
+            return too_large("etcdserver: request is too large")
         if len(body.operations) > self._limits.envelope_operations:
             most = self._limits.envelope_operations
             return too_large(

@@ -34,7 +34,7 @@ async def test_a_refused_call_may_be_retried_and_is_counted(method: str) -> None
             Backends(backend).count_refusals(metrics.refusals)
             call = channel.unary_unary(METHODS[method].path)(REQUEST, timeout=20)
             assert await call.code() == grpc.StatusCode.UNAVAILABLE
-            assert (await call.details()).startswith("etcdserver: too many requests: ")
+            assert await call.details() == "etcdserver: too many requests"
     labels = {"limit": "gateway-queue", "owner": "other"}
     assert metrics.registry.get_sample_value("dwcp_refusals_total", labels) == 1
 

@@ -78,7 +78,7 @@ async def call(channel: grpc.aio.Channel, name: str, data: bytes) -> tuple[grpc.
 
 
 async def test_errors_have_etcds_codes_and_texts(
-    gateway: Running, channel: grpc.aio.Channel
+    gateway: Running, channel: grpc.aio.Channel, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def fails(name: str, message: Message) -> tuple[int, str]:
         code, text = await call(channel, name, message.SerializeToString())
@@ -103,15 +103,17 @@ async def test_errors_have_etcds_codes_and_texts(
         Code.INVALID_ARGUMENT,
         "etcdserver: invalid sort option",
     )
-    assert (await call(channel, "KV.Put", b"\xff\xff"))[0] is grpc.StatusCode.INVALID_ARGUMENT
+    assert (await call(channel, "KV.Put", b"\xff\xff"))[0] is grpc.StatusCode.INTERNAL
     for node in gateway.loopback.nodes[:3]:
         await node.stop()
     await until(lambda: sum(gateway.client.connected.values()) == 1, what="disconnected")
     gateway.backend.timeout_ms = 100
-    code, text = await fails("KV.Put", PUT)
-    assert (code, text.split(":")[1]) == (Code.UNAVAILABLE, " request timed out")
+    for _ in range(2):
+        assert await fails("KV.Put", PUT) == (Code.UNAVAILABLE, "etcdserver: request timed out")
+    assert caplog.text.count('a call failed with "etcdserver: request timed out": ') == 1
     counts = gateway.metrics.calls[METHODS["KV.Put"]].codes
-    assert {code for code in Code if counts[code]} == {Code.INVALID_ARGUMENT, Code.UNAVAILABLE}
+    codes = {code for code in Code if counts[code]}
+    assert codes == {Code.INVALID_ARGUMENT, Code.INTERNAL, Code.UNAVAILABLE}
 
 
 async def test_missing_revisions_have_the_same_values_as_in_etcd(gateway: Running) -> None:
@@ -147,7 +149,12 @@ async def test_mutated_messages_are_never_an_internal_error(channel: grpc.aio.Ch
         if waits(name, data):
             return
         code, text = await call(channel, name, data)
-        assert code in FINE, (name, data.hex(), code, text)
+        assert code in FINE or text.startswith("grpc: error unmarshalling"), (
+            name,
+            data.hex(),
+            code,
+            text,
+        )
         seen[code] += 1
 
     names = sorted(UNARY)

@@ -77,7 +77,7 @@ async def test_a_key_is_written_read_and_deleted_over_json(caller: Caller) -> No
     assert header["cluster_id"] == str(int.from_bytes(members.genesis.cluster_id[:8], "big"))
     answer = await caller.ok("/v3/kv/range", key=b64("foo"))
     assert (answer["count"], answer["kvs"][0]["value"]) == ("1", b64("bar"))
-    old = await caller.ok("/v3/kv/range", key=b64("foo"), serializable=True)
+    old = await caller.ok("/v3beta/kv/range", key=b64("foo"), serializable=True)
     assert old["kvs"] == answer["kvs"]
     assert caller.client._driver.reads["serializable"] == 1
     gone = await caller.ok("/v3/kv/deleterange", key=b64("foo"), prev_kv=True)
@@ -101,7 +101,7 @@ async def test_errors_have_etcds_form_and_codes(caller: Caller) -> None:
     assert await caller.error("/v3/kv/put", key=b64("k"), value=value) == too_large
     assert (await caller.raw("/v3/lease/nothing", b"{}"))[0] == 404
     status, answer = await caller.raw("/v3/kv/put", b"", "GET")
-    assert (status, answer["code"]) == (405, Code.UNIMPLEMENTED)
+    assert (status, answer["code"]) == (501, Code.UNIMPLEMENTED)
 
 
 async def test_cross_origin_requests_are_refused(caller: Caller) -> None:
@@ -144,7 +144,7 @@ async def test_health_and_metrics_reflect_the_connected_replicas(
     assert (code, body["health"]) == (503, "false")
     late = await caller.error("/v3/kv/put", key=b64("k"))
     assert late[:2] == (503, 14)
-    assert late[2].startswith("etcdserver: request timed out")
+    assert late[2] == "etcdserver: request timed out"
 
 
 @pytest.mark.liars
