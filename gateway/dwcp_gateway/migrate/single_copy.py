@@ -34,6 +34,8 @@ async def copy_once(
             await asyncio.wait((following, reaching), return_when=asyncio.FIRST_COMPLETED)
             if following.done():
                 following.result()  # raises the task's error
+            # If no key has changed since an earlier run, nothing has waited for the leases.
+            await follower.leases.copy_new()
             with comparing:
                 source, target = await asyncio.gather(
                     digest(etcd, follower.revision), digest(dwcp, follower.own_revision)

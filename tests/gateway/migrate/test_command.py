@@ -15,6 +15,7 @@ import pytest
 from dwcp.client import Client
 from dwcp_gateway.migrate.channel import Channel
 from dwcp_gateway.migrate.stores import RemoteStore
+from dwcp_gateway.proto import rpc_pb2 as pb
 from support.client.processes import dwcp, process_cluster
 from support.gateway.etcd import etcd_server
 from support.gateway.etcdctl import Etcdctl, end, line_of
@@ -35,6 +36,10 @@ async def test_all_steps_of_a_migration_work_from_the_command_line(tmp_path: Pat
         assert code == 0, problem
         assert b"equal at etcd's revision" in out
         assert b"300 keys" in out
+        for _ in range(200):  # enough to take longer than the comparison
+            await etcd.call("Lease.LeaseGrant", pb.LeaseGrantRequest(TTL=600))
+        _, out, problem = await dwcp(directory, "migrate", "--from", server.url)
+        assert b"200 leases" in out, problem
         await steps(directory, server.url)
         await channel.close()
 
