@@ -234,7 +234,7 @@ class AccountStore:
         if not accounts.enabled:
             return None
         if caller.token:
-            signed = caller.token.rpartition(".")[0]
+            signed = caller.token.removeprefix("Bearer ").rpartition(".")[0]
             return self.tokens.holder(signed, may_be_expired=may_be_expired)
         user = accounts.users.get(caller.common_name)
         # A user file vouches only for the certificates of its own gateway's authority.

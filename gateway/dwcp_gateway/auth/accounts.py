@@ -162,10 +162,8 @@ class Accounts(Struct, frozen=True):
 
     def grant(self, role: str, permission: Permission) -> Accounts:
         """Add a permission. It replaces any permission for the same interval."""
-        where = permission.key, permission.range_end
-        others = (one for one in self.role(role) if (one.key, one.range_end) != where)
-        permissions = sorted([*others, permission], key=lambda one: (one.key, one.range_end))
-        return self._with_role(role, tuple(permissions))
+        held = {(one.key, one.range_end): one for one in (*self.role(role), permission)}
+        return self._with_role(role, tuple(sorted(held.values(), key=lambda one: one.key)))
 
     def revoke(self, role: str, key: bytes, range_end: bytes) -> Accounts:
         """Remove the permission for exactly this interval."""

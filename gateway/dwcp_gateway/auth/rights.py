@@ -6,7 +6,8 @@ There are two checks, and both refuse what they don't know:
 - Each operation that a call sends to the cluster, and each event that a watch delivers, is checked
   against the caller's rights at that moment. So an open stream keeps no right that its user loses.
 
-Only the expiry of a token doesn't end a stream: etcd's clients cannot give a stream a new token.
+As in etcd, the expiry of a token doesn't end a running watch. But its stream can create no more
+watches, and renew no leases.
 """
 
 from __future__ import annotations
@@ -72,7 +73,7 @@ NEEDS: Final = {
         Lock="Lock Unlock",
         Election="Campaign Proclaim Leader Observe Resign",
         Cluster="MemberList",
-        Maintenance="Alarm",  # `etcdctl endpoint health` lists alarms; changing them needs root
+        Maintenance="Status Alarm",  # changing an alarm needs root
         Auth="UserGet RoleGet",
         Console="session clusters keys key value watch leases edit revoke document documents",
     ),
@@ -80,7 +81,7 @@ NEEDS: Final = {
         Need.ROOT,
         KV="Compact",
         Cluster="MemberAdd MemberRemove MemberUpdate MemberPromote",
-        Maintenance="Status Defragment Hash HashKV Snapshot MoveLeader Downgrade",
+        Maintenance="Defragment Hash HashKV Snapshot MoveLeader Downgrade",
         Auth="AuthEnable AuthDisable AuthStatus UserAdd UserList UserDelete UserChangePassword "
         "UserGrantRole UserRevokeRole RoleAdd RoleList RoleDelete RoleGrantPermission "
         "RoleRevokePermission",
@@ -115,6 +116,9 @@ class Rights:
         """The caller's name, or None if callers needn't authenticate."""
         return None
 
+    def use_token(self) -> None:
+        """For a new request on an open stream: extend the token, or refuse an expired one."""
+
     def version(self) -> object | None:
         """An object that is replaced whenever users or roles change. None while in doubt."""
         return self
@@ -146,7 +150,7 @@ class Rights:
         if not isinstance(result, LeaseLeasesResponse) or await self.is_root():
             return result
         if len(result.leases) > LISTED_LEASES_MAX:
-            refuse(TOO_MANY_LISTED, Code.PERMISSION_DENIED)
+            raise errors.Refused(Code.PERMISSION_DENIED, TOO_MANY_LISTED)
         shown = await asyncio.gather(*map(self.sees_lease, result.leases))
         return type(result)(tuple(compress(result.leases, shown)))
 
@@ -189,6 +193,10 @@ class AccountRights(Rights):
             if user is not None and user != ANYBODY:
                 self.owner = Owner("user", user)
         return self._user
+
+    def use_token(self) -> None:
+        """See Rights."""
+        self._store.user_of(self.caller)
 
     def version(self) -> object | None:
         """See Rights."""

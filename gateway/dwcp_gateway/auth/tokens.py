@@ -1,8 +1,9 @@
 """Authenticates callers: checks passwords, and issues signed tokens.
 
 Tokens are signed, not stored, so all gateways with the same key accept them. A token expires when
-its user's password changes, or after TOKEN_S of the cluster's agreed time. Wall clocks can jump,
-and differ between gateways.
+its user's password changes, or when it has not been used for TOKEN_S. Like a member of etcd, a
+process knows only of the uses that it has seen. The time is the cluster's agreed time, because wall
+clocks can jump, and differ between gateways.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import asyncio
 import base64
 import binascii
 import hmac
+from collections import OrderedDict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
@@ -26,6 +28,8 @@ from dwcp_runtime.addresses import source_of
 T = TypeVar("T")
 
 TOKEN_S: Final = 3600
+EXTENDED_MAX: Final = 16_384
+"""The last use is remembered for this many tokens. Others count from their login."""
 TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
 TOO_MANY_LOGINS: Final = "too many logins are waiting: try again, or use client certificates"
 WAITING_MAX: Final = 64
@@ -78,6 +82,7 @@ class Tokens:
         self._threads = ThreadPoolExecutor(THREADS, "dwcp-passwords")
         self._waiting: FairQueue[str, asyncio.Event] = FairQueue()
         self._running = 0
+        self._extended_to_s: OrderedDict[str, float] = OrderedDict()
 
     async def authenticate(self, name: str, password: str, address: str = "") -> str:
         """A token for a user's password. Raises errors.Refused, with etcd's text."""
@@ -95,7 +100,10 @@ class Tokens:
         return await self._run("", hash_password, password)
 
     def holder(self, token: str, *, may_be_expired: bool = False) -> str:
-        """The name of the user that a token belongs to. Raises errors.Refused."""
+        """The name of the user that a token belongs to. Raises errors.Refused.
+
+        This counts as a use of the token, unless it `may_be_expired`.
+        """
         encoded_name, _, rest = token.partition(".")
         expires, _, _ = rest.partition(".")
         try:
@@ -107,9 +115,18 @@ class Tokens:
         expected = self._token(name, stored, expires_s).encode()
         # Constant time, so that a signature cannot be guessed byte by byte.
         equal = hmac.compare_digest(expected, token.encode(errors="replace"))
-        if not stored or not equal or (expires_s < self._now_s() and not may_be_expired):
+        if not (stored and equal and (may_be_expired or self._try_to_extend(token, expires_s))):
             raise errors.Refused(Code.UNAUTHENTICATED, INVALID_TOKEN)
         return name
+
+    def _try_to_extend(self, token: str, expires_s: int) -> bool:
+        now_s = self._now_s()
+        if self._extended_to_s.pop(token, expires_s) < now_s:
+            return False
+        self._extended_to_s[token] = max(expires_s, now_s + TOKEN_S)
+        if len(self._extended_to_s) > EXTENDED_MAX:
+            self._extended_to_s.popitem(last=False)
+        return True
 
     def close(self) -> None:
         """Stop checking passwords."""

@@ -81,8 +81,7 @@ async def authenticate(backend: Backend, m: pb.AuthenticateRequest) -> pb.Authen
 
 async def user_add(backend: Backend, m: pb.AuthUserAddRequest) -> pb.AuthUserAddResponse:
     """Auth.UserAdd."""
-    store = _store(backend)
-    password = "" if m.options.no_password else await _password(store, m.password, m.hashedPassword)
+    password = "" if m.options.no_password else await _hash(backend, m.password, m.hashedPassword)
     revision = await _change(backend, lambda now: now.add_user(m.name, password))
     return pb.AuthUserAddResponse(header=backend.header(revision))
 
@@ -114,8 +113,9 @@ async def user_password(
     backend: Backend, m: pb.AuthUserChangePasswordRequest
 ) -> pb.AuthUserChangePasswordResponse:
     """Auth.UserChangePassword."""
-    store = _store(backend)
-    password = await _password(store, m.password, m.hashedPassword)
+    # As in etcd, an empty password removes the old one, and does not let anyone log in.
+    is_given = m.password or m.hashedPassword
+    password = await _hash(backend, m.password, m.hashedPassword) if is_given else ""
     revision = await _change(backend, lambda now: now.change_password(m.name, password))
     return pb.AuthUserChangePasswordResponse(header=backend.header(revision))
 
@@ -136,11 +136,11 @@ async def user_revoke(
     return pb.AuthUserRevokeRoleResponse(header=backend.header(revision))
 
 
-async def _password(store: AccountStore, password: str, hashed: str) -> str:
-    """The hash to store. Some etcd clients send a bcrypt hash instead of the password."""
-    if hashed:
+async def _hash(backend: Backend, password: str, hashed: str) -> str:
+    """The hash to store. As in etcd, a password takes precedence over a bcrypt hash."""
+    if hashed and not password:
         raise Unsupported("hashed passwords aren't supported: send the password")
-    return await store.tokens.hash(password)
+    return await _store(backend).tokens.hash(password)
 
 
 # --- roles -----------------------------------------------------------------------------------

@@ -108,6 +108,7 @@ def keep_alive(
 
     async def renew(m: pb.LeaseKeepAliveRequest) -> pb.LeaseKeepAliveResponse:
         nonlocal answered_s, ttl_s
+        backend.rights.use_token()
         now_s, request = time.monotonic(), LeaseKeepAliveRequest(m.ID)
         spare_s = min(backend.halfway_s.get(m.ID, 0) - now_s, now_s - answered_s)
         wait_ms = int(1000 * max(0, min(spare_s, ttl_s / WAITS_PER_TTL, WAIT_S_MAX)))

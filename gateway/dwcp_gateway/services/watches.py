@@ -210,6 +210,7 @@ class _Stream:
         if request.start_revision < 0:
             return await self._refuse(COMPACTED)
         try:
+            self._backend.rights.use_token()
             watch = self._backend.watch(
                 request.key,
                 request.range_end,

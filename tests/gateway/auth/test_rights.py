@@ -27,7 +27,8 @@ from support.gateway.json_api import b64
 SECRET, MINE = b64("secret/db"), b64("web/a")
 FOR_USERS = {
     *("KV.Range", "KV.Put", "KV.DeleteRange", "KV.Txn", "Watch.Watch"),
-    *("Cluster.MemberList", "Maintenance.Alarm", "Auth.UserGet", "Auth.RoleGet"),
+    *("Cluster.MemberList", "Maintenance.Alarm", "Maintenance.Status"),
+    *("Auth.UserGet", "Auth.RoleGet"),
     *(name for name in METHODS if name.startswith(("Lease.", "Lock.", "Election."))),
 }
 """All other methods need root, except logging in."""
@@ -299,7 +300,7 @@ async def test_open_streams_lose_a_right_with_their_user(
         assert "error" in await answer_to(renewing, {"ID": 7})
 
 
-async def test_a_stream_outlasts_its_token_and_other_changes(
+async def test_only_running_watches_outlast_their_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with cluster(tmp_path) as members:
@@ -307,10 +308,14 @@ async def test_a_stream_outlasts_its_token_and_other_changes(
         root, ann = await gateway.enable()
         watching = await gateway.socket("watch", ann)
         await answer_to(watching, watch(MINE))
+        renewing = await gateway.socket("lease/keepalive", f"Bearer {ann}")
         await gateway.ok("auth/role/add", root, name="other")
         assert gateway.backends.own.accounts is not None
         monkeypatch.setattr(gateway.backends.own.accounts.tokens, "_now_s", lambda: 2**40)
         assert await gateway.code("kv/range", ann, key=MINE) == Code.UNAUTHENTICATED
+        reason = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
+        assert (await answer_to(watching, watch(MINE))).get("cancel_reason") == reason
+        assert (await answer_to(renewing, {"ID": 1}))["error"]["code"] == Code.UNAUTHENTICATED
         await members.admin.put("web/a", "x")
         assert "events" in await answer_to(watching)
 

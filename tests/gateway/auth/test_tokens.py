@@ -22,6 +22,12 @@ async def test_a_token_needs_the_same_secret_and_expires() -> None:
         assert same.holder(token) == "ann"
         with pytest.raises(errors.Refused, match="invalid auth token"):
             other.holder(token)
+        for _ in range(3):
+            now_s += TOKEN_S - 1
+            assert one.holder(token) == "ann", "each use extends it"
+        with pytest.raises(errors.Refused, match="invalid auth token"):
+            same.holder(token)
         now_s += TOKEN_S + 1
+        assert one.holder(token, may_be_expired=True) == "ann", "this does not revive it"
         with pytest.raises(errors.Refused, match="invalid auth token"):
             one.holder(token)
