@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -43,6 +44,7 @@ FRAGMENT_BYTES: Final = REQUEST_BYTES_MAX
 _EVENT_FRAMING_BYTES: Final = 5
 PROGRESS_TRIES: Final = 50
 """As in etcd, a progress request gets no answer if some watch stays behind another's events."""
+COMPACTED_IDS_MAX: Final = 128
 EVERY_WATCH: Final = -1
 """The watch id of a progress notification for all watches of a stream."""
 NO_WATCH: Final = -1
@@ -50,10 +52,7 @@ EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
 DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 TOO_MANY: Final = "too many watches on this gateway: cancel some, or watch a common prefix"
-_CODE_NAMES: Final[dict[int, str]] = {
-    code: code.go_name
-    for code in (Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
-}
+_AUTH_CODES: Final = (Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
 _FILTERS: Final[tuple[Literal["NOPUT", "NODELETE"], ...]] = ("NOPUT", "NODELETE")
 _Queued = pb.WatchResponse | Iterable[pb.WatchResponse] | Exception
 
@@ -74,12 +73,11 @@ async def watch(
 
 
 def _reason(refused: errors.Refused) -> str:
-    """Why a watch was refused. etcd's Go client compares this text to log in again."""
+    """Why a watch was refused. Clients compare this text with etcd's."""
     if refused.code == Code.INVALID_ARGUMENT and str(refused) != NO_NAME:
         return EMPTY_RANGE
-    name = _CODE_NAMES.get(refused.code)
-    text = refused.message
-    return text if name is None else f"rpc error: code = {name} desc = {text}"
+    code, text = refused.code, refused.message
+    return f"rpc error: code = {Code(code).go_name} desc = {text}" if code in _AUTH_CODES else text
 
 
 def _fragments(whole: pb.WatchResponse) -> list[pb.WatchResponse]:
@@ -132,6 +130,8 @@ class _Stream:
         """The last item of the queue, while small responses may be added to it."""
         self._open_bytes = self._putting = 0
         self._watches: dict[int, _Entry] = {}
+        self._compacted: deque[int] = deque(maxlen=COMPACTED_IDS_MAX)
+        """As in etcd, a watch that a compaction has ended keeps its id until it is cancelled."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._next_number = 0
         self._closing = False
@@ -222,7 +222,7 @@ class _Stream:
             revision, compacted = await self._read_history(request.start_revision)
         except errors.Refused as refused:
             return await self._refuse(_reason(refused))
-        if request.watch_id in self._watches and request.watch_id:
+        if request.watch_id and self._is_taken(request.watch_id):
             return await self._refuse(DUPLICATE_ID)
         number = request.watch_id or self._free_number()
         header = self._backend.header(revision)
@@ -271,8 +271,11 @@ class _Stream:
             self._history = header.revision, status.compact_revision
         return self._history
 
+    def _is_taken(self, number: int) -> bool:
+        return number in self._watches or number in self._compacted
+
     def _free_number(self) -> int:
-        while self._next_number in self._watches:
+        while self._is_taken(self._next_number):
             self._next_number += 1
         self._next_number += 1
         return self._next_number - 1
@@ -290,12 +293,14 @@ class _Stream:
         )
 
     async def _cancel(self, number: int) -> None:
-        entry = self._watches.get(number)
-        if entry is None or entry.task is None:
+        if not self._is_taken(number):
             return
-        await asyncio.sleep(0)  # as in close
-        entry.task.cancel()
-        await asyncio.wait([entry.task])
+        if (entry := self._watches.get(number)) is not None and entry.task is not None:
+            await asyncio.sleep(0)  # as in close
+            entry.task.cancel()
+            await asyncio.wait([entry.task])
+        if number in self._compacted:
+            self._compacted.remove(number)
         header = self._backend.header(self._backend.newest)
         await self._put(pb.WatchResponse(header=header, watch_id=number, canceled=True))
 
@@ -312,6 +317,8 @@ class _Stream:
         except errors.Refused as refused:
             if refused.message.startswith("the events of revision"):  # members count the others
                 self._backend.watch_quota.on_refusal("too-large", self._caller)
+            if isinstance(refused, errors.Compacted):
+                self._compacted.append(entry.number)
             await self._put(self._ended(entry.number, refused))
         finally:
             self._watches.pop(entry.number, None)
@@ -422,19 +429,16 @@ class _Stream:
                 ):
                     self._advanced.clear()
                     await self._advanced.wait()
-            revision = self._reached()
-            if revision is not None:
+            entries, newest = self._watches.values(), self._backend.newest
+            # After a reconnect, Go's client resumes all watches after the reported revision. One
+            # that starts in the future would then get events that it has not asked for.
+            if not entries or any(entry.start_revision > newest + 1 for entry in entries):
+                return
+            revision = min(newest, *(entry.revision for entry in entries))
+            if revision >= self._sent_revision:
                 header = self._backend.header(revision)
                 await self._put(pb.WatchResponse(header=header, watch_id=EVERY_WATCH))
                 return
 
     def _is_running(self, entry: _Entry) -> bool:
         return self._watches.get(entry.number) is entry
-
-    def _reached(self) -> int | None:
-        """The revision that all watches have reached, unless more than that was sent already."""
-        revisions = (entry.revision for entry in self._watches.values())
-        reached = min(revisions, default=self._backend.newest)
-        # a watch that starts in the future is ahead of the store
-        reached = min(reached, self._backend.newest)
-        return reached if reached >= self._sent_revision else None

@@ -67,6 +67,10 @@ async def test_watches_on_one_stream_deliver_their_events_in_order(
     over = await stream.next()
     assert (over.watch_id, over.canceled, over.compact_revision) == (old.watch_id, True, 4)
     assert past.watch_id == 1
+    assert (await stream.create(b"c", watch_id=old.watch_id)).cancel_reason == watches.DUPLICATE_ID
+    await stream.ask(cancel_request=pb.WatchCancelRequest(watch_id=old.watch_id))
+    assert (await stream.next()).canceled
+    assert not (await stream.create(b"c", watch_id=old.watch_id)).canceled
 
 
 @pytest.mark.slow
@@ -106,15 +110,20 @@ async def test_a_progress_request_during_another_gets_a_later_answer(gateway: Ru
     await stream.close()
 
 
-async def test_a_watch_from_a_future_revision_changes_no_header(
-    stream: WatchStream, gateway: Running
+@pytest.mark.parametrize(("starts", "answers"), [((), 0), ((0, 3), 0), ((0, 2), 1)])
+async def test_progress_is_not_reported_before_a_watch_begins(
+    gateway: Running, starts: tuple[int, ...], answers: int
 ) -> None:
-    """Clients resume their watches from these revisions, and would miss events."""
-    future = await stream.create(b"a", start_revision=1000, progress_notify=True)
-    assert future.header.revision == 1
-    await stream.ask(progress_request=pb.WatchProgressRequest())
-    assert (await stream.next()).header.revision == 1
-    assert (await stream.create(b"b")).header.revision == gateway.backend.newest == 1
+    """Clients resume their watches from these revisions, and would get the wrong events."""
+    stream = watches._Stream(gateway.backend)
+    async with asyncio.timeout(WAIT_S):
+        for start in starts:
+            await stream._create(pb.WatchCreateRequest(key=b"k", start_revision=start))
+            assert [one.header.revision for one in await stream.next()] == [1]
+        await stream._handle(pb.WatchRequest(progress_request={}))
+        await stream._progress
+    assert (stream._responses.qsize(), gateway.backend.newest) == (answers, 1)
+    await stream.close()
 
 
 async def test_a_large_revision_comes_in_fragments(
