@@ -31,7 +31,7 @@ TRY_ANOTHER: Final = "there is no connection available"
 """With this text, etcd's Go client knows that even a write can be repeated on its next endpoint."""
 PATIENCE_TICKS: Final = 5
 """etcd ends streams 4 to 5 s after it has last heard from a leader."""
-_LOCAL_URL: Final = re.compile(r"//(localhost|127\.[0-9.]+|0\.0\.0\.0|\[::1?\]):")
+_LOCAL_URL: Final = re.compile(r"//(localhost|127\.[0-9.]+|0\.0\.0\.0|\[::1?\])(:|/|$)")
 _HOST_AND_PORT: Final = re.compile(r"([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}")
 
 _Answer = TypeVar("_Answer")

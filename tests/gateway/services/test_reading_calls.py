@@ -66,7 +66,7 @@ async def call(name: str, fields: list[dict[str, Any]], backend: Backend) -> Non
 
 
 async def fetch(path: str, backend: Backend) -> None:
-    async with aiohttp.request("GET", backend.address + path) as answer:
+    async with aiohttp.request("GET", backend.presence.address + path) as answer:
         assert answer.status == 200
 
 
