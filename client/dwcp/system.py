@@ -14,8 +14,10 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import TYPE_CHECKING, BinaryIO, Final
 
+if TYPE_CHECKING:
+    import asyncio
 if sys.platform == "win32":
     import msvcrt
 with suppress(ImportError):  # Windows has neither
@@ -128,6 +130,26 @@ if sys.platform != "win32":
                     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
                     return limit
         return soft
+
+
+# --- connections ---------------------------------------------------------------------------------
+
+
+def keep_alive(transport: asyncio.BaseTransport) -> None:
+    """Send TCP keepalive probes, so that firewalls remember an idle connection.
+
+    It ends after 150 s without an answer. These are the defaults of Go.
+    """
+    idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # macOS
+    set_options(transport, SO_KEEPALIVE=1, TCP_KEEPINTVL=15, TCP_KEEPCNT=9, **{idle: 15})
+
+
+def set_options(transport: asyncio.BaseTransport, **options: int) -> None:
+    """Set the socket options that this system has, unless the connection has ended."""
+    for name, value in options.items():
+        level = socket.IPPROTO_TCP if name.startswith("TCP_") else socket.SOL_SOCKET
+        with suppress(AttributeError, OSError, ValueError):
+            transport.get_extra_info("socket").setsockopt(level, getattr(socket, name), value)
 
 
 # --- the machine and its processes ---------------------------------------------------------------

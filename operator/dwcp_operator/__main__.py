@@ -10,12 +10,12 @@ import logging
 import sys
 
 import kopf
-import uvloop
 
 import dwcp_operator.handlers  # noqa: F401 - registers the handlers
 from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.kube.process.options import OptionError, Options, from_environment
 from dwcp_operator.kube.process.scope import survey
+from dwcp_runtime.event_loop import EventLoop
 from dwcp_runtime.json_log import configure_logging
 
 EXIT_REFUSED = 78
@@ -52,7 +52,7 @@ def main() -> None:
     except OptionError as error:
         _log.error("configuration-refused", extra={"detail": str(error)})
         sys.exit(EXIT_REFUSED)
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=EventLoop) as runner:
         runner.run(run(options))
 
 

@@ -1,4 +1,4 @@
-"""The event loop of replicas and gateways: uvloop, with three workarounds."""
+"""The event loop of our servers: uvloop, with three workarounds."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import logging
 from typing import Any, Final
 
 import uvloop
+
+from dwcp import system
 
 _CANCEL_TIMEOUT_S: Final = 1.0
 
@@ -42,10 +44,12 @@ class EventLoop(uvloop.Loop):
         number belongs to another connection or file.
         """
         try:
-            return await super().create_connection(*args, **kwargs)
+            transport, protocol = await super().create_connection(*args, **kwargs)
         finally:
             if (sock := kwargs.get("sock")) is not None:
                 sock.detach()
+        system.keep_alive(transport)  # here it also reaches libraries, such as kopf's watches
+        return transport, protocol
 
     def close(self) -> None:
         """Cancel the remaining tasks, wait up to a second for them, and close the loop.

@@ -408,6 +408,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """See asyncio.Protocol."""
         self._transport = cast("asyncio.Transport", transport)  # uvloop's is not a subclass
+        system.keep_alive(transport)
         if self._pool is None:
             asyncio.get_running_loop().call_soon(self.abort)
 

@@ -17,6 +17,7 @@ from aiohttp.abc import AbstractResolver
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.http import HttpProcessingError
 
+from dwcp import system
 from dwcp._net.resolve import resolve
 from dwcp._net.transports import abort_transport
 
@@ -91,6 +92,7 @@ class _Handler(ResponseHandler):
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
+        system.keep_alive(transport)
         self.kept_transport = transport  # `close` resets `self.transport`
         self._connector.connected.add(self)
         if self._connector.closed:

@@ -68,6 +68,7 @@ class WebSocket(asyncio.Protocol):
             self._core = ClientProtocol(uri, max_size=MAX_FRAME_BYTES)
             tls = client_context() if isinstance(trust, bytes) else trust
             transport = await self._open(uri.host, uri.port, tls)
+            system.keep_alive(transport)
             if self._transport is not None and (socket := transport.get_extra_info("socket")):
                 system.private_files[self] = socket.fileno
             # Before anything is sent: an impostor could otherwise read keys and values.

@@ -16,7 +16,7 @@ from urllib.parse import unquote, urlsplit
 
 from google.protobuf.message import Message
 
-from dwcp import errors
+from dwcp import errors, system
 from dwcp._net.transports import abort_transport
 from dwcp.wire.codes import Code
 from dwcp_gateway.grpc.framing import PREFIX, framed
@@ -108,6 +108,7 @@ class ClientConnection(Connection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the preface, and our settings after it."""
         super().connection_made(transport)
+        system.keep_alive(transport)
         self._is_connected = True
         self.transport.write(PREFACE)
         self._flush()  # if connecting is cancelled now, uvloop closes the transport without notice

@@ -1,0 +1,59 @@
+"""Both ends of each kind of connection send TCP keepalive probes, so firewalls remember it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+
+import aiohttp
+import psutil
+import pytest
+
+from dwcp._net.http import open_session
+from dwcp_gateway.migrate.channel import Channel
+from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_runtime.event_loop import EventLoop
+from support.gateway.harness import running
+from support.replica.wait import until
+
+pytestmark = pytest.mark.linux
+
+
+def idle_times_s(url: str, end: str) -> list[int]:
+    """When our sockets send their first probe, if the URL's port is at that end. 0 is never."""
+    times = []
+    for one in psutil.Process().net_connections("tcp"):
+        if one.status == psutil.CONN_ESTABLISHED and url.endswith(f":{getattr(one, end).port}"):
+            with socket.socket(fileno=os.dup(one.fd)) as copy:
+                is_on = copy.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+                times.append(is_on and copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE))
+    return times
+
+
+def test_a_port_and_our_clients_on_any_event_loop() -> None:
+    async def check() -> None:
+        async with running() as gateway, open_session() as http:
+            channel = Channel([gateway.url], timeout_s=20)
+            await channel.call("KV.Put", pb.PutRequest(key=b"k"))
+            async with http.ws_connect(f"{gateway.url}/v3/watch"):
+                assert idle_times_s(gateway.url, "laddr") == [15, 15]
+                assert idle_times_s(gateway.url, "raddr") == [15, 15]
+            await channel.close()
+            await until(lambda: all(gateway.client.connected.values()), what="connected")
+            assert idle_times_s(gateway.client.record.members[0].client, "raddr") == [15]
+
+    asyncio.run(check())
+
+
+def test_a_library_on_the_event_loop_of_our_servers() -> None:
+    async def check() -> None:
+        async with (
+            running() as gateway,
+            aiohttp.ClientSession() as http,
+            http.ws_connect(f"{gateway.url}/v3/watch"),
+        ):
+            assert idle_times_s(gateway.url, "raddr") == [15]
+
+    with asyncio.Runner(loop_factory=EventLoop) as runner:
+        runner.run(check())
