@@ -149,7 +149,9 @@ def set_options(transport: asyncio.BaseTransport, **options: int) -> None:
     for name, value in options.items():
         level = socket.IPPROTO_TCP if name.startswith("TCP_") else socket.SOL_SOCKET
         with suppress(AttributeError, OSError, ValueError):
-            transport.get_extra_info("socket").setsockopt(level, getattr(socket, name), value)
+            # Builds of Python for old kernels, such as conda-forge's, lack this name.
+            number = 25 if IS_LINUX and name == "TCP_NOTSENT_LOWAT" else getattr(socket, name)
+            transport.get_extra_info("socket").setsockopt(level, number, value)
 
 
 # --- the machine and its processes ---------------------------------------------------------------

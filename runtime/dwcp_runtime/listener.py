@@ -476,6 +476,8 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
     def write(self, data: Any) -> None:
         """See asyncio.Transport."""
         self._transport.write(data)
+        if self._unsent_bytes:  # a paused protocol may have to go on writing
+            self._unsent_bytes = min(self._transport.get_write_buffer_size(), ANSWER_BYTES_MAX)
 
     def get_write_buffer_size(self) -> int:
         """See asyncio.Transport."""

@@ -4,6 +4,9 @@ A connection carries many streams at once; each is one call. A stream's request 
 block and data, its answer leaves as headers, data and trailers. Both sides limit how much data the
 other may send before the next window update (flow control), per stream and per connection.
 
+Streams that have to wait take turns, one frame each. The buffers below us are kept small, because
+nothing can overtake there: a lease would expire behind a large list.
+
 We parse frames ourselves because grpcio can't take over an accepted connection, so it can't share a
 port; `h2` needs several times the processor time for a call; and `zttp` closes a connection after
 4,096 calls. nghttp2 only decodes the headers: it ignores some invalid frames, and visits all
@@ -17,11 +20,14 @@ from __future__ import annotations
 
 import asyncio
 import struct
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, Protocol, cast
 
+from dwcp import system
 from dwcp.limits import Limit
 from dwcp_gateway.grpc.http2_headers import (
     ACK,
@@ -43,7 +49,6 @@ from dwcp_gateway.grpc.http2_headers import (
 from dwcp_runtime.listener import ANSWER_BYTES_MAX
 
 PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(5, 10)
-_LAST_HEADERS: Final = END_HEADERS | END_STREAM
 
 NO_ERROR, PROTOCOL_ERROR, FLOW_CONTROL_ERROR, STREAM_CLOSED, FRAME_SIZE_ERROR = 0, 1, 3, 5, 6
 REFUSED_STREAM, CANCEL, COMPRESSION_ERROR, ENHANCE_YOUR_CALM = 7, 8, 9, 11
@@ -66,7 +71,10 @@ UNSENT_BYTES_MAX: Final = 1024 * 1024
 """`Stream.wait_for_room` waits while a stream has more unsent bytes than this."""
 PING_GAP_S: Final = 0.5
 """The pause between our answers to a client that pings again as soon as it has an answer."""
-_PUSH_BYTES: Final = 16 * FRAME_BYTES_MAX
+NO_TRAILERS: Final = b"\0"
+"""In place of trailers, this ends a stream without any. It is not a valid header block."""
+_BUFFER_BYTES: Final = 4 * FRAME_BYTES_MAX
+"""About how much unsent data TLS, the event loop and the kernel may each hold."""
 _STREAM_BYTES: Final = 1024
 """About the memory of a stream, without its headers and data."""
 _RESETS_MAX: Final = 1024
@@ -90,61 +98,37 @@ class Work(Protocol):
         ...
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Stream:
     """One call: the received part of its request, and the unsent part of its answer."""
 
-    __slots__ = (
-        "_has_room",
-        "_more",
-        "_taken",
-        "begun",
-        "body",
-        "connection",
-        "credit",
-        "deadline",
-        "ended",
-        "headers",
-        "held_bytes",
-        "missing_bytes",
-        "number",
-        "on_ready",
-        "ready_bytes",
-        "tail",
-        "unsent",
-        "unsent_bytes",
-        "work",
-    )
-
-    def __init__(
-        self, connection: Connection, number: int, headers: dict[bytes, bytes], *, ended: bool
-    ) -> None:
-        self.connection = connection
-        self.number = number
-        self.headers = headers
-        self.body = bytearray()
-        self.ended = ended
-        """The client has sent everything."""
-        self.begun = False
-        """The answer's headers are sent."""
-        self.on_ready: Callable[[], None] | None = None
-        """Called once when the request is complete, or has more than `ready_bytes`."""
-        self.ready_bytes = STREAM_WINDOW
-        self.work: Work | None = None
-        """Cancelled when the client cancels the call."""
-        self.deadline: asyncio.TimerHandle | None = None
-        """Cancelled when the stream ends."""
-        self.credit = 0
-        """The window for our data, minus the initial window, which the client can change."""
-        self.held_bytes = 0
-        """The stream's part of the connection's `requests_bytes`."""
-        self.missing_bytes = int(headers.get(b"content-length", -1))
-        """The rest of the body, if the client has announced its length. Otherwise negative."""
-        self.unsent: list[memoryview] = []
-        self.unsent_bytes = 0
-        self.tail = b""
-        self._taken = 0
-        self._more: asyncio.Future[None] | None = None
-        self._has_room: asyncio.Future[None] | None = None
+    connection: Connection
+    number: int
+    headers: dict[bytes, bytes]
+    held_bytes: int = 0
+    """The stream's part of the connection's `requests_bytes`."""
+    missing_bytes: int = -1
+    """The rest of the body, if the client has announced its length. Otherwise negative."""
+    ended: bool = False
+    """The client has sent everything."""
+    body: bytearray = field(default_factory=bytearray)
+    begun: bool = False
+    """The answer's headers are sent."""
+    on_ready: Callable[[], None] | None = None
+    """Called once when the request is complete, or has more than `ready_bytes`."""
+    ready_bytes: int = STREAM_WINDOW
+    work: Work | None = None
+    """Cancelled when the client cancels the call."""
+    deadline: asyncio.TimerHandle | None = None
+    """Cancelled when the stream ends."""
+    credit: int = 0
+    """The window for our data, minus the initial window, which the client can change."""
+    unsent: list[memoryview] = field(default_factory=list)
+    unsent_bytes: int = 0
+    tail: bytes = b""
+    _taken: int = 0
+    _more: asyncio.Future[None] | None = None
+    _has_room: asyncio.Future[None] | None = None
 
     def answer(self, head: bytes, data: bytes, tail: bytes) -> None:
         """Send a header block, data and trailers, unless empty. Trailers end the stream."""
@@ -166,6 +150,16 @@ class Stream:
             self._taken = 0
         return data
 
+    def next_unsent(self, count: int) -> bytes:
+        """Remove up to this many unsent bytes. Small messages share a frame, and so a turn."""
+        parts = []
+        while self.unsent and count > 0:
+            parts.append((first := self.unsent.pop(0))[:count])
+            if len(first) > count:
+                self.unsent.insert(0, first[count:])
+            count -= len(first)
+        return b"".join(parts)
+
     def reserve(self, size_bytes: int) -> None:
         """Count memory against the connection, until the stream ends."""
         if self.held_bytes:
@@ -175,7 +169,7 @@ class Stream:
     @property
     def is_full(self) -> bool:
         """True if too much data is queued for the client."""
-        return self.unsent_bytes > UNSENT_BYTES_MAX or self.connection.full
+        return self.unsent_bytes > (0 if self.connection.full else UNSENT_BYTES_MAX)
 
     async def wait_for_room(self) -> None:
         """Wait until the stream is not full."""
@@ -211,7 +205,12 @@ class Connection(asyncio.Protocol):
         self._streams: dict[int, Stream] = {}
         self._blocked: dict[int, Stream] = {}
         """The streams that have unsent data."""
-        self._may_push = False
+        self._turns: OrderedDict[int, Stream] = OrderedDict()
+        """Those of them whose own window may be open, in turn.
+
+        In a FairQueue, a steady flow of new calls would always go before a stream that has sent.
+        """
+        self._have_windows_changed = False
         self._resets: dict[int, None] = {}
         """The streams that we have reset last. Frames for them may still be on their way."""
         self.requests_bytes = 0
@@ -241,7 +240,8 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send our settings."""
         self.transport = cast("asyncio.Transport", transport)  # uvloop's is not a subclass
-        self.transport.set_write_buffer_limits(high=UNSENT_BYTES_MAX)
+        self.transport.set_write_buffer_limits(high=_BUFFER_BYTES)
+        system.set_options(transport, TCP_NOTSENT_LOWAT=_BUFFER_BYTES)
         settings = (
             (_SETTINGS_STREAMS, STREAMS_MAX),
             (_SETTINGS_WINDOW, STREAM_WINDOW),
@@ -280,8 +280,10 @@ class Connection(asyncio.Protocol):
             self.close(error.code, str(error))
             return
         self._rest = data[at:]
-        if self._may_push:
-            self._push_all()
+        if self._have_windows_changed:  # once, however many frames have changed them
+            self._have_windows_changed = False
+            self._turns.update(self._blocked)
+        self._push()
         if self._received >= CONNECTION_WINDOW // 2:
             self.extend_window(0, self._received)
             self._received = 0
@@ -293,17 +295,14 @@ class Connection(asyncio.Protocol):
         self._cancel_some()
 
     def pause_writing(self) -> None:
-        """Stop reading from a client that doesn't read: even its pings need answers."""
+        """Let the streams wait. Their requests are still read."""
         self.full = True
-        self.transport.pause_reading()
 
     def resume_writing(self) -> None:
         """Resume, because the client is reading again."""
         self.full = False
         self.transport.resume_reading()
-        self.loop.call_soon(self._push_all)  # a transport must not be written to in this call
-        for stream in self._streams.values():
-            stream.wake()
+        self.loop.call_soon(self._push)  # a transport must not be written to in this call
 
     # --- the servers' interface ------------------------------------------------------------------
 
@@ -378,13 +377,13 @@ class Connection(asyncio.Protocol):
             self.loop.call_soon(self._flush)
         if head:
             out += (pack(len(head) >> 8, len(head) & 255, HEADERS, END_HEADERS, number), head)
-        window = self.stream_window + stream.credit
-        if stream.unsent or size > self._window or size > window or size > FRAME_BYTES_MAX:
+        window = min(self._window, self.stream_window + stream.credit, FRAME_BYTES_MAX)
+        if stream.unsent or (size and (size > window or self.full or self._turns)):
             if data:
                 stream.unsent.append(memoryview(data))
                 self._count_unsent(stream, size)
-            stream.tail = tail
-            self._push(stream)
+            stream.tail, self._turns[number] = tail, stream
+            self._push()
             self._report()
             return
         if size:
@@ -392,8 +391,7 @@ class Connection(asyncio.Protocol):
             self._window -= size
             stream.credit -= size
         if tail:
-            out += (pack(len(tail) >> 8, len(tail) & 255, HEADERS, _LAST_HEADERS, number), tail)
-            self._finish(stream)
+            self._finish(stream, tail)
 
     # --- frames ----------------------------------------------------------------------------------
 
@@ -507,8 +505,9 @@ class Connection(asyncio.Protocol):
             elif self.requests_bytes + held_bytes > REQUESTS_BYTES_MAX:
                 self.reset(number, ENHANCE_YOUR_CALM)
             else:
-                opened = self._streams[number] = Stream(self, number, headers, ended=ended)
-                opened.held_bytes = held_bytes
+                length = int(headers.get(b"content-length", b"-1")[-20:])  # without leading zeros
+                opened = Stream(self, number, headers, held_bytes, length, ended)
+                self._streams[number] = opened
                 self.requests_bytes += held_bytes
                 self._accept(opened)
                 if ended:
@@ -533,7 +532,7 @@ class Connection(asyncio.Protocol):
             if name == _SETTINGS_WINDOW:
                 if value > WINDOW_MAX:
                     raise Http2Error(FLOW_CONTROL_ERROR, "a window is too large")
-                self.stream_window, self._may_push = value, True
+                self.stream_window, self._have_windows_changed = value, True
             elif (name == _SETTINGS_PUSH and value > 1) or (
                 name == _SETTINGS_FRAME and not FRAME_BYTES_MAX <= value < 2**24
             ):
@@ -547,49 +546,37 @@ class Connection(asyncio.Protocol):
             self._window += count
             if self._window > WINDOW_MAX:
                 raise Http2Error(FLOW_CONTROL_ERROR, "the window is too large")
-            self._may_push = True
         elif (stream := self._streams.get(number)) is not None:
             stream.credit += count
             if self.stream_window + stream.credit > WINDOW_MAX:
                 self.reset(number, FLOW_CONTROL_ERROR)
-            else:
-                self._push(stream)
+            elif stream.unsent:
+                self._turns[number] = stream
 
     # --- sending ---------------------------------------------------------------------------------
 
-    def _push_all(self) -> None:
-        self._may_push = False
-        for stream in list(self._blocked.values()):
-            if self._window <= 0 or self.full:
-                break
-            self._push(stream)
-
-    def _push(self, stream: Stream) -> None:
+    def _push(self) -> None:
         """Send as much queued data as the windows allow, and as the client reads."""
-        while stream.unsent:
-            count = min(self._window, self.stream_window + stream.credit, _PUSH_BYTES)
-            if count <= 0 or self.full:
-                return
-            first = stream.unsent[0]
-            part = first[:count]
-            for at in range(0, len(part), FRAME_BYTES_MAX):
-                data = part[at : at + FRAME_BYTES_MAX]
-                self._send(FRAME.pack(len(data) >> 8, len(data) & 255, DATA, 0, stream.number))
-                self._out.append(data)
-            if len(part) == len(first):
-                del stream.unsent[0]
-            else:
-                stream.unsent[0] = first[count:]
-            self._count_unsent(stream, -len(part))
-            self._window -= len(part)
-            stream.credit -= len(part)
-            self._pushed_bytes += len(part)
-            if self._pushed_bytes >= UNSENT_BYTES_MAX:
+        while (
+            self._turns and self._window > 0 and not self.full and not self.transport.is_closing()
+        ):
+            number, stream = self._turns.popitem(last=False)
+            count = min(self._window, self.stream_window + stream.credit, FRAME_BYTES_MAX)
+            if count <= 0:
+                continue
+            size = len(data := stream.next_unsent(count))
+            self._send(frame(DATA, 0, number, data))
+            self._count_unsent(stream, -size)
+            self._window -= size
+            stream.credit -= size
+            if stream.unsent:
+                self._turns[number] = stream
+            elif stream.tail:
+                self._finish(stream, stream.tail)
+            stream.wake()
+            self._pushed_bytes += size
+            if self._pushed_bytes >= _BUFFER_BYTES:
                 self._flush()  # only a write shows whether the client still reads
-        if stream.tail:
-            self._send(frame(HEADERS, _LAST_HEADERS, stream.number, stream.tail))
-            self._finish(stream)
-        stream.wake()
 
     def _count_unsent(self, stream: Stream, change: int) -> None:
         before = min(stream.unsent_bytes, ANSWER_BYTES_MAX)
@@ -599,12 +586,18 @@ class Connection(asyncio.Protocol):
             self._blocked[stream.number] = stream
         else:
             del self._blocked[stream.number]
+            self._turns.pop(stream.number, None)
 
     def _report(self) -> None:
-        self.hold(self.requests_bytes + self._answers_bytes + len(self._rest))
+        unread = len(self._rest) + (HEADERS_BYTES_MAX if self._partial_block else 0)
+        self.hold(self.requests_bytes + self._answers_bytes + unread)
 
-    def _finish(self, stream: Stream) -> None:
+    def _finish(self, stream: Stream, tail: bytes) -> None:
         """End an answered stream. Reset it if the client is still sending (section 8.1)."""
+        if tail is NO_TRAILERS:
+            self._out.append(frame(DATA, END_STREAM, stream.number))
+        else:
+            self._out.append(frame(HEADERS, END_HEADERS | END_STREAM, stream.number, tail))
         self._remove(stream)
         if not stream.ended:
             self.reset(stream.number, NO_ERROR)
@@ -647,6 +640,9 @@ class Connection(asyncio.Protocol):
         self._out.clear()
         if data and not self.transport.is_closing():
             self.transport.write(data)
+            # Even the pings of a client that does not read need answers.
+            if self.full and self.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
+                self.transport.pause_reading()
             self._report()
 
 

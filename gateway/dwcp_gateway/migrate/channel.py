@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
@@ -20,7 +21,7 @@ from dwcp import errors, system
 from dwcp._net.transports import abort_transport
 from dwcp.wire.codes import Code
 from dwcp_gateway.grpc.framing import PREFIX, framed
-from dwcp_gateway.grpc.http2 import CANCEL, Connection, Stream
+from dwcp_gateway.grpc.http2 import CANCEL, NO_TRAILERS, Connection, Stream
 from dwcp_gateway.grpc.http2_headers import (
     DATA,
     END_HEADERS,
@@ -50,17 +51,12 @@ def tls_context(
     return context
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Call(Stream):
     """A call: its request, and the received part of the answer."""
 
-    __slots__ = ("failure", "last", "received")
-
-    def __init__(self, connection: Connection, number: int) -> None:
-        super().__init__(connection, number, {}, ended=False)
-        self.received = bytearray()
-        self.last = False
-        """The request is complete when all its data is sent."""
-        self.failure: Exception | None = None
+    received: bytearray = field(default_factory=bytearray)
+    failure: Exception | None = None
 
     async def message(self) -> bytes | None:
         """The answer's next message, or None after the last one."""
@@ -131,29 +127,22 @@ class ClientConnection(Connection):
     def open(self, head: bytes) -> Call:
         """Begin a call."""
         self._last += 2 if self._last else 1
-        call = Call(self, self._last)
+        call = Call(self, self._last, {})
         self._streams[call.number] = call
         self._send(frame(HEADERS, END_HEADERS, call.number, head))
         return call
 
     def send(self, call: Call, data: bytes, *, last: bool) -> None:
         """Send a part of the request. Data beyond the server's windows is sent later."""
-        self.answer(call, b"", data, b"")
-        if last:
-            call.last = True
-            self._push(call)
+        self.answer(call, b"", data, NO_TRAILERS if last else b"")
 
     def close_call(self, call: Call) -> None:
         """Forget a call, and tell the server if it's still working on it."""
         if call.number in self._streams:
             self.reset(call.number, CANCEL)
 
-    def _push(self, stream: Stream) -> None:
-        super()._push(stream)
-        assert isinstance(stream, Call), "only this side opens streams"
-        if stream.last and not stream.unsent:
-            stream.last = False
-            self._send(frame(DATA, END_STREAM, stream.number))
+    def _finish(self, stream: Stream, _tail: bytes) -> None:
+        self._send(frame(DATA, END_STREAM, stream.number))
 
     def _on_block(self, number: int, block: bytes, *, ended: bool) -> None:
         stream = self._streams.get(number)
