@@ -14,7 +14,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from dwcp.wire.operations import PutRequest
+from dwcp.wire.operations import PutRequest, PutResponse
 from dwcp.wire.records import Settings
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store.kv.keystore import KeyStore
@@ -32,7 +32,10 @@ def run(keys: KeyStore, records: LmdbRecords, numbers: list[int], dice: random.R
     for entries, start in enumerate(starts, start=1):
         entry = numbers[start : start + ENTRY_PUTS]
         puts = [PutRequest(b"bench/%016d" % number, dice.randbytes(256)) for number in entry]
-        assert keys.put_run(puts, 0, CLIENT) == len(puts)
+        keys.mark()
+        for put in puts:
+            assert type(keys.execute(put, 0, CLIENT)[0]) is PutResponse
+        keys.keep()
         keys.save()
         if entries % INTERVAL == 0:
             records.seal(entries)

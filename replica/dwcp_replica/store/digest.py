@@ -40,8 +40,11 @@ from dwcp_replica.consensus.state_ranges import (
     record_size,
 )
 
-HASH_EVERY: Final = 2048
-"""After this many changes, they are hashed, so that the next checkpoint has less to do."""
+HASH_EVERY: Final = 8192
+"""After this many changes, they are hashed, so that the next checkpoint has less to do.
+
+A record that changes again in the meantime is hashed only once.
+"""
 RANGE: Final = b"range/"
 LISTING: Final = b"listing/"
 """A node's name is one of these, and then the lower bound of its range."""

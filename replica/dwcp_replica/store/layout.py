@@ -83,7 +83,7 @@ Place = tuple[int, int, int]
 """(revision, position in the revision, number of earlier events of the key) of an event."""
 
 
-class Version(Struct, frozen=True, array_like=True):
+class Version(Struct, frozen=True, array_like=True, gc=False):
     """One version of a key."""
 
     create_revision: int
@@ -93,7 +93,7 @@ class Version(Struct, frozen=True, array_like=True):
     lease: int
 
 
-class Tip(Struct, frozen=True, array_like=True):
+class Tip(Struct, frozen=True, array_like=True, gc=False):
     """The position of a key's newest event, and those of its next two jumps back."""
 
     place: Place
@@ -101,14 +101,14 @@ class Tip(Struct, frozen=True, array_like=True):
     further: Place | None
 
 
-class Live(Struct, frozen=True, array_like=True):
+class Live(Struct, frozen=True, array_like=True, gc=False):
     """An existing key."""
 
     now: Version
     tip: Tip
 
 
-class Event(Struct, frozen=True, array_like=True):
+class Event(Struct, frozen=True, array_like=True, gc=False):
     """A change of one key. `previous` is the replaced version.
 
     `earlier` and `jump` refer to older events of the key. In the first event of a revision,

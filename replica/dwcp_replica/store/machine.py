@@ -23,7 +23,7 @@ from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.layout import after, decoder, encode
-from dwcp_replica.store.records import Records
+from dwcp_replica.store.records import BulkRecords, Records, check_record
 from dwcp_replica.store.undo import UndoRecords
 
 __all__ = ["Embedded", "MachineError", "Results", "load_machine"]
@@ -117,6 +117,7 @@ class _StoredRecords(public.Records):
         if value is None:
             self._records.remove(_DATA + key)
         else:
+            check_record(_DATA + key, value)  # now, so that only this command fails
             self._records.set(_DATA + key, value)
 
     def scan(
@@ -133,7 +134,7 @@ class _StoredRecords(public.Records):
 class Embedded:
     """Connects a user's machine to the replicated state. Code is imported only for a command."""
 
-    def __init__(self, records: Records) -> None:
+    def __init__(self, records: BulkRecords) -> None:
         self.records = UndoRecords(records)
 
     def latest(self) -> tuple[MachineSetting | None, bytes]:

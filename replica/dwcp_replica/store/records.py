@@ -67,12 +67,16 @@ class Records(Reading, Protocol):
         """Set a key. A key can have `KEY_BYTES_MAX` bytes, and a value 8 MiB."""
         ...
 
-    def update(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """Change several keys. None removes an existing one. `changes` must not be empty."""
-        ...
-
     def remove(self, key: bytes) -> None:
         """Remove a key, if it exists."""
+        ...
+
+
+class BulkRecords(Records, Protocol):
+    """Records as they are stored, without a layer that follows each change."""
+
+    def update(self, changes: Mapping[bytes, bytes | None]) -> None:
+        """Change several keys. None removes an existing one. `changes` must not be empty."""
         ...
 
     def digest(self) -> bytes:
@@ -99,7 +103,7 @@ class View(RangeReader, Protocol):
         ...
 
 
-class StateRecords(Records, Protocol):
+class StateRecords(BulkRecords, Protocol):
     """Records with the functions for commits, views and state transfers."""
 
     @property

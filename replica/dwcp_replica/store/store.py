@@ -25,8 +25,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import repeat
-from typing import Final, TypeVar, assert_never
+from typing import Any, Final, TypeVar, assert_never
 
 import msgspec
 from msgspec import Struct
@@ -50,16 +49,11 @@ from dwcp.wire.operations import (
     Deferred,
     EnvelopeFailure,
     Failure,
-    MemberOperation,
     OpenSession,
     Operation,
-    PutRequest,
-    PutResponse,
-    RangeRequest,
     Result,
     SessionClosed,
     SessionOpened,
-    TxnRequest,
     reads_only,
 )
 from dwcp.wire.query import Read
@@ -95,9 +89,8 @@ from dwcp_replica.store.sessions import (
 ROOT: Final = b"\x00"
 REFUSED_REMEMBERED_MAX: Final = 1024
 """For each client, so that one cannot push out the answers that another waits for."""
-_PUT: Final = PutResponse()
+_NOT_FOR_KEYS: Final = frozenset((Command, CloseSession, HandOverRequest))
 _DEFERRED: Final = Deferred()
-_FAILED: Final = (failures.INTERNAL, 0)
 _NO_BODY: Final = EnvelopeBody(session=0, sequence=0, acked=0, operations=())
 _Result = TypeVar("_Result")
 
@@ -446,6 +439,8 @@ class Store:
             part.mark()
         try:
             result = step()
+            for part in parts:
+                part.flush()  # so that no `keep` can fail
             if self.modes.state is not modes_before:
                 msgspec.msgpack.encode(self.modes.state)  # or it would fail at the checkpoint
         except Exception:
@@ -571,42 +566,39 @@ class Store:
         """
         limits, meter = self._limits, self._keys.meter
         results: list[Result] = []
-        size_bytes, has_stopped, is_fast = 0, False, True
+        size_bytes, has_stopped = 0, False
         used_max = meter.used + (limits.small_budget if is_small else limits.envelope_budget)
-        while len(results) < len(operations):
-            operation, left = operations[len(results)], used_max - meter.used
-            is_spent = has_stopped or size_bytes > limits.shared_bytes or left < 0
-            is_failing = len(results) + 1 == failing
-            if is_spent and type(operation) is not CloseSession:
-                results.append(_DEFERRED)
-                continue
-            if type(operation) is PutRequest and is_fast and not is_failing:
-                run = operations[: failing - 1] if failing else operations
-                done = self.guarded(partial(self._keys.put_run, run, len(results), client, left))
-                is_fast = done is not None  # the slow path finds the put that has the fault
-                if done:
-                    results += repeat(_PUT, done)
-                    continue
-            one = partial(self._run_one, operation, client, left if is_small else None)
-            result, used_bytes = (None if is_failing else self.guarded(one)) or _FAILED
-            size_bytes += used_bytes
+        operation: Any
+        for number, operation in enumerate(operations, 1):
+            is_spent = has_stopped or size_bytes > limits.shared_bytes or meter.used > used_max
+            result: Result = failures.INTERNAL
+            try:  # like `guarded`, without the cost of its calls
+                if is_spent and type(operation) is not CloseSession:
+                    result = _DEFERRED
+                elif number != failing:
+                    budget = used_max - meter.used if is_small else None
+                    result, used_bytes = (
+                        self._run_other(operation, client)
+                        if type(operation) in _NOT_FOR_KEYS
+                        else self._keys.execute(operation, limits.answer_bytes, client, budget)
+                    )
+                    size_bytes += used_bytes
+            except FATAL:
+                raise
+            except Exception as error:  # noqa: BLE001 - the same bug would stop every member
+                self._on_error(error)
             has_stopped = result is failures.INTERNAL or type(result) is Deferred
-            results.append(_DEFERRED if is_small and result is failures.OVER_BUDGET else result)
-            if type(last := results[-1]) is Failure and (limit := failures.limit_of(last)):
+            if is_small and result is failures.OVER_BUDGET:
+                result = _DEFERRED
+            elif type(result) is Failure and (limit := failures.limit_of(result)):
                 self.on_limit(limit, client)
+            results.append(result)
         return tuple(results)
 
-    def _run_one(
-        self, operation: Operation, client: bytes, budget: int | None
+    def _run_other(
+        self, operation: Command | CloseSession | HandOverRequest, client: bytes
     ) -> tuple[Result, int]:
-        """Execute one operation, with the usual budget if `budget` is None.
-
-        Returns its result, and the result's size within the envelope's answer.
-        """
-        answer_bytes = self._limits.answer_bytes
-        if type(operation) is RangeRequest or type(operation) is TxnRequest:  # the usual ones first
-            return self._keys.execute(operation, answer_bytes, client, budget)
-        assert not isinstance(operation, OpenSession | MemberOperation), "refused in a session"
+        """Like `KeyStore.execute`, for the operations that do not concern keys."""
         match operation:
             case Command(payload):
                 return self._command(payload, client)
@@ -615,8 +607,6 @@ class Store:
             case HandOverRequest():
                 may = self._keys.access.may_administer(client)
                 return self.modes.hand_over(operation, self.stamp_ms, may=may), 0
-            case _:
-                return self._keys.execute(operation, answer_bytes, client, budget)
 
     def _command(self, payload: bytes, client: bytes) -> tuple[Result, int]:
         if self._machine_setting is None:

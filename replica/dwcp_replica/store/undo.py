@@ -2,30 +2,52 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import starmap
 
-from dwcp_replica.store.layout import HISTORY, record_bytes
-from dwcp_replica.store.records import Records
+from dwcp_replica.store.layout import HISTORY, LIVE, record_bytes
+from dwcp_replica.store.records import BulkRecords
+
+Join = Callable[[bytes, int, Sequence[bytes]], bytes]
+"""Adds parts to a value. The number is that of the first part."""
+_Growing = tuple[bytes, int, bytes, Join]
+"""A record's key, the number of the first part that its value lacks, that value, and its Join."""
+_NOTHING: _Growing = (b"", 0, b"", lambda value, *_: value)
 
 
 class UndoRecords:
     """Records that remember old values between `mark` and its `keep` or `undo`. Marks nest.
 
     They also follow the size of the records (`layout.record_bytes`), and its part that is history.
+
+    Within a mark, changes are passed on together: before a scan, and when the outermost mark ends.
+    That is much faster than one at a time. Until then, read the records only through this object.
     """
 
-    def __init__(self, records: Records, size_bytes: int = 0, history_bytes: int = 0) -> None:
-        self.records = records
+    def __init__(self, records: BulkRecords, size_bytes: int = 0, history_bytes: int = 0) -> None:
+        self._records = records
         self.size_bytes = size_bytes
         self.history_bytes = history_bytes
         self.replaced_bytes = 0
         """All that was added to the history. Only its differences are the same on all members."""
         self._before: list[tuple[bytes, bytes | None]] = []
-        self._marks: list[tuple[int, int, int, int]] = []
-        self.get = records.get
-        self.keys = records.keys
-        self.digest = records.digest
+        self._marks: list[tuple[int, int, int, int, _Growing, tuple[bytes, ...]]] = []
+        self._held: dict[bytes, bytes | None] = {}
+        """The changes that are not passed on yet."""
+        self._growing = _NOTHING
+        self._parts: tuple[bytes, ...] = ()
+        """What `extend` has counted, but not yet added to the growing record."""
+
+    def get(self, key: bytes) -> bytes | None:
+        """See Reading."""
+        if key == self._growing[0]:
+            self._join_parts()
+        return self._held[key] if key in self._held else self._records.get(key)
+
+    def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
+        """See Reading."""
+        self.flush()
+        return self._records.keys(low, high)
 
     def scan(
         self, low: bytes, high: bytes | None = None, *, reverse: bool = False
@@ -36,29 +58,54 @@ class UndoRecords:
         if low and high == low + b"\0":  # a scan would sort all changes that are still in memory
             value = self.get(low)
             return iter(() if value is None else ((low, value),))
-        return self.records.scan(low, high, reverse=reverse)
+        self.flush()
+        return self._records.scan(low, high, reverse=reverse)
 
-    def set(self, key: bytes, value: bytes) -> None:
-        """See Records."""
-        self._will_change(key, value)
-        self.records.set(key, value)
+    def set(self, key: bytes, value: bytes | None) -> None:
+        """See Records. None removes the record."""
+        old, kind = self.get(key), key[:1]
+        if old and value and kind == LIVE:  # the usual case, and much faster
+            self.size_bytes += len(value) - len(old)
+        else:
+            change_bytes = record_bytes(key, value) - record_bytes(key, old)
+            self.size_bytes += change_bytes
+            if kind in HISTORY:
+                self.history_bytes += change_bytes
+                self.replaced_bytes += max(0, change_bytes)
+        self._held[key] = value
+        if self._marks:
+            self._before.append((key, old))
+        else:
+            self.flush()
 
-    def update(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """See Records."""
-        for key, value in changes.items():
-            self._will_change(key, value)
-        self.records.update(changes)
+    def extend(self, key: bytes, number: int, part: bytes, join: Join) -> None:
+        """Add a numbered part to a record of the history. Consecutive parts share one `join`.
+
+        `join` must lengthen an existing value by exactly the size of the parts.
+        """
+        growing, first, _, _ = self._growing
+        if key == growing and number == first + len(self._parts):
+            self._parts += (part,)
+            size_bytes = len(part)
+            self.size_bytes += size_bytes
+            self.history_bytes += size_bytes
+            self.replaced_bytes += size_bytes
+            return
+        self._join_parts()
+        self.set(key, value := join(self.get(key) or b"", number, (part,)))
+        if self._marks:
+            self._growing = (key, number + 1, value, join)
 
     def remove(self, key: bytes) -> None:
         """See Records."""
-        self._will_change(key, None)
-        self.records.remove(key)
+        self.set(key, None)
 
     def move_to_history(self, data: Mapping[bytes, bytes], history: Mapping[bytes, bytes]) -> None:
         """Remove the `data` records, which have these values, and add new `history` records.
 
-        This is faster than `update`, which has to read the old values.
+        This is faster than `set`, which has to read the old values.
         """
+        self.flush()
         if self._marks:
             self._before += data.items()
             self._before += dict.fromkeys(history).items()
@@ -66,38 +113,58 @@ class UndoRecords:
         self.size_bytes += added_bytes - sum(starmap(record_bytes, data.items()))
         self.history_bytes += added_bytes
         self.replaced_bytes += added_bytes
-        self.records.update({**dict.fromkeys(data), **history})
+        self._records.update({**dict.fromkeys(data), **history})
 
-    def _will_change(self, key: bytes, value: bytes | None) -> None:
-        old = self.get(key)
-        if self._marks:
-            self._before.append((key, old))
-        change_bytes = record_bytes(key, value) - record_bytes(key, old)
-        self.size_bytes += change_bytes
-        if key.startswith(HISTORY):
-            self.history_bytes += change_bytes
-            self.replaced_bytes += max(0, change_bytes)
+    @property
+    def added_bytes(self) -> tuple[int, int]:
+        """How much the size and the history have grown since the last `mark`."""
+        _, size_bytes, history_bytes, *_ = self._marks[-1]
+        return self.size_bytes - size_bytes, self.history_bytes - history_bytes
+
+    def flush(self) -> None:
+        """Pass the changes on. They can still be undone."""
+        self._join_parts()
+        if None in self._held.values():  # `update` removes only records that exist
+            held, get = self._held.items(), self._records.get
+            self._held = {key: new for key, new in held if new is not None or get(key) is not None}
+        if self._held:
+            self._records.update(self._held)
+            self._held.clear()
 
     def mark(self) -> None:
         """Start to remember old values."""
         self._marks.append(
-            (len(self._before), self.size_bytes, self.history_bytes, self.replaced_bytes)
+            (
+                len(self._before),
+                self.size_bytes,
+                self.history_bytes,
+                self.replaced_bytes,
+                self._growing,
+                self._parts,
+            )
         )
 
     def keep(self) -> None:
         """Keep the changes since the last `mark`. An outer mark can still undo them."""
-        self._marks.pop()
-        if not self._marks:
+        if len(self._marks) == 1:
+            self.flush()
             self._before.clear()
+        self._marks.pop()
 
     def undo(self) -> dict[bytes, bytes | None]:
         """Undo the changes since the last `mark`. Returns the restored records."""
-        start, self.size_bytes, self.history_bytes, self.replaced_bytes = self._marks.pop()
+        start, *sizes, self._growing, self._parts = self._marks.pop()
+        self.size_bytes, self.history_bytes, self.replaced_bytes = sizes
         restored = dict(reversed(self._before[start:]))  # the oldest value of each key wins
         del self._before[start:]
-        for key, value in restored.items():
-            if value is None:
-                self.records.remove(key)
-            else:
-                self.records.set(key, value)
+        self._held.update(restored)
+        if not self._marks:
+            self.flush()
         return restored
+
+    def _join_parts(self) -> None:
+        if self._parts:
+            key, first, value, join = self._growing
+            self._before.append((key, value))
+            self._held[key] = join(value, first, self._parts)
+        self._growing, self._parts = _NOTHING, ()

@@ -379,7 +379,6 @@ def lost_writes(patches: Patches) -> None:
         return PutResponse()
 
     patches.set(Mvcc, "put", put)
-    patches.set(Mvcc, "put_run", lambda *_: 0)  # use `put` for each write
 
 
 def early_messages_unbounded(patches: Patches) -> None:

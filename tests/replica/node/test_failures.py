@@ -50,7 +50,6 @@ class Buggy:
             return result
 
         patches.setattr(Mvcc, "put", put)
-        patches.setattr(Mvcc, "put_run", lambda *_: 0)
 
     def member(self, place: Place) -> RunningReplica:
         running = self.cluster.running[place.name].running

@@ -254,7 +254,8 @@ def test_the_cost_does_not_depend_on_what_a_member_holds_in_memory(tmp_path: Pat
     stores = KeyStore(on_disk), KeyStore(MemoryRecords())
     count = RangeRequest(*EVERYTHING, count_only=True)
     for store in stores:
-        store.put_run([PutRequest(b"%04d" % number) for number in range(3000)], 0, b"")
+        for number in range(3000):
+            store.execute(PutRequest(b"%04d" % number), ANSWER_BYTES)
     on_disk.commit()
     stores[0].execute(count, ANSWER_BYTES)
     costs = []

@@ -81,7 +81,7 @@ def test_an_exception_undoes_one_operation_and_the_others_go_on(bug: pytest.Monk
     assert results_of(first) == (PutResponse(), failures.INTERNAL, Deferred())
     assert results_of(second) == (PutResponse(),)
     assert (keys_in(log.store), log.store.revision) == ([b"a", b"c"], 3)
-    assert len(log.errors) == 2, "once on each path"
+    assert len(log.errors) == 1
 
 
 @pytest.mark.parametrize(

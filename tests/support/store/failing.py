@@ -95,18 +95,13 @@ def of_member(member: int, operation: Operation) -> Envelope:
 
 
 def fail_to_put(bug: pytest.MonkeyPatch, key: bytes = b"bad") -> None:
-    """Both the fast path and the slow one raise an exception after they have written the key."""
+    """A put raises an exception after it has written the key."""
+    proper = Mvcc.put
 
-    def plant(method: str) -> None:
-        proper = getattr(Mvcc, method)
+    def broken(self: Mvcc, *arguments: Any) -> Any:
+        result = proper(self, *arguments)
+        if self.records.get(b"\x11" + key) is not None:
+            raise ValueError("planted")
+        return result
 
-        def broken(self: Mvcc, *arguments: Any) -> Any:
-            result = proper(self, *arguments)
-            if self.records.get(b"\x11" + key) is not None:
-                raise ValueError("planted")
-            return result
-
-        bug.setattr(Mvcc, method, broken)
-
-    plant("put")
-    plant("put_run")
+    bug.setattr(Mvcc, "put", broken)

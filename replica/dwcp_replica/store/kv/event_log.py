@@ -16,13 +16,23 @@ from __future__ import annotations
 
 import struct
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from heapq import merge
 from itertools import accumulate, pairwise
 from typing import Final
 
-from dwcp_replica.store.layout import block_key, delete_block_key, event_key, event_place
+from dwcp_replica.store.layout import (
+    Event,
+    Place,
+    Tip,
+    block_key,
+    decoder,
+    delete_block_key,
+    event_key,
+    event_place,
+)
 from dwcp_replica.store.records import Records
+from dwcp_replica.store.undo import UndoRecords
 
 BLOCK_REVISIONS: Final = 32
 BLOCK_EVENT_BYTES_MAX: Final = 1024
@@ -33,6 +43,7 @@ Position = tuple[int, int]
 _OFFSETS: Final = struct.Struct(f">{BLOCK_REVISIONS + 1}H")
 _BOUNDS: Final = struct.Struct(">HH")
 _EMPTY: Final = _OFFSETS.pack(*[_OFFSETS.size] * (BLOCK_REVISIONS + 1))
+_decode_event = decoder(Event)
 
 
 class EventLog:
@@ -55,31 +66,6 @@ class EventLog:
         separate = ((event_place(key), event) for key, event in records)
         firsts = self._in_blocks(revision if sub == 0 else revision + 1, end)
         return merge(firsts, self._in_delete_blocks(start, end), separate)
-
-    def append(self, revision: int, sub: int, event: bytes) -> None:
-        """Add an event after all others."""
-        if sub or len(event) > BLOCK_EVENT_BYTES_MAX:
-            self._records.set(event_key(revision, sub), event)
-            return
-        number, index = divmod(revision, BLOCK_REVISIONS)
-        self._records.set(block_key(number), _extended(self._block(number), index, (event,)))
-
-    def records_for(self, revision: int, events: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Return the records that store `events`, one per revision, starting at `revision`."""
-        records: dict[bytes, bytes] = {}
-        small = list(events)
-        for at, event in enumerate(events):
-            if len(event) > BLOCK_EVENT_BYTES_MAX:
-                records[event_key(revision + at, 0)] = event
-                small[at] = b""
-        number, index = divmod(revision, BLOCK_REVISIONS)
-        while small:
-            free = BLOCK_REVISIONS - index
-            if any(part := small[:free]):
-                records[block_key(number)] = _extended(self._block(number), index, part)
-            del small[:free]
-            number, index = number + 1, 0
-        return records
 
     def insert(self, events: Mapping[Position, bytes]) -> None:
         """Add events of a large delete, in any order."""
@@ -125,14 +111,41 @@ class EventLog:
                 if event and (revision, sub) >= start:
                     yield (revision, sub), event
 
-    def _block(self, number: int) -> bytes:
-        return self._records.get(block_key(number)) or _EMPTY
-
     def _store(self, key: bytes, value: bytes) -> None:
         if value:
             self._records.set(key, value)
         else:
             self._records.remove(key)
+
+
+def append_event(records: UndoRecords, revision: int, sub: int, event: bytes) -> None:
+    """Add an event after all others."""
+    if sub or len(event) > BLOCK_EVENT_BYTES_MAX:
+        records.set(event_key(revision, sub), event)
+    else:
+        key = block_key(revision // BLOCK_REVISIONS)
+        records.extend(key, revision % BLOCK_REVISIONS, event, _extended)
+
+
+def _extended(block: bytes, index: int, events: Sequence[bytes]) -> bytes:
+    """Add events to a block, the first one at `index`."""
+    block = block or _EMPTY
+    offsets = _OFFSETS.unpack_from(block)
+    assert offsets[index] == len(block), "events are added in order"
+    used = [*offsets[:index], *accumulate(map(len, events), initial=len(block))]
+    header = _OFFSETS.pack(*used, *used[-1:] * (len(offsets) - len(used)))
+    return b"".join((header, block[_OFFSETS.size :], *events))
+
+
+def jumps(
+    tip: Tip, event_at: Callable[[int, int], bytes | None]
+) -> tuple[Place | None, Place | None]:
+    """Compute the two jump pointers of an event that follows `tip` (Myers 1983)."""
+    near, far = tip.jump, tip.further
+    if near is None or far is None or tip.place[2] - near[2] != near[2] - far[2]:
+        return tip.place, near
+    data = event_at(far[0], far[1])
+    return far, None if data is None else _decode_event(data).jump
 
 
 def _slot(revision: int, sub: int) -> tuple[bytes, int]:
@@ -152,15 +165,3 @@ def _events_in(block: bytes) -> list[bytes]:
 
 def _block_of(events: Sequence[bytes]) -> bytes:
     return _OFFSETS.pack(*accumulate(map(len, events), initial=_OFFSETS.size)) + b"".join(events)
-
-
-def _extended(block: bytes, index: int, events: Sequence[bytes]) -> bytes:
-    """Add events to a block, the first one at `index`."""
-    end = len(block)
-    assert _BOUNDS.unpack_from(block, 2 * index) == (end, end), "events are added in order"
-    offsets = [block[: 2 * index + 2]]
-    for event in events:
-        end += len(event)
-        offsets.append(end.to_bytes(2, "big"))
-    unused = offsets[-1] * (BLOCK_REVISIONS - index - len(events))
-    return b"".join((*offsets, unused, block[_OFFSETS.size :], *events))

@@ -7,7 +7,7 @@ from hashlib import sha256
 from msgspec import Struct
 
 
-class KeyHead(Struct, array_like=True):
+class KeyHead(Struct, array_like=True, gc=False):
     """The counters and alarms of the key space. Only its own methods change them.
 
     `revision`, `compacted`, `leases_granted` and `renewals` only increase. To undo changes, the
@@ -56,11 +56,6 @@ class KeyHead(Struct, array_like=True):
     def end_revision(self) -> None:
         """Complete a revision that has changes."""
         self.revision += 1
-
-    def add_revisions(self, count: int, history: bytes) -> None:
-        """Complete several revisions at once. `history` includes their changes."""
-        self.revision += count
-        self.history = history
 
     def set_sizes(self, size_bytes: int, history_bytes: int) -> None:
         """Note the size of the records, and its part that is history."""

@@ -7,11 +7,10 @@ state.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from itertools import takewhile
-from typing import Final, assert_never
+from typing import Any, Final, assert_never, get_args
 
 from msgspec import structs
 
@@ -50,12 +49,10 @@ from dwcp.wire.operations import (
     LeaseTimeToLiveResponse,
     ListRequest,
     ListResponse,
-    Operation,
     PageHash,
     PageRequest,
     PageResponse,
     PutRequest,
-    PutResponse,
     RangeRequest,
     Result,
     StatusRequest,
@@ -67,7 +64,7 @@ from dwcp.wire.query import results_hash
 from dwcp.wire.records import EpochRecord, Settings
 from dwcp.wire.sites import Sites, sites_of
 from dwcp_replica.store import failures
-from dwcp_replica.store.kv.access import GRANTS_PER_UNIT, AccessTable
+from dwcp_replica.store.kv.access import AccessTable
 from dwcp_replica.store.kv.accounts import AccountTable
 from dwcp_replica.store.kv.browse import browse, response_bytes
 from dwcp_replica.store.kv.compaction import Compactor
@@ -75,19 +72,18 @@ from dwcp_replica.store.kv.disks import DiskTable
 from dwcp_replica.store.kv.frontiers import FrontierTable, documents_max
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.leases import ID_OVERHEAD_BYTES, Leases
-from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_replica.store.kv.mvcc import PUT_DONE, Mvcc
 from dwcp_replica.store.kv.quota import Quota
 from dwcp_replica.store.kv.strategies import StrategyTable
 from dwcp_replica.store.kv.txn import Transactions, answer_bytes, check
 from dwcp_replica.store.layout import KEY_HEAD, decoder, encode
-from dwcp_replica.store.meter import UNLIMITED, WRITE_UNITS, OverBudgetError
-from dwcp_replica.store.records import Records
+from dwcp_replica.store.meter import WRITE_UNITS, OverBudgetError
+from dwcp_replica.store.records import BulkRecords
 from dwcp_replica.store.sites.prefix_usage import Usage
 from dwcp_replica.store.undo import UndoRecords
 
 _ADDITIONS: Final = (PutRequest, TxnRequest, LeaseGrantRequest)
 """The operations that the quota can refuse."""
-_PUT_RESULTS: Final = (PutResponse, TxnResponse)
 _SIZED_BY_ENCODING: Final = (
     AccessGetRequest,
     AccountsGetRequest,
@@ -104,6 +100,13 @@ _DocumentOperation = (
     | StrategiesSetRequest
     | StrategiesGetRequest
     | FrontierGetRequest
+)
+_LeaseOperation = (
+    LeaseGrantRequest
+    | LeaseRevokeRequest
+    | LeaseKeepAliveRequest
+    | LeaseTimeToLiveRequest
+    | LeaseLeasesRequest
 )
 _DESPITE_CORRUPT: Final = (
     AlarmRequest,
@@ -138,7 +141,7 @@ class KeyStore:
     Call `save` at the end of each entry: only `records` are part of the state.
     """
 
-    def __init__(self, records: Records, limits: KeyLimits | None = None) -> None:
+    def __init__(self, records: BulkRecords, limits: KeyLimits | None = None) -> None:
         limits = limits or KeyLimits()
         self._limits = limits
         data = records.get(KEY_HEAD)
@@ -155,6 +158,7 @@ class KeyStore:
         self.strategies = StrategyTable(self._records)
         self.frontiers = FrontierTable(self._records)
         self.disks = DiskTable(self._records)
+        self.flush = self._records.flush
         self._saved = data
         self._documents: list[DocumentChange] = []
         self._marks: list[tuple[KeyHead, int, Usage]] = []
@@ -236,46 +240,6 @@ class KeyStore:
             self._records.set(KEY_HEAD, data)
             self._saved = data
 
-    def put_run(
-        self, operations: Sequence[Operation], start: int, client: bytes, budget: int = UNLIMITED
-    ) -> int:
-        """Execute the plain puts from `operations[start]` on, faster than `execute`.
-
-        Returns their number. Together they cost at most `budget`. An exception undoes them all.
-
-        Each gives an empty PutResponse, which does not count towards the size of the answer.
-        """
-        entry = self.access.of(client)
-        if entry is not None and len(entry.grants) >= GRANTS_PER_UNIT:
-            return 0  # checking the permissions is work that the run does not count
-        run: Iterable[Operation] = map(operations.__getitem__, range(start, len(operations)))
-        if entry is not None:
-            run = takewhile(lambda one: self._may_put(client, one), run)
-        budget = min(budget, self._limits.operation_budget)
-        free_bytes = self.quota.free_bytes
-        if (sites := self.quota.sites) is not None:
-            first, size_bytes = operations[start], self.quota.size_bytes
-            prefix = self._usage.prefix_of(first.key) if type(first) is PutRequest else None
-            if prefix is None:
-                return 0
-            run = takewhile(lambda one: type(one) is PutRequest and one.key.startswith(prefix), run)
-            free_bytes = min(free_bytes, sites.free_bytes(client, prefix))
-        self.mark()
-        try:
-            done = self.keys.put_run(run, free_bytes, budget)
-            if sites is not None:
-                sites.charge(client, self.quota.size_bytes - size_bytes)
-        except Exception:
-            self.undo()
-            raise
-        self.keep()
-        return done
-
-    def _may_put(self, client: bytes, operation: Operation) -> bool:
-        if type(operation) is not PutRequest or operation.lease:
-            return False
-        return self.access.refusal(client, operation) is None
-
     def execute(
         self,
         operation: KeyOperation,
@@ -304,38 +268,41 @@ class KeyStore:
     def _all_or_nothing(
         self, operation: KeyOperation, answer_bytes_max: int, client: bytes
     ) -> tuple[Result, int]:
-        before = self.quota.data_bytes, self.quota.size_bytes
-        sites, usage = self.quota.sites, self._usage.state
+        weighed_bytes, usage = self.keys.records.weighed_bytes, self._usage.state
         self.mark()
         try:
             result, size_bytes = self._metered(operation, answer_bytes_max, client)
-            if type(result) is not Failure and self._is_refused(operation, *before):
-                result, size_bytes = failures.NO_SPACE, 0
-            # Reads that skip the log come here too. They leave the usage as it is.
-            if sites and self._usage.state is not usage and type(result) in _PUT_RESULTS:
-                refusal = sites.admit(client, usage, self.quota.size_bytes - before[1])
-                if refusal is not None:
-                    result, size_bytes = refusal, 0
+            if type(result) is not Failure:
+                if self.quota.is_far_away or not (
+                    refusal := self._check_quota(operation, client, weighed_bytes, usage)
+                ):
+                    self.keep()
+                    return result, size_bytes
+                result = refusal
         except Exception:
             self.undo()
             raise
-        if type(result) is Failure or type(result) is Deferred:
-            full = self.keys.head.full
-            self.undo()
-            if result is failures.NO_SPACE:
-                self.quota.refuse(full=full)
-        else:
-            self.keep()
-        return result, size_bytes
+        full = self.keys.head.full
+        self.undo()
+        if result is failures.NO_SPACE:
+            self.quota.refuse(full=full)
+        return result, 0
 
-    def _is_refused(self, operation: KeyOperation, data_bytes: int, size_bytes: int) -> bool:
-        """Check the quota after an operation. The sizes are those from before it."""
-        quota = self.quota
-        if quota.data_bytes < data_bytes:
-            quota.update_alarm()
-            return False
-        # Reads that skip the log come here too, and must not change the alarm.
-        return type(operation) in _ADDITIONS and quota.size_bytes > size_bytes and not quota.admit()
+    def _check_quota(
+        self, operation: KeyOperation, client: bytes, weighed_bytes: int, usage: Usage
+    ) -> Failure | Deferred | None:
+        """Check the quota after an operation. `weighed_bytes` and `usage` are from before it.
+
+        Reads that skip the log come here too, and must change neither the alarm nor the usage.
+        """
+        quota, (added_bytes, history_bytes) = self.quota, self._records.added_bytes
+        if added_bytes < history_bytes + self.keys.records.weighed_bytes - weighed_bytes:
+            quota.update_alarm()  # the data has shrunk
+        elif type(operation) in _ADDITIONS and added_bytes > 0 and not quota.admit():
+            return failures.NO_SPACE
+        if quota.sites and self._usage.state is not usage and type(operation) in _ADDITIONS:
+            return quota.sites.admit(client, usage, added_bytes)
+        return None
 
     def _metered(
         self, operation: KeyOperation, answer_bytes_max: int, client: bytes
@@ -346,8 +313,22 @@ class KeyStore:
         if "CORRUPT" in self.keys.head.raised and not isinstance(operation, _DESPITE_CORRUPT):
             result = failures.CORRUPT
         if result is None:
-            result = self._execute(operation, answer_bytes_max, client)
+            result = self._EXECUTORS[type(operation)](self, operation, answer_bytes_max, client)
             self.keys.end_revision()
+        if result is PUT_DONE:
+            return result, 0
+        if type(result) is TxnResponse:
+            size_bytes = self._transactions.answer_bytes
+        else:
+            result, size_bytes = self._sized(operation, result, answer_bytes_max)
+        if size_bytes:
+            self.meter.charge(0, written_bytes=size_bytes)
+        return result, size_bytes
+
+    def _sized(
+        self, operation: KeyOperation, result: Result, answer_bytes_max: int
+    ) -> tuple[Result, int]:
+        size_bytes = answer_bytes(result)
         if type(operation) in _SIZED_BY_ENCODING:
             # Settings can be large. Unmetered, an envelope of such reads could exceed the size of a
             # frame.
@@ -365,78 +346,17 @@ class KeyStore:
             size_bytes = sum(map(len, result.keys))
         elif type(result) is LeaseLeasesResponse:
             size_bytes = len(result.leases) * ID_OVERHEAD_BYTES
-        else:
-            size_bytes = answer_bytes(result)
-        if size_bytes:
-            self.meter.charge(0, written_bytes=size_bytes)
         return result, size_bytes
 
-    def _execute(self, operation: KeyOperation, answer_bytes_max: int, client: bytes) -> Result:
-        if isinstance(operation, RangeRequest):  # the usual ones first, because patterns are slow
-            return self.keys.range(operation, answer_bytes_max)
-        if isinstance(operation, TxnRequest):
-            return self._transactions.execute(operation, answer_bytes_max)
-        if isinstance(operation, _DocumentOperation):
-            return self._execute_document(operation, client)
-        match operation:
-            case PutRequest():
-                failure = self.keys.check_put(operation)
-                return failure or self.keys.put(operation, answer_bytes_max)
-            case DeleteRangeRequest():
-                return self.keys.delete_range(operation, answer_bytes_max)
-            case PageRequest():
-                return self.keys.check_range(operation) or self.keys.ranges.page(operation)
-            case ListRequest() | HistoryRequest():
-                return browse(self.keys, operation, answer_bytes_max)
-            case CompactionRequest():
-                return self.keys.compact(operation)
-            case HashKVRequest():
-                return self.keys.hash(operation)
-            case StatusRequest() | AlarmRequest() | DefragmentRequest():
-                return self._execute_maintenance(operation)
-            case (
-                AccessSetRequest()
-                | AccessGetRequest()
-                | AccountsSetRequest()
-                | AccountsGetRequest()
-            ):
-                return self._execute_access(operation, client)
-            case _:
-                return self._execute_lease(operation, answer_bytes_max, client)
+    def _defragment(self) -> DefragmentResponse:
+        self.keys.head.ask_to_defragment()
+        return DefragmentResponse()
 
-    def _execute_maintenance(
-        self, operation: StatusRequest | AlarmRequest | DefragmentRequest
-    ) -> Result:
-        match operation:
-            case StatusRequest():
-                return self._status()
-            case AlarmRequest():
-                return self._alarm(operation)
-            case DefragmentRequest():
-                self.keys.head.ask_to_defragment()
-                return DefragmentResponse()
-            case _:
-                assert_never(operation)
+    def _get_accounts(self, request: AccountsGetRequest, _size: int, client: bytes) -> Result:
+        is_admin = not client or self.access.may_administer(client)
+        return self._accounts.get(request, is_admin=is_admin)
 
-    def _execute_access(
-        self,
-        operation: AccessSetRequest | AccessGetRequest | AccountsSetRequest | AccountsGetRequest,
-        client: bytes,
-    ) -> Result:
-        match operation:
-            case AccessSetRequest():
-                return self.access.set(operation)
-            case AccessGetRequest():
-                return self.access.get(operation)
-            case AccountsSetRequest():
-                return self._accounts.set(operation)
-            case AccountsGetRequest():
-                is_admin = not client or self.access.may_administer(client)
-                return self._accounts.get(operation, is_admin=is_admin)
-            case _:
-                assert_never(operation)
-
-    def _execute_document(self, operation: _DocumentOperation, client: bytes) -> Result:
+    def _execute_document(self, operation: _DocumentOperation, _size: int, client: bytes) -> Result:
         if isinstance(operation, DocumentChange):
             self._documents.append(operation)
         match operation:
@@ -460,14 +380,7 @@ class KeyStore:
                 assert_never(operation)
 
     def _execute_lease(
-        self,
-        operation: LeaseGrantRequest
-        | LeaseRevokeRequest
-        | LeaseKeepAliveRequest
-        | LeaseTimeToLiveRequest
-        | LeaseLeasesRequest,
-        answer_bytes_max: int,
-        client: bytes,
+        self, operation: _LeaseOperation, answer_bytes_max: int, client: bytes
     ) -> Result:
         self.meter.charge(WRITE_UNITS)
         match operation:
@@ -516,3 +429,26 @@ class KeyStore:
         # Only the members' reports end an alarm that low disks have raised.
         is_cleared = request.alarm in active and request.alarm not in head.alarms
         return AlarmResponse((request.alarm,) if is_cleared else ())
+
+    _EXECUTORS: Final[dict[type, Callable[[KeyStore, Any, int, bytes], Result]]] = {
+        PutRequest: lambda self, one, size, _: self.keys.check_put(one) or self.keys.put(one, size),
+        RangeRequest: lambda self, one, size, _: self.keys.range(one, size),
+        DeleteRangeRequest: lambda self, one, size, _: self.keys.delete_range(one, size),
+        TxnRequest: lambda self, one, size, _: self._transactions.execute(one, size),
+        PageRequest: lambda self, one, *_: self.keys.check_range(one) or self.keys.ranges.page(one),
+        ListRequest: lambda self, one, size, _: browse(self.keys, one, size),
+        HistoryRequest: lambda self, one, size, _: browse(self.keys, one, size),
+        CompactionRequest: lambda self, one, *_: self.keys.compact(one),
+        HashKVRequest: lambda self, one, *_: self.keys.hash(one),
+        StatusRequest: lambda self, *_: self._status(),
+        AlarmRequest: lambda self, one, *_: self._alarm(one),
+        DefragmentRequest: lambda self, *_: self._defragment(),
+        AccessSetRequest: lambda self, one, *_: self.access.set(one),
+        AccessGetRequest: lambda self, one, *_: self.access.get(one),
+        AccountsSetRequest: lambda self, one, *_: self._accounts.set(one),
+        AccountsGetRequest: _get_accounts,
+        **dict.fromkeys(get_args(_DocumentOperation), _execute_document),
+        **dict.fromkeys(get_args(_LeaseOperation), _execute_lease),
+    }
+    """What executes each kind of operation, given the largest size of its answer and the client."""
+    assert _EXECUTORS.keys() == set(get_args(KeyOperation)), "each operation has its function"

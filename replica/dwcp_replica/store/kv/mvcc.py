@@ -11,7 +11,7 @@ layout.py describes the records.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Final
 
@@ -27,7 +27,6 @@ from dwcp.wire.operations import (
     HashKVRequest,
     HashKVResponse,
     KeyValue,
-    Operation,
     PageRequest,
     PutRequest,
     PutResponse,
@@ -35,13 +34,12 @@ from dwcp.wire.operations import (
     RangeResponse,
 )
 from dwcp_replica.store import failures
-from dwcp_replica.store.kv.event_log import EventLog, Position
-from dwcp_replica.store.kv.fast_put import jumps, put_run
+from dwcp_replica.store.kv.event_log import EventLog, Position, append_event, jumps
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.index import KeyIndex
 from dwcp_replica.store.kv.pending_deletes import KEY_BYTE_WEIGHT, KeyRecords
 from dwcp_replica.store.kv.ranges import Ranges
-from dwcp_replica.store.kv.recent_writes import RecentWrites
+from dwcp_replica.store.kv.recent_writes import WRITES_MAX, RecentWrites
 from dwcp_replica.store.layout import (
     ATTACHED,
     DEAD,
@@ -75,6 +73,9 @@ AT_ONCE_KEYS_MAX: Final = 256
 AT_ONCE_BYTES_MAX: Final = 4 * 1024**2
 """A revision only lists the deleted keys beyond these limits (pending_deletes.py)."""
 
+PUT_DONE: Final = PutResponse()
+"""The usual result. It does not count towards the size of an answer."""
+
 _decode_live = decoder(Live)
 _decode_dead = decoder(Tip)
 _decode_event = decoder(Event)
@@ -105,6 +106,7 @@ class Mvcc:
         self.records = KeyRecords(records, self.meter)
         self._sub = self._deleted_bytes = 0
         self._event_log = EventLog(self.records)
+        self._stored = records
         self.index = KeyIndex(self.records)
         self.ranges = Ranges(self, self.records, self.index)
         self._written: set[bytes] | None = None
@@ -129,46 +131,24 @@ class Mvcc:
 
     def put(self, request: PutRequest, answer_bytes_max: int) -> PutResponse | Failure:
         """Write one key."""
-        data = self.records.get(LIVE + request.key)
-        live = None if data is None else _decode_live(data)
-        previous = None if live is None else live.now
-        prev_kv = key_value(request.key, previous) if request.prev_kv and previous else None
-        if prev_kv is not None and stored_bytes(prev_kv) > answer_bytes_max:
-            return failures.ANSWER_TOO_LARGE
-        value, lease = request.value, request.lease
-        if previous is not None:
-            value = previous.value if request.ignore_value else value
-            lease = previous.lease if request.ignore_lease else lease
-        revision = self.head.revision + 1
-        now = Version(
-            create_revision=revision if previous is None else previous.create_revision,
-            mod_revision=revision,
-            version=1 if previous is None else previous.version + 1,
-            value=value,
-            lease=lease,
-        )
+        key, revision, response = request.key, self.head.revision + 1, PUT_DONE
+        data = self.records.get(LIVE + key) or b""
+        live = _decode_live(data) if data else None
+        if live is None:
+            now = Version(revision, revision, 1, request.value, request.lease)
+        else:
+            old = live.now
+            value = old.value if request.ignore_value else request.value
+            lease = old.lease if request.ignore_lease else request.lease
+            now = Version(old.create_revision, revision, old.version + 1, value, lease)
+            if request.prev_kv:
+                if stored_bytes(prev_kv := key_value(key, old)) > answer_bytes_max:
+                    return failures.ANSWER_TOO_LARGE
+                response = PutResponse(prev_kv)
         if self.head.refuses_writes:
             return failures.NO_SPACE
-        self.meter.charge(WRITE_UNITS, written_bytes=len(value) + len(data or b""))
-        self._write(request.key, live, now)
-        return PutResponse(prev_kv=prev_kv)
-
-    def put_run(self, operations: Iterable[Operation], free_bytes: int, budget: int) -> int:
-        """Execute the plain puts at the beginning of `operations` (fast_put.py).
-
-        Returns their number. Together they add at most `free_bytes`, and cost at most `budget`.
-        """
-        assert self._sub == 0, "a revision is being made"
-        if self.head.refuses_writes or self.head.raised:
-            return 0
-        keys, cost = put_run(
-            self.head, self.records, self._event_log, self.index, operations, free_bytes, budget
-        )
-        self.meter.charge(cost)
-        if self._written is not None:
-            self._written.update(keys)
-        self.recent.add(self.head.revision - len(keys) + 1, keys)
-        return len(keys)
+        self._write(key, live, now, len(now.value) + len(data))
+        return response
 
     def range(self, request: RangeRequest, answer_bytes_max: int) -> RangeResponse | Failure:
         """Read keys at the newest revision or at an older one."""
@@ -235,14 +215,6 @@ class Mvcc:
         self.meter.charge(1, len(key) + len(data or b""))
         return None if data is None else _decode_live(data)
 
-    def newest(self, key: bytes, range_end: bytes) -> Iterator[Version]:
-        """Return the current versions of the keys in [key, range_end)."""
-        if range_end:
-            for _, data in self.scan(*bounds(LIVE, key, range_end)):
-                yield _decode_live(data).now
-        elif (live := self.live(key)) is not None:
-            yield live.now
-
     def current(self, key: bytes, range_end: bytes, *, reverse: bool = False) -> Iterator[KeyValue]:
         """Return the existing keys in [key, range_end), in order."""
         for record_key, data in self.scan(*bounds(LIVE, key, range_end), reverse=reverse):
@@ -299,8 +271,7 @@ class Mvcc:
             data = self.records.get(LIVE + key)
             assert data is not None, "a key that is deleted exists"
             live = _decode_live(data)
-            self.meter.charge(WRITE_UNITS, written_bytes=len(live.now.value))
-            self._write(key, live, None)
+            self._write(key, live, None, len(live.now.value))
             self._deleted_bytes += KEY_BYTE_WEIGHT * len(key) + len(data)
 
     def end_revision(self) -> None:
@@ -393,53 +364,43 @@ class Mvcc:
         self._sub += len(keys)
         if self._written is not None:
             self._written.update(keys)
-        self.recent.add_together(revision, keys)
+        for key in keys[-WRITES_MAX:]:
+            self.recent.add(revision, key)
 
-    def _write(self, key: bytes, live: Live | None, now: Version | None) -> None:
+    def _write(self, key: bytes, live: Live | None, now: Version | None, size_bytes: int) -> None:
         """Add an event to the current revision: the key becomes `now`, or is deleted (None)."""
-        self.meter.charge(len(key) // WRITTEN_KEY_BYTES_PER_UNIT)
-        self.head.note_key(len(key))
-        dead = self._dead(key) if live is None else None
-        tip = dead if live is None else live.tip
-        previous = None if live is None else live.now
-        revision = self.head.revision + 1
-        place = (revision, self._sub, 0 if tip is None else tip.place[2] + 1)
-        new_tip = Tip(place, *jumps(tip, self._event_log.get))
-        event = Event(
-            key=key,
-            deleted=now is None,
-            previous=previous,
-            earlier=None if tip is None else tip.place,
-            jump=new_tip.jump,
-            history=b"" if self._sub else self.head.history,
-        )
-        records = self.records
-        self._event_log.append(revision, self._sub, encode(event))
+        head, records, sub = self.head, self.records, self._sub
+        self.meter.charge(WRITE_UNITS + len(key) // WRITTEN_KEY_BYTES_PER_UNIT, 0, size_bytes)
+        revision, history = head.revision + 1, b"" if sub else head.history
+        previous, old_tip = (None, self._dead(key)) if live is None else (live.now, live.tip)
+        if old_tip is None:
+            earlier, tip = None, Tip((revision, sub, 0), None, None)
+        else:
+            earlier, (jump, further) = old_tip.place, jumps(old_tip, self._event_log.get)
+            tip = Tip((revision, sub, earlier[2] + 1), jump, further)
+        event = Event(key, now is None, previous, earlier, tip.jump, history)
+        append_event(self._stored, revision, sub, encode(event))
         if now is None:
             records.remove(LIVE + key)
             self.index.removed(LIVE + key)
-            records.set(DEAD + key, encode(new_tip))
+            records.set(DEAD + key, encode(tip))
         else:
-            records.set(LIVE + key, encode(Live(now, new_tip)))
+            records.set(LIVE + key, encode(Live(now, tip)))
             if live is None:
+                head.note_key(len(key))
                 self.index.added((LIVE + key,))
-            if dead is not None:
-                records.remove(DEAD + key)
-        self._attach(
-            key, 0 if previous is None else previous.lease, 0 if now is None else now.lease
-        )
-        self.head.add_change(encode((key, now)))
+                if old_tip is not None:
+                    records.remove(DEAD + key)
+        old_lease, lease = previous.lease if previous else 0, now.lease if now else 0
+        if old_lease and old_lease != lease:
+            records.remove(ATTACHED + signed(old_lease) + key)
+        if lease and lease != old_lease:
+            records.set(ATTACHED + signed(lease) + key, b"")
+        head.add_change(encode((key, now)))
         self._sub += 1
         if self._written is not None:
             self._written.add(key)
-        self.recent.add(self.head.revision + 1, (key,))
-
-    def _attach(self, key: bytes, old: int, new: int) -> None:
-        if old != new:
-            if old:
-                self.records.remove(ATTACHED + signed(old) + key)
-            if new:
-                self.records.set(ATTACHED + signed(new) + key, b"")
+        self.recent.add(revision, key)
 
     def _dead(self, key: bytes) -> Tip | None:
         data = None if len(key) > MAX_KEY_BYTES else self.records.get(DEAD + key)

@@ -31,8 +31,7 @@ from typing import Any, Final, TypeVar
 from msgspec import Struct
 from sortedcontainers import SortedDict, SortedList, SortedSet
 
-from dwcp_replica.store.kv.event_log import EventLog, Position
-from dwcp_replica.store.kv.fast_put import jumps
+from dwcp_replica.store.kv.event_log import EventLog, Position, jumps
 from dwcp_replica.store.layout import (
     ATTACHED,
     DEAD,
@@ -157,7 +156,6 @@ class KeyRecords:
         self._gaps = _Gaps()
         self._large: Any = SortedSet()
         """The pending keys whose large values a scan has read. Like the gaps, this is a cache."""
-        self.digest = records.digest
         self.usage = PrefixUsage(records)
         for name, data in records.scan(PENDING, after(PENDING)):
             self._remember(name, one := _decode_list(data))
@@ -331,35 +329,17 @@ class KeyRecords:
 
     # --- writing -------------------------------------------------------------------------------
 
-    def set(self, key: bytes, value: bytes) -> None:
-        """See Records."""
+    def set(self, key: bytes, value: bytes | None) -> None:
+        """See Records. None removes the record."""
         if self._pending:
             self._before_write(key)
-        if self.usage.state.prefixes:
-            self._count({key: value})
+        if self.usage.state.prefixes and key.startswith(LIVE):
+            self.usage.change(key[1:], self._records.get(key), value)
         self._records.set(key, value)
-
-    def update(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """See Records."""
-        if self._pending:
-            for key in changes:
-                self._before_write(key)
-        if self.usage.state.prefixes:
-            self._count(changes)
-        self._records.update(changes)
 
     def remove(self, key: bytes) -> None:
         """See Records."""
-        if self._pending:
-            self._before_write(key)
-        if self.usage.state.prefixes:
-            self._count({key: None})
-        self._records.remove(key)
-
-    def _count(self, changes: Mapping[bytes, bytes | None]) -> None:
-        for key, value in changes.items():
-            if key.startswith(LIVE):
-                self.usage.change(key[1:], self._records.get(key), value)
+        self.set(key, None)
 
     def _before_write(self, record_key: bytes) -> None:
         if (start := _KEY_STARTS.get(record_key[:1])) is None:

@@ -54,6 +54,7 @@ class Quota:
         self._records = records
         self.quota_bytes = quota_bytes
         self._start_bytes = 0
+        self._safe_bytes = -1 if sites else self._data_bytes_max(is_full=False)
 
     def begin_request(self) -> None:
         """Note the size before a request."""
@@ -102,6 +103,13 @@ class Quota:
         # After the quota was lowered, the history needs a while to shrink. Writes go on meanwhile.
         size_bytes_max = max(self.quota_bytes, self._start_bytes) + REQUEST_BYTES
         return min(for_data, size_bytes_max - self.size_bytes)
+
+    @property
+    def is_far_away(self) -> bool:
+        """True if no rule of the quota can concern the last operation. This is quick to check."""
+        head = self._keys.head
+        size_bytes = self._records.size_bytes + head.machine_bytes
+        return size_bytes <= self._safe_bytes and not head.refuses_writes
 
     @property
     def is_full(self) -> bool:

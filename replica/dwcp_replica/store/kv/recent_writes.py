@@ -6,7 +6,7 @@ This is not replicated state. A member that remembers too little reports the com
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from typing import Final
 
 WRITES_MAX: Final = 16_384
@@ -21,19 +21,11 @@ class RecentWrites:
         self._start = revision
         self._writes: deque[tuple[int, bytes]] = deque(maxlen=WRITES_MAX)
 
-    def add(self, revision: int, keys: Sequence[bytes]) -> None:
-        """Note one key for each revision from this one on."""
-        self._extend(enumerate(keys, revision), keys)
-
-    def add_together(self, revision: int, keys: Sequence[bytes]) -> None:
-        """Note keys that were all written in this revision."""
-        last = keys[-WRITES_MAX:]
-        self._extend(((revision, key) for key in last), last)
-
-    def _extend(self, writes: Iterable[tuple[int, bytes]], keys: Sequence[bytes]) -> None:
-        if keys and max(map(len, keys)) >= SLOT_BYTES:
-            writes = (one for one in writes for _ in range(1 + len(one[1]) // SLOT_BYTES))
-        self._writes.extend(writes)
+    def add(self, revision: int, key: bytes) -> None:
+        """Note that a key was written."""
+        self._writes.append((revision, key))
+        if len(key) >= SLOT_BYTES:
+            self._writes += [(revision, key)] * (len(key) // SLOT_BYTES)
 
     def rules_out(self, matches: Callable[[bytes], bool], first: int, end: int) -> bool:
         """True if it is certain that no matching key was written in the revisions [first, end)."""

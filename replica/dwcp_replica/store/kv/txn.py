@@ -4,7 +4,7 @@ All changes get the same revision. The steps are those of etcd:
 
 1. Check the request itself, including the branches that will not be executed.
 2. Choose the branches. All comparisons see the store as it was before the outermost transaction.
-3. Check whether the chosen puts and reads are possible.
+3. Check whether the chosen puts and reads are possible, also in that state.
 4. Execute them.
 """
 
@@ -12,10 +12,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from operator import eq, gt, lt, ne
+from operator import attrgetter, eq, gt, lt, ne
 from typing import Any, Final
-
-import msgspec
 
 from dwcp.wire.operations import (
     MAX_KEY_BYTES,
@@ -36,8 +34,8 @@ from dwcp.wire.operations import (
     TxnResult,
 )
 from dwcp_replica.store import failures
-from dwcp_replica.store.kv.mvcc import Mvcc
-from dwcp_replica.store.layout import FROM_KEY, Version, stored_bytes
+from dwcp_replica.store.kv.mvcc import PUT_DONE, Mvcc
+from dwcp_replica.store.layout import FROM_KEY, stored_bytes
 from dwcp_replica.store.meter import Meter
 
 _COMPARISONS: Final[dict[str, Callable[[Any, Any], bool]]] = {
@@ -46,8 +44,15 @@ _COMPARISONS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "LESS": lt,
     "NOT_EQUAL": ne,
 }
+_FIELDS: Final = {
+    "VERSION": attrgetter("version"),
+    "CREATE": attrgetter("create_revision"),
+    "MOD": attrgetter("mod_revision"),
+    "VALUE": attrgetter("value"),
+    "LEASE": attrgetter("lease"),
+}
+"""A comparison and a version have the same names for their fields."""
 _ON_RANGES: Final = (RangeRequest, PageRequest, DeleteRangeRequest)
-_ABSENT: Final = Version(create_revision=0, mod_revision=0, version=0, value=b"", lease=0)
 
 
 # --- checks of the request ------------------------------------------------------------------------
@@ -60,15 +65,16 @@ def check(operation: Operation, meter: Meter | None = None) -> Failure | None:
     """
     if type(operation) is PutRequest:
         return _check_put(operation)
-    if isinstance(operation, _ON_RANGES):
-        return None if operation.key else failures.KEY_NOT_PROVIDED
     if type(operation) is not TxnRequest:
-        return None
+        lacks_key = isinstance(operation, _ON_RANGES) and not operation.key
+        return failures.KEY_NOT_PROVIDED if lacks_key else None
     if (failure := _check_counts(operation, MAX_TXN_OPERATIONS)) is not None:
         return failure
-    meter = meter or Meter()
-    is_valid = _writes_once(operation.success, meter) and _writes_once(operation.failure, meter)
-    return None if is_valid else failures.DUPLICATE_KEY
+    for branch in (operation.success, operation.failure):
+        has_several = len(branch) > 1 or (branch and type(branch[0]) is TxnRequest)
+        if has_several and _touched(branch, meter or Meter()) is None:
+            return failures.DUPLICATE_KEY
+    return None
 
 
 def _check_put(request: PutRequest) -> Failure | None:
@@ -94,8 +100,8 @@ def _check_counts(request: TxnRequest, operations_max: int) -> Failure | None:
     for comparison in request.compare:
         if not comparison.key:
             return failures.KEY_NOT_PROVIDED
-    for operation in (*request.success, *request.failure):
-        if isinstance(operation, TxnRequest):
+    for operation in request.success + request.failure:
+        if type(operation) is TxnRequest:
             failure = _check_counts(operation, operations_max - count)
         else:
             failure = check(operation)
@@ -127,11 +133,6 @@ class _Touched:
         return all(
             bisect_left(ordered, low) >= bisect_left(ordered, high) for low, high in self.deletes
         )
-
-
-def _writes_once(branch: tuple[TxnOperation, ...], meter: Meter) -> bool:
-    is_simple = not branch or (len(branch) == 1 and type(branch[0]) is not TxnRequest)
-    return is_simple or _touched(branch, meter) is not None
 
 
 def _touched(branch: tuple[TxnOperation, ...], meter: Meter) -> _Touched | None:
@@ -169,111 +170,80 @@ def _interval(request: DeleteRangeRequest) -> tuple[bytes, bytes]:
 # --- execution ------------------------------------------------------------------------------------
 
 
-class _Chosen(msgspec.Struct, frozen=True):
-    """The chosen branch of a transaction, with the chosen branches of its nested ones."""
-
-    succeeded: bool
-    steps: tuple[TxnOperation | _Chosen, ...]
-
-    def flat(self) -> Iterator[PutRequest | RangeRequest | DeleteRangeRequest]:
-        """All operations in order."""
-        for step in self.steps:
-            if isinstance(step, _Chosen):
-                yield from step.flat()
-            elif not isinstance(step, TxnRequest):
-                yield step
-
-
 class Transactions:
     """Executes transactions."""
 
     def __init__(self, keys: Mvcc) -> None:
         self._keys = keys
-        self._left_bytes = 0
+        self.answer_bytes = self._answer_bytes_max = 0
+        """The size of the last transaction's result, and its limit."""
 
     def execute(self, request: TxnRequest, answer_bytes_max: int) -> TxnResponse | Failure:
         """Execute a checked transaction. After a Failure, the caller must undo its changes."""
-        chosen = self._choose(request)
-        self._left_bytes = answer_bytes_max
-        return self._check(list(chosen.flat())) or self._run(chosen)
+        choices: list[bool] = []
+        self.answer_bytes, self._answer_bytes_max = 0, answer_bytes_max
+        return self._choose(request, choices) or self._run(request, iter(choices))
 
-    def _check(
-        self, operations: list[PutRequest | RangeRequest | DeleteRangeRequest]
-    ) -> Failure | None:
-        for one in operations:
-            if type(one) is PutRequest and (failure := self._keys.check_put(one)):
-                return failure
-            if type(one) is RangeRequest:
+    def _choose(self, request: TxnRequest, choices: list[bool]) -> Failure | None:
+        """Note which transactions succeed, depth first, and check the chosen operations."""
+        keys, succeeded, failure = self._keys, True, None
+        for comparison in request.compare:
+            succeeded = succeeded and self._holds(comparison)
+        choices.append(succeeded)
+        for one in request.success if succeeded else request.failure:
+            if type(one) is PutRequest:
+                failure = keys.check_put(one)
+            elif type(one) is RangeRequest:
                 # unlike a range by itself, etcd doesn't take a negative revision for the newest
-                if one.revision < min(0, self._keys.head.compacted):
-                    return failures.COMPACTED
-                if failure := self._keys.check_range(one):
-                    return failure
-        return None
-
-    def _choose(self, request: TxnRequest) -> _Chosen:
-        succeeded = all(map(self._holds, request.compare))
-        branch = request.success if succeeded else request.failure
-        steps: list[TxnOperation | _Chosen] = []
-        # a plain loop needs one stack frame less for each level than a comprehension
-        for operation in branch:
-            if isinstance(operation, TxnRequest):
-                steps.append(self._choose(operation))
-            else:
-                steps.append(operation)
-        return _Chosen(succeeded, tuple(steps))
+                is_negative = one.revision < min(0, keys.head.compacted)
+                failure = failures.COMPACTED if is_negative else keys.check_range(one)
+            elif type(one) is TxnRequest:
+                failure = self._choose(one, choices)
+            if failure is not None:
+                break
+        return failure
 
     def _holds(self, comparison: Compare) -> bool:
-        versions = self._keys.newest(comparison.key, comparison.range_end)
-        outcomes = [_compare(comparison, version) for version in versions]
-        if not outcomes:
-            return comparison.target != "VALUE" and _compare(comparison, _ABSENT)
-        return all(outcomes)
+        field, compare = _FIELDS[comparison.target], _COMPARISONS[comparison.result]
+        wanted = field(comparison)
+        if comparison.range_end:
+            kvs = self._keys.current(comparison.key, comparison.range_end)
+            if outcomes := [compare(field(kv), wanted) for kv in kvs]:
+                return all(outcomes)
+        elif (live := self._keys.live(comparison.key)) is not None:
+            return compare(field(live.now), wanted)
+        return comparison.target != "VALUE" and compare(0, wanted)
 
-    def _run(self, chosen: _Chosen) -> TxnResponse | Failure:
-        results: list[TxnResult] = []
-        for step in chosen.steps:
-            result = self._run(step) if isinstance(step, _Chosen) else self._run_one(step)
-            if isinstance(result, Failure):
+    def _run(self, request: TxnRequest, choices: Iterator[bool]) -> TxnResponse | Failure:
+        keys, succeeded, results = self._keys, next(choices), []
+        result: TxnResult | Failure
+        for one in request.success if succeeded else request.failure:
+            if type(one) is TxnRequest:
+                result = self._run(one, choices)
+            else:
+                keys.meter.charge(1)
+                left_bytes = self._answer_bytes_max - self.answer_bytes
+                if isinstance(one, PutRequest):
+                    result = keys.put(one, left_bytes)
+                elif isinstance(one, RangeRequest):
+                    result = keys.range(one, left_bytes)
+                else:
+                    assert isinstance(one, DeleteRangeRequest), "there is no other kind"
+                    result = keys.delete_range(one, left_bytes)
+                if result is not PUT_DONE:
+                    self.answer_bytes += answer_bytes(result)
+            if type(result) is Failure:
                 return result
             results.append(result)
-        return TxnResponse(chosen.succeeded, tuple(results))
-
-    def _run_one(self, operation: TxnOperation) -> TxnResult | Failure:
-        self._keys.meter.charge(1)
-        result: TxnResult | Failure
-        if isinstance(operation, PutRequest):
-            result = self._keys.put(operation, self._left_bytes)
-        elif isinstance(operation, RangeRequest):
-            result = self._keys.range(operation, self._left_bytes)
-        else:
-            assert isinstance(operation, DeleteRangeRequest), "nested branches are chosen"
-            result = self._keys.delete_range(operation, self._left_bytes)
-        self._left_bytes -= answer_bytes(result)
-        return result
+        return TxnResponse(succeeded, tuple(results))
 
 
 def answer_bytes(result: object) -> int:
-    """The size of a key operation's result, as it counts towards the envelope's answer."""
+    """The size of the result of a put, range or deletion within the envelope's answer."""
     if type(result) is PutResponse:
         return 0 if result.prev_kv is None else stored_bytes(result.prev_kv)
     if type(result) is RangeResponse:
         return sum(map(stored_bytes, result.kvs))
     if type(result) is DeleteRangeResponse:
         return sum(map(stored_bytes, result.prev_kvs))
-    return sum(map(answer_bytes, result.responses)) if type(result) is TxnResponse else 0
-
-
-def _compare(comparison: Compare, version: Version) -> bool:
-    compare = _COMPARISONS[comparison.result]
-    match comparison.target:
-        case "VERSION":
-            return compare(version.version, comparison.version)
-        case "CREATE":
-            return compare(version.create_revision, comparison.create_revision)
-        case "MOD":
-            return compare(version.mod_revision, comparison.mod_revision)
-        case "VALUE":
-            return compare(version.value, comparison.value)
-        case "LEASE":
-            return compare(version.lease, comparison.lease)
+    return 0

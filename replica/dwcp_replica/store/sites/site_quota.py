@@ -47,11 +47,6 @@ class SiteQuota:
         known = sorted(self._quotas.keys() & self._usage.state.prefixes.keys())
         return {one.decode(): (self._size_bytes(one), self._quotas[one]) for one in known}
 
-    def free_bytes(self, client: bytes, prefix: bytes) -> int:
-        """How much a client can surely add to a prefix now."""
-        left_bytes = self._burst_bytes - self._written_bytes(client)
-        return min(left_bytes, self._quotas[prefix] - self._size_bytes(prefix))
-
     def overflow(self, key: bytes) -> Failure | None:
         """The failure if this key's prefix is above its quota, or None."""
         prefix = self._usage.prefix_of(key)
@@ -70,14 +65,10 @@ class SiteQuota:
             return failures.OVER_BUDGET
         if added_bytes > max(0, self._burst_bytes - self._written_bytes(client)):
             return Deferred()
-        self.charge(client, added_bytes)
-        return None
-
-    def charge(self, client: bytes, added_bytes: int) -> None:
-        """Count what a client has added to the store's size."""
         if added_bytes > 0:
             size_bytes = self._written_bytes(client) + added_bytes
             self._usage.set_written(self._site_of[client], size_bytes, self._stamp_ms)
+        return None
 
     def _written_bytes(self, client: bytes) -> int:
         size_bytes, stamp_ms = self._usage.state.written[self._site_of[client]]

@@ -43,7 +43,7 @@ STEPS = st.one_of(
 
 def take(store: KeyStore, step: Any) -> object:
     if isinstance(step, list):
-        return store.put_run(step, 0, b"")
+        return [take(store, put) for put in step]
     if isinstance(step, int):
         return store.keys.collect(step)
     return store.execute(step, ANSWER_BYTES)

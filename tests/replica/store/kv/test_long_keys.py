@@ -143,7 +143,7 @@ def test_a_member_copies_the_keys_that_it_has_missed() -> None:
 def test_the_meter_counts_the_bytes_of_keys() -> None:
     store = KeyStore(MemoryRecords())
     lease = run(store, LeaseGrantRequest(60)).id
-    assert store.put_run([PutRequest(key) for key in KEYS[:10]], 0, b"", budget=1000) == 3
+    assert min(cost(store, PutRequest(key)) for key in KEYS[:3]) > 256
     assert min(cost(store, PutRequest(key, lease=lease)) for key in KEYS[:3]) > 256
     assert cost(store, RangeRequest(b"a", b"b")) > 128, "it may pass a long key on disk"
     for operation in (
@@ -167,7 +167,8 @@ def test_lists_and_histories_end_before_their_keys_are_too_large() -> None:
 
 def test_recent_writes_are_limited_by_their_bytes() -> None:
     recent = recent_writes.RecentWrites(1)
-    recent.add(2, KEYS)
+    for revision, key in enumerate(KEYS, 2):
+        recent.add(revision, key)
     assert not recent.rules_out(lambda _key: False, 2, 700), "the first ones are forgotten"
     assert recent.rules_out(KEYS[0].__eq__, 500, 700)
     assert not recent.rules_out(KEYS[-1].__eq__, 500, 700)

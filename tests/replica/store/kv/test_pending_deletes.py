@@ -58,8 +58,7 @@ def random_step(rng: Random, revision: int) -> Any:
 
 def take(store: KeyStore, step: Any) -> object:
     if isinstance(step, list):
-        done = store.put_run(step, 0, b"")
-        return [PutResponse()] * done + [run(store, put) for put in step[done:]]
+        return [run(store, put) for put in step]
     results = [run(store, step)]
     if isinstance(step, LeaseRevokeRequest):
         results.append(run(store, LeaseGrantRequest(60, step.id)))

@@ -76,7 +76,7 @@ def test_the_size_is_that_of_all_records(steps: list[Any]) -> None:
     for step in steps:
         if isinstance(step, int):
             pass_time(store, now_ms := now_ms + step)
-        elif not store.put_run([step], 0, b""):
+        else:
             run(store, step)
     history = [record for record in records.scan(b"") if record[0].startswith(HISTORY)]
     assert store.quota.size_bytes == sum(starmap(record_bytes, records.scan(b"")))

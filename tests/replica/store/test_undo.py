@@ -1,0 +1,77 @@
+"""Changes that are held back look like those that are made at once, also after an undo."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import starmap
+from random import Random
+
+import pytest
+
+from dwcp.wire.operations import Compare, PutRequest, RangeRequest, TxnRequest
+from dwcp_replica.store.layout import EVENT, HISTORY, LEASE, LIVE, record_bytes
+from dwcp_replica.store.records import MemoryRecords
+from dwcp_replica.store.undo import UndoRecords
+from support.store.failing import Log
+
+BLOCKS = (EVENT + b"a", EVENT + b"b")
+KEYS = (*BLOCKS, LIVE + b"a", LEASE + b"a")
+
+
+def join(value: bytes, first: int, parts: Sequence[bytes]) -> bytes:
+    """Each part is repeated bytes of its number, so that a wrong number shows."""
+    return value + b"".join(bytes([n % 256]) * len(part) for n, part in enumerate(parts, first))
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_records_and_their_sizes_are_those_of_a_dict(seed: int) -> None:
+    random, stored = Random(seed), MemoryRecords()
+    records, model, number = UndoRecords(stored), dict[bytes, bytes](), 0
+    marks: list[dict[bytes, bytes]] = []
+    for _ in range(4000):
+        key, value = random.choice(KEYS), random.randbytes(random.randrange(3))
+        match random.choice(
+            ["set", "remove", "get", "scan", "keep", "undo", *["mark", "add", "add"] * 3]
+        ):
+            case "set":
+                records.set(key, value)
+                model[key] = value
+            case "remove":
+                records.remove(key)
+                model.pop(key, None)
+            case "add":
+                key, number = BLOCKS[number // 8 % 2], number + random.choice([1, 1, 1, 2])
+                records.extend(key, number, value, join)
+                model[key] = join(model.get(key, b""), number, [value])
+            case "get":
+                assert records.get(key) == model.get(key)
+            case "scan":
+                assert dict(records.scan(b"")) == model
+            case "mark" if len(marks) < 3:
+                records.mark()
+                marks.append(dict(model))
+            case "keep" if marks:
+                records.keep()
+                marks.pop()
+            case "undo" if marks:
+                records.undo()
+                model = marks.pop()
+        history = [one for one in model.items() if one[0].startswith(HISTORY)]
+        assert records.size_bytes == sum(starmap(record_bytes, model.items()))
+        assert records.history_bytes == sum(starmap(record_bytes, history))
+        assert marks or dict(stored.scan(b"")) == model
+
+
+def test_the_writes_of_a_request_reach_the_records_together(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    log, counts = Log(), list[int]()
+    update = log.records.update
+    monkeypatch.setattr(log.records, "update", lambda new: (counts.append(len(new)), update(new)))
+    creations = [
+        TxnRequest((Compare(key, "MOD"),), (PutRequest(key),), (RangeRequest(key),))
+        for key in (b"%d" % (n % 10) for n in range(20))
+    ]
+    log.run(*creations, PutRequest(b"0"), PutRequest(b"0", lease=7), PutRequest(b"1"))
+    assert log.store.revision == 13
+    assert counts == [11], "ten keys, and one block of events"
