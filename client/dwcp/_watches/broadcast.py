@@ -363,7 +363,8 @@ class Streams:
             stream.leave(subscriber)
             if subscriber in stream.progress_wanted:
                 self._progress_wanted[subscriber] = stream.progress_wanted.pop(subscriber)
-            self._end_if_unused(stream)
+            if not stream.subscribers:
+                self._end(stream)
 
     def _hold(self, stream: Stream, subscriber: Subscriber) -> None:
         """Pause a slow consumer's stream, or detach the consumer if the stream is shared."""
@@ -393,10 +394,6 @@ class Streams:
             self._detach(subscriber)
         self._end(stream)
         return subscribers
-
-    def _end_if_unused(self, stream: Stream) -> None:
-        if not stream.subscribers:
-            self._end(stream)
 
     def _end(self, stream: Stream) -> None:
         if self._streams.pop(stream.number, None) is not None:

@@ -70,9 +70,8 @@ class Subscription:
     @property
     def revision(self) -> int:
         """The revision up to which the consumer has received all events."""
-        return (
-            self._consumed if self._responses else max(self._consumed, self._watches.position(self))
-        )
+        position = self._watches.streams.position(self)
+        return self._consumed if self._responses else max(self._consumed, position)
 
     async def __aenter__(self) -> Self:
         """Start the watch, by default at the next revision."""
@@ -203,10 +202,6 @@ class Subscriptions:
             del self._watches[watch]
             self.streams.remove(watch)
 
-    def position(self, watch: Subscription) -> int:
-        """The revision up to which a watch has received all events."""
-        return self.streams.position(watch)
-
     def resume(self, watch: Subscription) -> None:
         """Resume a watch whose consumer has room again."""
         if watch in self._watches:
@@ -235,10 +230,7 @@ class Subscriptions:
     def received(self, member: int, message: Page | Busy | Rejected) -> None:
         """A member answered a pull."""
         self.core.received(member, message)
-        if isinstance(message, Busy):
-            later_s = max(100, min(message.retry_after_ms, 5000)) / 1000
-            asyncio.get_running_loop().call_later(later_s, self._retry)
-        elif self._timer is None:
+        if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
         # A wrong guess only delays this member's next page.
         self._carry_out(member if type(message) is Page and b"DELETE" in message.events else None)
@@ -249,10 +241,6 @@ class Subscriptions:
         for watch in list(self._watches):
             watch.fail(failure)
             self.remove(watch)
-
-    def _retry(self) -> None:
-        self.core.retry()
-        self._carry_out()
 
     def _tick(self) -> None:
         self._timer = None

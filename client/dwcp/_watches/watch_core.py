@@ -273,13 +273,8 @@ class WatchCore:
             if (claims := watch.claims.get(member)) is not None:
                 self._forget(member, claims)
 
-    def retry(self) -> None:
-        """Retry the members that were busy."""
-        for watch in self._watches.values():
-            self._pull_all(watch)
-
     def tick(self) -> None:
-        """Reset the counts of empty pages, and pull from the members that had sent too many.
+        """Reset the counts of empty pages, and pull from members that were busy or sent too many.
 
         The shell calls this regularly while pages arrive, and while `needs_tick`.
         """
