@@ -32,7 +32,7 @@ from dwcp_gateway.migrate.revisions import Revisions
 from dwcp_gateway.migrate.roles import LEADER, LeaderRecord, Roles
 from dwcp_gateway.migrate.stores import MigrationError, Store, first, header_of
 from dwcp_gateway.proto import rpc_pb2 as pb
-from dwcp_gateway.services.batches import pipelined
+from dwcp_gateway.services.pipeline import pipelined
 
 CATCH_UP_S: Final = 10.0
 """How long the follower may take to catch up before writes pause."""

@@ -28,7 +28,7 @@ from dwcp.wire.operations import (
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import messages
-from dwcp_gateway.services.batches import pipelined
+from dwcp_gateway.services.pipeline import pipelined
 from dwcp_gateway.services.ranges import is_list, read_list, read_range
 
 WAIT_S_MAX: Final = 0.25

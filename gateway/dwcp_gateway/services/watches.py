@@ -28,8 +28,8 @@ from dwcp.wire.operations import StatusRequest, StatusResponse
 from dwcp_gateway.auth.tokens import NO_NAME
 from dwcp_gateway.backend import REQUEST_BYTES_MAX, Backend
 from dwcp_gateway.proto import rpc_pb2 as pb
-from dwcp_gateway.services.batches import batches
 from dwcp_gateway.services.messages import event_messages
+from dwcp_gateway.services.pipeline import pipelined
 
 RESPONSES_WAITING_MAX: Final = 64
 """The limit for the items in one stream's queue. Its watches wait while the queue is full."""
@@ -169,12 +169,17 @@ class _Stream:
         return task
 
     async def read(self, requests: AsyncIterator[pb.WatchRequest]) -> None:
-        """Handle the caller's requests in order."""
-        async with aclosing(batches(requests)) as arriving:
-            async for batch in arriving:
-                self._history = None
-                for request in batch:
-                    await self._handle(request)
+        """Handle the caller's requests in order. Those that have waited together are a batch."""
+        batch = 0
+
+        async def numbered(request: pb.WatchRequest) -> tuple[int, pb.WatchRequest]:
+            return batch + 1, request
+
+        async with aclosing(pipelined(requests, numbered)) as arriving:
+            async for number, request in arriving:
+                if number > batch:
+                    batch, self._history = number, None
+                await self._handle(request)
 
     async def _handle(self, request: pb.WatchRequest) -> None:
         match request.WhichOneof("request_union"):

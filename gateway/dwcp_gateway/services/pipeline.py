@@ -1,0 +1,48 @@
+"""Reads a stream's requests ahead, so that they can share a round trip to the replicas."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
+from typing import Any, Final, TypeVar
+
+from google.protobuf.message import Message
+
+AHEAD_MAX: Final = 500
+"""More than a full envelope, so renewals that wait for others never stop a stream's reading."""
+SMALL_BYTES_MAX: Final = 2048
+"""Nothing is read behind a larger request until it is done. This limits a stream's memory."""
+
+_Request = TypeVar("_Request", bound=Message)
+_Result = TypeVar("_Result")
+
+
+async def pipelined(
+    requests: AsyncIterator[_Request], start: Callable[[_Request], Coroutine[Any, Any, _Result]]
+) -> AsyncGenerator[_Result, None]:
+    """Start each request when it arrives, and yield the results in order.
+
+    An error of `requests` is raised after the results of the requests that came before it.
+    """
+    running, room = asyncio.Queue[asyncio.Task[Any]](), asyncio.Semaphore(AHEAD_MAX)
+
+    async def read() -> None:
+        async for request in requests:
+            await room.acquire()
+            running.put_nowait(asyncio.create_task(start(request)))
+            if request.ByteSize() > SMALL_BYTES_MAX:
+                await running.join()
+
+    reading = asyncio.create_task(read())
+    reading.add_done_callback(running.put_nowait)
+    try:
+        while (task := await running.get()) is not reading:
+            yield await task
+            room.release()
+            running.task_done()
+        reading.result()
+    finally:
+        reading.cancel()
+        while not running.empty():
+            running.get_nowait().cancel()
+        await asyncio.gather(reading, return_exceptions=True)
