@@ -38,7 +38,7 @@ class FrameSocket(asyncio.Protocol):
     """One end of a WebSocket with binary frames. Its owner must `close` it.
 
     `receive_hello` returns the first frame, and `serve` passes on the others. Both ends send a ping
-    every `heartbeat_s`, so neither depends on an answer that may wait behind its own data.
+    or pong every `heartbeat_s`, so neither depends on an answer that may wait behind its own data.
     """
 
     def __init__(
@@ -126,7 +126,8 @@ class FrameSocket(asyncio.Protocol):
         if self._silent_heartbeats > frame_rules.SILENT_HEARTBEATS_MAX:
             self.abort()
         else:
-            self._send(b"", WSMsgType.PING)
+            # A pong is a heartbeat that needs no answer (RFC 6455, section 5.5.3).
+            self._send(b"", WSMsgType.PING if self._silent_heartbeats > 1 else WSMsgType.PONG)
             self._timer = self._loop.call_later(self._heartbeat_s, self._heartbeat)
 
     # --- reading --------------------------------------------------------------------------------

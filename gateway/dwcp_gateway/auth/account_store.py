@@ -1,7 +1,7 @@
 """A gateway's copy of the accounts: the cluster's users and roles.
 
 The accounts are not stored in a key (dwcp.wire.accounts), so they cannot be watched. A gateway asks
-for their version twice a second, with a read that skips the log. If it gets no answer, its copy
+for their version once a second, with a read that skips the log. If it gets no answer, its copy
 expires, and it answers no caller until it has read them again.
 
 A gateway with a user file fills its copy from that file, and seeds the stored accounts with the
@@ -37,7 +37,7 @@ from dwcp_gateway.auth.accounts import Accounts, Change, User, refuse
 from dwcp_gateway.auth.tokens import NO_NAME, Caller, Tokens
 from dwcp_gateway.auth.user_file import ANYBODY, UserFile
 
-READ_EVERY_S: Final = 0.5
+READ_EVERY_S: Final = 1.0
 READ_GAP_S_MIN: Final = 0.02
 """Logins cause additional reads, and anyone can try to log in."""
 VALID_S: Final = 5.0

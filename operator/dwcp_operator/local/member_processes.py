@@ -54,6 +54,10 @@ class MemberProcesses:
         """Process ids of the members that run."""
         return {name: run.process.pid for name, run in self._runs.items() if run.process}
 
+    def has_stopped(self) -> bool:
+        """True if any member's process does not run."""
+        return not all(run.process and run.process.running() for run in self._runs.values())
+
     def poll(self, name: str) -> Run:
         """The current state of a member's process. Detects that it has stopped."""
         run, now = self._runs.setdefault(name, Run()), time.monotonic()

@@ -127,6 +127,9 @@ class Supervisor:
                 self._show_problem(self._platform.problem)
                 busy = delay_s is not None and delay_s < IDLE_S
                 await self._pause(BUSY_POLL_S if busy else IDLE_POLL_S)
+                # A round costs each member a signed status. These checks cost them nothing.
+                if not (busy or self._platform.has_changed() or self._processes.has_stopped()):
+                    await self._pause(IDLE_S - IDLE_POLL_S)
         finally:
             await reconciler.close()
 

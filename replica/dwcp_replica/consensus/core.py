@@ -132,6 +132,14 @@ class Core:
         return self.mute is None and self.execution.has_state
 
     @property
+    def is_quiet(self) -> bool:
+        """True if this replica takes part in a view, and waits for nothing but heartbeats."""
+        if self.log.last > self.certificates.final or self.pool or self.execution.has_garbage:
+            return False
+        trusts_leader = self.suspicion.suspect_at(self.now_ms) is None
+        return self.phase.active and trusts_leader and self.ending.switch_since_ms is None
+
+    @property
     def high(self) -> int:
         """The high water mark: later entries are not accepted (Castro and Liskov 1999, §4.2).
 
@@ -179,7 +187,7 @@ class Core:
 
     def note_load(self, delay_ms: int, connected: frozenset[int | None]) -> None:
         """Adapt the timeouts to this replica's own delay. A dead leader gets no extra time."""
-        self.peers.set_connected(connected)
+        self.peers.set_connected(connected, self.now_ms)
         self.timers.allow_for(delay_ms if self.is_leader_connected else 0)
 
     def note_traffic(

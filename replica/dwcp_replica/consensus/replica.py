@@ -205,7 +205,20 @@ class Replica:
         if core.phase.halted is not None:
             return None
         due = idle.deadline_ms(core) if self._is_idle else self._driver.deadline_ms(core)
-        return max(core.now_ms, min(due, self._manager.beat_ms))
+        return max(core.now_ms, due)
+
+    def quiet_ms(self) -> int:
+        """For how long ticks before `deadline_ms` would find nothing to do.
+
+        Some timeouts have no deadline, and are checked at each tick. None of them is near while
+        nothing waits, and the leader and a quorum have missed at most one heartbeat.
+        """
+        core = self._core
+        if not core.is_quiet:
+            return 0
+        heard_ms = core.now_ms if core.leads else core.peers.heard_ms.get(core.view.primary, 0)
+        silent_ms = max(core.now_ms - heard_ms, self.quorum_silent_ms)
+        return 2 * core.timers.heartbeat_every_ms - silent_ms
 
     @property
     def peers(self) -> tuple[Member, ...]:
@@ -467,7 +480,7 @@ class Replica:
 
     def _tick(self) -> None:
         core = self._core
-        is_idle = self._is_idle
+        is_idle, is_heartbeat = self._is_idle, core.now_ms >= core.timers.heartbeat_ms
         if not self._started:
             self._started = True
             self._manager.start(core, self._draw)
@@ -480,7 +493,8 @@ class Replica:
             idle.on_tick(core)
         else:
             self._driver.on_tick(core)
-        self._manager.on_tick(core)
+        if is_heartbeat:
+            self._manager.on_heartbeat(core)
 
     def _receive(self, place: int, message: PeerMessage) -> None:
         core = self._core

@@ -34,13 +34,13 @@ def measure(directory: Path) -> Space:
     usage = shutil.disk_usage(directory)
     if not usage.total:  # some network file systems report no size
         return Space(_UNKNOWN_BYTES, _UNKNOWN_BYTES, 0)
-    return Space(usage.total, usage.free, _allocated_bytes(directory / SPARE))
+    return Space(usage.total, usage.free, _allocated_bytes(f"{directory}/{SPARE}"))
 
 
 def used_bytes(directory: Path) -> int:
     """The space that a data directory's files take, without the spare file."""
-    paths = (Path(folder, name) for folder, _, names in os.walk(directory) for name in names)
-    return sum(_allocated_bytes(path) for path in paths if path.name != SPARE)
+    paths = (f"{folder}/{name}" for folder, _, names in os.walk(directory) for name in names)
+    return sum(_allocated_bytes(path) for path in paths if not path.endswith(f"/{SPARE}"))
 
 
 def set_aside(directory: Path, size_bytes: int) -> None:
@@ -58,8 +58,8 @@ def release(directory: Path) -> None:
         (directory / SPARE).unlink()
 
 
-def _allocated_bytes(path: Path) -> int:
+def _allocated_bytes(path: str) -> int:
     try:
-        return path.stat().st_blocks * _BLOCK_BYTES
+        return os.stat(path).st_blocks * _BLOCK_BYTES  # noqa: PTH116 a Path costs more than this
     except FileNotFoundError:
         return 0

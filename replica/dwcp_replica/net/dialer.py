@@ -139,8 +139,7 @@ class PeerLink:
                 _log.exception("connection-failure", extra={"peer": self._peer.name})
                 reason = "failure"
             self._counters.dial_failed(reason)
-            self._report(reason)
-            self.connected = False
+            self._report(reason, was_connected=self._connected_s >= began_s)
             if time.monotonic() - began_s > REDIAL.longest_ms / 1000 or self._redial.is_set():
                 failures = 0
             self._redial.clear()
@@ -160,9 +159,9 @@ class PeerLink:
             await asyncio.wait((task, redial))
         return None if task.cancelled() else task.result()
 
-    def _report(self, reason: str) -> None:
+    def _report(self, reason: str, *, was_connected: bool) -> None:
         fields = {"peer": self._peer.name, "reason": reason}
-        if self.connected:
+        if was_connected:
             _log.info("peer-lost", extra=fields)
         elif reason != self._last_reason:
             _log.warning("peer-not-reached", extra=fields)
@@ -209,7 +208,7 @@ class PeerLink:
             await socket.serve(self._take_receipt)
         finally:
             self.channel.connect(None)
-            self._socket = None
+            self._socket, self.connected = None, False
             self._low_priority.lost(self._number)
 
     def _take_receipt(self, _frame: bytes) -> None:

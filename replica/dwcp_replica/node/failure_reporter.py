@@ -10,7 +10,6 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 from dwcp.wire.envelope import Envelope
@@ -20,8 +19,6 @@ from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.store import Outcome, Store
 
 REPORT_EVERY_S: Final = 0.1
-IDLE_S: Final = 1.0
-"""Without pending steps, there may still be an old report to withdraw."""
 LOG_EVERY_S: Final = 1.0
 """A client that repeats its operation must not fill the disk with tracebacks."""
 
@@ -47,7 +44,7 @@ class FailureReporter:
         self._held: deque[tuple[int, tuple[Outcome, ...]]] = deque()
         self._failed = store.failed
         self._log_at_s = 0.0
-        self._pending = asyncio.Event()
+        self._settled, self._changed = store.failed.state, asyncio.Event()
         store.on_error(self._note)
 
     def release(self, outcomes: tuple[Outcome, ...]) -> tuple[Outcome, ...]:
@@ -63,22 +60,23 @@ class FailureReporter:
         return tuple(released)
 
     def catch_up(self) -> None:
-        """Start to report if a step is pending."""
-        if self._store.failed.state.pending:
-            self._pending.set()
+        """Start to report if a step is pending, or an old report may have to be withdrawn."""
+        if self._store.failed.state != self._settled:
+            self._changed.set()
 
     async def run(self) -> None:
         """Report pending steps until the log has the report. Runs until cancelled."""
         while True:
-            if not self._store.failed.state.pending:
-                self._pending.clear()
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(self._pending.wait(), IDLE_S)
             signer = self._signer()
             report = self._store.failed.report_due(signer.public_key)
             if report is not None and self._store.target is None:
                 self._submit(member_envelope(self._genesis, signer, report))
-            await asyncio.sleep(REPORT_EVERY_S)
+            if report is not None or self._store.failed.state.pending:
+                await asyncio.sleep(REPORT_EVERY_S)
+            else:
+                self._settled = self._store.failed.state
+                self._changed.clear()
+                await self._changed.wait()
 
     def _note(self, error: Exception) -> None:
         self._metrics.internal_errors.inc()

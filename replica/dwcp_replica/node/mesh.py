@@ -38,8 +38,10 @@ class PeerDocuments(LowPriorityFrames, Protocol):
 class _DocumentFrames:
     """Sends documents only to members and learners, not to former members."""
 
-    def __init__(self, roster: Roster, documents: PeerDocuments) -> None:
-        self._roster = roster
+    def __init__(
+        self, roster: Roster, documents: PeerDocuments, closed: Callable[[], None]
+    ) -> None:
+        self._roster, self._closed = roster, closed
         self._documents = documents
 
     def connected(self, number: int) -> None:
@@ -50,6 +52,7 @@ class _DocumentFrames:
     def lost(self, number: int) -> None:
         """See LowPriorityFrames."""
         self._documents.lost(number)
+        self._closed()
 
     def next_frame(self, number: int) -> bytes | None:
         """See LowPriorityFrames."""
@@ -59,7 +62,7 @@ class _DocumentFrames:
 class Mesh:
     """Manages the peer connections, and passes permitted messages to `deliver`.
 
-    Set `on_link_message` to receive pings and pongs.
+    Set `on_link_message` to receive pings and pongs. `on_close` is called when a connection ends.
     """
 
     def __init__(
@@ -71,8 +74,9 @@ class Mesh:
         deliver: Deliver,
         counters: PeerCounters,
         documents: PeerDocuments,
+        on_close: Callable[[], None],
     ) -> None:
-        self._documents = documents
+        self._documents, self._on_close = documents, on_close
         self._genesis = genesis
         self._certificate = keys[1]
         self._deliver = deliver
@@ -80,7 +84,8 @@ class Mesh:
         self._has_retired_peers = asyncio.Event()
         self.on_link_message: Callable[[int, LinkMessage], None] | None = None
         self.roster = Roster(self._local(keys[0], record), record)
-        self.dialer = PeerDialer(self.roster, counters, _DocumentFrames(self.roster, documents))
+        frames = _DocumentFrames(self.roster, documents, on_close)
+        self.dialer = PeerDialer(self.roster, counters, frames)
         self.server = PeerServer(
             self.roster, verifier, self._received, counters, self._on_connect, self._on_disconnect
         )
@@ -161,6 +166,7 @@ class Mesh:
         self.dialer.peer_is_up(number)
 
     def _on_disconnect(self, number: int) -> None:
+        self._on_close()
         if self.roster.is_retired(number):
             self._follow()
 

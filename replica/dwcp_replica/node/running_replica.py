@@ -76,7 +76,7 @@ from dwcp_replica.node.orders import Refusal, order_fault, sites_order_fault
 from dwcp_replica.node.startup import Recovered
 from dwcp_replica.node.supervisor import TaskSupervisor, Work
 from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_replica.store.lease_voter import POLL_MS, LeaseVoter
+from dwcp_replica.store.lease_voter import LeaseVoter
 from dwcp_replica.store.machine import load_machine
 from dwcp_replica.store.store import Outcome
 
@@ -221,6 +221,7 @@ class RunningReplica:
             self._receive,
             metrics,
             self.documents,
+            self.engine.tick_now,
         )
         self.mesh.set_peers(recovered.core.peers)
         self.mesh.enter(signer, self.record)  # marks which known peers are current members
@@ -275,10 +276,12 @@ class RunningReplica:
         return [self.supervisor.start(group, *part) for part in parts]
 
     async def _vote_on_leases(self) -> None:
+        voter = self._lease_voter
         while True:
-            await asyncio.sleep(POLL_MS / 1000)
-            vote = self._lease_voter.poll(int(time.monotonic() * 1000), self.signer)
-            if vote is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(voter.due_ms() / 1000 - time.monotonic()):
+                    await self.engine.watch(voter.has_news)
+            if (vote := voter.poll(int(time.monotonic() * 1000), self.signer)) is not None:
                 self._submit(vote)
 
     def _key_store(self) -> KeyStore | None:

@@ -38,7 +38,8 @@ from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.store import Store
 
 POLL_MS: Final = 50
-"""How often the caller should call `poll`."""
+REST_MS: Final = 500
+"""The shortest and the longest time from one `poll` to `due_ms`."""
 GAP_MS: Final = 100
 """The minimum time between two votes."""
 GIVE_UP_MS: Final = 10_000
@@ -83,6 +84,20 @@ class LeaseVoter:
         self._first: int | None = None
         self._sent: Envelope | None = None
 
+    def has_news(self) -> bool:
+        """True if `poll` should be called before `due_ms`, to start the timers of renewals."""
+        return self._store.target is None and self._store.key_store.keys.head.renewals > self._seen
+
+    def due_ms(self) -> int:
+        """When `poll` should be called next."""
+        soon_ms, late_ms = ((self._polled_ms or 0) + ms for ms in (POLL_MS, REST_MS))
+        if self.has_news() or not self._hears_quorum():
+            return soon_ms
+        return max(soon_ms, min([late_ms, *(heap[0][0] for heap in self._timers.values() if heap)]))
+
+    def _hears_quorum(self) -> bool:
+        return self._core.quorum_silent_ms <= self._core.record.settings.request_timeout_ms // 2
+
     def poll(self, now_ms: int, signer: Signer) -> Envelope | None:
         """Return a vote to submit, or None. The same vote is returned until it is executed.
 
@@ -91,8 +106,7 @@ class LeaseVoter:
         timeout_ms = self._core.record.settings.request_timeout_ms
         outage_ms = max(OUTAGE_MS_MIN, timeout_ms * 3 // 2)
         polled_ms, self._polled_ms = self._polled_ms, now_ms
-        silent_ms = self._core.quorum_silent_ms
-        if polled_ms is None or max(silent_ms, now_ms - polled_ms) > outage_ms:
+        if polled_ms is None or max(self._core.quorum_silent_ms, now_ms - polled_ms) > outage_ms:
             self._start_over(now_ms)
             return None
         store = self._store
@@ -108,7 +122,7 @@ class LeaseVoter:
         is_idle = now_ms - self._applied_ms >= IDLE_MS
         # Without a quorum, clients cannot renew. A vote from this time would end their leases as
         # soon as the cluster recovers.
-        if not (keys.keys.head.leases or is_idle) or silent_ms > timeout_ms // 2:
+        if not (keys.keys.head.leases or is_idle) or not self._hears_quorum():
             return None
         status = self._core.status()
         if status.mute is not None or status.record.member_with(signer.public_key) is None:

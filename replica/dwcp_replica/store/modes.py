@@ -107,7 +107,7 @@ class ModeTable:
         self._records = records
         self._record = genesis
         data = records.get(MODES)
-        self._first = ModeState(Mode(self._policy.first))
+        self._first = ModeState(Mode(self.policy.first))
         self.state = self._first if data is None else _decode(data)
         self._saved = data
         self._at_start = self.mode
@@ -118,18 +118,19 @@ class ModeTable:
         self._at_start = self.mode
 
     @property
-    def _policy(self) -> ModePolicy:
+    def policy(self) -> ModePolicy:
+        """The rules of the current epoch."""
         return self._record.settings.modes
 
     @property
     def mode(self) -> Mode:
         """The mode that should run: the policy's fixed mode, or the members' decision."""
-        return self.state.mode if self._policy.detect else Mode(self._policy.first)
+        return self.state.mode if self.policy.detect else Mode(self.policy.first)
 
     @property
     def fresh_ms(self) -> int:
         """Members repeat a report that is older than this, so that it never expires."""
-        return REPORTS_LIVE * self._policy.measure_ms // 2
+        return REPORTS_LIVE * self.policy.measure_ms // 2
 
     def preference(self, record: EpochRecord, applied_index: int) -> Preference | None:
         """Return the switch that a member of this epoch should ask for, or None if none is needed.
@@ -174,7 +175,7 @@ class ModeTable:
     def _counted(self, now_ms: int) -> list[TimedReport]:
         """The reports that count at this agreed time."""
         members = {member.identity for member in self._record.members}
-        live_ms = REPORTS_LIVE * self._policy.measure_ms
+        live_ms = REPORTS_LIVE * self.policy.measure_ms
         return [
             timed
             for timed in self.state.reports
@@ -268,11 +269,11 @@ class ModeTable:
         return HandOverResponse()
 
     def _decide(self, now_ms: int) -> None:
-        if not self._policy.detect:
+        if not self.policy.detect:
             return
         state, network = self.state, self.network(now_ms)
         decision = Decision(state.mode, state.asked, state.asked_since_ms, state.switched_ms)
-        decision, due = consider(decision, network, now_ms, self._policy)
+        decision, due = consider(decision, network, now_ms, self.policy)
         if due is not None:
             state = msgspec.structs.replace(state, switches=state.switches + 1)
         self.state = msgspec.structs.replace(state, **asdict(decision))

@@ -16,21 +16,21 @@ from dwcp_replica.consensus.modes.reach import Reach
 from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.modes import ModeTable, report_of
 
-CHANGE_SHARE_MIN: Final = 0.1
+CHANGE_SHARE: Final = 0.1
 """Smaller relative changes are not worth a log entry."""
 
 
-def has_changed(before: NetworkReport, now: NetworkReport) -> bool:
-    """True if a value has appeared, disappeared, or changed by more than CHANGE_SHARE_MIN."""
+def has_changed(before: NetworkReport, now: NetworkReport, rtt_low_us: int) -> bool:
+    """True if a value has appeared, disappeared, or changed by more than CHANGE_SHARE.
+
+    Short round trips vary a lot, so their change is compared with the threshold `rtt_low_us`.
+    """
+    floors = {"rtt_us": rtt_low_us, "rate_bps": 0}
     for name in ("rtt_us", "jitter_us", "loss_ppm", "rate_bps"):
         old, new = getattr(before, name), getattr(now, name)
         if (old is None) != (new is None):
             return True
-        if (
-            name in ("rtt_us", "rate_bps")
-            and old is not None
-            and abs(new - old) > CHANGE_SHARE_MIN * old
-        ):
+        if name in floors and new != old and abs(new - old) > CHANGE_SHARE * max(old, floors[name]):
             return True
     return False
 
@@ -52,27 +52,20 @@ class NetworkReporter:
         stored = None if member is None else member.report
         last_ms = max(one.stamp_ms if one else 0 for one in (stored, self._sent))
         report = report_of(network, max(now_ms, last_ms + 1))
-        if not self._is_due(
-            report, stored, modes.fresh_ms, is_deciding=modes.state.asked is not None
-        ):
+        if not self._is_due(report, stored, modes):
             return None
         self._sent = report
         return member_envelope(self._genesis, self._signer(), report)
 
     def _is_due(
-        self,
-        report: NetworkReport,
-        stored: NetworkReport | None,
-        fresh_ms: int,
-        *,
-        is_deciding: bool,
+        self, report: NetworkReport, stored: NetworkReport | None, modes: ModeTable
     ) -> bool:
-        sent = self._sent
+        sent, fresh_ms = self._sent, modes.fresh_ms
         if sent is not None and (stored is None or stored.stamp_ms < sent.stamp_ms):
             # the last report has not been executed yet
             return report.stamp_ms - sent.stamp_ms > fresh_ms
         if stored is None:
             return report.rtt_us is not None or report.rate_bps is not None
-        if is_deciding or has_changed(stored, report):
+        if modes.state.asked is not None or has_changed(stored, report, modes.policy.rtt_low_us):
             return True
         return report.stamp_ms - stored.stamp_ms > fresh_ms

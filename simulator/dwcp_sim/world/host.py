@@ -70,7 +70,7 @@ from dwcp_replica.consensus.restore import OwnState
 from dwcp_replica.net.throttle import Throttle
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.checkpoint_store import CheckpointStore
-from dwcp_replica.store.lease_voter import LeaseVoter
+from dwcp_replica.store.lease_voter import POLL_MS, LeaseVoter
 from dwcp_replica.store.records import MemoryRecords, MemoryView
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
@@ -238,6 +238,8 @@ class Host:
         self.reads.clear()
         for connection in (*self.outbound.values(), *self.inbound.values()):
             connection.close()
+        for peer in self.peers if self.world.connected else ():
+            self.world.after(0, peer.feed, None)  # a closed connection causes a tick
         self.disk.crash()
         self.committed = self.records.committed
         if self._random.random() < 0.5:
@@ -413,7 +415,12 @@ class Host:
 
     def vote_on_leases(self) -> None:
         """Vote on the leases that have expired by this machine's clock."""
-        if self.up and (vote := self.lease_voter.poll(self.clock_ms, self.signer)) is not None:
+        if not self.up:
+            return
+        voter, now_ms = self.lease_voter, self.clock_ms
+        # The caller comes every POLL_MS, by a clock that may be a little faster than this one.
+        is_due = voter.has_news() or now_ms + POLL_MS // 2 >= voter.due_ms()
+        if is_due and (vote := voter.poll(now_ms, self.signer)) is not None:
             self.feed(Submit(vote))
 
     def query(self, query: Query) -> None:

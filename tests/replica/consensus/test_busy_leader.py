@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from pathlib import Path
 from typing import Final, get_args
 
@@ -25,6 +26,7 @@ class Cluster(Conversation):
 
     def __init__(self, protocol: Protocol = "raft", trust: Trust = "Byzantine") -> None:
         self.changes: list[LeaderChanges] = []
+        self.sent: Counter[str] = Counter()
         n = 3 if trust == "Crash" else 4
         super().__init__(n, timeout_ms=TIMEOUT_MS, protocol=protocol, trust=trust)
         self.connected = frozenset(range(n))
@@ -36,6 +38,7 @@ class Cluster(Conversation):
         self.wait(600)
 
     def after(self, me: int, ready: Ready) -> None:
+        self.sent.update(type(out.message).__name__ for out in ready.send)
         for event in ready.events if self.changes else ():
             self.changes[me].note(event)
 
@@ -93,6 +96,32 @@ def test_a_dead_leader_gets_no_extra_time(protocol: Protocol, trust: Trust) -> N
     last = cluster.changes[1].last
     assert last is not None
     assert last.before == cluster.member(0).name != last.after
+
+
+@pytest.mark.parametrize(("protocol", "trust"), KINDS)
+def test_idle_members_send_two_heartbeats_a_second(protocol: Protocol, trust: Trust) -> None:
+    cluster = Cluster(protocol, trust)
+    cluster.wait(1000)
+    cluster.sent.clear()
+    cluster.wait(5000)
+    beats = 10 * (cluster.n - 1) if protocol == "raft" else 0
+    assert cluster.sent == Counter(Status=10 * cluster.n, Append=beats, Appended=beats)
+
+
+@pytest.mark.parametrize("idle_ms", range(0, 500, 100))
+def test_the_election_timeout_of_idle_members_starts_when_connections_close(idle_ms: int) -> None:
+    cluster = Cluster()
+    cluster.wait(idle_ms)
+    everybody, cluster.connected = cluster.connected, frozenset()
+    cluster.isolate(0)
+    cluster.wait(200)
+    cluster.connected = everybody
+    cluster.cut.clear()
+    cluster.wait(800)
+    assert cluster.is_unchanged(), "a reconnect is no failure"
+    cluster.kill(0)
+    cluster.wait(550)
+    assert cluster.reasons(1, 2) == {"disconnected"}
 
 
 def test_nobody_waits_for_a_leader_that_has_stepped_down() -> None:

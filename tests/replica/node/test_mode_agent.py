@@ -160,7 +160,12 @@ async def test_a_leader_far_from_the_others_hands_over_to_one_of_them(
 def test_only_a_significant_change_of_the_network_is_reported(
     now: NetworkReport, *, news: bool
 ) -> None:
-    assert has_changed(REPORT, now) is news
+    assert has_changed(REPORT, now, rtt_low_us=500) is news
+
+
+def test_noise_far_below_the_threshold_is_not_reported() -> None:
+    assert not has_changed(REPORT, NetworkReport(9, 1400, 10, 0, 10**9), rtt_low_us=4000)
+    assert has_changed(REPORT, NetworkReport(9, 1401, 10, 0, 10**9), rtt_low_us=4000)
 
 
 @pytest.mark.parametrize(

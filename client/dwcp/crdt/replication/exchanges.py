@@ -133,6 +133,11 @@ class Exchanges:
         """The links over which we can send."""
         return list(self._links)
 
+    @property
+    def is_waiting(self) -> bool:
+        """False if `tick` has nothing to do within the next RETRY_MS."""
+        return any(outflow.retrying for outflow in self._links.values())
+
     def find(self, link: Link, name: str) -> Exchange | None:
         """Return the exchange about a document, or None if there was none yet."""
         outflow = self._links.get(link)

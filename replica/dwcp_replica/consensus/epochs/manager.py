@@ -93,7 +93,6 @@ class EpochManager:
         self.protocol_choice = ProtocolChoice(genesis)
         self.applied = genesis.start_index
         self.emitted = genesis.start_index
-        self.beat_ms = 0
         self.outsiders: dict[int, Status] = {}
         self.budget = Budget(len(genesis.members))
         self.early = FutureMessages(self.budget)
@@ -206,6 +205,8 @@ class EpochManager:
             self.send_records(core, sender, message.epoch)
         if sender < core.n:
             core.clock.hear(sender, message.clock_ms, message.wall_ms, core.now_ms)
+        if sender == core.view.primary and core.is_leader_connected and core.is_quiet:
+            core.timers.align_heartbeat(core.now_ms)
         if sender < OUTSIDERS:
             if message.epoch == core.record.epoch:
                 evidence.share(core, sender, message.proven)
@@ -559,11 +560,8 @@ class EpochManager:
             clock = core.now_ms.to_bytes(8, "big") + core.clock.wall_ms.to_bytes(8, "big")
             self.mute_state.set_nonce(digest("mute", drawn, clock))
 
-    def on_tick(self, core: Core) -> None:
-        """Do what is due, in every phase of an epoch."""
-        if core.now_ms < self.beat_ms:
-            return
-        self.beat_ms = core.now_ms + core.timers.heartbeat_every_ms
+    def on_heartbeat(self, core: Core) -> None:
+        """Do what is due with each status, in every phase of an epoch."""
         self.fetch_missing(core)
         self.ask_bound(core)
         if self.my_ready is not None and not self.retired:

@@ -13,6 +13,7 @@ The cost of a write grows with the number of messages and signatures. The leader
   they are a quorum, so their cert-acks are enough to make the entry final. The others get the final
   certificate, which includes the prepared certificate.
 - Followers that have exchanged messages with the leader since the last heartbeat don't get one.
+- An idle leader sends heartbeats only together with its status (`rests`).
 
 The leader and its followers write an entry to their disks at the same time (`may_send_early`).
 """
@@ -325,6 +326,20 @@ def elections_for(
     return tuple(sorted(elections, key=lambda election: election.view))
 
 
+def rests(core: RaftCore) -> bool:
+    """True if one heartbeat with each status is enough, because there is nothing to repeat.
+
+    A follower with an open connection waits for a whole request timeout (`role.grace_ms`).
+    """
+    leader, fresh_ms = core.raft.leader, core.now_ms - 3 * core.timers.heartbeat_every_ms // 2
+    if not core.is_quiet or core.raft.reads.waiting or core.raft.transfer.to is not None:
+        return False
+    return core.peers.connected.issuperset(leader.progress) and all(
+        one.match == one.final == core.log.last and leader.answered_ms[member] > fresh_ms
+        for member, one in leader.progress.items()
+    )
+
+
 def beat(core: RaftCore) -> None:
     """Send heartbeats to the followers that need one, with the certificates that they may lack.
 
@@ -424,14 +439,12 @@ def quorum_answers(core: RaftCore) -> bool:
     closed_ms = QUORUM_ELECTIONS * role.next_election_ms(core)
     # A follower whose connection is open may only be busy, like a leader (`role.grace_ms`).
     open_ms = max(closed_ms, core.timers.timeout_ms())
-    answering = [
-        m
-        for m in range(core.n)
-        if m == core.me
-        or core.now_ms - core.raft.leader.answered_ms.get(m, 0)
-        <= (open_ms if m in core.peers.connected else closed_ms)
-    ]
-    return len(answering) >= core.q
+    answering = 0
+    for member, at_ms in core.raft.leader.answered_ms.items():
+        is_open = member in core.peers.connected
+        patience_ms = open_ms if is_open else closed_ms + role.rested_ms(core, member, at_ms)
+        answering += member == core.me or core.now_ms - at_ms <= patience_ms
+    return answering >= core.q
 
 
 def stalls(core: RaftCore) -> bool:
@@ -504,7 +517,7 @@ def _can_take_over(core: RaftCore, member: int) -> bool:
     fresh_ms = core.now_ms - QUORUM_ELECTIONS * role.election_ms(core)
     progress = raft.leader.progress.get(member)
     known = progress is not None and progress.match >= core.log.last - behind
-    answers = raft.leader.answered_ms.get(member, -1) >= fresh_ms
+    answers = raft.leader.answered_ms.get(member, -1) >= fresh_ms or rests(core)
     return known and answers and _may_lead(core, member)
 
 

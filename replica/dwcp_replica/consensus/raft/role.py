@@ -43,16 +43,28 @@ def grace_ms(core: RaftCore) -> int:
     timeout in all, as a PBFT primary does.
     """
     timer = core.raft.timer
-    if not core.is_leader_connected or timer.has_resigned:
+    if timer.has_resigned:
         return 0
+    if not core.is_leader_connected:
+        return rested_ms(core, core.view.primary, timer.heard_ms or core.now_ms)
     # A candidate, or a first leader that is probably frozen, has not shown that it can lead.
     if not core.phase.active or (core.peers.is_leader_missing and timer.heard_ms is None):
         return core.timers.delay_ms
     return max(0, core.timers.timeout_ms() - election_ms(core))
 
 
+def rested_ms(core: RaftCore, member: int, heard_ms: int) -> int:
+    """The part of a disconnected member's silence since `heard_ms` that idleness explains.
+
+    An idle leader leaves out heartbeats (`leader_role.rests`). The short timeouts therefore start
+    one heartbeat before the connections closed. Otherwise they would be over before a reconnect.
+    """
+    skipped_ms = core.peers.closed_ms.get(member, 0) - beat_every_ms(core) - heard_ms
+    return max(0, min(skipped_ms, core.timers.heartbeat_every_ms))
+
+
 def beat_every_ms(core: RaftCore) -> int:
-    """The maximum time between two messages of a leader."""
+    """The maximum time between two messages of a leader, unless it rests."""
     return election_ms(core) // HEARTBEATS_PER_ELECTION
 
 

@@ -241,6 +241,10 @@ class Leadership:
         """Begin to wait for the next quorum of cert-acks."""
         self._certified_ms = now_ms
 
+    def postpone_beat(self, until_ms: int) -> None:
+        """Leave out a round of heartbeats."""
+        self.beat_ms = until_ms
+
     def next_beat(self, now_ms: int, every_ms: int, *, awaits_cert_acks: bool) -> None:
         """Begin a round of heartbeats.
 

@@ -21,7 +21,7 @@ It doubles each time.
 
 def on_tick(core: RaftCore) -> None:
     """Do what is due."""
-    if core.timers.take_heartbeat(core.now_ms):
+    if sends_status := core.timers.take_heartbeat(core.now_ms):
         heartbeat(core)
     # A mute member can neither run for election nor sign a PANIC (epochs.md, Damaged tail).
     if core.mute is not None:
@@ -30,7 +30,10 @@ def on_tick(core: RaftCore) -> None:
         leader_role.check_quorum(core)
         leader_role.check_transfer(core)
     if role.leads(core):
-        if core.now_ms >= core.raft.leader.beat_ms:
+        rests = leader_role.rests(core)
+        if rests and not sends_status:
+            core.raft.leader.postpone_beat(core.now_ms + role.beat_every_ms(core))
+        elif rests or core.now_ms >= core.raft.leader.beat_ms:
             leader_role.beat(core)
         return
     if leader_failure.ignores_request(core):
@@ -66,7 +69,8 @@ def deadline_ms(core: RaftCore) -> int:
     raft = core.raft
     times = [core.timers.heartbeat_ms]
     if role.leads(core):
-        times.append(raft.leader.beat_ms)
+        if not leader_role.rests(core):
+            times.append(raft.leader.beat_ms)
     elif core.mute is None:
         times.append(silent_after_ms(core) + 1)
         if raft.timer.overdue_ms is not None:

@@ -36,6 +36,8 @@ class Peers:
         """When each member was last heard. A time in the future means that it may still connect."""
         self.connected: frozenset[int | None] = frozenset()
         """The replicas with an open connection."""
+        self.closed_ms: dict[int | None, int] = {}
+        """When each replica's connections were last closed."""
         self.is_leader_missing = False
         """True if the epoch's first leader has not sealed the last epoch nor been heard since."""
         self.leaving: set[int | None] = set()
@@ -58,8 +60,9 @@ class Peers:
 
     # --- silence ---------------------------------------------------------------------------------
 
-    def set_connected(self, connected: frozenset[int | None]) -> None:
+    def set_connected(self, connected: frozenset[int | None], now_ms: int) -> None:
         """Replace the replicas with an open connection."""
+        self.closed_ms |= dict.fromkeys(self.connected - connected, now_ms)
         self.connected = connected
 
     def hear(self, member: int, at_ms: int) -> None:

@@ -10,6 +10,7 @@ from typing import Final
 from dwcp.limits import Backoff
 
 HEARTBEATS_PER_TIMEOUT: Final = 4
+ALIGNED_MS: Final = 30
 DELAYS_PER_REQUEST: Final = 8
 """A request can be delayed at each step: about this often, if it waits for an earlier entry."""
 EXTRA_TIMEOUTS_MAX: Final = 3
@@ -40,8 +41,8 @@ class Timers:
         """The time between two status messages."""
         self.silent_wait_ms = self.heartbeat_every_ms // 2
         """How long a member that is probably down gets to start its view."""
-        self.heartbeat_ms = 0
-        """When the next status is due."""
+        self.heartbeat_ms = self._sent_ms = 0
+        """When the next status is due, and when the last one was sent."""
         self.view_since_ms = 0
         """The current leader is not blamed for anything before this time."""
         self.progress_ms = 0
@@ -111,8 +112,17 @@ class Timers:
         """True if a status is due. The next one is then scheduled."""
         if now_ms < self.heartbeat_ms:
             return False
-        self.heartbeat_ms = now_ms + self.heartbeat_every_ms
+        self._sent_ms, self.heartbeat_ms = now_ms, now_ms + self.heartbeat_every_ms
         return True
+
+    def align_heartbeat(self, now_ms: int) -> None:
+        """Move the next status forward, to that of the leader, which has just arrived.
+
+        An idle member then wakes up once for all statuses. A liar can only double their number.
+        """
+        if now_ms - self._sent_ms > ALIGNED_MS:
+            earliest_ms = self._sent_ms + self.heartbeat_every_ms // 2
+            self.heartbeat_ms = min(self.heartbeat_ms, earliest_ms)
 
 
 class Suspicion:

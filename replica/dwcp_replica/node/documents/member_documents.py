@@ -36,7 +36,7 @@ from dwcp.crdt import (
 )
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.history import answer_of, describe
-from dwcp.crdt.replication.exchanges import DocumentUpdate, Link
+from dwcp.crdt.replication.exchanges import RETRY_MS, DocumentUpdate, Link
 from dwcp.documents._sync.failures import log_failure
 from dwcp.documents._sync.file import DocumentFile, Marks
 from dwcp.documents._sync.strategies import choose
@@ -241,8 +241,10 @@ class MemberDocuments:
         """
         if member >= CLIENTS:
             return self.gossip.next_frame(member, _now_ms())
-        if self._sending.wait_ms(member, _now_ms()):
-            self._held_back.add(member)
+        if wait_ms := self._sending.wait_ms(member, _now_ms()):
+            if member not in self._held_back:
+                self._held_back.add(member)
+                asyncio.get_running_loop().call_later(wait_ms / 1000, self._send_again, member)
             return None
         began_s = time.thread_time()
         frame = self.gossip.next_frame(member, _now_ms())
@@ -565,12 +567,14 @@ class MemberDocuments:
         while True:
             self.gossip.tick(_now_ms())
             self.catch_up.tick(_now_ms())
-            while self._held_back:
-                self._wake(self._held_back.pop())
             leveled = self.gossip.exchanges.convergence_ms
             while leveled:
                 self._metrics.synced(leveled.popleft() / 1000)
-            await asyncio.sleep(TICK_S)
+            await asyncio.sleep(TICK_S if self.gossip.exchanges.is_waiting else RETRY_MS / 1000)
+
+    def _send_again(self, member: Link) -> None:
+        self._held_back.remove(member)
+        self._wake(member)
 
     def _wake(self, link: Link) -> None:
         if link in self._sinks:

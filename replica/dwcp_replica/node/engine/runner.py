@@ -60,6 +60,7 @@ from dwcp_replica.store.store import Outcome, Store
 
 TICK_S_MIN: Final = 0.005
 TICK_S_MAX: Final = 0.1
+"""The longest time between two ticks, unless the core is quiet."""
 CLOCK_S_MAX: Final = 0.02
 """The core's clock may be this late while no timer of the core is due."""
 STEPS_AT_ONCE_MAX: Final = 128
@@ -367,6 +368,11 @@ class Engine:
             if self._must_wait():
                 await self.until(lambda: not self._must_wait())
 
+    def tick_now(self) -> None:
+        """Tell the core at once which connections are open."""
+        self._next_tick_s = min(self._next_tick_s, time.monotonic())
+        self.inbox.wake()
+
     def _must_wait(self) -> bool:
         """True if the effects of further steps would only pile up in memory."""
         return self.disk_full or len(self._filling.persist) >= GROUP_RECORDS_MAX
@@ -378,7 +384,8 @@ class Engine:
             if self._timer is not None:
                 self._timer.cancel()
             loop = asyncio.get_running_loop()
-            self._timer, self._timer_s = loop.call_at(due_s, self._on_timer), due_s
+            # uvloop rounds to milliseconds. An early timer would be set again in a busy loop.
+            self._timer, self._timer_s = loop.call_at(due_s + 0.001, self._on_timer), due_s
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -397,7 +404,8 @@ class Engine:
         self._status = None
         deadline_ms = self._core.deadline_ms()
         due_s = TICK_S_MAX if deadline_ms is None else deadline_ms / 1000 - self._core_s
-        self._next_tick_s = self._tick_s + min(max(due_s, TICK_S_MIN), TICK_S_MAX)
+        pause_s = max(TICK_S_MAX, self._core.quiet_ms() / 1000)
+        self._next_tick_s = self._tick_s + min(max(due_s, TICK_S_MIN), pause_s)
 
     def _tick(self) -> None:
         """Tell the core the time if one of its timers is due, or if its clock is late."""
