@@ -36,7 +36,7 @@ class Timers:
     """
 
     def __init__(self, request_timeout_ms: int) -> None:
-        self._request_timeout_ms = request_timeout_ms
+        self._backoff = Backoff(request_timeout_ms, TIMEOUT_MS_MAX)
         self.heartbeat_every_ms = max(20, request_timeout_ms // HEARTBEATS_PER_TIMEOUT)
         """The time between two status messages."""
         self.silent_wait_ms = self.heartbeat_every_ms // 2
@@ -57,8 +57,7 @@ class Timers:
 
     def timeout_ms(self) -> int:
         """The current request timeout."""
-        backoff = Backoff(self._request_timeout_ms, TIMEOUT_MS_MAX)
-        return backoff.wait_ms(self.attempts) + self.extra_ms + self.transfer_ms
+        return self._backoff.wait_ms(self.attempts) + self.extra_ms + self.transfer_ms
 
     @property
     def delay_ms(self) -> int:
@@ -67,7 +66,7 @@ class Timers:
 
     def allow_for(self, delay_ms: int) -> None:
         """Assume that the other members are delayed by this much from time to time."""
-        limit_ms = EXTRA_TIMEOUTS_MAX * self._request_timeout_ms
+        limit_ms = EXTRA_TIMEOUTS_MAX * self._backoff.first_ms
         self.extra_ms = min(DELAYS_PER_REQUEST * delay_ms, limit_ms)
 
     def allow_for_transfer(self, busy_ms: int, now_ms: int) -> None:

@@ -8,7 +8,6 @@ to let the event loop wait for the sync.
 from __future__ import annotations
 
 from collections import deque
-from statistics import median
 from typing import Final
 
 QUICK_S_MAX: Final = 0.002
@@ -28,5 +27,6 @@ class DiskPace:
     def note(self, took_s: float) -> None:
         """Add the duration of a sync."""
         self._latest_s.append(took_s)
-        is_known = len(self._latest_s) == REMEMBERED and max(self._latest_s) <= STALL_S_MAX
-        self.is_quick = is_known and median(self._latest_s) <= QUICK_S_MAX
+        times_s = sorted(self._latest_s)
+        is_known = len(times_s) == REMEMBERED and times_s[-1] <= STALL_S_MAX
+        self.is_quick = is_known and times_s[REMEMBERED // 2 - 1] <= QUICK_S_MAX

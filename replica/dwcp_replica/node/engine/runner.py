@@ -395,22 +395,26 @@ class Engine:
             self.inbox.wake()
 
     def _step_some(self) -> None:
-        self._tick()
+        is_routine = not self._tick()
         for event, then in self.inbox.take(STEPS_AT_ONCE_MAX):
             began_s = time.thread_time()
             self._merge(ready := self._core.step(event))
             if then is not None:
                 then(ready, time.thread_time() - began_s)
+            is_routine &= (ready.progress >= 1 or type(event) is Applied) and not ready.events
         self._status = None
+        # An entry's normal steps start no timeout that is shorter than the time to the next tick.
+        if is_routine and self._next_tick_s <= self._tick_s + TICK_S_MAX:
+            return
         deadline_ms = self._core.deadline_ms()
         due_s = TICK_S_MAX if deadline_ms is None else deadline_ms / 1000 - self._core_s
         pause_s = max(TICK_S_MAX, self._core.quiet_ms() / 1000)
         self._next_tick_s = self._tick_s + min(max(due_s, TICK_S_MIN), pause_s)
 
-    def _tick(self) -> None:
-        """Tell the core the time if one of its timers is due, or if its clock is late."""
+    def _tick(self) -> bool:
+        """Tell the core the time if a timer is due or its clock is late. True if it was told."""
         now_s = time.monotonic()
-        if now_s >= self._next_tick_s or now_s - self._tick_s >= CLOCK_S_MAX:
+        if is_due := now_s >= self._next_tick_s or now_s - self._tick_s >= CLOCK_S_MAX:
             self._tick_s, self._core_s = now_s, self._clock.advance(now_s, self._next_tick_s)
             if self._releasing:  # new messages wait for the disk, or for execution
                 self._clock.note_delay(now_s - self._releasing_since_s)
@@ -418,6 +422,7 @@ class Engine:
             tick = Tick(now_ms, wall_ms, self._clock.delay_ms, *self._effects.links())
             self._merge(self._core.step(tick))
             self._has_changed = True
+        return is_due
 
     def _merge(self, ready: Ready) -> None:
         if ready.persist or ready.apply:
