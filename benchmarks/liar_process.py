@@ -39,7 +39,7 @@ def possess(member: Any, strategy: str) -> None:
         entered(event)
         liar.enter(member.record)
 
-    liar.attach_engine(member.engine._core)
+    liar.attach_engine(member.engine.core)
     liar.join(say, member.engine.inbox.put, RealTime())  # type: ignore[arg-type]
     member.send = lambda outbound: send(liar.send(outbound))
     member._entered = enter

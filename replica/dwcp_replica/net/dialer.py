@@ -51,20 +51,6 @@ class LowPriorityFrames(Protocol):
         ...
 
 
-class _NoFrames:
-    """For a dialer without low-priority frames."""
-
-    def connected(self, number: int) -> None:
-        """See LowPriorityFrames."""
-
-    def lost(self, number: int) -> None:
-        """See LowPriorityFrames."""
-
-    def next_frame(self, number: int) -> bytes | None:  # noqa: ARG002
-        """See LowPriorityFrames."""
-        return None
-
-
 class PeerLink:
     """The connection to one peer: dials, authenticates, sends frames, and redials.
 
@@ -227,11 +213,11 @@ class PeerDialer:
     """
 
     def __init__(
-        self, roster: Roster, counters: PeerCounters, low_priority: LowPriorityFrames | None = None
+        self, roster: Roster, counters: PeerCounters, low_priority: LowPriorityFrames
     ) -> None:
         self._roster = roster
         self._counters = counters
-        self._low_priority = low_priority or _NoFrames()
+        self._low_priority = low_priority
         self._links: dict[tuple[str, str, bytes], PeerLink] = {}
         self._numbers: dict[int, PeerLink] = {}
         self._tasks: dict[tuple[str, str, bytes], asyncio.Task[None]] = {}
@@ -271,12 +257,8 @@ class PeerDialer:
         for link in self._links.values():
             link.redial()
 
-    def send(self, to: int | None, message: PeerMessage) -> None:
-        """Queue a message for one peer, or with None for all dialed peers."""
-        self.send_all([(to, message)])
-
     def send_all(self, messages: Sequence[tuple[int | None, PeerMessage]]) -> None:
-        """Send messages. Each is encoded once."""
+        """Send each message to one peer, or with None to all. It is encoded once."""
         encoded: dict[int, bytes] = {}
         for to, message in messages:
             frame = encoded.get(id(message))

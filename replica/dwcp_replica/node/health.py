@@ -36,9 +36,9 @@ class HealthMonitor:
         engine = self._engine
         while True:
             await engine.watch(
-                lambda: (engine.takes_part, engine.record.epoch) != (self._able, self._epoch)
+                lambda: (engine.core.takes_part, engine.record.epoch) != (self._able, self._epoch)
             )
-            if engine.takes_part != self._able:
+            if engine.core.takes_part != self._able:
                 self._able = not self._able
                 self._unable_since_ms = None if self._able else _now_ms()
             if engine.record.epoch != self._epoch:

@@ -123,7 +123,7 @@ class ModeAgent:
     def _report(self) -> None:
         if not self._policy.detect:
             return
-        now_ms = self._store.start_ms + self._engine.clock_ms
+        now_ms = self._store.start_ms + self._engine.core.clock_ms
         envelope = self._reporter.envelope(self._store.modes, self.reach, now_ms)
         if envelope is not None:
             self._metrics.reports.inc()
@@ -135,7 +135,7 @@ class ModeAgent:
         """Occasionally hand over to a member under which operations would be much faster."""
         status = self._engine.status
         record, me = status.record, status.me
-        leads = me is not None and self._engine.takes_part and status.primary == me
+        leads = me is not None and self._engine.core.takes_part and status.primary == me
         may = self._turns.note_role(_now_ms(), leads=leads, rotates=record.protocol == "pbft")
         if me is None or not may:
             return
@@ -163,7 +163,7 @@ class ModeAgent:
 
     async def _hand_over_to(self, wanted: WantedLeader) -> None:
         request, until_ms = RequestedHandOver(), wanted.at_ms + REQUEST_VALID_MS
-        while not request.is_over and self._store.start_ms + self._engine.clock_ms < until_ms:
+        while not request.is_over and self._store.start_ms + self._engine.core.clock_ms < until_ms:
             status = self._engine.status
             to = status.record.member_with(wanted.member)
             if to is None or status.me is None:
@@ -173,7 +173,7 @@ class ModeAgent:
             if request.is_due(
                 (status.epoch, status.view),
                 arrived=status.primary == to,
-                leads=self._engine.takes_part and status.primary == status.me,
+                leads=self._engine.core.takes_part and status.primary == status.me,
                 rotates=status.record.protocol == "pbft",
             ):
                 self._engine.inbox.put(HandOver(to))

@@ -102,7 +102,7 @@ def refresh(
     metrics.replica_count.set(members)
     metrics.tolerance.set(liars(members, running.record.trust))
     metrics.epoch.set(status.epoch)
-    skew_ms = running.engine.clock_skew_ms
+    skew_ms = running.engine.core.clock_skew_ms
     metrics.clock_skew.set(math.nan if skew_ms is None else skew_ms / 1000)
     metrics.view.set(status.view)
     metrics.delay.set(running.engine.delay_ms / 1000)
@@ -208,8 +208,8 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "pending_requests": status.pending,
         "refusing": running.refusals.lasting(),
         "commit_age_ms": running.health.commit_age_ms,
-        "clock_skew_ms": running.engine.clock_skew_ms,
-        "clock_ms": running.engine.clock_ms,
+        "clock_skew_ms": running.engine.core.clock_skew_ms,
+        "clock_ms": running.engine.core.clock_ms,
         "cluster_version": status.record.version,
         "machine_version_needed": _machine_version_needed(running),
         "mute": status.mute,
@@ -220,7 +220,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
 
 def _machine_version_needed(running: RunningReplica) -> int | None:
     """The oldest version that has left the data, or entries that are kept for a replay."""
-    status, records = running.engine.status, running.engine.chain.records
+    status, records = running.engine.status, running.engine.core.chain.records
     if status.record.settings.machine is None or running.store.target is not None:
         return None
     kept = (one for one, later in pairwise(records) if later.start_index > status.history_base)

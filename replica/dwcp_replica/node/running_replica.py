@@ -189,7 +189,7 @@ class RunningReplica:
     def _keep_proof(self, event: EvidenceFound) -> None:
         liar, header = self.record.members[event.member], event.evidence.first
         # The proof outlives the record of its epoch in the chain, and cannot be checked without it.
-        record = self.engine.chain.record(header.epoch) or self.record
+        record = self.engine.core.chain.record(header.epoch) or self.record
         encoded = map(msgspec.msgpack.encode, (event.evidence, record))
         proof = EvidenceView(liar.name, event.kind, header.term, header.index, *encoded)
         self.proofs.add(liar.identity, proof)
@@ -338,7 +338,7 @@ class RunningReplica:
     @property
     def certified(self) -> tuple[CertifiedRecord, ...]:
         """The epoch records after genesis that are kept, with their certificates."""
-        return tuple(self.engine.chain.certified)
+        return tuple(self.engine.core.chain.certified)
 
     def _why_not_a_member(self) -> str:
         """The status message of a replica that is not a member."""
@@ -358,7 +358,7 @@ class RunningReplica:
 
         The engine may know later ones already, whose events are still to be published.
         """
-        known = (one for one in self.engine.chain.records if one.epoch <= self.record.epoch)
+        known = (one for one in self.engine.core.chain.records if one.epoch <= self.record.epoch)
         return any(self._keys.of(record)[1] is not None for record in known)
 
     def next_key(self, request: KeyRequest) -> NextKey | Refusal:
@@ -383,9 +383,11 @@ class RunningReplica:
     def order(self, order: AdminSwitch | SitesOrder) -> Refusal | None:
         """Accept an order of the admin or of sites, or return a reason code and a message."""
         if isinstance(order, SitesOrder):
-            refusal = sites_order_fault(self.engine.chain.records, order, self.engine.clock_ms)
+            refusal = sites_order_fault(
+                self.engine.core.chain.records, order, self.engine.core.clock_ms
+            )
         else:
-            refusal = order_fault(self.engine.chain.records, order)
+            refusal = order_fault(self.engine.core.chain.records, order)
         if refusal is None:
             self.engine.inbox.put(Order(order))
         return refusal
@@ -406,7 +408,7 @@ class RunningReplica:
         if event.me is not None:
             self.admission.enter(self.record, event.me, self.signer)
         self.admission.replies.announce(self.record.epoch)
-        self.mesh.set_peers(self.engine.peers)
+        self.mesh.set_peers(self.engine.core.peers)
         self.mesh.enter(self.signer, self.record)
         self.documents.enter(self.record, self.me, self.signer)
         record = self.record
@@ -469,8 +471,8 @@ class RunningReplica:
         return self.intake.receive(sender, message, size_bytes)
 
     def _follow_peers(self) -> None:
-        self.mesh.set_peers(self.engine.peers)
-        self.mesh.set_learners(self.engine.learners)
+        self.mesh.set_peers(self.engine.core.peers)
+        self.mesh.set_learners(self.engine.core.learners)
 
     def _leads(self, sender: int) -> bool:
         return sender == self._peer_number(self.record.primary(self.engine.view))

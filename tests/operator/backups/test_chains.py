@@ -325,7 +325,7 @@ async def test_an_incremental_backup_spans_epochs_whose_records_were_dropped(
         await cluster.create(to, "--incremental", 1)
         members = [one.running for one in cluster.running.values() if one.running is not None]
         records = cluster.writer.records
-        while records.current.epoch < 2 or any(one.engine.chain.record(1) for one in members):
+        while records.current.epoch < 2 or any(one.engine.core.chain.record(1) for one in members):
             order = cluster.operator.order(records, records.current.members)
             await cluster.operator.post(cluster.places, order)
             await reach(cluster.http, cluster.places, records.current.epoch + 1)

@@ -230,7 +230,9 @@ async def test_a_full_queue_answers_busy_until_it_drains(tmp_path: Path) -> None
                 await _send(ws, envelope)
             # Requests count once the engine has taken them, so a burst can exceed the limit.
             engine = cluster.running[place.name].running.engine
-            await until(lambda: not engine.has_room(surplus[0], SPARE_PLACES), what="it is full")
+            await until(
+                lambda: not engine.core.has_room(surplus[0], SPARE_PLACES), what="it is full"
+            )
             for envelope in surplus:
                 await _send(ws, envelope)
                 busy = await _receive(ws)

@@ -44,7 +44,7 @@ async def test_messages_arrive_in_order(pair: Pair) -> None:
         began_s = time.monotonic()
         sent = [msgspec.structs.replace(STATUS, last=i) for i in range(500)]
         for message in sent:
-            dialer.dialer.send(0, message)
+            dialer.dialer.send_all([(0, message)])
         await until(lambda: len(listener.received) == 500, what="all frames")
         assert listener.received == [(1, message) for message in sent]
         assert listener.server.connected(1)
@@ -56,7 +56,7 @@ async def test_messages_arrive_in_order(pair: Pair) -> None:
 
 async def test_a_peer_gets_a_broadcast_once(pair: Pair) -> None:
     async with pair.listener() as listener, Dialing(pair.client) as dialer:
-        dialer.dialer.send(None, STATUS)
+        dialer.dialer.send_all([(None, STATUS)])
         await until(lambda: listener.received, what="the broadcast")
         assert listener.received == [(1, STATUS)]
 
@@ -64,13 +64,13 @@ async def test_a_peer_gets_a_broadcast_once(pair: Pair) -> None:
 async def test_the_dialer_retries_until_it_connects_and_reconnects_after_a_loss(pair: Pair) -> None:
     async with Dialing(pair.client) as dialer:
         await until(lambda: dialer.seen.failed["unreachable"] >= 2, what="failed dials")
-        dialer.dialer.send(0, STATUS)
+        dialer.dialer.send_all([(0, STATUS)])
         async with pair.listener() as first:
             await until(lambda: first.received, what="the frame queued before")
         await until(lambda: not dialer.dialer.connected(0), what="the loss noticed")
         async with pair.listener() as second:
             await until(lambda: dialer.dialer.connected(0), what="connected again")
-            dialer.dialer.send(0, STATUS)
+            dialer.dialer.send_all([(0, STATUS)])
             await until(lambda: second.received, what="a frame after it")
 
 
@@ -89,7 +89,7 @@ async def test_a_member_that_connects_to_us_is_redialed_at_once(
             dialer.dialer.peer_is_up(0)
             await until(lambda: dialer.dialer.connected(0), what="connected")
             dialer.dialer.peer_is_up(0)
-            dialer.dialer.send(0, STATUS)
+            dialer.dialer.send_all([(0, STATUS)])
             await until(lambda: listener.received, what="a frame")
             assert listener.met == [1], "a fresh connection is left alone"
     for writer in hanging:
@@ -99,7 +99,7 @@ async def test_a_member_that_connects_to_us_is_redialed_at_once(
 async def test_another_certificate_is_refused_by_the_dialer(pair: Pair, tmp_path: Path) -> None:
     impostor = make_keys(tmp_path, "impostor")
     async with pair.listener(impostor) as listener, Dialing(pair.client) as dialer:
-        dialer.dialer.send(0, STATUS)
+        dialer.dialer.send_all([(0, STATUS)])
         await until(lambda: dialer.seen.failed["fingerprint"] >= 2, what="refused twice")
         assert not listener.received
         assert not dialer.dialer.connected(0)
@@ -124,7 +124,7 @@ async def test_a_member_that_lists_the_address_of_another_does_not_disturb_it(
 async def test_another_key_is_refused_by_the_server(pair: Pair) -> None:
     stranger = pair.local(1, Ed25519Signer.generate())
     async with pair.listener() as listener, Dialing(stranger) as dialer:
-        dialer.dialer.send(0, STATUS)
+        dialer.dialer.send_all([(0, STATUS)])
         await until(lambda: listener.seen.refused["hello-member"] >= 2, what="refused twice")
         await until(lambda: dialer.seen.failed["refused"] >= 1, what="the dialer told")
         assert not listener.received
@@ -234,11 +234,11 @@ async def test_a_frame_at_the_limit_passes_and_one_above_is_not_sent(pair: Pair)
         )
         largest = Bodies((bytes(MAX_FRAME_BYTES - overhead),))
         assert len(encode_message(largest)) == MAX_FRAME_BYTES
-        dialer.dialer.send(0, Bodies((bytes(MAX_FRAME_BYTES),)))
+        dialer.dialer.send_all([(0, Bodies((bytes(MAX_FRAME_BYTES),)))])
         assert dialer.seen.dropped == 1
         # A new connection drops a large queue.
         await until(lambda: any(one.connected for one in dialer.dialer._links.values()), what="up")
-        dialer.dialer.send(0, largest)
+        dialer.dialer.send_all([(0, largest)])
         await until(lambda: listener.received, what="the largest frame")
         assert listener.received == [(1, largest)]
 
@@ -252,7 +252,7 @@ async def test_the_newer_connection_of_a_member_replaces_the_older(pair: Pair) -
         await old.send_bytes(pair.hello(await old.receive_bytes(timeout=20)))
         await until(lambda: listener.server.connected(1), what="the first connection")
         async with Dialing(pair.client) as dialer:
-            dialer.dialer.send(0, STATUS)
+            dialer.dialer.send_all([(0, STATUS)])
             await old.receive(timeout=20)
             assert old.close_code == 1001
             await until(lambda: listener.received, what="a frame over the second")
@@ -268,9 +268,9 @@ async def test_the_oldest_frames_for_a_peer_that_does_not_read_are_dropped(
         listener.gate.clear()
         for number in range(40):
             body = Bodies((bytes([number]) * 1024 * 1024,))
-            dialer.dialer.send(0, body)
+            dialer.dialer.send_all([(0, body)])
             await asyncio.sleep(0)
-        dialer.dialer.send(0, STATUS)
+        dialer.dialer.send_all([(0, STATUS)])
         assert dialer.seen.dropped > 0
         listener.gate.set()
         await until(lambda: (1, body) in listener.received, what="the newest frame")

@@ -124,12 +124,26 @@ class Listener:
         await self.server.close()
 
 
+class _NoFrames:
+    """For a dialer without low-priority frames."""
+
+    def connected(self, number: int) -> None:
+        """See LowPriorityFrames."""
+
+    def lost(self, number: int) -> None:
+        """See LowPriorityFrames."""
+
+    def next_frame(self, number: int) -> bytes | None:
+        """See LowPriorityFrames."""
+        return None
+
+
 class Dialing:
     """One member's dialing side, running."""
 
     def __init__(self, roster: Roster) -> None:
         self.seen = TransportCounts()
-        self.dialer = PeerDialer(roster, self.seen)
+        self.dialer = PeerDialer(roster, self.seen, _NoFrames())
 
     async def __aenter__(self) -> Self:
         self._task = asyncio.create_task(self.dialer.run())

@@ -49,7 +49,7 @@ def _ends_a_lease(envelope: Envelope) -> bool:
 
 def _make_it_lie(liar: RunningReplica, lie: str) -> None:
     """Change what the member's engine hears."""
-    core: Any = liar.engine._core
+    core: Any = liar.engine.core
     honest: Callable[[object], Ready] = core.step
     began_ms, clock_ms = core._core.now_ms, core._core.clock.ms
     hold_s = 0.9 * liar.record.settings.request_timeout_ms / 1000

@@ -98,7 +98,7 @@ class Admission:
         self._supervisor = supervisor
         self.reads = ReadQueue(store, engine.site_time.charge)
         self.pulls = PendingPulls(store, self._page, self._denied, engine.site_time.charge)
-        self._rules = AdmissionRules(store, engine.has_room)
+        self._rules = AdmissionRules(store, engine.core.has_room)
 
     def enter(self, record: EpochRecord, me: int, signer: Signer) -> None:
         """Switch to a new epoch record, and to our key in it."""
@@ -342,7 +342,7 @@ class Admission:
         reply = msgspec.structs.replace(reply, sig=sig)
         if self.genesis.trust != "Crash":
             return reply
-        proof = self._engine.proof_of(outcome.index)
+        proof = self._engine.core.proof_of(outcome.index)
         return None if proof is None else Committed(reply, *proof)
 
     def _was_removed_before(self, index: int) -> bool:
@@ -353,7 +353,7 @@ class Admission:
         engine = self._engine
         if engine.record.epoch == self._epoch or engine.status.me is not None:
             return False
-        return index > engine.chain.after(self._epoch, 1)[0].record.start_index
+        return index > engine.core.chain.after(self._epoch, 1)[0].record.start_index
 
     def _unsigned_reply(self, outcome: Outcome) -> Reply:
         reply = Reply(

@@ -24,10 +24,9 @@ from functools import partial
 from typing import Final, Protocol
 
 from dwcp.system import thread_ms
-from dwcp.wire.envelope import Envelope, decode_batch
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.members.peer import Certificate, Entry, Header
-from dwcp.wire.records import EpochRecord, Member
+from dwcp.wire.envelope import decode_batch
+from dwcp.wire.members.peer import Entry
+from dwcp.wire.records import EpochRecord
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.clock import ListeningClock
 from dwcp_replica.consensus.effects import (
@@ -175,7 +174,8 @@ class Engine:
         """The total time of all writes to the log."""
         self.rtts_ms: dict[bytes, float] = {}
         """The round trip to each member in the last round of measurements, by key."""
-        self._core = core
+        self.core = core
+        """Anybody may read it. Events reach it only through `inbox`."""
         self._store = store
         self._checkpoints = checkpoints
         self._journal = journal
@@ -205,52 +205,28 @@ class Engine:
     def status(self) -> EngineStatus:
         """The core's current status."""
         if self._status is None:
-            self._status = self._core.status()
+            self._status = self.core.status()
         return self._status
 
     @property
     def record(self) -> EpochRecord:
         """The newest epoch record (Replica.record)."""
-        return self._core.record
-
-    @property
-    def learners(self) -> dict[bytes, bool]:
-        """See Replica."""
-        return self._core.learners
-
-    @property
-    def clock_ms(self) -> int:
-        """This replica's reading of the cluster's clock."""
-        return self._core.clock_ms
-
-    @property
-    def clock_skew_ms(self) -> int | None:
-        """How far this replica's wall clock is ahead of those of most members."""
-        return self._core.clock_skew_ms
+        return self.core.record
 
     @property
     def hears_quorum(self) -> bool:
         """True if a quorum has spoken within a request timeout. Connections fail much later."""
-        return self._core.quorum_silent_ms <= self.record.settings.request_timeout_ms
-
-    @property
-    def takes_part(self) -> bool:
-        """True while this replica takes part in a view (Replica.takes_part)."""
-        return self._core.takes_part
+        return self.core.quorum_silent_ms <= self.record.settings.request_timeout_ms
 
     @property
     def view(self) -> int:
         """The present view or term (Replica.view)."""
-        return self._core.view
+        return self.core.view
 
     @property
     def followed(self) -> int | None:
         """The leader that this replica follows (Replica.followed)."""
-        return self._core.followed
-
-    def has_room(self, envelope: Envelope, spare: int) -> bool:
-        """True if a request may wait for the log (RequestPool.has_room)."""
-        return self._core.has_room(envelope, spare)
+        return self.core.followed
 
     def timing(self) -> Timing:
         """The present moment, for judging the leader."""
@@ -265,10 +241,6 @@ class Engine:
         """Show `observer` the effects of each step that writes or executes something."""
         self._phases.observer = observer
 
-    def proof_of(self, index: int) -> tuple[tuple[Header, ...], Certificate | None] | None:
-        """The proof that an entry is final (Replica.proof_of)."""
-        return self._core.proof_of(index)
-
     def prove_newest(self, token: bytes, then: Callable[[bool], None]) -> None:
         """Ask the core to confirm that the executed state is up to date (the read index)."""
         self._pending_reads.setdefault(token, []).append(then)  # a duplicate query waits again
@@ -278,20 +250,10 @@ class Engine:
         """A backup's outline and a snapshot of the saved state; None if there is no proof yet."""
         if self._store.target is not None:
             return None
-        outline = self._core.outline(self._checkpoints.saved)
+        outline = self.core.outline(self._checkpoints.saved)
         if outline is None:
             return None
         return outline, None if outline.is_empty else self._checkpoints.view()
-
-    @property
-    def chain(self) -> RecordChain:
-        """The epoch records that are kept (Replica.chain)."""
-        return self._core.chain
-
-    @property
-    def peers(self) -> tuple[Member, ...]:
-        """The peers that numbers in `Received` and `Outbound` refer to (Replica.peers)."""
-        return self._core.peers
 
     @property
     def commit_ms(self) -> float | None:
@@ -398,7 +360,7 @@ class Engine:
         is_routine = not self._tick()
         for event, then in self.inbox.take(STEPS_AT_ONCE_MAX):
             began_s = time.thread_time()
-            self._merge(ready := self._core.step(event))
+            self._merge(ready := self.core.step(event))
             if then is not None:
                 then(ready, time.thread_time() - began_s)
             is_routine &= (ready.progress >= 1 or type(event) is Applied) and not ready.events
@@ -406,9 +368,9 @@ class Engine:
         # An entry's normal steps start no timeout that is shorter than the time to the next tick.
         if is_routine and self._next_tick_s <= self._tick_s + TICK_S_MAX:
             return
-        deadline_ms = self._core.deadline_ms()
+        deadline_ms = self.core.deadline_ms()
         due_s = TICK_S_MAX if deadline_ms is None else deadline_ms / 1000 - self._core_s
-        pause_s = max(TICK_S_MAX, self._core.quiet_ms() / 1000)
+        pause_s = max(TICK_S_MAX, self.core.quiet_ms() / 1000)
         self._next_tick_s = self._tick_s + min(max(due_s, TICK_S_MIN), pause_s)
 
     def _tick(self) -> bool:
@@ -420,7 +382,7 @@ class Engine:
                 self._clock.note_delay(now_s - self._releasing_since_s)
             now_ms, wall_ms = int(self._core_s * 1000), int(time.time() * 1000)
             tick = Tick(now_ms, wall_ms, self._clock.delay_ms, *self._effects.links())
-            self._merge(self._core.step(tick))
+            self._merge(self.core.step(tick))
             self._has_changed = True
         return is_due
 
@@ -444,7 +406,7 @@ class Engine:
         group, self._filling = self._filling, Ready()
         # the core's state now matches the end of this group exactly
         is_due = self._compactor.is_due(self._store)
-        replacement = self._core.durable(self._checkpoints.saved) if is_due else None
+        replacement = self.core.durable(self._checkpoints.saved) if is_due else None
         self._releasing, self._releasing_since_s = True, time.monotonic()
         await self._release(group, replacement)
         self._releasing = False
@@ -607,7 +569,7 @@ class Engine:
     def _enter(self, epoch: int) -> None:
         """Tell the store which record the next entry belongs to."""
         if epoch != self._store.record.epoch:
-            self._store.enter(self._core.record_of(epoch))
+            self._store.enter(self.core.record_of(epoch))
 
     def _flush_outcomes(self, outcomes: list[Outcome]) -> None:
         """Pass on the outcomes together, so that their replies can share a signature."""
@@ -624,7 +586,7 @@ class Engine:
         """
         since_s = time.monotonic()
         for later in entries[1:]:
-            self._store.look_ahead(later, self._core.record_of(later.header.epoch))
+            self._store.look_ahead(later, self.core.record_of(later.header.epoch))
         for entry in entries:
             index = entry.header.index
             self._enter(entry.header.epoch)
@@ -641,7 +603,7 @@ class Engine:
                     since_s = time.monotonic()
                 began_s = time.monotonic()
             self._flush_outcomes(outcomes)
-            if self._core.is_timing:
+            if self.core.is_timing:
                 self.inbox.put(Executed(batch.envelopes, self.timing(), self.rtts_ms))
             # First, or the next epoch's quota would decide this on the members that know it.
             state = self._checkpoints.executed(len(entry.body))

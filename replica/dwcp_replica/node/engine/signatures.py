@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 import msgspec
@@ -24,8 +24,6 @@ from dwcp.wire.members.peer import (
     AnyElection,
     Append,
     Certificate,
-    CheckpointVote,
-    Commit,
     Elections,
     Entries,
     Entry,
@@ -33,12 +31,9 @@ from dwcp.wire.members.peer import (
     Header,
     NewView,
     PeerMessage,
-    Prepare,
     PrePrepare,
     ViewChange,
-    Vote,
     VoteCertificate,
-    VoteKind,
     VoteRequest,
     vote_signing_bytes,
 )
@@ -77,7 +72,7 @@ class SignatureFinder:
         return (query.client, query_signing_bytes(self._genesis, query.body), query.sig)
 
     def message(self, message: PeerMessage) -> list[Check]:
-        """The signatures in a peer's message that are worth checking in advance."""
+        """The signatures in a peer's message that are worth checking in advance. A vote is not."""
         # One large frame must not keep the threads busy for long. The core checks what is left.
         return list(islice(self._message(message), CHECKS_PER_MESSAGE_MAX))
 
@@ -85,11 +80,6 @@ class SignatureFinder:
         match message:
             case PrePrepare(entry):
                 yield from self._entry(entry)
-            case Prepare() | Commit():
-                kind: VoteKind = "prepare" if isinstance(message, Prepare) else "commit"
-                yield from self._vote(kind, message.header, message.member, message.sig)
-            case CheckpointVote(header, state, member, sig):
-                yield from self._vote("checkpoint", header, member, sig, state)
             case Forward(envelopes):
                 # the core drops most of a member's flood without looking at the signatures
                 yield from self._envelopes(one for one in envelopes if one.client not in self._keys)
@@ -103,10 +93,14 @@ class SignatureFinder:
                 yield from self._election(election)
                 yield from self._entry(first)
             case Elections(elections):
-                for one in elections:
-                    yield from self._election(one)
-            case _:
-                yield from self._raft(message)
+                yield from chain.from_iterable(map(self._election, elections))
+            case Append():
+                yield from chain.from_iterable(map(self._election, message.elections))
+                yield from chain.from_iterable(map(self._entry, message.entries))
+                yield from chain.from_iterable(map(self._certificate, message.certificates))
+            case VoteRequest():
+                yield from self._certificate(message.checkpoint)
+                yield from self._headers(message.log)
 
     def _entry(self, entry: Entry) -> Iterator[Check]:
         yield from self._headers((entry.header,))
@@ -126,21 +120,17 @@ class SignatureFinder:
             key = self._keys[self._record.primary(header.term)]
             yield (key, header.signing_bytes(self.scope), header.sig)
 
-    def _vote(
-        self, kind: VoteKind, header: Header, member: int, sig: bytes, state: bytes | None = None
-    ) -> Iterator[Check]:
-        if member < len(self._keys):
-            signed = vote_signing_bytes(self.scope, kind, header, state)
-            yield (self._keys[member], signed, sig)
-
     def _certificate(self, certificate: Certificate | None) -> Iterator[Check]:
         if certificate is None:
             return
         yield from self._headers((certificate.header,))
+        kind, header, state = certificate.kind, certificate.header, certificate.state
+        yield from self._votes(certificate, vote_signing_bytes(self.scope, kind, header, state))
+
+    def _votes(self, certificate: Certificate | VoteCertificate, signed: bytes) -> Iterator[Check]:
         for vote in certificate.votes:
-            yield from self._vote(
-                certificate.kind, certificate.header, vote.member, vote.sig, certificate.state
-            )
+            if vote.member < len(self._keys):
+                yield (self._keys[vote.member], signed, vote.sig)
 
     def _view_change(self, change: ViewChange) -> Iterator[Check]:
         if change.member < len(self._keys):
@@ -152,30 +142,10 @@ class SignatureFinder:
 
     def _election(self, election: AnyElection) -> Iterator[Check]:
         if isinstance(election, VoteCertificate):
-            signed = election.signing_bytes(self.scope)
-            for vote in election.votes:
-                if vote.member < len(self._keys):
-                    yield (self._keys[vote.member], signed, vote.sig)
+            yield from self._votes(election, election.signing_bytes(self.scope))
             return
         for change in election.changes:
             yield from self._view_change(change)
-
-    def _raft(self, message: PeerMessage) -> Iterator[Check]:
-        """The signatures in Raft's messages."""
-        match message:
-            case Append():
-                for election in message.elections:
-                    yield from self._election(election)
-                for entry in message.entries:
-                    yield from self._entry(entry)
-                for certificate in message.certificates:
-                    yield from self._certificate(certificate)
-            case VoteRequest():
-                yield from self._certificate(message.checkpoint)
-                yield from self._headers(message.log)
-            case Vote() if message.member < len(self._keys):
-                signed = message.signing_bytes(self.scope)
-                yield (self._keys[message.member], signed, message.sig)
 
 
 @dataclass(frozen=True, slots=True)

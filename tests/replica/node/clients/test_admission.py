@@ -48,7 +48,9 @@ async def test_a_session_opens_after_an_empty_entry_has_expired_all_others(
         await cluster.bootstrap()
         members = [one.running for one in cluster.running.values() if one.running]
         expiry_ms = members[0].store.stamp_ms + limits.sessions.idle_ms
-        await until(lambda: all(m.engine.clock_ms > expiry_ms for m in members), what="idle time")
+        await until(
+            lambda: all(m.engine.core.clock_ms > expiry_ms for m in members), what="idle time"
+        )
         members[members[0].engine.status.primary].engine.inbox.put(HandOver())
         await until(lambda: all(m.store.stamp_ms > expiry_ms for m in members), what="a new leader")
         async with Client.connect(cluster.genesis.record, cluster.client) as client:

@@ -69,7 +69,7 @@ async def test_a_sleeping_engine_learns_at_once_that_a_connection_has_closed(
         assert member is not None
         engine = member.engine
         await until(lambda: engine._next_tick_s > engine._tick_s + 60, what="a long sleep")
-        peers = engine._core._core.peers
+        peers = engine.core._core.peers
         assert 3 in peers.connected
         await cluster.stop(cluster.places[3])
         await until(lambda: 3 not in peers.connected, what="a tick")

@@ -13,7 +13,17 @@ import pytest
 
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.envelope import Batch, Envelope, batch_digest, envelope_signing_bytes
-from dwcp.wire.members.peer import Commit, Entry, Forward, Header, Prepare, PrePrepare, Status
+from dwcp.wire.members.peer import (
+    Certificate,
+    Commit,
+    Entry,
+    Forward,
+    Header,
+    Prepare,
+    PrePrepare,
+    Status,
+    VoteSig,
+)
 from dwcp_replica.consensus.effects import Ready, Received, Tick
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.net import throttle
@@ -154,10 +164,9 @@ def test_the_finder_returns_exactly_the_signed_bytes() -> None:
         if isinstance(out.message, Prepare | Commit)
     ]
     assert len(votes) == 2
-    for vote in votes:
-        (check,) = FINDER.message(vote)
-        assert vote.header == header
-        assert Ed25519Verifier.check(*check)
+    sigs = [VoteSig(vote.member, vote.sig) for vote in votes] + [VoteSig(9, bytes(64))]
+    checks = list(FINDER._certificate(Certificate("prepare", header, b"", tuple(sigs))))
+    assert [Ed25519Verifier.check(*check) for check in checks] == [True] * 3
 
 
 def _voter(member: int) -> Replica:
@@ -171,8 +180,6 @@ def test_signatures_of_unknown_keys_are_not_checked() -> None:
     assert FINDER.message(Forward((envelope,))) == []
     status = Status(epoch=0, view=1, active=True, last=0, prepared=0, final=0, stable=0)
     assert FINDER.message(status) == []
-    header = _pre_prepare(1).entry.header
-    assert FINDER.message(Prepare(header, 9, bytes(64))) == []
 
 
 @pytest.mark.parametrize(
