@@ -344,7 +344,6 @@ class Replica:
             record=core.record,
             me=None if core.me == succession.NOBODY else core.me,
             sealed=core.phase.sealed,
-            waiting=core.phase.waiting,
             unchecked_bytes=core.budget.bytes + self._manager.budget.bytes,
         )
 

@@ -18,7 +18,6 @@ class EngineStatus(Struct, frozen=True, kw_only=True):
     - `history_base`: the entries of ended epochs above this index are still kept.
     - `read_index`: a linearizable read that arrives now waits until this entry is executed.
     - `sealed`: this epoch has ended here, and the next one is being decided.
-    - `waiting`: entries before the epoch's start are being fetched.
     - `waits_since_ms`: since when a request has been its signer's oldest (core time).
     - `unchecked_bytes`: the size of messages that are stored until they can be checked.
     """
@@ -51,7 +50,6 @@ class EngineStatus(Struct, frozen=True, kw_only=True):
     record: EpochRecord
     me: int | None
     sealed: bool
-    waiting: bool
     unchecked_bytes: int = 0
     read_index: int = 0
 

@@ -123,10 +123,12 @@ class SceneBuilder:
         """Start the next epoch with PANICs of these members. All undelivered messages are lost."""
         for member in members:
             self.deliver(member, Alarm())
-        standings = [self.engines.engine(state).status() for state in self.cluster.start]
-        self.record = standings[0].record
+        cores = [self.engines.engine(state)._core for state in self.cluster.start]
+        self.record = cores[0].record
         assert self.record.epoch == 1, "the next epoch has begun"
-        assert all(one.epoch == 1 and not one.waiting for one in standings), "on all members"
+        assert all(one.record.epoch == 1 and not one.phase.waiting for one in cores), (
+            "on all members"
+        )
         self.drop_sent_messages()
 
     def make_final_at_primary(self) -> Header:

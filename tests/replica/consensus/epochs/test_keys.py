@@ -49,7 +49,7 @@ def test_a_member_keeps_voting_with_its_new_key(protocol: Protocol) -> None:
         rekeyed(talk, 1)
         talk.keys[1].adopted()
         status = talk.replicas[1].status()
-        assert (status.me, status.mute, status.waiting) == (1, None, False)
+        assert (status.me, status.mute, talk.replicas[1]._core.phase.waiting) == (1, None, False)
         makes_progress(talk, f"round {round_}")
     talk.down.add(3)
     makes_progress(talk, "with its vote")
@@ -123,8 +123,8 @@ def adopt_where_settled(talk: Conversation) -> None:
     for member, replica in enumerate(talk.replicas):
         status = replica.status()
         following = talk.keys[member].following
-        there = [r.status() for i, r in enumerate(talk.replicas) if i not in talk.down]
-        ready = sum(s.epoch >= status.epoch and not s.waiting for s in there)
+        there = [r._core for i, r in enumerate(talk.replicas) if i not in talk.down]
+        ready = sum(s.record.epoch >= status.epoch and not s.phase.waiting for s in there)
         if following is None or member in talk.down or ready < 3:
             continue
         if status.record.member_with(following.public_key) is not None:

@@ -192,7 +192,7 @@ def test_entries_of_an_epoch_wait_until_its_start_is_fetched() -> None:
         talk.receive(3, member, shown)
     assert asked
     assert talk.values(3) == talk.values(0)[:3]
-    assert talk.replicas[3].status().waiting
+    assert talk.replicas[3]._core.phase.waiting
     talk.cut.clear()
     talk.wait(2000)
     assert talk.values(3) == talk.values(0)
@@ -206,7 +206,7 @@ def test_all_members_can_be_replaced_at_once(interval: int) -> None:
     talk.order(new)
     talk.wait(4000)
     assert [talk.replicas[m].status().me for m in new] == [0, 1, 2, 3]
-    assert {talk.replicas[m].status().waiting for m in new} == {False}
+    assert {talk.replicas[m]._core.phase.waiting for m in new} == {False}
     assert {tuple(talk.values(m)) for m in new} == {tuple(talk.values(0))}
     talk.submit(new[1], "b", "on")
     talk.wait(1500)

@@ -90,7 +90,7 @@ def test_a_member_that_crashes_during_a_transfer_votes_only_with_the_start_state
     )  # it has the entries, and is fetching the state
     loses_its_state(talk, 3)
     talk.restart(3)
-    assert talk.replicas[3].status().waiting
+    assert talk.replicas[3]._core.phase.waiting
     talk.sent.clear()
     talk.put(0, 3, b"meanwhile")
     while not talk.replicas[3].status().has_state:
