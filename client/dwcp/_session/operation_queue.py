@@ -55,7 +55,8 @@ SCAN_BYTES: Final = 1024
 OVERLOADED: Final = "the cluster is overloaded, and this call was not executed: try again later"
 _PLAIN: Final = (PutRequest, RangeRequest)
 _CHEAP: Final = (LeaseGrantRequest, LeaseKeepAliveRequest, AccountsGetRequest, StatusRequest)
-_VITAL: Final = {LeaseKeepAliveRequest, LeaseTimeToLiveRequest, AccountsGetRequest, StatusRequest}
+_RENEWING: Final = {LeaseKeepAliveRequest, LeaseTimeToLiveRequest}
+_VITAL: Final = {*_RENEWING, AccountsGetRequest, StatusRequest}
 """Renewals, what a gateway must read before it permits one, and health checks."""
 _KINDS: Final = frozenset(get_args(Operation))
 _T = TypeVar("_T")
@@ -298,10 +299,8 @@ class OperationQueue:
             count_left -= len(group.encoded)
             bytes_left -= group.size_bytes
             weight_bytes += group.weight_bytes
-        renewals = [
-            one for one in taken if one.line[1] and type(one.operations[0]) is LeaseKeepAliveRequest
-        ]
-        # An envelope has one reply, so they would wait for a large result. They take the next one.
+        renewals = [one for one in taken if one.line[1] and type(one.operations[0]) in _RENEWING]
+        # A request has one reply, so they would wait for a large result. They take the next one.
         if renewals and any(_may_be_expensive(one) for one in taken if not one.line[1]):
             self.put_back(renewals)
             taken = [one for one in taken if one.ticket not in self.groups]

@@ -200,7 +200,7 @@ class Reads:
         times += [
             self._pacers[fast].due_ms(*queue.load)
             for fast, queue in self._waiting.items()
-            if self._members and queue.may_send
+            if self._may_send(queue)
         ]
         return min(times + self._pages.deadlines_ms(), default=None)
 
@@ -308,7 +308,7 @@ class Reads:
             self._pacers[fast].note_waiting(len(queue.groups), now_ms)
             if queue.groups and self._pacers[fast].due_ms(*queue.load) > now_ms:
                 continue
-            while members and queue.may_send:  # a new client waits for its connections
+            while self._may_send(queue):
                 if not (groups := queue.fold(now_ms, self._out.answers)):
                     break
                 is_cut_off = len(members) < self._replies_needed(fast=fast)
@@ -322,6 +322,12 @@ class Reads:
         return out
 
     # --- inside --------------------------------------------------------------------------------
+
+    def _may_send(self, queue: OperationQueue) -> bool:
+        # Each kind always has one place: fast reads keep theirs for long if a quorum is silent.
+        has_room = len(self._asked) < self._limits.in_flight_max or not queue.window.sent
+        # A new client waits for its connections, or its first read would go through the log.
+        return bool(self._members) and (has_room or queue.has_vital) and queue.may_send
 
     def _replies_needed(self, *, fast: bool) -> int:
         """How many replies a query needs. The newest record decides, also for queries in flight."""

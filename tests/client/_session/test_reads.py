@@ -508,3 +508,11 @@ def test_fast_reads_that_wait_for_a_quorum_leave_room_for_a_serializable_one() -
         asking.say(member, query, OLD)
     asking.poll()
     assert isinstance(asking.outcomes[ticket], Answered)
+
+
+def test_the_read_before_a_renewal_waits_for_no_large_result() -> None:
+    asking, check = Asking(limits=Limits(in_flight_max=1)), LeaseTimeToLiveRequest(1, keys=True)
+    for read in (READ, check):
+        asking.core.submit([read])
+    queries = [query for member, query in asking.poll() if member == 0]
+    assert [decode_query_body(one.body).operations for one in queries] == [(READ,), (check,)]

@@ -15,6 +15,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import Busy
 from dwcp.wire.epoch_chain import Invitation, RecordChain, sign_anchor
 from dwcp.wire.epochs import EpochReady, FetchHistory
+from dwcp.wire.operations import RangeRequest
 from dwcp.wire.records import Member
 from dwcp.wire.watch import LAST, Pull
 from dwcp_operator.admin.epochs import fetch_chain
@@ -118,7 +119,7 @@ async def test_a_learner_that_is_no_longer_announced_gets_no_data(
 
 @pytest.mark.slow
 async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
-    """Its old connections stay open until the new members are ready. Fast reads don't ask it."""
+    """Its old connections stay open until the new members are ready."""
 
     def never_ready(messages: list[Outbound]) -> list[Outbound]:
         return [out for out in messages if not isinstance(out.message, EpochReady)]
@@ -148,6 +149,9 @@ async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
         removed.admission.watch(cluster.client.public_key, pull, answers.append, lambda: True)
         await until(lambda: len(answers) == 2, what="the answer to a watch")
         assert isinstance(answers[1], Busy)
+        removed.admission.ask(client.query(RangeRequest(b"after")), answers.append)
+        await until(lambda: len(answers) == 3, what="the answer to a read")
+        assert isinstance(answers[2], Busy), "it would count towards a quorum of the old epoch"
 
 
 @pytest.mark.slow

@@ -340,3 +340,16 @@ def test_a_restarted_primary_keeps_its_view_only_if_it_proposed_nothing() -> Non
     talk.restart(0)
     talk.wait(500)
     assert {replica.status().view for replica in talk.replicas} == {2}
+
+
+def test_reads_wait_for_an_entry_that_was_prepared_in_an_earlier_view() -> None:
+    """The old primary may have got the COMMITs, and confirmed the write."""
+    talk = Conversation()
+    lose(talk, lambda _target, _sender, message: isinstance(message, Commit))
+    ask_all(talk, "k", "v")
+    talk.deliver()
+    lose(talk, lambda _target, _sender, message: isinstance(message, Prepare))
+    talk.hand_over(0)
+    talk.deliver()
+    status = talk.replicas[2].status()
+    assert (status.view, status.prepared, status.read_index) == (2, 0, 1)
