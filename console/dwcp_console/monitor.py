@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import suppress
 from typing import Any, Final, Protocol
 
 import aiohttp
@@ -20,6 +19,7 @@ from dwcp.wire.status import StatusView
 from dwcp_console.history import Charts, History
 from dwcp_console.overview import Observation, Overview, overview
 from dwcp_console.timeline import Event, Timeline
+from dwcp_runtime.waiting import wait_at_most
 
 POLL_S: Final = 0.5
 """The polling interval while a browser is connected."""
@@ -96,9 +96,7 @@ class Monitor:
                 await self._ask_all(http, tasks)
                 self._publish()
                 pause_s = (POLL_S if self._watchers else IDLE_POLL_S) - time.monotonic() + began_s
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(max(0.05, pause_s)):
-                        await self._wake.wait()
+                await wait_at_most(max(0.05, pause_s), self._wake.wait())
 
     async def watch(self, span_s: int, member: str) -> AsyncIterator[bytes]:
         """The newest Update as JSON, then each later one. For the arguments, see History.charts."""

@@ -30,6 +30,7 @@ from dwcp_operator.plan.observation import (
     Volume,
 )
 from dwcp_operator.platform import Platform
+from dwcp_runtime.waiting import wait_at_most
 
 PATIENCE_S: Final = 1.5
 """How long an observation waits for a member. A later answer counts in the next observation."""
@@ -193,9 +194,7 @@ class Observer:
         known = chain.current.epoch
         if epoch > known:
             # The round waits for this, and a liar can name any epoch and then answer slowly.
-            with suppress(TimeoutError):
-                async with asyncio.timeout(ANSWER_S_MAX):
-                    await self._extend(chain)
+            await wait_at_most(ANSWER_S_MAX, self._extend(chain))
         return chain.current.epoch > known
 
     async def chain(self, member: str, signed: SignedGenesis) -> RecordChain:

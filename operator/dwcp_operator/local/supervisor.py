@@ -27,6 +27,7 @@ from dwcp_operator.local.status_file import forget_health
 from dwcp_operator.plan.backoff import AFTER_ERROR
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_runtime.files import replace_file
+from dwcp_runtime.waiting import wait_at_most
 
 LOG_BYTES_MAX: Final = 8 * 1024 * 1024
 BUSY_POLL_S: Final = 0.1
@@ -134,9 +135,7 @@ class Supervisor:
             await reconciler.close()
 
     async def _pause(self, seconds: float) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._stop.wait()
+        await wait_at_most(seconds, self._stop.wait())
 
     async def _stop_members(self) -> None:
         """Ask all members to stop; those that take too long are killed."""

@@ -104,14 +104,10 @@ class LinkMonitor:
         self._connections = connections
         self._counters = counters
         self._settings = settings
-        self._round = 0
+        self.rounds = 0
+        """The number of completed measurement rounds."""
         self._lateness_us = deque([0], maxlen=PINGS_PER_ROUND + 1)
         self._neighbours: dict[int, _Neighbour] = {}
-
-    @property
-    def rounds(self) -> int:
-        """The number of completed measurement rounds."""
-        return self._round
 
     def link(self, member: int) -> Link:
         """The measured link to one member. Values that were not measured are unknown."""
@@ -148,7 +144,7 @@ class LinkMonitor:
         """
         while True:
             every_s = min(
-                self._settings().measure_ms / 1000, FIRST_ROUND_S * 2 ** min(self._round, 10)
+                self._settings().measure_ms / 1000, FIRST_ROUND_S * 2 ** min(self.rounds, 10)
             )
             for _ in range(PINGS_PER_ROUND):
                 self._ping_all()
@@ -165,7 +161,7 @@ class LinkMonitor:
 
     def end_round(self) -> None:
         """Read kernel statistics, expire old measurements, and probe if needed."""
-        self._round += 1
+        self.rounds += 1
         for member in self._others():
             neighbour = self._neighbour(member)
             neighbour.silent_rounds = 0 if neighbour.answered else neighbour.silent_rounds + 1
@@ -216,10 +212,10 @@ class LinkMonitor:
     def _probe(self, member: int, neighbour: _Neighbour) -> None:
         link = neighbour.meter.link()
         near = link.rtt_us is not None and link.rtt_us < self._settings().rtt_low_us
-        due = neighbour.probed_round is None or self._round - neighbour.probed_round >= PROBE_ROUNDS
+        due = neighbour.probed_round is None or self.rounds - neighbour.probed_round >= PROBE_ROUNDS
         settings = self._settings()
         if near and due and settings.probe_bytes and settings.rate_bps:
-            neighbour.probed_round = self._round
+            neighbour.probed_round = self.rounds
             self._ping(member, bytes(min(settings.probe_bytes, TRIAL_BYTES)))
 
     def _ping(self, member: int, probe: bytes, row: tuple[ReportedRoundTrip, ...] = ()) -> None:

@@ -87,10 +87,6 @@ class PeerServer:
         await asyncio.gather(*(socket.close(WSCloseCode.GOING_AWAY) for socket in sockets))
         await self._port.close()
 
-    def connected(self, member: int) -> bool:
-        """True while this peer's connection to us is open."""
-        return member in self._sockets
-
     @property
     def inbound(self) -> frozenset[int]:
         """The peers that are connected to us."""

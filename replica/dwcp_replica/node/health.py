@@ -15,6 +15,7 @@ from dwcp.wire.members.peer import Status
 from dwcp.wire.status import Suspicion
 from dwcp_replica.consensus.status import EngineStatus
 from dwcp_replica.node.engine.runner import Engine
+from dwcp_runtime.waiting import monotonic_ms
 
 PATIENCE_TIMEOUTS: Final = 3
 """A member is unhealthy after this many request timeouts without progress."""
@@ -28,8 +29,8 @@ class HealthMonitor:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._able = False
-        self._unable_since_ms: int | None = _now_ms()
-        self._epoch, self._epoch_since_ms = engine.record.epoch, _now_ms()
+        self._unable_since_ms: int | None = monotonic_ms()
+        self._epoch, self._epoch_since_ms = engine.record.epoch, monotonic_ms()
 
     async def watch(self) -> None:
         """Record when epochs begin, and when this member takes part in a view, until cancelled."""
@@ -40,14 +41,16 @@ class HealthMonitor:
             )
             if engine.core.takes_part != self._able:
                 self._able = not self._able
-                self._unable_since_ms = None if self._able else _now_ms()
+                self._unable_since_ms = None if self._able else monotonic_ms()
             if engine.record.epoch != self._epoch:
-                self._epoch, self._epoch_since_ms = engine.record.epoch, _now_ms()
+                self._epoch, self._epoch_since_ms = engine.record.epoch, monotonic_ms()
 
     @property
     def epoch_age_ms(self) -> int:
         """Milliseconds since this process entered its epoch."""
-        return _now_ms() - self._epoch_since_ms if self._engine.record.epoch == self._epoch else 0
+        return (
+            monotonic_ms() - self._epoch_since_ms if self._engine.record.epoch == self._epoch else 0
+        )
 
     @property
     def commit_age_ms(self) -> int | None:
@@ -57,7 +60,9 @@ class HealthMonitor:
 
     def illness(self) -> str | None:
         """Why this member does not commit; None if it is healthy."""
-        unable_ms = None if self._unable_since_ms is None else _now_ms() - self._unable_since_ms
+        unable_ms = (
+            None if self._unable_since_ms is None else monotonic_ms() - self._unable_since_ms
+        )
         return illness(self._engine.status, self._engine.now_ms, unable_ms, self.commit_age_ms)
 
 
@@ -111,7 +116,3 @@ def suspicion(mine: EngineStatus, other: Contact, epoch_age_ms: int) -> Suspicio
     behind = mine.final - status.final
     lags = behind > mine.record.settings.checkpoint_interval
     return "lagging" if status.epoch == mine.epoch and lags else None
-
-
-def _now_ms() -> int:
-    return int(time.monotonic() * 1000)

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import operator
-import time
 from collections.abc import Callable
 from dataclasses import asdict
 from functools import partial
@@ -30,6 +28,7 @@ from dwcp_replica.node.supervisor import Work
 from dwcp_replica.store.modes import WantedLeader
 from dwcp_replica.store.network_reporter import NetworkReporter
 from dwcp_replica.store.store import Store
+from dwcp_runtime.waiting import monotonic_ms
 
 PLACE_ROUNDS: Final = 60
 """The minimum number of measurement rounds before a leader hands over to a better placed one."""
@@ -69,8 +68,7 @@ class ModeAgent:
         mesh.on_link_message = self.links.take
         self._mode = self.mode
         metrics.mode = self._mode.value
-        self._seen: tuple[object, ...] = ()
-        self._turns = HandOverTimer(PLACE_ROUNDS * self._policy.measure_ms, _now_ms())
+        self._turns = HandOverTimer(PLACE_ROUNDS * self._policy.measure_ms, monotonic_ms())
         self._reporter = NetworkReporter(genesis.hash(), signer)
 
     @property
@@ -114,7 +112,7 @@ class ModeAgent:
     async def watch_mode(self) -> None:
         """Log and count every change of the mode at once."""
         while True:
-            await self._engine.watch(self._has_changed)
+            await self._engine.watch(lambda: self.mode is not self._mode)
             self._log_change()
             self._ask()
 
@@ -136,13 +134,13 @@ class ModeAgent:
         status = self._engine.status
         record, me = status.record, status.me
         leads = me is not None and self._engine.core.takes_part and status.primary == me
-        may = self._turns.note_role(_now_ms(), leads=leads, rotates=record.protocol == "pbft")
+        may = self._turns.note_role(monotonic_ms(), leads=leads, rotates=record.protocol == "pbft")
         if me is None or not may:
             return
         rows_us = self.links.rows_us([member.identity for member in record.members])
         better = better_leader(record.protocol, rows_us, me, record.trust, record.barred)
         if better is not None:
-            self._turns.gave(_now_ms())
+            self._turns.gave(monotonic_ms())
             self._metrics.placements.inc()
             to = record.members[better.leader].name
             numbers = {"commitMs": round(better.here_ms, 1), "thereMs": round(better.there_ms, 1)}
@@ -169,7 +167,7 @@ class ModeAgent:
             if to is None or status.me is None:
                 return
             if to == status.me:
-                self._turns.keep(_now_ms())
+                self._turns.keep(monotonic_ms())
             if request.is_due(
                 (status.epoch, status.view),
                 arrived=status.primary == to,
@@ -192,17 +190,6 @@ class ModeAgent:
 
     # --- logging --------------------------------------------------------------------------------
 
-    def _has_changed(self) -> bool:
-        """Called after every entry, so it returns early if its inputs are the same objects."""
-        modes = self._store.modes
-        seen = modes, modes.state, self._store.record, self._engine.record
-        if len(self._seen) == len(seen) and all(map(operator.is_, seen, self._seen)):
-            return False
-        changed = self.mode is not self._mode
-        if not changed:  # after a change, the waiting task checks again
-            self._seen = seen
-        return changed
-
     def _log_change(self) -> None:
         before, self._mode = self._mode, self.mode
         if before is not self._mode:
@@ -214,7 +201,3 @@ class ModeAgent:
                 self._metrics.failovers.inc()
             extra = {"from": before, "to": self._mode, "decided": decided, **asdict(self.network)}
             _log.info("mode-switched", extra={"epoch": status.epoch, **extra})
-
-
-def _now_ms() -> int:
-    return int(time.monotonic() * 1000)

@@ -13,7 +13,6 @@ import logging
 import signal
 import ssl
 from collections.abc import Iterator
-from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
 
@@ -64,6 +63,7 @@ from dwcp_replica.node.temporary_certificate import temporary_context
 from dwcp_replica.store.machine import MachineError
 from dwcp_replica.store.records import View
 from dwcp_runtime.certificates import renewing_context
+from dwcp_runtime.waiting import wait_at_most
 
 _REASONS: Final[dict[type[DataFault], str]] = {
     MissingDirectory: "missing",
@@ -232,9 +232,7 @@ class ReplicaProcess:
             except restore_backup.RestoreError as error:
                 self._why_not_started = f"the backup cannot be restored: {error}"
                 _log.error("restore-failed", extra={"detail": str(error)})
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(restore_backup.AGAIN_S):
-                        await self._stop.wait()
+                await wait_at_most(restore_backup.AGAIN_S, self._stop.wait())
             if self._stop.is_set():
                 return False
         self._why_not_started = None

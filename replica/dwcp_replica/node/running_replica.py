@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -79,6 +77,7 @@ from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.lease_voter import LeaseVoter
 from dwcp_replica.store.machine import load_machine
 from dwcp_replica.store.store import Outcome
+from dwcp_runtime.waiting import monotonic_ms, wait_at_most
 
 if TYPE_CHECKING:
     from dwcp_replica.node.member_spans import MemberSpans
@@ -278,10 +277,9 @@ class RunningReplica:
     async def _vote_on_leases(self) -> None:
         voter = self._lease_voter
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(voter.due_ms() / 1000 - time.monotonic()):
-                    await self.engine.watch(voter.has_news)
-            if (vote := voter.poll(int(time.monotonic() * 1000), self.signer)) is not None:
+            pause_s = (voter.due_ms() - monotonic_ms()) / 1000
+            await wait_at_most(pause_s, self.engine.watch(voter.has_news))
+            if (vote := voter.poll(monotonic_ms(), self.signer)) is not None:
                 self._submit(vote)
 
     def _key_store(self) -> KeyStore | None:
@@ -382,12 +380,11 @@ class RunningReplica:
 
     def order(self, order: AdminSwitch | SitesOrder) -> Refusal | None:
         """Accept an order of the admin or of sites, or return a reason code and a message."""
+        core = self.engine.core
         if isinstance(order, SitesOrder):
-            refusal = sites_order_fault(
-                self.engine.core.chain.records, order, self.engine.core.clock_ms
-            )
+            refusal = sites_order_fault(core.chain.records, order, core.clock_ms)
         else:
-            refusal = order_fault(self.engine.core.chain.records, order)
+            refusal = order_fault(core.chain.records, order)
         if refusal is None:
             self.engine.inbox.put(Order(order))
         return refusal
@@ -442,9 +439,7 @@ class RunningReplica:
         await self._wait_until(FLUSH_S_MAX, lambda: self.engine.idle)
 
     async def _wait_until(self, seconds: float, reached: Callable[[], bool]) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self.engine.until(reached)
+        await wait_at_most(seconds, self.engine.until(reached))
 
     async def close(self) -> None:
         """Close connections and the log, once the tasks have ended."""

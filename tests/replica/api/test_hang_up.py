@@ -83,7 +83,7 @@ async def test_a_disconnect_after_a_ping_logs_no_error(
             challenge = await ws.receive_bytes()
             certificate = cluster.genesis.record.members[0].certificate
             await ws.send_bytes(answer(peer.mesh.roster.local, certificate, challenge))
-            await until(lambda: me.mesh.server.connected(1), what="the peer is accepted")
+            await until(lambda: 1 in me.mesh.server.inbound, what="the peer is accepted")
             await ping_and_hang_up(ws)
         assert await cluster.stop(place) == 0
     assert not [record.getMessage() for record in caplog.records if record.exc_info]

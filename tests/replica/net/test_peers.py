@@ -47,7 +47,7 @@ async def test_messages_arrive_in_order(pair: Pair) -> None:
             dialer.dialer.send_all([(0, message)])
         await until(lambda: len(listener.received) == 500, what="all frames")
         assert listener.received == [(1, message) for message in sent]
-        assert listener.server.connected(1)
+        assert 1 in listener.server.inbound
         assert dialer.dialer.connected(0)
         assert (listener.server.silence_ms(1) or 0) <= (time.monotonic() - began_s) * 1000
         assert listener.server.silence_ms(2) is None
@@ -178,7 +178,7 @@ async def test_a_wrong_hello_is_counted_and_closed(pair: Pair, frame: object, re
         code = await _hello(pair, frame(pair))
         assert code == 1008
         assert listener.seen.refused == {reason: 1}
-        assert not listener.server.connected(1)
+        assert 1 not in listener.server.inbound
 
 
 def test_unknown_fields_in_the_handshake_are_ignored(pair: Pair) -> None:
@@ -250,13 +250,13 @@ async def test_the_newer_connection_of_a_member_replaces_the_older(pair: Pair) -
         session.ws_connect(f"wss://127.0.0.1:{pair.port}{PEER_PATH}", ssl=client_context()) as old,
     ):
         await old.send_bytes(pair.hello(await old.receive_bytes(timeout=20)))
-        await until(lambda: listener.server.connected(1), what="the first connection")
+        await until(lambda: 1 in listener.server.inbound, what="the first connection")
         async with Dialing(pair.client) as dialer:
             dialer.dialer.send_all([(0, STATUS)])
             await old.receive(timeout=20)
             assert old.close_code == 1001
             await until(lambda: listener.received, what="a frame over the second")
-            assert listener.server.connected(1)
+            assert 1 in listener.server.inbound
 
 
 async def test_the_oldest_frames_for_a_peer_that_does_not_read_are_dropped(

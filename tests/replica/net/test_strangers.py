@@ -37,7 +37,7 @@ async def test_strangers_do_not_keep_a_member_out(
             ws = await session.ws_connect(url, ssl=client_context())
             strangers.push_async_callback(ws.close)
         async with Dialing(pair.client):
-            await until(lambda: listener.server.connected(1), what="the member")
+            await until(lambda: 1 in listener.server.inbound, what="the member")
 
 
 @pytest.mark.linux
@@ -60,7 +60,7 @@ async def test_strangers_do_not_evict_a_members_handshake(
         challenge = await member.receive_bytes(timeout=20)
         waiting = [await strangers.ws_connect(url, ssl=client_context()) for _ in range(40)]
         await member.send_bytes(pair.hello(challenge))
-        await until(lambda: listener.server.connected(1), what="the member")
+        await until(lambda: 1 in listener.server.inbound, what="the member")
         assert listener.seen.refused["too-many-connections"] == len(waiting) + 1 - 16
 
 

@@ -26,6 +26,6 @@ async def test_a_stopping_replica_disconnects_its_clients_before_its_engine_stop
             await socket.send_bytes(msgspec.msgpack.encode(answer))
             cluster.running[stopping.name].stop()
             await socket.receive()
-            assert peer.mesh.server.connected(0), "its engine stopped before clients were told"
+            assert 0 in peer.mesh.server.inbound, "its engine stopped before clients were told"
         assert socket.close_code == WSCloseCode.GOING_AWAY
         assert await cluster.ended(stopping) == 0

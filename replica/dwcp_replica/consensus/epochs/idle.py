@@ -41,7 +41,7 @@ def deadline_ms(core: Core) -> int:
     timer_ms = core.ending.slot.timer_ms
     if timer_ms is not None:
         due.append(timer_ms + slot.timeout_ms(core) + 1)
-    return max(core.now_ms, min(due))
+    return min(due)
 
 
 def on_bodies(core: Core, sender: int, message: Bodies) -> None:

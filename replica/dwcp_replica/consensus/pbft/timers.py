@@ -116,7 +116,7 @@ def deadline_ms(core: PbftCore) -> int:
             waits_since = max(waits_since, core.timers.view_since_ms)
     if waits_since is not None:
         times.append(waits_since + patience_ms(core) + 1)
-    return max(core.now_ms, min(times))
+    return min(times)
 
 
 def heartbeat(core: PbftCore) -> None:

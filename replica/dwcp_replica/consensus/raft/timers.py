@@ -75,7 +75,7 @@ def deadline_ms(core: RaftCore) -> int:
         times.append(silent_after_ms(core) + 1)
         if raft.timer.overdue_ms is not None:
             times.append(raft.timer.overdue_ms)
-    return max(core.now_ms, min(times))
+    return min(times)
 
 
 def heartbeat(core: RaftCore) -> None:

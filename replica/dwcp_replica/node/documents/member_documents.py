@@ -69,6 +69,7 @@ from dwcp_replica.documents.receipt_waiters import ReceiptWaiters
 from dwcp_replica.documents.site_quotas import SiteQuotas
 from dwcp_replica.durable.faults import DiskFailure, ForeignDirectory
 from dwcp_replica.net.throttle import BYTE_S, CHECK_S, peer_allowance
+from dwcp_runtime.waiting import monotonic_ms
 
 TICK_S: Final = 0.1
 SAVED_AT_ONCE_MAX: Final = 4096
@@ -240,17 +241,17 @@ class MemberDocuments:
         A member decides how much it downloads, so sending counts towards its share.
         """
         if member >= CLIENTS:
-            return self.gossip.next_frame(member, _now_ms())
-        if wait_ms := self._sending.wait_ms(member, _now_ms()):
+            return self.gossip.next_frame(member, monotonic_ms())
+        if wait_ms := self._sending.wait_ms(member, monotonic_ms()):
             if member not in self._held_back:
                 self._held_back.add(member)
                 asyncio.get_running_loop().call_later(wait_ms / 1000, self._send_again, member)
             return None
         began_s = time.thread_time()
-        frame = self.gossip.next_frame(member, _now_ms())
+        frame = self.gossip.next_frame(member, monotonic_ms())
         # Twice the receiver's price, so that documents never make it read our votes late.
         cost_s = time.thread_time() - began_s + 2 * len(frame or b"") * BYTE_S
-        self._sending.charge(member, cost_s, _now_ms())
+        self._sending.charge(member, cost_s, monotonic_ms())
         return frame
 
     def met(self, member: int) -> None:
@@ -263,7 +264,7 @@ class MemberDocuments:
             case SyncMessage():
                 self._receive_sync(link, message, size_bytes)
             case Open(document):
-                self.gossip.open(link, document, _now_ms())
+                self.gossip.open(link, document, monotonic_ms())
             case Close(document):
                 self.gossip.close(link, document)
             case Claim() if link >= CLIENTS:
@@ -273,7 +274,7 @@ class MemberDocuments:
             case Receipts(receipts):
                 self._receipt_waiters.relay(link, receipts)
             case _:
-                self.gossip.receive(link, message, size_bytes, _now_ms())
+                self.gossip.receive(link, message, size_bytes, monotonic_ms())
         if link < CLIENTS and isinstance(message, Digests | Versions | SyncMessage):
             self.catch_up.note(link, message)
 
@@ -345,7 +346,7 @@ class MemberDocuments:
             return None
         stored = self.store.document(document)
         await self._resolve(stored, rules)
-        shown = show(stored, self.resolutions, _now_ms())
+        shown = show(stored, self.resolutions, monotonic_ms())
         self._metrics.conflict_count.set(self.resolutions.conflict_count)
         heads = [head.hex() for head in stored.heads]
         return msgspec.json.encode({"document": document, "heads": heads, "view": shown})
@@ -357,7 +358,7 @@ class MemberDocuments:
         for document in self.store:
             if readable(document.name):
                 await self._resolve(document, rules)
-                show(document, self.resolutions, _now_ms())
+                show(document, self.resolutions, monotonic_ms())
         return msgspec.json.encode(describe(self.resolutions, readable))
 
     async def _resolve(self, document: Document, rules: Sequence[StrategyRule] | None) -> None:
@@ -393,19 +394,19 @@ class MemberDocuments:
 
         Dropping is safe: clients repeat their claims, and members their rounds.
         """
-        if self._throttle.wait_ms(member, _now_ms()):
+        if self._throttle.wait_ms(member, monotonic_ms()):
             self._metrics.gossip_dropped.inc()
             return
         began_s = time.thread_time()
         if isinstance(message, Claim):
             self._receipt_waiters.answer(member, message)
         else:
-            self.gossip.receive(member, message, size_bytes, _now_ms())
-        self._throttle.charge(member, time.thread_time() - began_s, _now_ms())
+            self.gossip.receive(member, message, size_bytes, monotonic_ms())
+        self._throttle.charge(member, time.thread_time() - began_s, monotonic_ms())
 
     def _receive_sync(self, link: Link, message: SyncMessage, size_bytes: int) -> None:
         # Forged operations cost a member nothing to send, and us a signature check each.
-        if link < CLIENTS and self._wasted.wait_ms(link, _now_ms()):
+        if link < CLIENTS and self._wasted.wait_ms(link, monotonic_ms()):
             self._metrics.gossip_dropped.inc()
             self.dropped(link, size_bytes)
             return
@@ -421,12 +422,12 @@ class MemberDocuments:
                 self.gossip.send_control(
                     link, Denied(message.document, "full", self.quotas.refusal)
                 )
-        receive = partial(self.gossip.receive, link, message, size_bytes, _now_ms())
+        receive = partial(self.gossip.receive, link, message, size_bytes, monotonic_ms())
         update = self._merge(message.document, receive)
         if link < CLIENTS and len(update.applied) < len(message.operations):
             document = self.store.find(message.document)
             count = sum(not document.has(operation) for operation in message.operations)
-            self._wasted.charge(link, count * CHECK_S, _now_ms())
+            self._wasted.charge(link, count * CHECK_S, monotonic_ms())
 
     def _fitting(
         self, document: str, operations: Sequence[Operation], link: Link = CLIENTS
@@ -565,8 +566,8 @@ class MemberDocuments:
 
     async def _tick_forever(self) -> None:
         while True:
-            self.gossip.tick(_now_ms())
-            self.catch_up.tick(_now_ms())
+            self.gossip.tick(monotonic_ms())
+            self.catch_up.tick(monotonic_ms())
             leveled = self.gossip.exchanges.convergence_ms
             while leveled:
                 self._metrics.synced(leveled.popleft() / 1000)
@@ -584,7 +585,3 @@ class MemberDocuments:
 def _done(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
-
-
-def _now_ms() -> int:
-    return int(time.monotonic() * 1000)

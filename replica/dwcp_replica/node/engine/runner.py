@@ -125,11 +125,6 @@ async def _call(work: Callable[..., object], *arguments: object) -> None:
     work(*arguments)
 
 
-async def _until(conditions: _Conditions, condition: Callable[[], bool]) -> None:
-    while not condition():
-        await _until_checked(conditions, condition)
-
-
 async def _until_checked(conditions: _Conditions, condition: Callable[[], bool]) -> None:
     held = asyncio.get_running_loop().create_future()
     conditions[held] = condition
@@ -292,7 +287,8 @@ class Engine:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait for a condition. It is checked after every step and every release."""
-        await _until(self._awaited, condition)
+        while not condition():
+            await _until_checked(self._awaited, condition)
 
     async def watch(self, condition: Callable[[], bool]) -> None:
         """Like `until`, for long waits: checked only after ticks, executed entries and events.
@@ -301,7 +297,8 @@ class Engine:
         event loop, and with it the member's votes.
         """
         await _until_checked(self._watched, condition)
-        await _until(self._watched, condition)
+        while not condition():
+            await _until_checked(self._watched, condition)
 
     def _wake_waiters(self) -> None:
         if self._awaited:

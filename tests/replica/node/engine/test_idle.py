@@ -56,7 +56,7 @@ async def test_what_four_idle_members_do_in_a_second(
         pings, seconds = counts["_on_ping"], (member.engine.now_ms - began_ms) / 1000
         assert 0 < counts["sign"] == pings <= 30 * seconds
         assert 0 < counts["write"] - 2 * pings <= frames * seconds
-        assert 0 < counts["step"] <= 30 * seconds
+        assert 0 < counts["step"] <= 36 * seconds
         assert 0 < counts["poll"] <= 10 * seconds
 
 

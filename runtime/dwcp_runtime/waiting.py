@@ -1,0 +1,18 @@
+"""The clock of background tasks, and their sleep until a deadline or an event."""
+
+import asyncio
+import time
+from collections.abc import Awaitable
+from contextlib import suppress
+
+
+def monotonic_ms() -> int:
+    """The monotonic clock in whole milliseconds."""
+    return int(time.monotonic() * 1000)
+
+
+async def wait_at_most(seconds: float | None, event: Awaitable[object]) -> None:
+    """Wait for something, or cancel it and return when the time is over."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event
