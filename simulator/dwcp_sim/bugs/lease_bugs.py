@@ -24,6 +24,8 @@ def timers_run_fast(patches: Patches) -> None:
     """Members vote that a lease has expired before its TTL has passed."""
     original = LeaseVoter.poll
     patches.set(LeaseVoter, "poll", lambda self, now_ms, key: original(self, now_ms * 5 // 4, key))
+    due_ms = LeaseVoter.due_ms
+    patches.set(LeaseVoter, "due_ms", lambda self: due_ms(self) * 4 // 5)
 
 
 _LIAR: Final = Setting(n=4, liars={0: "vote-censor"}, faults=(), leases=True)

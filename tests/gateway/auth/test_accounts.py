@@ -146,6 +146,7 @@ async def test_a_gateway_that_cannot_read_the_users_answers_nobody(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(account_store, "VALID_S", 0.6)
+    monkeypatch.setattr(account_store, "READ_EVERY_S", 0.2)
     async with cluster(tmp_path) as members:
         gateway = await members.gateway()
         _, ann = await gateway.enable()
