@@ -69,6 +69,7 @@ async def test_equal_gateways_are_listed_once_while_they_run(members: Cluster) -
     await until(lambda: first.backends.presence.urls("") == ["http://a:1"], what="b is gone")
 
 
+@pytest.mark.slow
 async def test_gateways_that_differ_are_not_listed(
     members: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
