@@ -1,8 +1,8 @@
-"""Serves everything on one port, like etcd: gRPC over HTTP/2, and the rest over HTTP/1.1.
+"""Serves everything on one port, like etcd: gRPC over HTTP/2, and the rest over HTTP/1.1 or 2.
 
 An HTTP/2 client starts with a fixed preface. The first bytes of a connection select the protocol,
-which then uses the transport directly. With TLS, clients that support both (curl, browsers)
-negotiate HTTP/1.1.
+which then uses the transport directly. With TLS, clients that support both get HTTP/2: a proxy
+may use the connection for gRPC.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import Final, cast
+from typing import cast
 
 from aiohttp import web
 from msgspec import structs
@@ -21,8 +21,6 @@ from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.certificates import TlsFiles, renewing_context
 from dwcp_runtime.listener import Listener
-
-PROTOCOLS: Final = ("http/1.1", "h2")
 
 
 class _FirstBytes(asyncio.Protocol):
@@ -75,11 +73,11 @@ async def open_port(
     """
     context = None
     if files is not None:
-        context = renewing_context(structs.replace(files, protocols=PROTOCOLS), rpc.metrics.tls)
+        context = renewing_context(structs.replace(files, is_for_etcd=True), rpc.metrics.tls)
     async with AsyncExitStack() as stack:
         await runner.setup()
         assert runner.server is not None, "it is set up"
-        protocol = partial(_FirstBytes, runner.server, rpc.connection)
+        protocol = partial(_FirstBytes, runner.server, partial(rpc.connection, runner.server))
         listener = Listener(protocol, context, rpc.metrics.refusals.count)
         stack.callback(listener.abort)
         stack.push_async_callback(runner.cleanup)

@@ -36,13 +36,13 @@ class TlsFiles(Struct, frozen=True):
     """A certificate and its key, as PEM files in cert-manager's layout.
 
     authority: clients need a certificate signed by one of these; None accepts all clients.
-    protocols: the port's ALPN protocols, the preferred one first.
+    is_for_etcd: the port serves etcd's clients and their proxies, so it offers HTTP/2 and TLS 1.2.
     """
 
     certificate: Path
     key: Path
     authority: Path | None = None
-    protocols: tuple[str, ...] = ()
+    is_for_etcd: bool = False
 
     @classmethod
     def in_directory(cls, directory: Path) -> TlsFiles:
@@ -66,8 +66,11 @@ class TlsFiles(Struct, frozen=True):
         if self.authority is not None:
             context.load_verify_locations(self.authority)
             context.verify_mode = ssl.CERT_REQUIRED
-        if self.protocols:
-            context.set_alpn_protocols(self.protocols)
+        if self.is_for_etcd:
+            context.set_alpn_protocols(("h2", "http/1.1"))
+            context.minimum_version = ssl.TLSVersion.TLSv1_2
+            context.set_ciphers("ECDHE+AESGCM:ECDHE+CHACHA20")  # RFC 9113, section 9.2
+            context.options |= ssl.OP_NO_RENEGOTIATION
 
     def stamps(self) -> tuple[FileStamp, ...]:
         """Stamps that change whenever a file changes. Raises OSError."""

@@ -76,7 +76,7 @@ class HttpServer:
 
 def trust(request: web.BaseRequest) -> None:
     """The caller has shown credentials, or needs none: see `Accepted.trust`."""
-    if isinstance(connection := request.transport, Accepted) and not connection.is_doubted:
+    if (connection := request.get_extra_info("accepted")) and not connection.is_doubted:
         connection.trust()
 
 
@@ -100,28 +100,27 @@ async def take_turn(request: web.BaseRequest, size_bytes: int, cost_s: float = 0
 
     `cost_s` is an estimate for work that happens in another task than the handler's.
     """
-    if isinstance(connection := request.transport, Accepted):
+    if connection := request.get_extra_info("accepted"):
         connection.charge(cost_s)
         await connection.turn(size_bytes)
 
 
 def release(request: web.BaseRequest) -> None:
     """Report that the data received so far was used. A stream calls this after each message."""
-    if isinstance(connection := request.transport, Accepted):
+    if isinstance(connection := request.transport, Accepted):  # HTTP/2 counts for itself
         connection.hold(0)
 
 
 @web.middleware
 async def _metered(request: web.Request, handler: Handler) -> web.StreamResponse:
-    connection = request.transport
-    if not isinstance(connection, Accepted):
+    if (connection := request.get_extra_info("accepted")) is None:
         return await handler(request)
     try:
         await connection.turn()
         connection.charge(_REQUEST_S)
         return await _charged(handler(request).__await__(), connection)
     finally:
-        connection.hold(0)
+        release(request)
 
 
 @types.coroutine

@@ -488,8 +488,8 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self._transport.set_write_buffer_limits(high, low)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """See asyncio.Transport."""
-        return self._transport.get_extra_info(name, default)
+        """See asyncio.Transport. The name "accepted" finds this object below other transports."""
+        return self if name == "accepted" else self._transport.get_extra_info(name, default)
 
     def is_closing(self) -> bool:
         """See asyncio.Transport."""

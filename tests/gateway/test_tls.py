@@ -11,6 +11,7 @@ from pathlib import Path
 
 import aiohttp
 import grpc
+import psutil
 import pytest
 from cryptography.hazmat.primitives import serialization
 from msgspec.structs import replace
@@ -27,7 +28,10 @@ from dwcp_gateway.proto import rpc_pb2
 from dwcp_runtime.certificates import TlsFiles
 from support.gateway.grpc_client import credentials_of
 from support.gateway.harness import running
+from support.peers.packages import debian_with
 from support.replica.authority import Authority
+from support.replica.ports import free_port
+from support.replica.wait import until
 
 PUT = "/etcdserverpb.KV/Put"
 
@@ -57,8 +61,9 @@ def served_certificate(port: int) -> bytes:
 
 
 def negotiated_protocol(port: int, *offered: str) -> str | None:
-    """The protocol that the server selects from those that a client offers."""
+    """The protocol that the server selects from those that a client offers with TLS 1.2."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(offered)
     with (
@@ -68,10 +73,10 @@ def negotiated_protocol(port: int, *offered: str) -> str | None:
         return wrapped.selected_alpn_protocol()
 
 
-async def test_clients_that_speak_both_protocols_get_json(tmp_path: Path) -> None:
+async def test_clients_that_speak_both_protocols_get_http2(tmp_path: Path) -> None:
     async with secured(Authority(tmp_path).issue("gateway")) as port:
-        assert await asyncio.to_thread(negotiated_protocol, port, "h2", "http/1.1") == "http/1.1"
-        assert await asyncio.to_thread(negotiated_protocol, port, "h2") == "h2"
+        assert await asyncio.to_thread(negotiated_protocol, port, "h2", "http/1.1") == "h2"
+        assert await asyncio.to_thread(negotiated_protocol, port, "http/1.1") == "http/1.1"
 
 
 async def put(port: int, authority: Path, pair: TlsFiles | None = None) -> grpc.StatusCode:
@@ -156,3 +161,53 @@ async def test_only_certificates_of_the_client_authority_are_accepted(tmp_path: 
         async with http.get(url, ssl=trust) as response:
             assert response.status == 200
         assert await put(port, tmp_path / "ca.crt", user) is grpc.StatusCode.OK
+
+
+PROXIES = {
+    "haproxy": """
+listen etcd
+  mode http
+  bind 127.0.0.1:{front} ssl crt both.pem alpn h2,http/1.1
+  server one 127.0.0.1:{back} ssl ca-file ca.crt alpn h2,http/1.1
+""",
+    "nginx": """
+daemon off; master_process off; pid pid; events {{}}
+http {{
+  access_log off; client_body_temp_path t; proxy_temp_path t;
+  fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
+  server {{
+    listen 127.0.0.1:{front} ssl http2;
+    ssl_certificate both.pem; ssl_certificate_key both.pem;
+    grpc_ssl_protocols TLSv1.2;  # the highest by default, before nginx 1.23.4
+    location /etcdserverpb {{ grpc_pass grpcs://127.0.0.1:{back}; }}
+    location / {{ proxy_pass https://127.0.0.1:{back}; }}
+  }}
+}}
+""",
+}
+
+
+@pytest.mark.programs
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", PROXIES)
+async def test_grpc_and_json_work_through_a_proxy(tmp_path: Path, name: str) -> None:
+    program, front = debian_with(name) / "usr" / "sbin" / name, free_port()
+    files = Authority(tmp_path).issue("gateway")
+    (tmp_path / "both.pem").write_bytes(files.certificate.read_bytes() + files.key.read_bytes())
+    trust = ssl.create_default_context(cafile=tmp_path / "ca.crt")
+    options = ("-f",) if name == "haproxy" else ("-p", str(tmp_path), "-e", "stderr", "-c")
+    async with secured(files) as back, open_session() as http:
+        (tmp_path / "config").write_text(PROXIES[name].format(front=front, back=back))
+        proxy = await asyncio.create_subprocess_exec(program, *options, "config", cwd=tmp_path)
+        try:
+            sockets = psutil.Process(proxy.pid).net_connections
+            await until(lambda: any(s.status == "LISTEN" for s in sockets()), what="it listens")
+            assert await put(front, tmp_path / "ca.crt") is grpc.StatusCode.OK
+            url = f"https://127.0.0.1:{front}"
+            async with http.get(f"{url}/readyz", ssl=trust) as answer:
+                assert await answer.text() == "ok\n"
+            async with http.post(f"{url}/v3/kv/range", json={"key": "aw=="}, ssl=trust) as answer:
+                assert (await answer.json())["count"] == "1"
+        finally:
+            proxy.kill()
+            await proxy.wait()

@@ -114,7 +114,7 @@ class Stream:
     body: bytearray = field(default_factory=bytearray)
     begun: bool = False
     """The answer's headers are sent."""
-    on_ready: Callable[[], None] | None = None
+    on_ready: Callable[[], object] | None = None
     """Called once when the request is complete, or has more than `ready_bytes`."""
     ready_bytes: int = STREAM_WINDOW
     work: Work | None = None

@@ -8,7 +8,8 @@ from typing import Any, Final
 import ngh2
 
 FIELDS_MAX: Final = 128
-HEADERS_BYTES_MAX: Final = 32_768
+HEADERS_BYTES_MAX: Final = 80 * 1024
+"""A URL of the web console can contain two keys of 16 KiB, in hexadecimal digits."""
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 """The first bytes that a client sends."""
 DATA, HEADERS, STREAM_PRIORITY, RST_STREAM, SETTINGS = range(5)
@@ -69,7 +70,10 @@ class HeaderDecoder:
             raise Http2Error(ngh2.ErrorCode.ENHANCE_YOUR_CALM, str(error)) from None
         events: list[Any] = session.events()
         if events and hasattr(events[0], "headers"):
-            return dict(events[0].headers)
+            headers = dict(fields := events[0].headers)
+            if b"cookie" in headers:  # browsers send each in a field of its own
+                headers[b"cookie"] = b"; ".join(text for name, text in fields if name == b"cookie")
+            return headers
         session.data_to_send()  # it reports the end only after its own GOAWAY
         if any(type(event) is ngh2.ConnectionClosed for event in session.events()):
             raise Http2Error(ngh2.ErrorCode.COMPRESSION_ERROR, "the headers cannot be decoded")

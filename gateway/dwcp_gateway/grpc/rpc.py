@@ -39,6 +39,7 @@ from dwcp_gateway.grpc.framing import (
 )
 from dwcp_gateway.grpc.http2 import CANCEL, Connection, Stream
 from dwcp_gateway.grpc.http2_headers import header_block
+from dwcp_gateway.grpc.http_bridge import Http1, HttpBridge
 from dwcp_gateway.json_mapping import BadMessageError
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.services.messages import range_response
@@ -52,8 +53,6 @@ _STATUS_200: Final = b"\x88"
 _HEAD: Final = _STATUS_200 + header_block((b"content-type", b"application/grpc"))
 _GZIP_HEAD: Final = _HEAD + header_block((b"grpc-encoding", b"gzip"))
 _OK: Final = header_block((b"grpc-status", b"%d" % Code.OK))
-_UNKNOWN: Final = header_block((b"grpc-status", b"%d" % Code.UNKNOWN))
-_NOT_GRPC: Final = b"\x08\x03415" + header_block((b"content-type", b"text/plain"))
 _MESSAGE_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
 """Characters that need no escaping, besides letters and digits: all printable ones except `%`."""
 
@@ -86,9 +85,9 @@ class RpcServer:
         self._methods = {method.path.encode(): method for method in served}
         self._connections: set[_RpcConnection] = set()
 
-    def connection(self) -> Connection:
-        """Create the protocol object for a new connection."""
-        connection = _RpcConnection(self._accept, self._connections)
+    def connection(self, http1: Http1) -> Connection:
+        """Create the protocol object for a new connection. `http1` serves what is not gRPC."""
+        connection = _RpcConnection(partial(self._accept, http1), self._connections)
         connection.on_refusal = self.metrics.refusals.count
         return connection
 
@@ -107,11 +106,10 @@ class RpcServer:
         for connection in connections:
             connection.close()
 
-    def _accept(self, stream: Stream) -> None:
+    def _accept(self, http1: Http1, stream: Stream) -> None:
         if not stream.headers.get(b"content-type", b"").startswith(b"application/grpc"):
-            text = b"HTTP/2 is for gRPC: use HTTP/1.1 for JSON\n"
-            stream.ready_bytes = SMALL_REQUEST_BYTES_MAX
-            stream.on_ready = partial(stream.answer, _NOT_GRPC, text, _UNKNOWN)
+            stream.ready_bytes = 0
+            stream.on_ready = partial(HttpBridge, stream, _port(stream), http1)
             return
         headers = stream.headers
         path = headers.get(b":path", b"")

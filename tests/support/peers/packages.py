@@ -87,6 +87,23 @@ def conda_with(package: str) -> Path:
     return _ensure(f"conda-{package.partition('=')[0]}", package, fill) / "env" / "bin"
 
 
+def debian_with(package: str) -> Path:
+    """The files of a Debian package, whose service is not started. Raises SandboxError."""
+
+    def fill(place: Path) -> None:
+        run(["apt-get", "update", "-qq"], timeout_s=INSTALL_TIMEOUT_S)
+        run(["apt-get", "download", package], cwd=place, timeout_s=INSTALL_TIMEOUT_S)
+        run(["dpkg-deb", "--raw-extract", *place.glob("*.deb"), place / "root"])
+
+    root = _ensure(f"debian-{package}", package, fill) / "root"
+    control = (root / "DEBIAN" / "control").read_text()
+    needed = control.partition("\nDepends: ")[2].splitlines()[0]
+    libraries = ", ".join(one for one in needed.split(", ") if one.startswith("lib"))
+    with exclusive(default_cache()):
+        run(["apt-get", "satisfy", "-y", "-qq", libraries], timeout_s=INSTALL_TIMEOUT_S)
+    return root
+
+
 def _ensure(name: str, wanted: str, fill: Callable[[Path], None]) -> Path:
     """A cached directory, filled on first use and whenever `wanted` changes."""
     cache = default_cache()

@@ -1,0 +1,102 @@
+"""Serves the HTTP/2 requests that are not gRPC: JSON, health checks, metrics and the console.
+
+aiohttp speaks only HTTP/1. So each such stream becomes the transport of an HTTP/1.0 connection with
+one request. In that version an answer has no chunks, and ends when the transport is closed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+from dwcp_gateway.grpc.http2 import CANCEL, FRAME_BYTES_MAX, NO_TRAILERS, REFUSED_STREAM, Stream
+from dwcp_gateway.grpc.http2_headers import header_block
+from dwcp_runtime.listener import STRANGERS, Accepted
+
+Http1 = Callable[[], asyncio.Protocol]
+"""Creates aiohttp's protocol for a connection."""
+_HANDLER_BYTES, _HANDLER_S = 32 * 1024, 0.0002
+"""About the memory and the processor time for aiohttp's parser, task and request."""
+
+
+class HttpBridge(asyncio.Transport):
+    """Passes a stream's request to aiohttp, and sends its answer."""
+
+    def __init__(self, stream: Stream, port: Accepted, http1: Http1) -> None:
+        super().__init__()
+        self._stream, self._port, self._is_paused = stream, port, False
+        stream.reserve(_HANDLER_BYTES + 2 * stream.held_bytes)  # it copies the headers
+        # A refused request can be repeated. The port would close the whole connection.
+        if not port.is_trusted and stream.connection.requests_bytes > STRANGERS.held_bytes // 8:
+            stream.connection.reset(stream.number, REFUSED_STREAM)
+            return
+        port.charge(_HANDLER_S)
+        self._task = stream.work = asyncio.create_task(self._serve(http1))
+
+    async def _serve(self, http1: Http1) -> None:
+        stream, has_ended = self._stream, False
+        await self._port.turn()
+        self._protocol = protocol = http1()
+        protocol.connection_made(self)
+        try:
+            protocol.data_received(_request_head(stream.headers))
+            while True:
+                if data := stream.take(len(stream.body)):
+                    stream.reserve(len(data))  # we cannot tell when the handler has dropped it
+                    protocol.data_received(b"%x\r\n%b\r\n" % (len(data), data))
+                if stream.ended and not has_ended:
+                    has_ended = True
+                    protocol.data_received(b"0\r\n\r\n")
+                if self._is_paused and not stream.is_full:
+                    self._is_paused = False
+                    protocol.resume_writing()
+                await stream.wait_for_data()  # sending wakes it, too
+        finally:
+            protocol.connection_lost(None)
+
+    def write(self, data: Any) -> None:
+        """Send a part of the answer. aiohttp writes all headers at once."""
+        block, data = b"", bytes(data)
+        if not self._stream.begun:
+            head, _, data = data.partition(b"\r\n\r\n")
+            block = _answer_head(*head.split(b"\r\n"))
+        if len(block) > FRAME_BYTES_MAX:  # a redirect repeats the query
+            self._stream.connection.reset(self._stream.number, CANCEL)
+        self._stream.answer(block, data, b"")
+        if self._stream.is_full and not self._is_paused:
+            self._is_paused = True
+            self._protocol.pause_writing()
+
+    def close(self) -> None:
+        """End the answer."""
+        self._stream.answer(b"", b"", NO_TRAILERS)
+        self._task.cancel()
+
+    def is_closing(self) -> bool:
+        """See asyncio.Transport."""
+        return self._task.cancelling() > 0
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """See asyncio.Transport. The caller's address and certificate are the connection's."""
+        return self._port.get_extra_info(name, default)
+
+    def pause_reading(self) -> None:
+        """Do nothing: the whole body counts against the connection's memory."""
+
+    resume_reading = pause_reading
+
+
+def _request_head(headers: dict[bytes, bytes]) -> bytes:
+    """The decoder has refused line breaks, spaces in the path, and headers for the connection."""
+    lines = [b"%b %b HTTP/1.0" % (headers[b":method"], headers.get(b":path", b"/"))]
+    host = headers.get(b":authority") or headers[b"host"]
+    for name, value in (headers | {b"host": host}).items():
+        if not name.startswith(b":") and name != b"content-length":
+            lines.append(b"%b: %b" % (name, value))
+    return b"\r\n".join((*lines, b"transfer-encoding: chunked\r\n\r\n"))
+
+
+def _answer_head(status: bytes, *lines: bytes) -> bytes:
+    fields = (line.split(b": ", 1) for line in lines if not line.startswith(b"Connection:"))
+    return header_block((b":status", status.split()[1]), *((n.lower(), v) for n, v in fields))
