@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import struct
+from contextlib import suppress
 from typing import Any, Final
 
+import hpack
 import ngh2
 
 FIELDS_MAX: Final = 128
@@ -22,6 +24,8 @@ _CONFIGURATION: Final = ngh2.Configuration(
     stream_reset_rate_limit=(2**32, 0),  # the resets are our own
     glitch_rate_limit=(2**32, 0),  # the port limits a connection's time
 )
+_REPAIRED_BYTES_MAX: Final = 8192
+"""A larger block could keep `hpack` busy for too long."""
 _REQUEST: Final = ((b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b"host", b"x"))
 
 
@@ -38,10 +42,14 @@ class HeaderDecoder:
 
     The library's public API takes only frames. So each block gets a stream of its own in a session
     that sees nothing else, and whose output is dropped. We reset that stream at once.
+
+    nghttp2 refuses an empty or invalid `:authority`, which some of etcd's clients send (etcd's
+    issue 13192). If it refuses a client's first block, the slower `hpack` repairs all its blocks.
     """
 
     def __init__(self, *, is_client: bool) -> None:
         self._is_client, self._number = is_client, -1
+        self._lenient: hpack.Decoder | None = None
         role, preface = (ngh2.Role.CLIENT, b"") if is_client else (ngh2.Role.SERVER, PREFACE)
         self._session = session = ngh2.Connection(role, _CONFIGURATION)
         session.initiate_connection({ngh2.Setting.MAX_FRAME_SIZE: HEADERS_BYTES_MAX})
@@ -53,6 +61,8 @@ class HeaderDecoder:
         """The fields by name, or None if HTTP forbids them. Raises Http2Error."""
         session, flags, pack = self._session, END_HEADERS, FRAME.pack
         self._number = number = self._number + 2
+        if self._lenient is not None:
+            block = _repaired(block, self._lenient)
         if self._is_client:
             session.send_request(_REQUEST)
             session.data_to_send()
@@ -77,7 +87,19 @@ class HeaderDecoder:
         session.data_to_send()  # it reports the end only after its own GOAWAY
         if any(type(event) is ngh2.ConnectionClosed for event in session.events()):
             raise Http2Error(ngh2.ErrorCode.COMPRESSION_ERROR, "the headers cannot be decoded")
+        if number == 1 and not self._is_client:  # its table began empty, like a new decoder's
+            self._lenient = hpack.Decoder(_REPAIRED_BYTES_MAX)
+            return self.decode(block, is_trailers=is_trailers)
         return None
+
+
+def _repaired(block: bytes, decoder: hpack.Decoder) -> bytes:
+    """The same fields with a valid authority, and without compression. Raises Http2Error."""
+    with suppress(hpack.HPACKError):
+        if len(block) <= _REPAIRED_BYTES_MAX:
+            fields: Any = decoder.decode(block, raw=True)
+            return header_block(*((n, b"etcd" if n == b":authority" else v) for n, v in fields))
+    raise Http2Error(ngh2.ErrorCode.COMPRESSION_ERROR, "the headers are invalid, or too large")
 
 
 def frame(kind: int, flags: int, number: int, payload: bytes | memoryview = b"") -> bytes:

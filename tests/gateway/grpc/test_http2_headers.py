@@ -92,6 +92,7 @@ async def test_trailers_and_forbidden_fields_keep_the_table_right(
 ) -> None:
     """These are also more resets than the library allows by default."""
     encode, decode = hpack.Encoder().encode, HeaderDecoder(is_client=first is not REQUEST).decode
+    assert decode(encode(first), is_trailers=False) == first
     for number in range(400):
         new = {b"n": b"%d" % number}
         assert decode(encode(first | {b"a": b"\r\n"} | new), is_trailers=False) is None
@@ -112,6 +113,17 @@ async def test_a_mutated_block_is_refused_or_means_the_same_as_to_another_decode
         except Http2Error:
             continue
         if headers is not None:
-            assert headers == dict(hpack.Decoder().decode(block, raw=True))
+            expected = dict(hpack.Decoder().decode(block, raw=True))
+            assert headers in (expected, expected | {b":authority": b"etcd"})
             accepted += 1
     assert 100 < accepted < 2000
+
+
+@pytest.mark.parametrize("authority", ["", "#initially=[127.0.0.1:2379]"])
+async def test_an_invalid_authority_is_accepted(gateway: Running, authority: str) -> None:
+    async with raw_client(gateway) as client:
+        for number in (1, 3):
+            block = client.headers(**{":authority": authority})
+            client.send(frame(HEADERS, END_HEADERS, number, block))
+            client.send(frame(DATA, END_STREAM, number, RANGE_MESSAGE))
+            assert await client.status(number) == Code.OK
