@@ -267,8 +267,9 @@ ROWS: Final = (
         "too-much-memory",
     ),
     Row(
-        "open calls on one gRPC connection",
-        f"{http2.STREAMS_MAX:,} and {_size(http2.REQUESTS_BYTES_MAX)}",
+        "open calls on one HTTP/2 connection",
+        f"{http2.STREAMS_MAX:,} and {_size(http2.REQUESTS_BYTES_MAX)}. That is about 3,500 "
+        "with JSON, or 200 before a call has shown its rights",
         "proxies, and bulk imports",
         "Further calls are reset",
         "Open more connections",
@@ -280,7 +281,7 @@ ROWS: Final = (
         f"{http2_headers.FIELDS_MAX} headers with {_size(http2_headers.HEADERS_BYTES_MAX)}. "
         f"{_size(backend.SMALL_REQUEST_BYTES_MAX)} for a login or health check",
         "generated requests",
-        "The request is refused",
+        "The request is refused. For headers, the connection is closed",
         "Make it smaller",
         "too-large",
     ),

@@ -8,6 +8,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import accumulate
 from typing import Final
 
@@ -61,28 +62,11 @@ class GatewayMetrics(Collector):
         self.calls: defaultdict[Method, Calls] = defaultdict(Calls)
         self.registry.register(self)
         self.tls = TlsMonitor(self.registry)
-        self.liars = Gauge(
-            "dwcp_gateway_liars",
-            "Members proven to have lied to the gateway.",
-            registry=self.registry,
-        )
-        self.connected = Gauge(
-            "dwcp_gateway_replicas_connected",
-            "Members connected to the gateway.",
-            registry=self.registry,
-        )
-        self.refused = Gauge(
-            "dwcp_gateway_replies_refused",
-            "Dropped messages from members, by reason.",
-            ("reason",),
-            registry=self.registry,
-        )
-        self.reads = Gauge(
-            "dwcp_gateway_reads",
-            "Reads that tried to bypass the log, by outcome.",
-            ("ended",),
-            registry=self.registry,
-        )
+        gauge = partial(Gauge, namespace="dwcp_gateway", registry=self.registry)
+        self.liars = gauge("liars", "Members proven to have lied to the gateway.")
+        self.connected = gauge("replicas_connected", "Members connected to the gateway.")
+        self.refused = gauge("replies_refused", "Dropped messages from members.", ("reason",))
+        self.reads = gauge("reads", "Reads that tried to bypass the log, by outcome.", ("ended",))
         self.refusals = Refusals(self.registry)
         self._explained = Allowance[int](per_s=0.1, burst=0)
         """Limits the log lines for each code, because all calls fail during an outage."""

@@ -75,12 +75,11 @@ NO_TRAILERS: Final = b"\0"
 """In place of trailers, this ends a stream without any. It is not a valid header block."""
 _BUFFER_BYTES: Final = 4 * FRAME_BYTES_MAX
 """About how much unsent data TLS, the event loop and the kernel may each hold."""
-_STREAM_BYTES: Final = 1024
-"""About the memory of a stream, without its headers and data."""
+_STREAM_BYTES, _DECODER_BYTES = 1024, 10 * 1024
+"""About the memory of a stream without its headers and data, and of a HeaderDecoder."""
 _RESETS_MAX: Final = 1024
 _CANCELLATIONS_MAX: Final = 64
 
-_FRAME_BYTES: Final = FRAME.size
 _SETTING: Final = struct.Struct(">HL")
 _NUMBER: Final = struct.Struct(">L")
 _SETTINGS_PUSH, _SETTINGS_STREAMS, _SETTINGS_WINDOW = 2, 3, 4
@@ -191,8 +190,8 @@ class Stream:
             if ended or len(self.body) > self.ready_bytes:
                 ready, self.on_ready = self.on_ready, None
                 ready()
-        elif self._more is not None and not self._more.done():
-            self._more.set_result(None)
+        else:
+            self.wake()
 
 
 class Connection(asyncio.Protocol):
@@ -200,13 +199,13 @@ class Connection(asyncio.Protocol):
 
     def __init__(self, accept: Callable[[Stream], None], *, is_client: bool = False) -> None:
         self._accept = accept
+        self.hold: Callable[[int], None] = lambda _size_bytes: None
+        """Called with the memory that the connection holds, whenever it may have changed."""
         self.on_refusal: Callable[[Limit], None] = lambda _limit: None
         """Called if the open calls, or the headers of one, are too many or too large."""
         self._streams: dict[int, Stream] = {}
-        self._blocked: dict[int, Stream] = {}
-        """The streams that have unsent data."""
         self._turns: OrderedDict[int, Stream] = OrderedDict()
-        """Those of them whose own window may be open, in turn.
+        """The streams that have unsent data, and whose own window may be open, in turn.
 
         In a FairQueue, a steady flow of new calls would always go before a stream that has sent.
         """
@@ -256,7 +255,7 @@ class Connection(asyncio.Protocol):
             data = self._rest + data
         at, end = 0, len(data)
         try:
-            while (start := at + _FRAME_BYTES) <= end:
+            while (start := at + FRAME.size) <= end:
                 high, low, kind, flags, number = FRAME.unpack_from(data, at)
                 # Refuse before buffering: a frame can announce 16 MiB (section 4.2).
                 if (size := high << 8 | low) > FRAME_BYTES_MAX:
@@ -282,7 +281,7 @@ class Connection(asyncio.Protocol):
         self._rest = data[at:]
         if self._have_windows_changed:  # once, however many frames have changed them
             self._have_windows_changed = False
-            self._turns.update(self._blocked)
+            self._turns.update((n, one) for n, one in self._streams.items() if one.unsent)
         self._push()
         if self._received >= CONNECTION_WINDOW // 2:
             self.extend_window(0, self._received)
@@ -362,9 +361,6 @@ class Connection(asyncio.Protocol):
         finally:
             self._answers_bytes -= size_bytes
             self._report()
-
-    def hold(self, size_bytes: int) -> None:
-        """Called with the memory that the connection holds, whenever it may have changed."""
 
     def answer(self, stream: Stream, head: bytes, data: bytes, tail: bytes) -> None:
         """See Stream.answer. Data beyond the client's windows is sent later."""
@@ -582,15 +578,10 @@ class Connection(asyncio.Protocol):
         before = min(stream.unsent_bytes, ANSWER_BYTES_MAX)
         stream.unsent_bytes += change
         self._answers_bytes += min(stream.unsent_bytes, ANSWER_BYTES_MAX) - before
-        if stream.unsent_bytes:
-            self._blocked[stream.number] = stream
-        else:
-            del self._blocked[stream.number]
-            self._turns.pop(stream.number, None)
 
     def _report(self) -> None:
         unread = len(self._rest) + (HEADERS_BYTES_MAX if self._partial_block else 0)
-        self.hold(self.requests_bytes + self._answers_bytes + unread)
+        self.hold(self.requests_bytes + self._answers_bytes + unread + _DECODER_BYTES)
 
     def _finish(self, stream: Stream, tail: bytes) -> None:
         """End an answered stream. Reset it if the client is still sending (section 8.1)."""
@@ -615,6 +606,7 @@ class Connection(asyncio.Protocol):
         self._remove(stream)
         if stream.unsent:
             stream.unsent.clear()
+            self._turns.pop(stream.number, None)
             self._count_unsent(stream, -stream.unsent_bytes)
         if work is not None and not stream.tail:
             work.cancel()

@@ -113,8 +113,7 @@ class RpcServer:
             return
         headers = stream.headers
         path = headers.get(b":path", b"")
-        method = self._methods.get(path)
-        if method is None:
+        if (method := self._methods.get(path)) is None:
             _refuse(stream, Code.UNIMPLEMENTED, f"unknown method {path.decode('utf-8', 'replace')}")
             return
         call = stream.work = _Call(self.metrics, stream, method)
@@ -126,7 +125,7 @@ class RpcServer:
         except errors.Refused as refused:
             call.set_exception(refused)
             return
-        if method.server_streams:
+        if method.kind != "unary":
             stream.reserve(_CALL_BYTES)
             call.start(partial(self._stream, stream, method))
         else:
@@ -323,15 +322,12 @@ class _RpcConnection(Connection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         assert isinstance(transport, Accepted), "only a Listener makes these connections"
-        self.port = transport
+        self.port, self.hold = transport, transport.hold
         self._connections.add(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._connections.discard(self)
-
-    def hold(self, size_bytes: int) -> None:
-        self.port.hold(size_bytes)
 
 
 def _port(stream: Stream) -> Accepted:
@@ -411,7 +407,7 @@ async def _send(stream: Stream, answer: Message, trailers: bytes) -> None:
 
 def _refuse(stream: Stream, code: int, message: str) -> None:
     """End a call with an error. Headers are sent again only if none were."""
-    text = quote(message, safe=_MESSAGE_SAFE).encode()
+    text = quote(message[:1000], safe=_MESSAGE_SAFE).encode()  # it must fit into a frame
     trailers = header_block((b"grpc-status", b"%d" % code), (b"grpc-message", text))
     stream.answer(b"", b"", trailers if stream.begun else _HEAD + trailers)
 

@@ -20,7 +20,7 @@ from google.protobuf.message import Message
 from dwcp import errors, system
 from dwcp._net.transports import abort_transport
 from dwcp.wire.codes import Code
-from dwcp_gateway.grpc.framing import PREFIX, framed
+from dwcp_gateway.grpc.framing import ANSWER_BYTES_MAX, PREFIX, framed, message_end
 from dwcp_gateway.grpc.http2 import CANCEL, NO_TRAILERS, Connection, Stream
 from dwcp_gateway.grpc.http2_headers import (
     DATA,
@@ -61,15 +61,11 @@ class Call(Stream):
     async def message(self) -> bytes | None:
         """The answer's next message, or None after the last one."""
         while True:
-            if self.body:
-                self.received += self.take(len(self.body))
-            if len(self.received) >= PREFIX.size:
-                _, size = PREFIX.unpack_from(self.received)
-                end = PREFIX.size + size
-                if len(self.received) >= end:
-                    message = bytes(self.received[PREFIX.size : end])
-                    del self.received[:end]
-                    return message
+            self.received += self.take(len(self.body))
+            if (end := message_end(self.received, ANSWER_BYTES_MAX)) is not None:
+                message = bytes(self.received[PREFIX.size : end])
+                del self.received[:end]
+                return message
             if self.ended:
                 return None
             await self.wait_for_data()

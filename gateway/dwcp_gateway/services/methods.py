@@ -138,9 +138,8 @@ class Method:
     path: str
     request: type[Message]
     response: type[Message]
-    server_streams: bool
     kind: str
-    """The label `grpc_type` of its metrics."""
+    """Which sides stream, as in the label `grpc_type`."""
 
 
 def methods(*files: FileDescriptor) -> Iterator[Method]:
@@ -157,7 +156,6 @@ def _method(service_path: str, service: str, descriptor: MethodDescriptor) -> Me
         f"/{service_path}/{descriptor.name}",
         GetMessageClass(descriptor.input_type),
         GetMessageClass(descriptor.output_type),
-        descriptor.server_streaming,
         _KINDS[descriptor.server_streaming + descriptor.client_streaming],
     )
 

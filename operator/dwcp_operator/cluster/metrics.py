@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from prometheus_client import Counter, Gauge, Histogram, generate_latest
 
@@ -19,70 +20,38 @@ class OperatorMetrics:
 
     def __init__(self) -> None:
         self._registry = new_registry()
+        common: dict[str, Any] = {"namespace": "dwcp_operator", "registry": self._registry}
+        counter, self._gauge = partial(Counter, **common), partial(Gauge, **common)
         self.rounds = Histogram(
-            "dwcp_operator_reconcile_seconds",
+            "reconcile_seconds",
             "Duration of a reconcile round",
             ["kind"],
             buckets=_BUCKETS,
-            registry=self._registry,
+            **common,
         )
-        self.errors = Counter(
-            "dwcp_operator_errors_total",
-            "Rounds that ended in an error",
-            ["reason"],
-            registry=self._registry,
+        self.errors = counter("errors_total", "Rounds that ended in an error", ["reason"])
+        self.steps = counter("steps_total", "Steps that were carried out", ["kind"])
+        self.restarts = counter("member_restarts_total", "Containers that ended", ["reason"])
+        self.rolls = counter(
+            "member_rolls_total", "Members that the operator restarted", ["reason"]
         )
-        self.steps = Counter(
-            "dwcp_operator_steps_total",
-            "Steps that were carried out",
-            ["kind"],
-            registry=self._registry,
-        )
-        self.restarts = Counter(
-            "dwcp_operator_member_restarts_total",
-            "Containers that ended",
-            ["reason"],
-            registry=self._registry,
-        )
-        self.rolls = Counter(
-            "dwcp_operator_member_rolls_total",
-            "Members that the operator restarted",
-            ["reason"],
-            registry=self._registry,
-        )
-        self.clusters = Gauge(
-            "dwcp_operator_clusters", "Resources that the operator manages", registry=self._registry
-        )
-        self.backups = Gauge(
-            "dwcp_operator_backups",
-            "DWCPBackups that the operator manages",
-            registry=self._registry,
-        )
+        self.clusters = self._gauge("clusters", "Resources that the operator manages")
+        self.backups = self._gauge("backups", "DWCPBackups that the operator manages")
         self._add_figures_for_alerts()
-        self.leads = Gauge(
-            "dwcp_operator_leader",
-            "1 while this process holds the lease and acts",
-            registry=self._registry,
-        )
-        self.age = Gauge(
-            "dwcp_operator_last_reconcile_age_seconds",
-            "Time since a round ended",
-            registry=self._registry,
-        )
+        self.leads = self._gauge("leader", "1 while this process holds the lease and acts")
+        self.age = self._gauge("last_reconcile_age_seconds", "Time since a round ended")
 
     def _add_figures_for_alerts(self) -> None:
-        self.backup_deadline = Gauge(
-            "dwcp_operator_backup_deadline_timestamp_seconds",
+        self.backup_deadline = self._gauge(
+            "backup_deadline_timestamp_seconds",
             "When the last good backup of a scheduled DWCPBackup becomes too old",
             ["backup_namespace", "backup_cluster", "backup"],
-            registry=self._registry,
         )
         self._expiry, self._renew_by = (
-            Gauge(
-                f"dwcp_operator_certificate_{name}_timestamp_seconds",
+            self._gauge(
+                f"certificate_{name}_timestamp_seconds",
                 about,
                 ["certificate_namespace", "certificate_cluster", "secret", "file"],
-                registry=self._registry,
             )
             for name, about in (
                 ("expiry", "When a certificate in one of a cluster's Secrets expires"),
@@ -91,7 +60,7 @@ class OperatorMetrics:
         )
         labels = ["cluster_namespace", "cluster_name"]
         self.votes, self.votes_needed, self.spread = (
-            Gauge(f"dwcp_operator_{name}", about, labels, registry=self._registry)
+            self._gauge(name, about, labels)
             for name, about in (
                 ("votes", "The members of a cluster that vote, including those at other sites"),
                 (

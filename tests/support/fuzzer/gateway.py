@@ -117,7 +117,7 @@ class _Stream:
         try:
             async for data in self._call:
                 self.answers.append(self._method.response.FromString(data))
-                if self._method.server_streams:
+                if self._method.kind != "unary":
                     self.begun.set()
         except grpc.aio.AioRpcError as error:
             self.answers.append(Error(error.code().value[0], error.details()))
