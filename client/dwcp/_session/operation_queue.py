@@ -39,6 +39,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     Result,
     StatusRequest,
+    TxnRequest,
     nests_too_deep,
 )
 
@@ -53,7 +54,7 @@ OVERLOAD_MS: Final = 2000
 SCAN_BYTES: Final = 1024
 """A range of keys is short to ask for, and costs the members at least as much as this in puts."""
 OVERLOADED: Final = "the cluster is overloaded, and this call was not executed: try again later"
-_PLAIN: Final = (PutRequest, RangeRequest)
+_PLAIN: Final = (PutRequest, RangeRequest, TxnRequest)
 _CHEAP: Final = (LeaseGrantRequest, LeaseKeepAliveRequest, AccountsGetRequest, StatusRequest)
 _RENEWING: Final = {LeaseKeepAliveRequest, LeaseTimeToLiveRequest}
 _VITAL: Final = {*_RENEWING, AccountsGetRequest, StatusRequest}
@@ -363,6 +364,8 @@ def group_of(ticket: int, operations: Sequence[Operation], timeout_ms: int = 0) 
     """
     if len(operations) != 1 or type(operations[0]) not in _PLAIN:
         _check(operations)
+    if TxnRequest in map(type, operations) and nests_too_deep(operations):
+        raise Refused(Code.INVALID_ARGUMENT, "etcdserver: too many operations in txn request")
     decoded = checked_value(operations, _decode_operations)
     encoded = tuple(map(_encode, decoded))
     size_bytes = sum(map(len, encoded))
@@ -416,5 +419,3 @@ def _check(operations: Sequence[Operation]) -> None:
         raise Refused(Code.INVALID_ARGUMENT, "only members can send reports and votes")
     if not kinds.isdisjoint((OpenSession, CloseSession)):
         raise Refused(Code.INVALID_ARGUMENT, "the client opens and closes its sessions by itself")
-    if nests_too_deep(operations):
-        raise Refused(Code.INVALID_ARGUMENT, "etcdserver: too many operations in txn request")

@@ -672,10 +672,9 @@ _READS: Final = {
 
 def nests_too_deep(operations: Iterable[Operation]) -> bool:
     """True if transactions are nested more deeply than MAX_TXN_DEPTH."""
-    level = [operation for operation in operations if type(operation) is TxnRequest]
-    for _ in range(MAX_TXN_DEPTH):
+    for _ in range(MAX_TXN_DEPTH + 1):
+        level = [operation for operation in operations if type(operation) is TxnRequest]
         if not level:
             return False
-        inner = (item for txn in level for item in (*txn.success, *txn.failure))
-        level = [item for item in inner if isinstance(item, TxnRequest)]
-    return bool(level)
+        operations = [item for txn in level for item in (*txn.success, *txn.failure)]
+    return True

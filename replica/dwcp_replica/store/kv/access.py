@@ -209,23 +209,33 @@ class AccessTable:
         return failures.PERMISSION_DENIED
 
     def _allows(self, client: bytes, entry: Access, operation: KeyOperation) -> bool:
-        cost = len(entry.grants) // GRANTS_PER_UNIT
-        self._meter.charge(cost)
+        if cost := len(entry.grants) // GRANTS_PER_UNIT:
+            self._meter.charge(cost)
+        # The frequent operations come first, and without patterns, which are slow.
+        if type(operation) is PutRequest:
+            may_attach = not operation.lease or self._may_use(client, entry, operation.lease)
+            return may_attach and _may_write(entry, operation.key, b"", prev_kv=operation.prev_kv)
+        if type(operation) is RangeRequest:
+            return _covered(entry, operation.key, operation.range_end, write=False)
+        if type(operation) is not TxnRequest:
+            return self._allows_other(client, entry, operation)
+        self._meter.charge(cost * len(operation.compare))
+        # A comparison reveals a key's value, so it needs the permission to read. Both branches are
+        # checked, as in etcd, before the comparisons choose one.
+        for comparison in operation.compare:
+            if not _covered(entry, comparison.key, comparison.range_end, write=False):
+                return False
+        for one in operation.success + operation.failure:
+            if not self._allows(client, entry, one):
+                return False
+        return True
+
+    def _allows_other(self, client: bytes, entry: Access, operation: KeyOperation) -> bool:
         match operation:
-            case PutRequest(key=key, prev_kv=prev_kv, lease=id_):
-                may_attach = not id_ or self._may_use(client, entry, id_)
-                return may_attach and _may_write(entry, key, b"", prev_kv=prev_kv)
             case DeleteRangeRequest(key=key, range_end=end, prev_kv=prev_kv):
                 return _may_write(entry, key, end, prev_kv=prev_kv)
-            case RangeRequest() | PageRequest() | ListRequest() | HistoryRequest():
+            case PageRequest() | ListRequest() | HistoryRequest():
                 return _covered(entry, *interval_read(operation), write=False)
-            case TxnRequest(compare=compare, success=success, failure=failure):
-                self._meter.charge(cost * len(compare))
-                # A comparison reveals a key's value, so it needs the permission to read. Both
-                # branches are checked, as in etcd, before the comparisons choose one.
-                reads = (_covered(entry, c.key, c.range_end, write=False) for c in compare)
-                inner = (self._allows(client, entry, one) for one in (*success, *failure))
-                return all(reads) and all(inner)
             case (
                 DocumentRequest(document)
                 | DocumentCreateRequest(document)

@@ -68,14 +68,13 @@ class KeyIndex:
         self._drop_if_empty(at)
         return True
 
-    def added(self, keys: Iterable[bytes]) -> None:
-        """Record that these keys were created."""
-        for key in keys:
-            at = bisect_right(self._bounds, key) - 1
-            self._counts[at] += 1
-            self._weights[at] += KEY_WEIGHT + len(key)
-            if self._weights[at] > 2 * BLOCK_WEIGHT:
-                self._stale.add(self._bounds[at])
+    def added(self, key: bytes) -> None:
+        """Record that a key was created."""
+        at = bisect_right(self._bounds, key) - 1
+        self._counts[at] += 1
+        self._weights[at] += KEY_WEIGHT + len(key)
+        if self._weights[at] > 2 * BLOCK_WEIGHT:
+            self._stale.add(self._bounds[at])
 
     def removed(self, key: bytes) -> None:
         """Record that a key was deleted."""

@@ -388,7 +388,7 @@ class Mvcc:
             records.set(LIVE + key, encode(Live(now, tip)))
             if live is None:
                 head.note_key(len(key))
-                self.index.added((LIVE + key,))
+                self.index.added(LIVE + key)
                 if old_tip is not None:
                     records.remove(DEAD + key)
         old_lease, lease = previous.lease if previous else 0, now.lease if now else 0

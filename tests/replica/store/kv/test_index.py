@@ -32,7 +32,8 @@ def test_counts_are_exact_after_any_changes(steps: list[tuple[str, bytes, bytes]
                 keys = {LIVE + bytes([n]) for n in range(low[1], high[1])} - set(existing)
                 for key in keys:
                     records.set(key, b"")
-                counter.added(keys)
+                for key in keys:
+                    counter.added(key)
             else:
                 for key in existing:
                     records.remove(key)
@@ -47,7 +48,8 @@ def test_the_index_keeps_one_of_many_keys_and_forgets_deleted_ones() -> None:
     counter = index.KeyIndex(records)
     assert counter.count(LIVE, after(LIVE)) == 0
     records.update(dict.fromkeys(keys, b""))
-    counter.added(keys)
+    for key in keys:
+        counter.added(key)
     assert counter.count(keys[10], keys[-10]) == 4980
     assert 200 < len(counter._bounds) < 400
     counter.removed_all(keys)
