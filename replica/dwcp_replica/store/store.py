@@ -587,11 +587,14 @@ class Store:
                 raise
             except Exception as error:  # noqa: BLE001 - the same bug would stop every member
                 self._on_error(error)
-            has_stopped = result is failures.INTERNAL or type(result) is Deferred
-            if is_small and result is failures.OVER_BUDGET:
+            if type(result) is not Failure:
+                has_stopped = type(result) is Deferred
+            elif is_small and result is failures.OVER_BUDGET:
                 result = _DEFERRED
-            elif type(result) is Failure and (limit := failures.limit_of(result)):
-                self.on_limit(limit, client)
+            else:
+                has_stopped = result is failures.INTERNAL
+                if limit := failures.limit_of(result):
+                    self.on_limit(limit, client)
             results.append(result)
         return tuple(results)
 

@@ -135,18 +135,18 @@ class AccessTable:
 
     def of(self, client: bytes) -> Access | None:
         """Return the permissions of a key. None allows everything."""
-        # A key without an entry may do everything, so this must not apply to a removed client.
-        return self._entry(client) if self.knows(client) else NOTHING
+        if self._latest is None or self._latest[0] != client:
+            # A key without an entry may do everything, so this must not apply to a removed client.
+            self._latest = (client, self._entry(client) if self.knows(client) else NOTHING)
+        return self._latest[1]
 
     def _entry(self, client: bytes) -> Access | None:
-        if self._latest is None or self._latest[0] != client:
-            if self._sites is not None:
-                return self._sites.access.get(client, NOTHING)
-            data = self._records.get(ACCESS + client)
-            if data is None and client in self._by_name:
-                data = self._records.get(self._by_name[client])
-            self._latest = (client, None if data is None else _decode(data))
-        return self._latest[1]
+        if self._sites is not None:
+            return self._sites.access.get(client, NOTHING)
+        data = self._records.get(ACCESS + client)
+        if data is None and client in self._by_name:
+            data = self._records.get(self._by_name[client])
+        return None if data is None else _decode(data)
 
     def forget(self) -> None:
         """Clear the cached entry, because changes were undone."""

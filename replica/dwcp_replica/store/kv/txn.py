@@ -101,10 +101,12 @@ def _check_counts(request: TxnRequest, operations_max: int) -> Failure | None:
         if not comparison.key:
             return failures.KEY_NOT_PROVIDED
     for operation in request.success + request.failure:
-        if type(operation) is TxnRequest:
+        if isinstance(operation, PutRequest):
+            failure = _check_put(operation)
+        elif isinstance(operation, TxnRequest):
             failure = _check_counts(operation, operations_max - count)
         else:
-            failure = check(operation)
+            failure = None if operation.key else failures.KEY_NOT_PROVIDED
         if failure is not None:
             return failure
     return None
