@@ -147,8 +147,11 @@ sim: setup ## run the simulator with new seeds for a minute
 model: ## search the switching protocol for mistakes, about four minutes (docs/design/epochs.md)
 	@PYTHONPATH=simulator $(PYTHON) -m dwcp_model
 
-bench: setup-dev ## measure all marks of speed, about half an hour; writes benchmarks/results and the pages
-	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare --write
+bench: setup-dev ## compare with etcd, about ten minutes; writes docs/reference/performance.md
+	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare etcd --write
+
+bench-all: bench ## bench, and all other marks of speed, about half an hour; writes benchmarks/results and the pages
+	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare lists python cometbft --write
 	@$(BIN)/python benchmarks/targets.py --write
 	@PYTHONPATH=tests $(BIN)/python benchmarks/load/slow_links.py
 	@$(BIN)/python benchmarks/million.py --write docs/reference/memory.md
@@ -183,4 +186,4 @@ generate: reference ## regenerate CRDs, reference pages, traces and latency tabl
 	@$(BIN)/pytest -q tests/replica/consensus/test_traces.py --rewrite
 	@$(BIN)/dwcp sim latency --write docs/reference
 
-.PHONY: console picture help setup setup-dev lock demo kube-demo kube-down lint check test test-all test-kube e2e-all long fuzz sim model docs generate reference release
+.PHONY: console picture help setup setup-dev lock demo kube-demo kube-down lint check test test-all test-kube e2e-all long fuzz sim model bench bench-all docs generate reference release

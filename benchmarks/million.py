@@ -152,10 +152,7 @@ async def measure(processes: Processes, keys: int) -> tuple[list[tuple[str, str]
         note("MiB of resident memory, with the state's file, at most", f"{resident:,.0f}")
         ready_s = await restart(processes, processes.places[3])
         note("s from SIGKILL until the replica is ready again", f"{ready_s:.1f}")
-    return seen, [
-        Mark(f"a put among {keys:,} keys / among {FEW:,}", many_us / few_us, "at most", 1.5),
-        Mark(f"MiB of a replica with {keys:,} keys", anonymous, "at most", 400),
-    ]
+    return seen, [Mark(f"MiB of a replica with {keys:,} keys", anonymous, "at most", 400)]
 
 
 def page(seen: list[tuple[str, str]], keys: int) -> str:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import re
+import subprocess
+from collections import Counter
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
@@ -30,11 +34,81 @@ def test_the_pages_show_the_data_files(results: ModuleType) -> None:
 
 
 def test_a_page_that_is_older_than_its_data_is_noticed(results: ModuleType) -> None:
-    runs = results.load()
-    for figure in runs["puts"]["figures"]:
-        figure["ops_per_second"] *= 2
-    runs["puts"]["marks"][0]["measured"] = 1234
-    assert stale(results, runs) == {"performance.md", "performance.svg", "README.md"}
+    runs = results.load() | {"etcd": invented(results)}
+    assert stale(results, runs) == {"performance.md", "README.md"}
+
+
+def invented(results: ModuleType, **ours: float) -> dict[str, Any]:
+    """A run in which all of etcd's figures are 1, and all marks are 2."""
+    page = results.page
+    fields = ("seconds", "cpu_s", "per_second", "p50_ms", "p99_ms", "slowest_write_s")
+    cases = {name: [name, 2] for name in ("lone", "puts", page.PYTHON_PUTS, *page.LARGE)}
+    figures = [
+        {"system": system, "case": case, "failed": 0, **dict.fromkeys(fields, 1), **changed}
+        for system, changed in ((page.GATEWAY, ours), (page.ETCD, {}))
+        for case in cases
+    ]
+    source = {"commit": "0123abcd", "date": "today", "cores": 1, "python": "3", "rounds": 1}
+    return {**source, "cases": cases, "figures": figures, "marks": []}
+
+
+def performance_page(results: ModuleType, runs: dict[str, Any]) -> str:
+    return str(results.page.generated(ROOT, runs)[ROOT / results.page.PERFORMANCE])
+
+
+def test_the_performance_page_shows_only_one_run(results: ModuleType) -> None:
+    runs, own = results.load(), {"etcd": invented(results)}
+    page = performance_page(results, runs | own)
+    assert re.findall(r"commit (\w+)", page) == ["0123abcd"]
+    other_digits = str.maketrans("123456789", "234567891")
+    others = json.loads(
+        json.dumps(runs), parse_float=lambda number: float(number.translate(other_digits))
+    )
+    assert performance_page(results, others | own) == page
+
+
+def test_each_data_file_is_from_one_commit_and_has_three_rounds(results: ModuleType) -> None:
+    for part, run in results.load().items():
+        assert not run["commit"].endswith(results.CHANGED), f"measure {part} again"
+        if "cases" in run:
+            rounds = Counter((one["system"], one["case"]) for one in run["figures"])
+            assert set(rounds.values()) == {run["rounds"]}, part
+            assert run["rounds"] >= 3, part
+
+
+def test_a_commit_during_a_run_is_noticed(
+    results: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def commit(name: str) -> None:
+        (tmp_path / name).touch()
+        git = ["git", "-c", "user.name=a", "-c", "user.email=a@example.com"]
+        for words in (["init"], ["add", name], ["commit", "--no-gpg-sign", "-m", name]):
+            subprocess.run([*git, *words], cwd=tmp_path, check=True, capture_output=True)
+
+    monkeypatch.setattr(results, "ROOT", tmp_path)
+    commit("first.py")
+    began_at = results.commit()
+    commit("page.md")
+    assert results.commit(began_at) == began_at
+    commit("second.py")
+    assert results.commit(began_at) == began_at + results.CHANGED
+
+
+@pytest.mark.parametrize(
+    ("ours", "goal", "mark"),
+    [
+        ({"per_second": 10_000, "p99_ms": 99, "cpu_s": 2}, "reached", "reached"),
+        ({"per_second": 9_999, "cpu_s": 2.1}, "not reached", "missed"),
+        ({"per_second": 10_000, "p99_ms": 100}, "not reached", "reached"),
+        ({"per_second": 10_000, "failed": 1}, "not reached", "missed"),
+    ],
+)
+def test_the_page_says_what_was_reached(
+    results: ModuleType, ours: dict[str, float], goal: str, mark: str
+) -> None:
+    page = performance_page(results, results.load() | {"etcd": invented(results, **ours)})
+    assert page.count(f"It was {goal} ") == 2
+    assert set(re.findall(r"\| 2, (\w+) \|", page)) == {mark}
 
 
 @pytest.mark.parametrize(

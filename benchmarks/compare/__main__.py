@@ -1,6 +1,6 @@
 """Compares DWCP with etcd and CometBFT. Each part starts its own clusters.
 
-PYTHONPATH=tests:benchmarks python -m compare lists deletes puts --write
+PYTHONPATH=tests:benchmarks python -m compare etcd --write
 PYTHONPATH=tests:benchmarks python -m compare delete --rounds 1 --scale 0.1
 """
 
@@ -10,38 +10,49 @@ import argparse
 import asyncio
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import asdict
 from itertools import product
 from pathlib import Path
 from typing import Final, TypeVar
 
+import grpc
+
 from compare import loads, marks, results
-from compare.large import CASES, Cost, Store
-from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
+from compare.everyday import LOADS
+from compare.large import DELETES, LISTS, Cost, Store
+from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET, PYTHON_PUTS
 from compare.rates import Rates
 from compare.systems import Comet, Dwcp, Etcd, System
 
-PARTS: Final = {
-    "lists": (GATEWAY, ETCD),
-    "deletes": (GATEWAY, ETCD),
-    "puts": (GATEWAY, ETCD),
-    "reads": (GATEWAY, ETCD),
-    "python": (DATACENTER, ETCD),
-    "cometbft": (INTERNET, COMET),
-}
-"""The systems that each part compares."""
+CASES: Final = LOADS | LISTS | DELETES
+GROUPS: Final = {"etcd": (LOADS, ["pages"], DELETES), "lists": (LISTS,)}
+"""The cases of a part. Each group gets new clusters, which have no history to compact."""
+RATES: Final = {"python": (DATACENTER, ETCD), "cometbft": (INTERNET, COMET)}
+"""The parts that measure the Python client's rates, and the systems that they compare."""
+PARTS: Final = (*GROUPS, *RATES)
 T = TypeVar("T")
 
 
-async def start(name: str, place: Path, stack: ExitStack) -> System:
+async def start(name: str, place: Path, stack: ExitStack, *, tls: bool) -> System:
     """Start a system, which ends with the stack."""
-    if name in (ETCD, COMET):
-        peer = Etcd(place) if name == ETCD else Comet(place)
-        return await stack.enter_context(closing(peer)).start()
+    if name == ETCD:
+        return await stack.enter_context(closing(Etcd(place))).start(tls=tls)
+    if name == COMET:
+        return await stack.enter_context(closing(Comet(place))).start()
     cluster = stack.enter_context(closing(Dwcp(place, "pbft" if name == INTERNET else "raft")))
     system = await cluster.start()
-    return await cluster.start_gateway(system) if name == GATEWAY else system
+    return await cluster.start_gateway(system, tls=tls) if name == GATEWAY else system
+
+
+@contextmanager
+def running(names: Sequence[str], parent: Path | None) -> Iterator[list[System]]:
+    """New systems. If the gateway is among them, all serve etcd's API with TLS."""
+    with tempfile.TemporaryDirectory(dir=parent) as place, ExitStack() as stack:
+        yield [
+            asyncio.run(start(name, Path(place, str(number)), stack, tls=GATEWAY in names))
+            for number, name in enumerate(names)
+        ]
 
 
 def interleaved(systems: Sequence[T], rounds: int) -> Iterator[Sequence[T]]:
@@ -49,50 +60,48 @@ def interleaved(systems: Sequence[T], rounds: int) -> Iterator[Sequence[T]]:
     return (systems[::-1] if number % 2 else systems for number in range(rounds))
 
 
-def large_work(
-    systems: Sequence[System], cases: Sequence[str], options: argparse.Namespace
-) -> list[Cost]:
-    costs = []
-    with ExitStack() as stack:
+def measure(cases: Sequence[str], options: argparse.Namespace) -> Iterator[Cost]:
+    """Run all rounds of some cases. One that fails does not end the others."""
+    with running((GATEWAY, ETCD), options.place) as systems, ExitStack() as stack:
         stores = [
-            stack.enter_context(closing(Store(system, system.addresses[0], options.scale)))
+            stack.enter_context(closing(Store(system, options.scale, options.seconds)))
             for system in systems
         ]
         for ordered in interleaved(stores, options.rounds):
             for case, store in product(cases, ordered):
-                costs.append(Cost(store.system.name, case))
-                CASES[case].run(store, costs[-1])
-                print(costs[-1], flush=True)
-    return costs
+                cost = Cost(store.system.name, case)
+                if (case, cost.system) == (PYTHON_PUTS, ETCD):
+                    continue
+                try:
+                    CASES[case].run(store, cost)
+                except (grpc.RpcError, AssertionError, TimeoutError) as error:
+                    print(f"{cost.system}, {case}: {error!r:.400}")
+                    cost.failed += 1
+                print({name: one for name, one in asdict(cost).items() if one}, flush=True)
+                yield cost
 
 
-async def rates(
-    systems: Sequence[System], part: str, options: argparse.Namespace
-) -> list[loads.Figure]:
+def rates(part: str, options: argparse.Namespace) -> list[loads.Figure]:
     rounds = Rates(options.seconds)
-    one_round = {"reads": rounds.reads, "python": rounds.python}.get(part, rounds.puts)
-    for ordered in interleaved(systems, options.rounds):
-        await one_round(ordered)
+    with running(RATES[part], options.place) as systems:
+        for ordered in interleaved(systems, options.rounds):
+            asyncio.run(rounds.python(ordered) if part == "python" else rounds.puts(ordered))
     return rounds.figures
 
 
-def run(part: str, cases: Sequence[str], options: argparse.Namespace) -> None:
+def run(part: str, groups: Sequence[Sequence[str]], options: argparse.Namespace) -> None:
     """Measure a part, print its marks, and write its data file if that was asked for."""
-    with tempfile.TemporaryDirectory(dir=options.place) as place, ExitStack() as stack:
-        systems = [
-            asyncio.run(start(name, Path(place, str(number)), stack))
-            for number, name in enumerate(PARTS[part])
-        ]
-        if cases:
-            figures = large_work(systems, cases, options)
-            reached = list(marks.of_large_work(figures))
-            about = {"cases": {name: CASES[name].words for name in cases}}
-        else:
-            figures = asyncio.run(rates(systems, part, options))
-            reached, about = list(marks.of_loads(figures, part)), {"keys": loads.KEYS}
+    if groups:
+        figures = [cost for cases in groups for cost in measure(cases, options)]
+        reached = list(marks.of_cases(figures, CASES))
+        cases = {cost.case: CASES[cost.case] for cost in figures}
+        about = {"cases": {name: [one.words, one.ratio_max] for name, one in cases.items()}}
+    else:
+        figures = rates(part, options)
+        reached, about = list(marks.of_loads(figures, part)), {"keys": loads.KEYS}
     print(*(mark.row() for mark in reached), sep="\n", flush=True)
     if options.write:
-        about |= {"rounds": options.rounds, "systems": {one.name: one.about for one in systems}}
+        about |= {"rounds": options.rounds, "commit": results.commit(options.commit)}
         results.save(part, reached, [asdict(figure) for figure in figures], **about)
 
 
@@ -104,7 +113,7 @@ def main() -> None:
     parser.add_argument("names", nargs="*", default=list(PARTS), help=f"{known}; default: all")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=3.0, help="of a load that measures a rate")
-    parser.add_argument("--scale", type=float, default=1.0, help="of the cases' numbers of keys")
+    parser.add_argument("--scale", type=float, default=1.0, help="of the lists and deletes")
     parser.add_argument("--place", type=Path, help="the data directory, on the disk to be measured")
     parser.add_argument("--write", action="store_true", help="keep the results, and update pages")
     options = parser.parse_args()
@@ -112,11 +121,14 @@ def main() -> None:
         parser.error(f"name {known}")
     if options.write and (options.scale != 1 or not set(options.names) <= set(PARTS)):
         parser.error("--write needs whole parts at their full size")
-    for part in PARTS:
-        named = [name for name, case in CASES.items() if case.part == part]
-        cases = [name for name in named if part in options.names or name in options.names]
-        if cases or part in options.names:
-            run(part, cases, options)
+    if options.write:
+        options.commit = results.commit()
+        if options.commit.endswith(results.CHANGED):
+            parser.error("--write records the commit that it measures: commit your changes first")
+    for part in filter(options.names.__contains__, PARTS):
+        run(part, GROUPS.get(part, ()), options)
+    if cases := [name for name in CASES if name in options.names]:
+        run("", [cases], options)
 
 
 if __name__ == "__main__":

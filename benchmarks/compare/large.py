@@ -46,6 +46,9 @@ class Cost:
     case: str
     seconds: float = 0
     cpu_s: float = 0
+    per_second: float = 0
+    p50_ms: float = 0
+    p99_ms: float = 0
     slowest_write_s: float = 0
     failed: int = 0
     leader_changes: int = 0
@@ -54,14 +57,15 @@ class Cost:
 class Store:
     """A system, a client of it, and the other client's process."""
 
-    def __init__(self, system: System, address: str, scale: float) -> None:
+    def __init__(self, system: System, scale: float, load_s: float) -> None:
         self.system = system
+        self.load_s = load_s
         self._scale = scale
-        self._channel = grpc.insecure_channel(address, [("grpc.max_receive_message_length", -1)])
+        self._channel = _connect(system)
         self._filled: set[bytes] = set()
         spawn = multiprocessing.get_context("spawn")
         self._pipe, theirs = spawn.Pipe()
-        self._writer = spawn.Process(target=_write, args=(address, theirs), daemon=True)
+        self._writer = spawn.Process(target=_write, args=(system, theirs), daemon=True)
         self._writer.start()
         theirs.close()
         self._pipe.recv()
@@ -139,22 +143,28 @@ class Store:
     @contextmanager
     def beside_writes(self, cost: Cost, pause_s: float) -> Iterator[None]:
         """Record what another client notices during a block."""
-        term = self._term()
+        term = self.term()
         self._pipe.send(pause_s)
         yield
         self._pipe.send(None)
         slowest_s, failed = self._pipe.recv()
         cost.slowest_write_s = round(slowest_s, 4)
         cost.failed += failed
-        cost.leader_changes = self._term() - term
+        cost.leader_changes = self.term() - term
 
-    def _term(self) -> int:
+    def term(self) -> int:
         return self.call("Maintenance/Status", pb.StatusRequest(), pb.StatusResponse).raftTerm
 
 
-def _write(address: str, pipe: Connection) -> None:
+def _connect(system: System) -> grpc.Channel:
+    credentials = grpc.ssl_channel_credentials(system.authority.read_bytes())
+    options = [("grpc.max_receive_message_length", -1)]
+    return grpc.secure_channel(system.addresses[0], credentials, options)
+
+
+def _write(system: System, pipe: Connection) -> None:
     """The other client. Each pair of messages on the pipe starts and stops its writes."""
-    with grpc.insecure_channel(address) as channel, suppress(EOFError):
+    with _connect(system) as channel, suppress(EOFError):
         put = channel.unary_unary("/etcdserverpb.KV/Put", pb.PutRequest.SerializeToString)
         request = pb.PutRequest(key=b"/registry/leases/node", value=bytes(SMALL_BYTES))
         put(request, timeout=TIMEOUT_S, wait_for_ready=True)
@@ -283,46 +293,42 @@ def _compact(store: Store, cost: Cost) -> None:
 class Case:
     """Some work, and its mark, if any: `field` of its Cost is at most `ratio_max` times etcd's."""
 
-    part: str
     words: str
     run: Callable[[Store, Cost], None]
     ratio_max: float | None
     field: str = "cpu_s"
 
 
-CASES: Final = {
+LISTS: Final = {
     "pages": Case(
-        "lists",
         "list 20,000 keys of 1 KiB, in pages of 500",
         partial(_list, keys=20_000, value_bytes=KIB, limit=500),
         4,
     ),
     "old": Case(
-        "lists",
         "the same list at a revision that is 2,100 writes old",
         partial(_list, keys=20_000, value_bytes=KIB, limit=500, is_old=True),
         4,
     ),
     "large-pages": Case(
-        "lists",
         "list 20,000 keys of 4 KiB, in pages of 10,000",
         partial(_list, keys=20_000, value_bytes=4 * KIB, limit=10_000),
         4,
     ),
     "large-values": Case(
-        "lists",
         "list 400 keys of 250 KiB",
         partial(_list, keys=400, value_bytes=250 * KIB, limit=10_000),
         3,
     ),
     "keys-only": Case(
-        "lists",
         "list 20,000 keys without their values",
         partial(_list, keys=20_000, value_bytes=KIB, keys_only=True),
         3,
     ),
-    "progress": Case("lists", "a watch's progress request", _progress, 10, "seconds"),
-    "delete": Case("deletes", "delete 200,000 keys in one call", _delete, 4),
-    "revoke": Case("deletes", "revoke a lease with 50,000 keys", _revoke, 4),
-    "compact": Case("deletes", "compact the history after these two", _compact, None),
+    "progress": Case("a watch's progress request", _progress, 10, "seconds"),
+}
+DELETES: Final = {
+    "delete": Case("delete 200,000 keys in one call", _delete, 4),
+    "revoke": Case("revoke a lease with 50,000 keys", _revoke, 4),
+    "compact": Case("compact the history after these two", _compact, 5),
 }

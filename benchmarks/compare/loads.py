@@ -103,7 +103,9 @@ async def program(*command: str | Path, seconds: float) -> str:
     return out.decode()
 
 
-async def dwcp(directory: Path | str, clients: int, seconds: float, *more: str) -> Ran:
+async def dwcp(
+    directory: Path | str, clients: int, seconds: float, *more: str, keys: int = KEYS
+) -> Ran:
     """`dwcp bench write`. By default, its client batches pending operations into envelopes."""
     text = await program(
         sys.executable,
@@ -120,7 +122,7 @@ async def dwcp(directory: Path | str, clients: int, seconds: float, *more: str) 
         "--warmup",
         str(WARMUP_S),
         "--keys",
-        str(KEYS),
+        str(keys),
         "--data",
         str(directory),
         "-o",
@@ -163,18 +165,8 @@ async def processes(kind: str, target: Path | str, clients: int, seconds: float)
     )
 
 
-ETCD: Final = {
-    "puts": ["put", *SIZES, "--key-space-size", str(KEYS)],
-    "transactions of one put": ["txn-put", "--txn-ops", "1", *SIZES, "--key-space-size", str(KEYS)],
-    "linearizable reads": ["range", "compared", "--consistency", "l"],
-    "serializable reads": ["range", "compared", "--consistency", "s"],
-    "software transactional memory": ["stm", "--keys", "1000", "--val-size", str(VALUE_BYTES)],
-}
-"""The workloads of etcd's `benchmark`; all take --total."""
 OPERATIONS_MIN: Final = 100
 """The minimum number of operations for a 99th percentile."""
-WATCHERS: Final = 100
-WATCHED_PUTS: Final = 100
 
 
 async def etcd(
@@ -182,25 +174,16 @@ async def etcd(
     clients: int,
     total: int,
     *,
-    load: str = "puts",
     together: int = 1,
     seconds: float,
 ) -> Ran:
     """Run etcd's `benchmark` for a total of operations, or transactions of several puts."""
-    kind = ETCD[load]
+    kind = ["put", *SIZES, "--key-space-size", str(KEYS)]
     if together > 1:
         kind = ["txn-put", "--txn-ops", str(together), *SIZES, "--key-space-size", str(KEYS)]
     total = max(total // together, clients, OPERATIONS_MIN)
     text = await _benchmark(endpoints, clients, [*kind, "--total", str(total)], seconds)
     return _ran(text, total, together)
-
-
-async def watched(endpoint: str, watchers: int, seconds: float) -> Ran:
-    """Sequential puts from one client, with the given number of watchers on its prefix."""
-    kind = ["watch-latency", "--put-rate", "100000", "--put-total", str(WATCHED_PUTS)]
-    streams = ["--streams", str(watchers // 10), "--watchers-per-stream", "10"]
-    text = await _benchmark([endpoint], 10, [*kind, *streams], seconds)
-    return _ran(text, WATCHED_PUTS, 1)
 
 
 async def _benchmark(
@@ -312,4 +295,4 @@ def _call(method: str, parameters: dict[str, str]) -> dict[str, Any]:
     return {"jsonrpc": "2.0", "id": 1, "method": method, "params": parameters}
 
 
-__all__ = ["Figure", "Ran", "comet", "dwcp", "etcd", "measured", "processes", "watched"]
+__all__ = ["Figure", "Ran", "comet", "dwcp", "etcd", "measured", "processes"]

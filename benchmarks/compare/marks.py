@@ -2,24 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from statistics import median
 
-from compare.large import CASES, Cost
-from compare.loads import WATCHERS, Figure
-from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET, REPLICAS
+from compare.large import Case, Cost
+from compare.loads import Figure
+from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
 from compare.results import Mark
 
 Load = tuple[str, str, int]
 """A system, a load, and a number of clients."""
 
 
-def of_large_work(costs: Sequence[Cost]) -> Iterator[Mark]:
+def of_cases(costs: Sequence[Cost], cases: Mapping[str, Case]) -> Iterator[Mark]:
     """The ratio of each case, and the worst that other clients noticed."""
     ours = [cost for cost in costs if cost.system == GATEWAY]
     slowest_s = 0.0
     for name in dict.fromkeys(cost.case for cost in ours):
-        case = CASES[name]
+        case = cases[name]
         if case.ratio_max is None:
             continue
         mine = [cost for cost in ours if cost.case == name]
@@ -40,32 +40,14 @@ def of_loads(figures: Sequence[Figure], part: str) -> Iterator[Mark]:
     def of(load: Load) -> list[Figure]:
         return [f for f in figures if (f.system, f.load, f.clients) == load]
 
-    def rate(
-        load: str, clients: int, target: float, ours: str = GATEWAY, theirs: str = ETCD
-    ) -> Mark:
+    def rate(load: str, clients: int, target: float, ours: str, theirs: str = ETCD) -> Mark:
         pair = of((ours, load, clients)), of((theirs, load, clients))
         words = f"{load}, {clients:,} in parallel: rate of {ours} / {theirs}"
         return Mark(words, _median_ratio(*pair, "ops_per_second"), "at least", target)
 
-    def latency(words: str, one: Load, other: Load, target: float) -> Mark:
-        return Mark(words, _median_ratio(of(one), of(other), "p50_ms"), "at most", target)
-
-    if part == "puts":
-        yield latency("a lone put: latency / etcd's", (GATEWAY, "puts", 1), (ETCD, "puts", 1), 3)
-        yield from (rate("puts", *mark) for mark in ((64, 0.8), (256, 1), (1000, 1)))
-    elif part == "reads":
-        for load in ("linearizable reads", "serializable reads"):
-            yield from (rate(load, clients, 0.7) for clients in (64, 256))
-        yield rate("transactions of one put", 64, 0.5)
-        yield rate("software transactional memory", 64, 0.5)
-        watched, alone = ((GATEWAY, f"puts with {count} watchers", 1) for count in (WATCHERS, 0))
-        yield latency(f"a put with {WATCHERS} watchers: latency / without", watched, alone, 1.5)
-    elif part == "python":
+    if part == "python":
         yield from (rate("puts", clients, 1.2, DATACENTER) for clients in (64, 256, 1000))
         yield rate("puts of client processes", 64, 0.7, DATACENTER)
-        lone = [figure.cpu_s_per_1000 / REPLICAS for figure in of((DATACENTER, "puts", 1))]
-        words = "a lone put: processor time of each replica, ms"
-        yield Mark(words, median(lone) if lone else None, "at most", 1)
     else:
         yield from (rate("puts", clients, 5, INTERNET, COMET) for clients in (1, 64, 256, 1000))
 

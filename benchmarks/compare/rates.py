@@ -8,17 +8,10 @@ from typing import Any, Final
 
 from compare import loads
 from compare.loads import Figure, Ran, measured
-from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
+from compare.page import COMET, DATACENTER, ETCD, INTERNET
 from compare.systems import System
 
 CLIENTS: Final = (1, 64, 256, 1000)
-READS: Final = {
-    "linearizable reads": (64, 256),
-    "serializable reads": (64, 256),
-    "transactions of one put": (64,),
-    "software transactional memory": (64,),
-}
-"""The other workloads of etcd's benchmark, and their numbers of clients."""
 PROCESSES: Final = 64
 FILLED_TOGETHER: Final = 125
 
@@ -29,7 +22,7 @@ class Rates:
     def __init__(self, seconds: float) -> None:
         self.figures: list[Figure] = []
         self._seconds = seconds
-        self._estimates: dict[tuple[str, str, int], float] = {}
+        self._estimates: dict[tuple[str, int], float] = {}
         self._filled: set[str] = set()
 
     async def puts(self, systems: Sequence[System]) -> None:
@@ -40,18 +33,8 @@ class Rates:
             elif system.name == COMET:
                 work = loads.comet(system.addresses, clients, self._seconds)
             else:
-                work = await self._benchmark(system, "puts", clients)
+                work = await self._benchmark(system, clients)
             await self._measure(system, "puts", clients, work)
-
-    async def reads(self, systems: Sequence[System]) -> None:
-        """One round of reads, transactions and watched puts."""
-        for load, counts in READS.items():
-            for clients, system in product(counts, systems):
-                work = await self._benchmark(system, load, clients)
-                await self._measure(system, load, clients, work)
-        for system, watchers in product(systems, (0, loads.WATCHERS)):
-            work = loads.watched(system.addresses[0], watchers, self._seconds)
-            await self._measure(system, f"puts with {watchers} watchers", 1, work)
 
     async def python(self, systems: Sequence[System]) -> None:
         """One round of puts by callers that share a client, and by separate processes."""
@@ -73,17 +56,16 @@ class Rates:
         self.figures.append(figure)
         print(figure, flush=True)
 
-    async def _benchmark(self, system: System, load: str, clients: int) -> Coroutine[Any, Any, Ran]:
+    async def _benchmark(self, system: System, clients: int) -> Coroutine[Any, Any, Ran]:
         """Prepare a run of etcd's benchmark. It needs a total, so short runs estimate the rate."""
-        assert system.name in (ETCD, GATEWAY)
-        address, place = system.addresses[:1], (system.name, load, clients)
+        address, place = system.addresses[:1], (system.name, clients)
 
         async def run(total: int) -> Ran:
-            ran = await loads.etcd(address, clients, total, load=load, seconds=self._seconds)
+            ran = await loads.etcd(address, clients, total, seconds=self._seconds)
             self._estimates[place] = ran.ops_per_second
             return ran
 
-        if load == "puts" and system.name not in self._filled:
+        if system.name not in self._filled:
             await loads.etcd(address, 8, loads.KEYS, together=FILLED_TOGETHER, seconds=60)
             self._filled.add(system.name)
         if place not in self._estimates:

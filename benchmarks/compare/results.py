@@ -1,4 +1,4 @@
-"""The data files in benchmarks/results, one for each part of `make bench`.
+"""The data files in benchmarks/results, one for each part of `make bench-all`.
 
 `python -m compare.results` generates the pages from them.
 """
@@ -9,6 +9,7 @@ import json
 import os
 import platform
 import subprocess
+import sysconfig
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
@@ -19,6 +20,7 @@ from compare import page
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 FOLDER: Final = ROOT / "benchmarks" / "results"
+CHANGED: Final = " with changes"
 
 
 @dataclass(frozen=True)
@@ -35,15 +37,32 @@ class Mark:
         return page.mark_row(asdict(self))
 
 
+def commit(began_at: str = "HEAD") -> str:
+    """The commit that is measured. If the code differs from it now, the name says so."""
+
+    def git(*words: str) -> str:
+        return subprocess.check_output(["git", *words], text=True, cwd=ROOT).strip()
+
+    is_changed = git("diff", "--name-only", began_at, "--", "*.py", "*.go")
+    return git("rev-parse", "--short", began_at) + (CHANGED if is_changed else "")
+
+
+def python_build() -> str:
+    """This Python's version, and the options of its build that matter most for speed."""
+    flags = str([sysconfig.get_config_var(name) for name in ("CONFIG_ARGS", "PY_CORE_CFLAGS")])
+    signs = {"PGO": ("--enable-optimizations", "-fprofile-use"), "LTO": ("--with-lto", "-flto")}
+    found = " and ".join(name for name, some in signs.items() if any(one in flags for one in some))
+    build = f"{platform.python_compiler().strip()}, {found or 'no PGO or LTO reported'}"
+    return f"{platform.python_version()} ({build})"
+
+
 def save(part: str, marks: Sequence[Mark], figures: Sequence[Any] = (), **about: Any) -> None:
-    """Write a part's data file, and update the pages. `figures` and `about` are JSON values."""
-    git = ["git", "rev-parse", "--short", "HEAD"]
-    commit = subprocess.run(git, capture_output=True, text=True, check=True, cwd=ROOT).stdout
+    """Replace a part's data file, and update the pages. `figures` and `about` are JSON values."""
     document = {
-        "commit": commit.strip(),
+        "commit": commit(),
         "date": f"{datetime.now(UTC):%Y-%m-%d}",
         "cores": os.cpu_count(),
-        "python": platform.python_version(),
+        "python": python_build(),
         **about,
         "marks": [asdict(mark) for mark in marks],
         "figures": list(figures),

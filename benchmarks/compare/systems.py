@@ -19,6 +19,7 @@ import msgspec
 from dwcp._net.tls import client_context
 from dwcp.wire.records import Settings, Trust
 from support.peers.build import ensure
+from support.replica.authority import Authority
 from support.replica.harness import Http, Operator, Processes
 from support.replica.ports import free_port
 
@@ -36,6 +37,10 @@ class System:
     counters: tuple[str, ...] = ()
     addresses: Sequence[str] = ()
     """Where its clients go: HOST:PORT, or the directory that a DWCP client reads."""
+    authority: Path | None = None
+    """The certificate that clients of etcd's API must trust, if it is served with TLS."""
+    directory: Path | None = None
+    """The directory for a DWCP client that bypasses the gateway."""
 
     def cpu_s(self) -> float:
         """Seconds of processor time that its servers have used."""
@@ -120,15 +125,22 @@ class Dwcp(Cluster):
         about = f"4 replicas, {self.protocol}, Byzantine trust: 2 equal signed replies answer"
         urls = [f"{place.url}/metrics" for place in places]
         counters = ("dwcp_wal_fsync_seconds_count",)
-        return System(name, about, pids, urls, counters, [str(self.directory)])
+        return System(
+            name, about, pids, urls, counters, [str(self.directory)], None, self.directory
+        )
 
-    async def start_gateway(self, replicas: System) -> System:
+    async def start_gateway(self, replicas: System, *, tls: bool = False) -> System:
         """Serve etcd's API for these replicas. The gateway's processor time counts as theirs."""
         self.gateway = f"127.0.0.1:{free_port()}"
         code = "from dwcp_cli import main; main()"
         command = [sys.executable, "-c", code, "gateway", "--data", str(self.directory)]
+        if tls:
+            files = Authority(self._place).issue("gateway")
+            command += ["--tls-certificate", files.certificate, "--tls-key", files.key]
+            replicas = replace(replicas, authority=self._place / "ca.crt")
         pid = self._start(self._place / "gateway.log", [*command, "--listen", self.gateway])
-        await eventually(f"http://{self.gateway}/health", lambda text: '"true"' in text)
+        scheme = "https" if tls else "http"
+        await eventually(f"{scheme}://{self.gateway}/health", lambda text: '"true"' in text)
         about, pids = f"`dwcp gateway` and {replicas.about}", [*replicas.pids, pid]
         return replace(
             replicas, name="DWCP gateway", about=about, pids=pids, addresses=[self.gateway]
@@ -177,12 +189,17 @@ class Etcd(Cluster):
         self._place = place
         self.endpoints: list[str] = []
 
-    async def start(self) -> System:
+    async def start(self, *, tls: bool = False) -> System:
         """Raises AssertionError when they are not ready in time."""
         self._place.mkdir(parents=True)
+        scheme, authority, secure = "http", None, []
+        if tls:
+            files = Authority(self._place).issue("etcd")
+            scheme, authority = "https", self._place / "ca.crt"
+            secure = ["--cert-file", files.certificate, "--key-file", files.key, "--peer-auto-tls"]
         program = ensure("etcd") / "server"
-        peers = [f"http://127.0.0.1:{free_port()}" for _ in range(3)]
-        clients = [f"http://127.0.0.1:{free_port()}" for _ in range(3)]
+        peers = [f"{scheme}://127.0.0.1:{free_port()}" for _ in range(3)]
+        clients = [f"{scheme}://127.0.0.1:{free_port()}" for _ in range(3)]
         together = ",".join(f"m{n}={url}" for n, url in enumerate(peers))
         pids = [
             self._start(
@@ -207,6 +224,7 @@ class Etcd(Cluster):
                     "error",
                     "--quota-backend-bytes",
                     str(8 * 1024**3),
+                    *secure,
                 ],
             )
             for n in range(3)
@@ -220,14 +238,15 @@ class Etcd(Cluster):
             "etcd_disk_backend_commit_duration_seconds_count",
         )
         metrics, leader = [f"{url}/metrics" for url in clients], self.endpoints[0]
-        return System("etcd", about, pids, metrics, counters, [leader.removeprefix("http://")])
+        return System(
+            "etcd", about, pids, metrics, counters, [leader.partition("://")[2]], authority
+        )
 
 
 def _follows(url: str) -> bool:
     """True if this member of etcd is not the leader."""
-    with urllib.request.urlopen(f"{url}/v3/maintenance/status", b"{}", timeout=10) as answer:
-        status = json.load(answer)
-    return bool(status["leader"] != status["header"]["member_id"])
+    with urllib.request.urlopen(f"{url}/metrics", timeout=10, context=client_context()) as answer:
+        return b"\netcd_server_is_leader 1" not in answer.read()
 
 
 class Comet(Cluster):

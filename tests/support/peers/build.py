@@ -21,6 +21,7 @@ TARGETS = {
     "cometbft": ("github.com/cometbft/cometbft/cmd/cometbft",),
     "porcupine": (".",),
     "clientv3": (".",),
+    "load": (".",),
     "coredns": (".",),
     "olm": (".",),
     "h2spec": ("github.com/summerwind/h2spec/cmd/h2spec",),

@@ -1,0 +1,82 @@
+"""The loads that programs usually send. etcd's Go client sends them (support/peers/modules/load).
+
+A Cost's `cpu_s` is that of one operation here, or of one second for the idle cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import subprocess
+import time
+from functools import partial
+from typing import Final
+
+from compare import loads
+from compare.large import SMALL_BYTES, Case, Cost, Store
+from support.peers.build import ensure
+
+KEYS: Final = 5000
+MANY: Final = 256
+PERIODIC_S: Final = 7.0
+"""Renewals and idle work come in waves. Each lease is renewed twice in this time."""
+
+
+def _send(store: Store, cost: Cost, load: str, callers: int, connections: int) -> None:
+    system = store.system
+    options = {
+        "endpoint": system.addresses[0],
+        "prefix": store.fill_once(KEYS, SMALL_BYTES).decode(),
+        "callers": callers,
+        "connections": connections,
+        "seconds": PERIODIC_S if load == "renew" else store.load_s,
+    }
+    command = [ensure("load") / "load", *(f"-{name}={one}" for name, one in options.items()), load]
+    environment = {**os.environ, "SSL_CERT_FILE": str(system.authority)}
+    store.wait_until_quiet()
+    term = store.term()
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment) as program:
+        program.stdout.readline()
+        before_s, began_s = system.cpu_s(), time.perf_counter()
+        line = program.stdout.readline()
+        used_s, took_s = system.cpu_s() - before_s, time.perf_counter() - began_s
+    assert program.returncode == 0, "the load program has failed"
+    result = json.loads(line)
+    assert result["operations"], "no operation has completed"
+    cost.seconds, cost.cpu_s = round(took_s, 3), round(used_s / result["operations"], 8)
+    cost.per_second = round(result["operations"] / took_s, 1)
+    cost.failed, cost.leader_changes = result["failed"], store.term() - term
+    if load != "renew":  # the client does not report how long a renewal took
+        cost.p50_ms, cost.p99_ms = result["p50_ms"], result["p99_ms"]
+
+
+def _idle(store: Store, cost: Cost) -> None:
+    store.wait_until_quiet()
+    with store.timed(cost):
+        time.sleep(PERIODIC_S)
+    cost.seconds, cost.cpu_s = PERIODIC_S, round(cost.cpu_s / PERIODIC_S, 5)
+
+
+def _python_puts(store: Store, cost: Cost) -> None:
+    ran = asyncio.run(loads.dwcp(store.system.directory, MANY, store.load_s, keys=KEYS))
+    cost.seconds, cost.per_second, cost.failed = store.load_s, ran.ops_per_second, ran.errors
+    cost.p50_ms, cost.p99_ms = ran.p50_ms or 0, ran.p99_ms or 0
+
+
+def _case(words: str, load: str, callers: int, connections: int, ratio_max: float | None) -> Case:
+    run = partial(_send, load=load, callers=callers, connections=connections)
+    return Case(words.format(f"{callers:,}"), run, ratio_max)
+
+
+LOADS: Final = {
+    "lone": _case("puts, {} caller", "put", 1, 1, None),
+    "puts": _case("puts, {} callers", "put", MANY, 8, 1),
+    "python-puts": Case(f"the Python client's puts, {MANY} callers", _python_puts, None),
+    "compare": _case("compare-and-put, {} callers", "compare", MANY, 8, 1.5),
+    "gets": _case("90% gets, {} callers", "get", 64, 8, 2),
+    "ranges": _case("transactions with a range of limit 10, {} callers", "range", 64, 8, 1.3),
+    "leases": _case("renewing {} leases", "renew", 3000, 100, 4),
+    "lock": _case("a lock with {} contenders", "lock", 20, 20, 6),
+    "idle": Case("idle", _idle, 2),
+}
