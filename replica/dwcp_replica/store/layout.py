@@ -4,7 +4,7 @@
     11  key                          Live: the newest version of a key that exists
     12  key                          Tip: where a deleted key's history begins
     13  revision, place in it        Event: one change of a key, and its value before
-    13  fe, revision, block in it    up to 32 small events of a large delete
+    13  fe, revision, block in it    up to 32 small events of one revision
     13  ff, number of the block      up to 32 small events, see kv/event_log.py
     14  lease id                     Lease
     15  01, owner                    the number of leases that a client or a site owns
@@ -108,6 +108,22 @@ class Live(Struct, frozen=True, array_like=True, gc=False):
     tip: Tip
 
 
+class Uncopied(Struct, array_like=True, gc=False):
+    """A Version whose value is still in its record."""
+
+    create_revision: int
+    mod_revision: int
+    version: int
+    value: memoryview
+    lease: int
+
+
+class Newest(Struct, array_like=True, gc=False):
+    """A Live record without its tip, which takes most of the time to decode."""
+
+    now: Uncopied
+
+
 class Event(Struct, frozen=True, array_like=True, gc=False):
     """A change of one key. `previous` is the replaced version.
 
@@ -194,10 +210,10 @@ def unsigned(data: bytes) -> int:
 
 event_key: Final[Callable[[int, int], bytes]] = partial(struct.Struct(">cQL").pack, EVENT)
 """The record key of an event, from its revision and its position in it."""
-delete_block_key: Final[Callable[[int, int], bytes]] = partial(
+revision_block_key: Final[Callable[[int, int], bytes]] = partial(
     struct.Struct(">2sQL").pack, EVENT + b"\xfe"
 )
-"""The record key of a block of a large delete's events, from its revision and its number in it."""
+"""The record key of a block of one revision's events, from the revision and its number in it."""
 block_key: Final[Callable[[int], bytes]] = partial(struct.Struct(">2sQ").pack, EVENT + b"\xff")
 """The record key of a block of events, from its number. It sorts after all event keys."""
 

@@ -47,6 +47,8 @@ THRESHOLDS: Final[dict[str, tuple[Any, ...]]] = {
     "store.checkpoint_store.checkpoint_bytes": (lambda quota: quota // 4, lambda _: 20_000),
     "store.digest.HASH_EVERY": (3, 2048),
     "store.kv.compaction.EVENTS_PER_SLICE": (2, 7, 512),
+    "store.kv.compaction.IDLE_EVENTS_PER_SLICE": (2, 7, 2048),
+    "store.kv.event_log.BLOCK_PLACE_MIN": (1, 4),
     "store.kv.index.BLOCK_WEIGHT": (512, 4096),
     "store.kv.mvcc.AT_ONCE_KEYS_MAX": (1, 2, 5),
     "store.kv.pending_deletes.LIST_KEYS_MAX": (2, 5, 128),

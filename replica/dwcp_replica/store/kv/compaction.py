@@ -25,7 +25,9 @@ from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.kv.quota import Quota
 
 EVENTS_PER_SLICE: Final = 512
-SLICES_PER_REQUEST: Final = 192
+IDLE_EVENTS_PER_SLICE: Final = 2048
+"""Ordering an entry costs as much as deleting hundreds of events, so an empty one deletes more."""
+SLICES_PER_REQUEST: Final = 512
 """Enough to free `quota.REQUEST_BYTES`, even if the history consists of the smallest events."""
 URGENT_SLICES_MAX: Final = 32
 """A nearly full store weighs this many slices of a delete at once, to make room for puts."""
@@ -72,7 +74,7 @@ class Compactor:
             if head.compacted == head.revision:
                 head.end_revision()
             head.compact(keys.revision_that_frees(self._excess_bytes, EVENTS_PER_SLICE))
-        keys.collect(EVENTS_PER_SLICE)
+        keys.collect(IDLE_EVENTS_PER_SLICE if is_idle else EVENTS_PER_SLICE)
 
     def make_room(self) -> None:
         """End the request that `Quota.begin_request` began."""

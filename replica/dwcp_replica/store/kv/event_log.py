@@ -8,14 +8,13 @@ consecutive revisions. This record is a *block*:
 
 Event i lies between the offsets i and i + 1. The two are equal if the event is not in the block.
 
-An event has its own record if it is large, or is not the first of its revision. Large deletes
-are the exception (pending_deletes.py): their events share blocks by their place in the revision.
+The further events of a revision, which a transaction or a delete has, share blocks by their place
+in the revision. An event has its own record if it is large, or is one of the first few of these.
 """
 
 from __future__ import annotations
 
 import struct
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from heapq import merge
 from itertools import accumulate, pairwise
@@ -27,9 +26,9 @@ from dwcp_replica.store.layout import (
     Tip,
     block_key,
     decoder,
-    delete_block_key,
     event_key,
     event_place,
+    revision_block_key,
 )
 from dwcp_replica.store.records import Records
 from dwcp_replica.store.undo import UndoRecords
@@ -37,6 +36,8 @@ from dwcp_replica.store.undo import UndoRecords
 BLOCK_REVISIONS: Final = 32
 BLOCK_EVENT_BYTES_MAX: Final = 1024
 """A larger event has its own record. Otherwise a write or a read would copy too much."""
+BLOCK_PLACE_MIN: Final = 4
+"""A revision with at most this many events gets no block of its own, as that saves nothing."""
 
 Position = tuple[int, int]
 
@@ -65,29 +66,26 @@ class EventLog:
         records = self._records.scan(event_key(revision, sub), event_key(end, 0))
         separate = ((event_place(key), event) for key, event in records)
         firsts = self._in_blocks(revision if sub == 0 else revision + 1, end)
-        return merge(firsts, self._in_delete_blocks(start, end), separate)
+        return merge(firsts, self._in_revision_blocks(start, end), separate)
 
     def insert(self, events: Mapping[Position, bytes]) -> None:
         """Add events of a large delete, in any order."""
-        blocks: defaultdict[Position, dict[int, bytes]] = defaultdict(dict)
-        for (revision, sub), event in events.items():
-            if len(event) > BLOCK_EVENT_BYTES_MAX:
-                self._records.set(event_key(revision, sub), event)
-            else:
-                blocks[revision, sub // BLOCK_REVISIONS][sub % BLOCK_REVISIONS] = event
-        for place, new in blocks.items():
-            key = delete_block_key(*place)
-            old = _events_in(self._records.get(key) or _EMPTY)
-            self._records.set(key, _block_of(list(map(new.get, range(BLOCK_REVISIONS), old))))
+        self._write(events, lambda _, event: len(event) <= BLOCK_EVENT_BYTES_MAX)
 
     def replace(self, changes: Mapping[Position, bytes]) -> None:
         """Replace existing events by smaller ones. Empty bytes delete an event."""
+        self._write(changes, lambda in_block, _: bool(in_block))
+
+    def _write(
+        self, changes: Mapping[Position, bytes], is_for_block: Callable[[bytes, bytes], bool]
+    ) -> None:
+        """`is_for_block` gets what the block has at an event's place, and the new event."""
         blocks: dict[bytes, list[bytes]] = {}
         for position, event in changes.items():
             key, index = _slot(*position)
             if key not in blocks:
                 blocks[key] = _events_in(self._records.get(key) or _EMPTY)
-            if blocks[key][index]:
+            if is_for_block(blocks[key][index], event):
                 blocks[key][index] = event
             else:
                 self._store(event_key(*position), event)
@@ -103,9 +101,9 @@ class EventLog:
                 if event := _event_in(block, revision - first):
                     yield (revision, 0), event
 
-    def _in_delete_blocks(self, start: Position, end: int) -> Iterator[tuple[Position, bytes]]:
-        low = delete_block_key(start[0], start[1] // BLOCK_REVISIONS)
-        for key, block in self._records.scan(low, delete_block_key(end, 0)):
+    def _in_revision_blocks(self, start: Position, end: int) -> Iterator[tuple[Position, bytes]]:
+        low = revision_block_key(start[0], start[1] // BLOCK_REVISIONS)
+        for key, block in self._records.scan(low, revision_block_key(end, 0)):
             revision, number = event_place(key[1:])
             for sub, event in enumerate(_events_in(block), number * BLOCK_REVISIONS):
                 if event and (revision, sub) >= start:
@@ -120,11 +118,11 @@ class EventLog:
 
 def append_event(records: UndoRecords, revision: int, sub: int, event: bytes) -> None:
     """Add an event after all others."""
-    if sub or len(event) > BLOCK_EVENT_BYTES_MAX:
+    if 0 < sub < BLOCK_PLACE_MIN or len(event) > BLOCK_EVENT_BYTES_MAX:
         records.set(event_key(revision, sub), event)
     else:
-        key = block_key(revision // BLOCK_REVISIONS)
-        records.extend(key, revision % BLOCK_REVISIONS, event, _extended)
+        key, index = _slot(revision, sub)
+        records.extend(key, index, event, _extended)
 
 
 def _extended(block: bytes, index: int, events: Sequence[bytes]) -> bytes:
@@ -151,7 +149,7 @@ def jumps(
 def _slot(revision: int, sub: int) -> tuple[bytes, int]:
     """The record key of the block that can hold an event, and the event's index in it."""
     number, index = divmod(sub or revision, BLOCK_REVISIONS)
-    return delete_block_key(revision, number) if sub else block_key(number), index
+    return revision_block_key(revision, number) if sub else block_key(number), index
 
 
 def _event_in(block: bytes, index: int) -> bytes:

@@ -76,11 +76,7 @@ class KeyIndex:
         if self._weights[at] > 2 * BLOCK_WEIGHT:
             self._stale.add(self._bounds[at])
 
-    def removed(self, key: bytes) -> None:
-        """Record that a key was deleted."""
-        self.removed_all([key])
-
-    def removed_all(self, keys: list[bytes]) -> None:
+    def removed(self, keys: list[bytes]) -> None:
         """Record that these keys were deleted."""
         keys, start = sorted(keys), 0
         while start < len(keys):

@@ -285,18 +285,16 @@ class Mvcc:
         self.head, self._sub, self._deleted_bytes = head, 0, 0
         self.index.restored(self.records.undone(restored))
 
-    def collect(self, events_max: int) -> int:
-        """Delete at most `events_max` compacted events. Returns the number of events examined.
+    def collect(self, events_max: int) -> None:
+        """Delete at most `events_max` compacted events.
 
         The events of the compacted revision itself stay, because a watch may start there. The
         versions that they replaced are deleted, because only a read of an older revision could see
         them.
         """
-        if not self.has_garbage:
-            return 0
         compacted = self.head.compacted
-        if dropped := self.records.drop(compacted, events_max):
-            return dropped
+        if not self.has_garbage or self.records.drop(compacted, events_max):
+            return
         scan = self._event_log.scan(self.head.collected, compacted + 1)
         events, is_all = _first_events(scan, events_max, SLICE_BYTES_MAX)
         self.head.collect_to((compacted + 1, 0))
@@ -308,20 +306,13 @@ class Mvcc:
         for position, data in events:
             event = _decode_event(data)
             if position[0] < compacted:
-                self._forget(position, event)
+                if event.deleted and (tip := self._dead(event.key)) and tip.place[:2] == position:
+                    self.records.remove(DEAD + event.key)  # the tombstone refers to this event
                 changes[position] = b""
             elif event.previous is not None and event.previous.mod_revision < compacted:
                 stripped = structs.replace(event, previous=None, earlier=None, jump=None)
                 changes[position] = encode(stripped)
         self._event_log.replace(changes)
-        return len(events)
-
-    def _forget(self, position: Position, event: Event) -> None:
-        """Remove the tombstone that refers to an event that is being deleted."""
-        if event.deleted:
-            tip = self._dead(event.key)
-            if tip is not None and tip.place[:2] == position:
-                self.records.remove(DEAD + event.key)
 
     def revision_that_frees(self, size_bytes: int, events_max: int) -> int:
         """The next revision to compact, to delete about this many bytes but at most `events_max`.
@@ -359,7 +350,7 @@ class Mvcc:
     def _delete_later(self, keys: list[bytes]) -> None:
         revision = self.head.revision + 1
         self.records.delete_later(keys, (revision, self._sub))
-        self.index.removed_all([LIVE + key for key in keys])
+        self.index.removed([LIVE + key for key in keys])
         self.head.add_change(encode(keys))
         self._sub += len(keys)
         if self._written is not None:
@@ -382,7 +373,7 @@ class Mvcc:
         append_event(self._stored, revision, sub, encode(event))
         if now is None:
             records.remove(LIVE + key)
-            self.index.removed(LIVE + key)
+            self.index.removed([LIVE + key])
             records.set(DEAD + key, encode(tip))
         else:
             records.set(LIVE + key, encode(Live(now, tip)))

@@ -39,7 +39,7 @@ from dwcp_replica.store.layout import (
     LIVE,
     PENDING,
     Live,
-    Version,
+    Newest,
     after,
     decoder,
     encode,
@@ -90,15 +90,9 @@ class _List(Struct, array_like=True, gc=False):
     size_bytes: int = 0
 
 
-class _Newest(Struct, array_like=True, gc=False):
-    """A Live record without its tip, which takes most of the time to decode."""
-
-    now: Version
-
-
 _NO_LIST: Final = _List([])
 _decode_live = decoder(Live)
-_decode_newest = decoder(_Newest)
+_decode_newest = decoder(Newest)
 _decode_list = decoder(_List)
 
 
@@ -309,8 +303,10 @@ class KeyRecords:
         return b""
 
     def _tombstone(self, key: bytes) -> bytes:
-        tip = self._live(key).tip
-        return encode(((*self._position(key), tip.place[2] + 1), *jumps(tip, self._event_log.get)))
+        return self._tombstone_at(self._position(key), self._live(key))
+
+    def _tombstone_at(self, position: Position, live: Live) -> bytes:
+        return encode(((*position, live.tip.place[2] + 1), *jumps(live.tip, self._event_log.get)))
 
     def _listed(self, start: Position = (0, 0)) -> Iterator[tuple[Position, bytes]]:
         """The pending keys in the order of their events, from the event at `start` on."""
@@ -433,7 +429,7 @@ class KeyRecords:
         has_history: bool = True,
     ) -> tuple[int, int]:
         """Finish keys, until their size is `bytes_max`. Returns their number and their size."""
-        get, event_at, pending = self._records.get, self._event_log.get, self._pending
+        get, pending = self._records.get, self._pending
         removed: dict[bytes, bytes] = {}
         tombstones: dict[bytes, bytes] = {}
         events: dict[Position, bytes] = {}
@@ -443,14 +439,12 @@ class KeyRecords:
         for position, key in listed:
             record_key = LIVE + key
             data = removed[record_key] = get(record_key) or b""
-            live = _decode_live(data)
-            now, tip, weight = live.now, live.tip, record_bytes(record_key, data)
+            weight = record_bytes(record_key, data)
             if has_history:
-                jump, further = jumps(tip, event_at)
-                events[position] = encode((key, True, now, tip.place, jump, b""))
-                tombstones[DEAD + key] = encode(((*position, tip.place[2] + 1), jump, further))
-            if now.lease:
-                removed[attached := ATTACHED + signed(now.lease) + key] = b""
+                events[position] = _event(key, live := _decode_live(data))
+                tombstones[DEAD + key] = self._tombstone_at(position, live)
+            if lease := _decode_newest(data).now.lease:
+                removed[attached := ATTACHED + signed(lease) + key] = b""
                 weight += record_bytes(attached, b"")
             if pending[key] != name:
                 name = pending[key]

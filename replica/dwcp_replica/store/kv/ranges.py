@@ -11,7 +11,7 @@ from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, Final, Protocol
 
-from msgspec import Struct, structs
+from msgspec import structs
 
 from dwcp.wire.operations import (
     MAX_PAGE_BYTES,
@@ -34,8 +34,10 @@ from dwcp_replica.store.layout import (
     VERSION_OVERHEAD_BYTES,
     Event,
     Live,
+    Newest,
     Place,
     Tip,
+    Uncopied,
     Version,
     bounds,
     decoder,
@@ -75,25 +77,7 @@ _SORT_KEYS: Final[dict[str, Callable[[KeyValue], Any]]] = {
 }
 _decode_live = decoder(Live)
 _decode_dead = decoder(Tip)
-
-
-class _Uncopied(Struct, array_like=True, gc=False):
-    """A Version whose value is still in its record."""
-
-    create_revision: int
-    mod_revision: int
-    version: int
-    value: memoryview
-    lease: int
-
-
-class _Newest(Struct, array_like=True, gc=False):
-    """A Live record without its tip, which takes most of the time to decode."""
-
-    now: _Uncopied
-
-
-_decode_newest = decoder(_Newest)
+_decode_newest = decoder(Newest)
 _Scan = Callable[..., Iterator[tuple[bytes, bytes]]]
 
 
@@ -241,7 +225,7 @@ class Ranges:
         bytes_max, weight = _page_bytes(request), DROPPED_BYTES_PER_BYTE if keys_only else 1
         keys_bytes = values_bytes = charged_bytes = 0
         charge = self._keys.meter.charge
-        one: _Uncopied | Version | None
+        one: Uncopied | Version | None
         self._keys.seek()
         span = request.key, request.range_end, revision
         # This loop is most of a list's cost. For most keys, it calls no Python function.

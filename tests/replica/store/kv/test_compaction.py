@@ -6,7 +6,12 @@ import pytest
 
 from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest, PutResponse
 from dwcp_replica.store.kv import mvcc
-from dwcp_replica.store.kv.compaction import EVENTS_PER_SLICE, MARKS_MAX, STEPS
+from dwcp_replica.store.kv.compaction import (
+    EVENTS_PER_SLICE,
+    IDLE_EVENTS_PER_SLICE,
+    MARKS_MAX,
+    STEPS,
+)
 from dwcp_replica.store.kv.quota import REQUEST_BYTES
 from dwcp_replica.store.store import Store
 from support.store.small_store import MIB, SmallStore
@@ -28,13 +33,13 @@ def test_by_default_the_history_of_the_last_hour_is_kept() -> None:
 
 def test_an_idle_store_compacts_by_age_and_then_asks_for_no_more_entries() -> None:
     log = SmallStore(keep_ms=MINUTE_MS)
-    log.run(*[PUT] * 1000)
+    log.run(*[PUT] * 3000)
     for _ in range(4):
         log.stamp_ms += MINUTE_MS // 3
         assert log.compacted == -1
         log.apply()
-    assert log.compacted == log.store.revision == 1001
-    assert log.settle() == 1000 // EVENTS_PER_SLICE
+    assert log.compacted == log.store.revision == 3001
+    assert log.settle() == 3000 // IDLE_EVENTS_PER_SLICE
     assert log.quota.history_bytes < 300
 
 
@@ -77,6 +82,19 @@ def test_overwrites_never_fill_the_store_and_most_of_the_room_holds_history() ->
         assert log.quota.size_bytes <= MIB
         assert log.compacted < 0 or log.quota.size_bytes > 0.55 * MIB
     assert log.compacted > 16_000
+
+
+def test_an_entry_with_requests_compacts_less_than_an_empty_one() -> None:
+    log = SmallStore()
+    log.run(*(PutRequest(b"%d" % number) for number in range(3000)))
+    log.run(DeleteRangeRequest(b"\0", b"\0"), PUT)
+    log.run(CompactionRequest(log.store.revision))
+    records = log.store.key_store.keys.records
+    before = records.pending_count
+    log.run(PUT)
+    assert before - records.pending_count == EVENTS_PER_SLICE
+    log.apply()
+    assert before - records.pending_count == EVENTS_PER_SLICE + IDLE_EVENTS_PER_SLICE
 
 
 def test_one_entry_deletes_a_limited_number_of_bytes(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from dwcp_replica.store.kv.event_log import BLOCK_EVENT_BYTES_MAX, BLOCK_REVISIONS
+from dwcp_replica.store.kv.event_log import BLOCK_EVENT_BYTES_MAX, BLOCK_PLACE_MIN, BLOCK_REVISIONS
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.layout import EVENT, after
 from dwcp_replica.store.records import MemoryRecords
@@ -24,16 +24,25 @@ from dwcp_replica.store.records import MemoryRecords
 ANSWER_BYTES = 1 << 20
 EVERYTHING = (b"\0", b"\0")
 KEYS = st.sampled_from([b"a", b"b", b"c"])
-PUTS = st.builds(PutRequest, KEYS, st.sampled_from([b"", b"v", bytes(BLOCK_EVENT_BYTES_MAX)]))
+VALUES = st.sampled_from([b"", b"v", bytes(BLOCK_EVENT_BYTES_MAX)])
+PUTS = st.builds(PutRequest, KEYS, VALUES)
 RUNS = st.tuples(st.lists(PUTS, min_size=1, max_size=3), st.integers(1, BLOCK_REVISIONS))
 TWO_PUTS = TxnRequest(success=(PutRequest(b"a"), PutRequest(b"b")))
 TOO_LARGE = TxnRequest(success=(PutRequest(b"a", bytes(ANSWER_BYTES)), RangeRequest(b"a")))
 """The answer is too large, so the put is undone."""
+
+
+def many_puts(values: list[bytes], count: int = BLOCK_REVISIONS + 2) -> TxnRequest:
+    puts = (PutRequest(b"d%d" % n, values[n % len(values)]) for n in range(count))
+    return TxnRequest(success=tuple(puts))
+
+
 STEPS = st.one_of(
     RUNS.map(lambda run: run[0] * run[1]),
     PUTS,
     st.builds(DeleteRangeRequest, KEYS, st.sampled_from([b"", b"\0"])),
     st.just(TWO_PUTS),
+    st.lists(VALUES, min_size=1, max_size=3).map(many_puts),
     st.just(TOO_LARGE),
     st.builds(CompactionRequest, st.integers(1, 5 * BLOCK_REVISIONS)),
     st.integers(1, 2 * BLOCK_REVISIONS),
@@ -45,7 +54,8 @@ def take(store: KeyStore, step: Any) -> object:
     if isinstance(step, list):
         return [take(store, put) for put in step]
     if isinstance(step, int):
-        return store.keys.collect(step)
+        store.keys.collect(step)
+        return store.keys.head.collected
     return store.execute(step, ANSWER_BYTES)
 
 
@@ -107,3 +117,9 @@ def test_large_events_have_their_own_records() -> None:
     records = MemoryRecords()
     take(KeyStore(records), [PutRequest(b"k", bytes(BLOCK_EVENT_BYTES_MAX))] * 100)
     assert event_records(records) == 100
+
+
+def test_the_events_of_a_large_transaction_share_records() -> None:
+    records = MemoryRecords()
+    take(KeyStore(records), many_puts([b"v"], 4 * BLOCK_REVISIONS))
+    assert event_records(records) == BLOCK_PLACE_MIN + 4

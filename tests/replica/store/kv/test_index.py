@@ -38,7 +38,7 @@ def test_counts_are_exact_after_any_changes(steps: list[tuple[str, bytes, bytes]
                 for key in existing:
                     records.remove(key)
                 if step == "remove":
-                    counter.removed_all(existing)
+                    counter.removed(existing)
                 else:
                     counter.restored(dict.fromkeys(existing))
 
@@ -52,7 +52,7 @@ def test_the_index_keeps_one_of_many_keys_and_forgets_deleted_ones() -> None:
         counter.added(key)
     assert counter.count(keys[10], keys[-10]) == 4980
     assert 200 < len(counter._bounds) < 400
-    counter.removed_all(keys)
+    counter.removed(keys)
     assert counter._bounds == [LIVE, after(LIVE)]
 
 
