@@ -266,7 +266,7 @@ def _removing(store: Store, cost: Cost, prefix: bytes) -> Iterator[None]:
 
 
 def _delete(store: Store, cost: Cost) -> None:
-    prefix, keys = b"/deleted/%d/" % store.touch(), store.scaled(200_000)
+    prefix, keys = b"/deleted/%d/" % store.touch(), store.scaled(100_000)
     store.fill(prefix, keys, SMALL_BYTES)
     with _removing(store, cost, prefix):
         request = pb.DeleteRangeRequest(**_span(prefix))
@@ -277,7 +277,7 @@ def _delete(store: Store, cost: Cost) -> None:
 def _revoke(store: Store, cost: Cost) -> None:
     prefix = b"/leased/%d/" % store.touch()
     lease = store.call("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=3600), pb.LeaseGrantResponse).ID
-    store.fill(prefix, store.scaled(50_000), SMALL_BYTES, lease)
+    store.fill(prefix, store.scaled(25_000), SMALL_BYTES, lease)
     with _removing(store, cost, prefix):
         store.call("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=lease), pb.LeaseRevokeResponse)
 
@@ -328,7 +328,7 @@ LISTS: Final = {
     "progress": Case("a watch's progress request", _progress, 10, "seconds"),
 }
 DELETES: Final = {
-    "delete": Case("delete 200,000 keys in one call", _delete, 4),
-    "revoke": Case("revoke a lease with 50,000 keys", _revoke, 4),
+    "delete": Case("delete 100,000 keys in one call", _delete, 4),
+    "revoke": Case("revoke a lease with 25,000 keys", _revoke, 4),
     "compact": Case("compact the history after these two", _compact, 5),
 }
