@@ -17,9 +17,8 @@ from dwcp import errors
 from dwcp_gateway.migrate.response_queue import ResponseQueue, size_bytes
 from dwcp_gateway.migrate.roles import Roles
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_gateway.services.watches import EVERY_WATCH
 
-EVERY_WATCH: Final = -1
-"""The watch id of a progress notification for all watches of a stream."""
 BYTES_WAITING_MAX: Final = 1024 * 1024
 PROGRESS_S: Final = 0.05
 DRAIN_S: Final = 5.0

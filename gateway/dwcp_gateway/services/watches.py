@@ -189,7 +189,7 @@ class _Stream:
                 await self._cancel(request.cancel_request.watch_id)
             case "progress_request":
                 await self._backend.rights.permit_method("Watch.Watch")
-                self._is_progress_asked = True
+                self._is_progress_asked |= bool(self._watches)
                 if not self._closing and (self._progress is None or self._progress.done()):
                     self._progress = self.start(self._answer_progress_requests())
 
@@ -437,9 +437,9 @@ class _Stream:
             entries, newest = self._watches.values(), self._backend.newest
             # After a reconnect, Go's client resumes all watches after the reported revision. One
             # that starts in the future would then get events that it has not asked for.
-            if not entries or any(entry.start_revision > newest + 1 for entry in entries):
+            if any(entry.start_revision > newest + 1 for entry in entries):
                 return
-            revision = min(newest, *(entry.revision for entry in entries))
+            revision = min([newest, *(entry.revision for entry in entries)])
             if revision >= self._sent_revision:
                 header = self._backend.header(revision)
                 await self._put(pb.WatchResponse(header=header, watch_id=EVERY_WATCH))
