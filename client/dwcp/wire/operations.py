@@ -187,11 +187,10 @@ class CompactionRequest(Struct, frozen=True, array_like=True, tag="compaction"):
     """Delete the history below `revision`, like etcd's CompactionRequest.
 
     Reads below `revision` fail at once. The space is freed gradually while later entries are
-    executed, whatever `physical` says.
+    executed.
     """
 
     revision: Int64
-    physical: bool = False
 
 
 class LeaseGrantRequest(Struct, frozen=True, array_like=True, tag="lease_grant"):
@@ -518,6 +517,8 @@ class StatusResponse(Struct, frozen=True, array_like=True, tag="status"):
     file_bytes: int = 0
     """The size of the state's file, as the members last reported it; 0 below about 1 MiB."""
     is_defragmenting: bool = False
+    freed_revision: int = 0
+    """The newest compaction whose old versions are all deleted."""
 
 
 class HashKVResponse(Struct, frozen=True, array_like=True, tag="hash_kv"):

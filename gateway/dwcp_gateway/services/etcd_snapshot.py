@@ -38,14 +38,15 @@ EMPTY_BUCKETS: Final = (
 )
 
 
-async def snapshot_file(backend: Backend) -> tuple[int, IO[bytes]]:
-    """A revision, and the file with all its keys. Raises errors.DWCPError."""
+async def snapshot_file(backend: Backend) -> IO[bytes]:
+    """The file with all keys of the newest revision. Raises errors.DWCPError."""
     header, whole = await read_range(backend, RangeRequest(b"\0", b"\0"))
     revision, kvs = header.revision, whole.kvs
     leases: dict[bytes, bytes] = {}
     for number in sorted({kv.lease for kv in kvs if kv.lease}):
         _, lifetime = await backend.ask(LeaseTimeToLiveRequest(number), LeaseTimeToLiveResponse)
-        lease = Lease(ID=number, TTL=lifetime.granted_ttl, RemainingTTL=max(lifetime.ttl, 0))
+        # For etcd, a remaining time of 0 means the full TTL.
+        lease = Lease(ID=number, TTL=lifetime.granted_ttl, RemainingTTL=max(lifetime.ttl, 1))
         leases[number.to_bytes(8, "big", signed=True)] = lease.SerializeToString()
     # the caller closes it
     file = tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115
@@ -66,7 +67,7 @@ async def snapshot_file(backend: Backend) -> tuple[int, IO[bytes]]:
     while part := file.read(_HASHED_AT_ONCE):
         hashed.update(part)
     file.write(hashed.digest())
-    return revision, file
+    return file
 
 
 def _history(kvs: Sequence[KeyValue]) -> Iterator[tuple[bytes, bytes]]:

@@ -28,6 +28,7 @@ from dwcp.wire.operations import (
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import messages
+from dwcp_gateway.services.maintenance import wait_for_status
 from dwcp_gateway.services.pipeline import pipelined
 from dwcp_gateway.services.ranges import is_list, read_list, read_range
 
@@ -66,7 +67,9 @@ async def txn(backend: Backend, m: pb.TxnRequest) -> pb.TxnResponse:
 
 async def compact(backend: Backend, m: pb.CompactionRequest) -> pb.CompactionResponse:
     """KV.Compact."""
-    header, _ = await backend.ask(CompactionRequest(m.revision, m.physical), CompactionResponse)
+    header, _ = await backend.ask(CompactionRequest(m.revision), CompactionResponse)
+    if m.physical:
+        await wait_for_status(backend, lambda status: status.freed_revision >= m.revision)
     return pb.CompactionResponse(header=backend.header(header.revision))
 
 

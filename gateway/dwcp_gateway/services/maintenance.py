@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Final, Literal, NoReturn
 
 from dwcp import errors
@@ -33,9 +33,7 @@ _ALARMS: Final[tuple[Literal["NONE", "NOSPACE", "CORRUPT"], ...]] = ("NONE", "NO
 DB_BYTES_MIN: Final = 20_480
 """The size that etcd reports for an empty store. Its clients divide by this number."""
 NEVER_COMPACTED: Final = -1
-DEFRAGMENT_POLL_S_MIN: Final = 0.05
-DEFRAGMENT_POLL_S_MAX: Final = 1.0
-MOVE_POLL_S: Final = 0.1
+POLL_S: Final = 0.1
 BAD_TARGET: Final = "etcdserver: bad leader transferee"
 NOT_MOVED: Final = "etcdserver: request timed out, leader transfer took too long"
 BLOB_BYTES: Final = 32 * 1024
@@ -82,16 +80,19 @@ async def alarm(backend: Backend, m: pb.AlarmRequest) -> pb.AlarmResponse:
     return pb.AlarmResponse(header=backend.header(header.revision), alarms=alarms)
 
 
+async def wait_for_status(backend: Backend, is_done: Callable[[StatusResponse], bool]) -> None:
+    """Read the store's status until it shows a change, which no event announces."""
+    while not is_done((await backend.ask(StatusRequest(), StatusResponse))[1]):  # noqa: ASYNC110
+        await asyncio.sleep(POLL_S)
+
+
 async def defragment(backend: Backend, _m: pb.DefragmentRequest) -> pb.DefragmentResponse:
     """Maintenance.Defragment: waits until a quorum of the members has given unused space back.
 
     etcd's answer has no header either.
     """
     await backend.ask(DefragmentRequest(), DefragmentResponse)
-    pause_s = DEFRAGMENT_POLL_S_MIN
-    while (await backend.ask(StatusRequest(), StatusResponse))[1].is_defragmenting:
-        await asyncio.sleep(pause_s)
-        pause_s = min(1.25 * pause_s, DEFRAGMENT_POLL_S_MAX)
+    await wait_for_status(backend, lambda status: not status.is_defragmenting)
     return pb.DefragmentResponse()
 
 
@@ -118,29 +119,19 @@ async def snapshot(
     """Maintenance.Snapshot: all keys of one revision, in a file that etcd can restore."""
     async for _ in requests:
         await backend.rights.permit_method("Maintenance.Snapshot")  # root may have lost its role
-        revision, file = await snapshot_file(backend)
-        with file:
+        with await snapshot_file(backend) as file:
             left = file.seek(0, 2) - CHECKSUM_BYTES
             file.seek(0)
             while blob := file.read(min(left, BLOB_BYTES) or CHECKSUM_BYTES):
                 left = max(left - len(blob), 0)
-                yield pb.SnapshotResponse(
-                    header=backend.header(revision),
-                    remaining_bytes=left,
-                    blob=blob,
-                    version=ETCD_VERSION,
-                )
+                yield pb.SnapshotResponse(remaining_bytes=left, blob=blob, version=ETCD_VERSION)
         return
 
 
 async def move_leader(backend: Backend, m: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
     """Maintenance.MoveLeader: waits until the member leads. etcd's answer has no header either."""
-
-    async def has_moved() -> bool:
-        await backend.ask(StatusRequest(), StatusResponse)  # its replies name the current term
-        return backend.leader()[0] == m.targetID
-
-    if await has_moved():
+    await backend.ask(StatusRequest(), StatusResponse)  # its replies name the current term
+    if backend.leader()[0] == m.targetID:
         return pb.MoveLeaderResponse()
     known = {member_id_of(member.identity): member for member in backend.client.record.members}
     if (target := known.get(m.targetID)) is None:
@@ -150,8 +141,7 @@ async def move_leader(backend: Backend, m: pb.MoveLeaderRequest) -> pb.MoveLeade
     await backend.ask(HandOverRequest(target.identity), HandOverResponse)
     try:
         async with asyncio.timeout(backend.timeout_ms / 1000):
-            while not await has_moved():  # noqa: ASYNC110 only replies show who leads
-                await asyncio.sleep(MOVE_POLL_S)
+            await wait_for_status(backend, lambda _: backend.leader()[0] == m.targetID)
     except TimeoutError:
         raise errors.Refused(Code.UNKNOWN, NOT_MOVED) from None
     return pb.MoveLeaderResponse()

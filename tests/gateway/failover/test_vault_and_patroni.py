@@ -128,6 +128,6 @@ async def until_healthy(gateway: GatewayProcess) -> None:
 async def until_renewed(client: Client, lease: int) -> None:
     before_s = math.inf
     while (left_s := (await client.lease_time_to_live(lease)).ttl_s) <= before_s:
-        assert left_s > 0, "the lease has expired"
+        assert left_s >= 0, "the lease has expired"
         before_s = left_s
         await asyncio.sleep(0.5)

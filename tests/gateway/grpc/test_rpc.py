@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from dwcp.wire.codes import Code
 from dwcp_gateway.proto import auth_pb2, election_pb2, lock_pb2
 from dwcp_gateway.proto import rpc_pb2 as pb
-from dwcp_gateway.services import maintenance
+from dwcp_gateway.services import keys, maintenance
 from dwcp_gateway.services.methods import METHODS, UNARY
 from support.gateway.harness import Running
 from support.replica.wait import until
@@ -114,6 +114,17 @@ async def test_errors_have_etcds_codes_and_texts(
     counts = gateway.metrics.calls[METHODS["KV.Put"]].codes
     codes = {code for code in Code if counts[code]}
     assert codes == {Code.INVALID_ARGUMENT, Code.INTERNAL, Code.UNAVAILABLE}
+
+
+async def test_a_physical_compaction_waits_for_the_deletion(gateway: Running) -> None:
+    revision = [(await gateway.client.put("k", "v")).revision for _ in range(3)][-1]
+    driver = gateway.backend.driver
+    request = pb.CompactionRequest(revision=revision, physical=True)
+    compacting = asyncio.create_task(keys.compact(gateway.backend, request))
+    await until(lambda: compacting.done() or driver.reads.get("fast", 0) > 1, what="it asks again")
+    assert not compacting.done()
+    await gateway.client.put("k", "v")  # these members propose no empty entries
+    await asyncio.wait_for(compacting, 20)
 
 
 async def test_missing_revisions_have_the_same_values_as_in_etcd(gateway: Running) -> None:

@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "471f0d5a89f8f4014ccea9e83a56f63ee5775ea54a46f15b44a9fb31b6762342"
+GOLDEN = "8730d1940a9f746ea92dd96640238e66f49b325162f3fb5127f5da431aef92e4"
 """The digest of the state after `scenario`."""
 
 

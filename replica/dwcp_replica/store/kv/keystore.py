@@ -59,6 +59,7 @@ from dwcp.wire.operations import (
     StatusResponse,
     TxnRequest,
     TxnResponse,
+    reads_only,
 )
 from dwcp.wire.query import results_hash
 from dwcp.wire.records import EpochRecord, Settings
@@ -108,16 +109,8 @@ _LeaseOperation = (
     | LeaseTimeToLiveRequest
     | LeaseLeasesRequest
 )
-_DESPITE_CORRUPT: Final = (
-    AlarmRequest,
-    StatusRequest,
-    AccessGetRequest,
-    AccountsGetRequest,
-    LeaseKeepAliveRequest,
-    LeaseTimeToLiveRequest,
-)
-"""A gateway checks the caller's rights before it clears the alarm. Leases go on expiring, so their
-holders must be able to renew them."""
+_DESPITE_CORRUPT: Final = (AlarmRequest, LeaseKeepAliveRequest)
+"""Besides reads, as in etcd. Leases go on expiring, so their holders must be able to renew them."""
 _SETTINGS_BYTES_PER_UNIT: Final = 64
 """Decoding and encoding this many bytes of settings is one unit of work."""
 
@@ -311,7 +304,7 @@ class KeyStore:
         if result is None and client:
             result = self.access.refusal(client, operation)
         if "CORRUPT" in self.keys.head.raised and not isinstance(operation, _DESPITE_CORRUPT):
-            result = failures.CORRUPT
+            result = result if reads_only(operation) else failures.CORRUPT
         if result is None:
             result = self._EXECUTORS[type(operation)](self, operation, answer_bytes_max, client)
             self.keys.end_revision()
@@ -409,6 +402,7 @@ class KeyStore:
             alarms=self.quota.alarms,
             file_bytes=disks.file_bytes,
             is_defragmenting=disks.defragmented < head.defragments,
+            freed_revision=head.collected[0] - 1,
         )
 
     def _alarm(self, request: AlarmRequest) -> AlarmResponse | Failure:

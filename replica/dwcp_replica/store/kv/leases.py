@@ -162,7 +162,7 @@ class Leases:
     def time_to_live(
         self, request: LeaseTimeToLiveRequest, answer_bytes_max: int
     ) -> LeaseTimeToLiveResponse | Failure:
-        """Return a lease's remaining time, rounded up to seconds, and its keys if requested."""
+        """Return a lease's remaining time, in whole seconds, and its keys if requested."""
         lease = self.get(request.id)
         if lease is None:
             return LeaseTimeToLiveResponse(request.id)
@@ -172,7 +172,7 @@ class Leases:
         voters = self.voters()
         left_ms = sorted(self._left_ms(member, lease, voters) for member in self._members)
         # The lease ends with the vote that completes f+1, so that member's estimate counts.
-        left_s = -(-left_ms[self._needed - 1] // 1000)
+        left_s = left_ms[self._needed - 1] // 1000
         return LeaseTimeToLiveResponse(request.id, left_s, lease.ttl, keys)
 
     def list(self, answer_bytes_max: int) -> LeaseLeasesResponse | Failure:

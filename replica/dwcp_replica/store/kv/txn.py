@@ -163,6 +163,13 @@ def _touched(branch: tuple[TxnOperation, ...], meter: Meter) -> _Touched | None:
     return changes if len(set(own)) == len(own) and changes.add_puts(set(own)) else None
 
 
+def _has_put(operation: TxnOperation) -> bool:
+    """As in etcd, a full store also refuses a put in a branch that would not be executed."""
+    if isinstance(operation, TxnRequest):
+        return any(map(_has_put, (*operation.success, *operation.failure)))
+    return isinstance(operation, PutRequest)
+
+
 def _interval(request: DeleteRangeRequest) -> tuple[bytes, bytes]:
     if request.range_end == FROM_KEY:
         return b"", b""
@@ -182,6 +189,8 @@ class Transactions:
 
     def execute(self, request: TxnRequest, answer_bytes_max: int) -> TxnResponse | Failure:
         """Execute a checked transaction. After a Failure, the caller must undo its changes."""
+        if self._keys.head.refuses_writes and _has_put(request):
+            return failures.NO_SPACE
         choices: list[bool] = []
         self.answer_bytes, self._answer_bytes_max = 0, answer_bytes_max
         return self._choose(request, choices) or self._run(request, iter(choices))

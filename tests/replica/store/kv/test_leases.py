@@ -74,8 +74,8 @@ def test_a_lease_ends_with_the_vote_of_one_honest_member(n: int, trust: str, nee
 
 def test_timestamps_neither_end_a_lease_nor_shift_its_time_by_more_than_half() -> None:
     log = Leased()
-    log.now_ms += 3000
-    assert log.left_s == 7
+    log.now_ms += 2500
+    assert log.left_s == 7, "rounded down, as in etcd"
     log.now_ms += 29_000
     assert log.left_s == 5, "no honest member has said that half of the time has passed"
     log.client(LeaseKeepAliveRequest(7))  # from here on, the leader holds the time back

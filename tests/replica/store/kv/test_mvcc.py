@@ -245,8 +245,11 @@ def test_an_administrators_alarm_stays_until_it_is_cleared() -> None:
     assert run(store, AlarmRequest("ACTIVATE", "NOSPACE")) == AlarmResponse(("NOSPACE",))
     store.advance(START_MS + 1)
     assert failure_of(run(store, PutRequest(b"k")))[0] == Code.RESOURCE_EXHAUSTED
+    unchosen = TxnRequest(failure=(TxnRequest(success=(PutRequest(b"k"),)),))
+    assert failure_of(run(store, unchosen))[0] == Code.RESOURCE_EXHAUSTED
     run(store, AlarmRequest("ACTIVATE", "CORRUPT"))
-    assert failure_of(run(store, RangeRequest(b"k"))) == (
+    assert run(store, RangeRequest(b"k")).count == 0
+    assert failure_of(run(store, PutRequest(b"k"))) == (
         Code.DATA_LOSS,
         "etcdserver: corrupt cluster",
     )
