@@ -116,7 +116,7 @@ def test_the_allowed_differences_are_those_on_the_page() -> None:
 @pytest.mark.programs
 @pytest.mark.timeout(600)
 def test_etcd_gives_the_same_answers(peer: Callable[[str], Path]) -> None:
-    peer("etcd")
+    peer("patched-etcd")
     report = short_run(GATEWAY)
     assert not report.findings
     assert not METHODS.keys() - report.sent.keys()

@@ -77,7 +77,7 @@ class Store:
             fields = {names.get(k, k): v for k, v in request.items() if k != "op"}
             answer = self._own(await self._post(LEASES[request["op"]], fields))
             if request["op"] == "lease_time_to_live":
-                answer.pop("TTL", None)  # rounded down by etcd, and up by DWCP
+                answer["TTL"] = answer.get("TTL") == "-1"  # the two clocks differ
                 answer["keys"] = sorted(answer.get("keys", []))  # etcd's are in any order
             return answer
         body = self._shifted(to_json(request), self._offset)
@@ -179,6 +179,7 @@ PROBES: Final[list[tuple[str, Json]]] = [
     ("kv/range", {"key": "YQ==", "limit": "-1"}),
     ("kv/range", {"key": "YQ==", "revision": "-1"}),
     ("kv/txn", {}),
+    ("kv/nothing", {}),
     ("kv/txn", {"success": [{}]}),
     ("kv/put", {"key": "YQ==", "value": "A" * 2_200_000}),
     ("kv/put", {"key": "YQ==", "value": "A" * 2_800_000}),
@@ -196,6 +197,7 @@ PROBES: Final[list[tuple[str, Json]]] = [
     ("maintenance/alarm", {"action": "DEACTIVATE"}),
     ("maintenance/defragment", {}),
     ("maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": "5"}),
+    ("kv/txn", {"failure": [{"request_put": {"key": "YQ=="}}]}),
     ("maintenance/alarm", {"action": "DEACTIVATE", "alarm": "NOSPACE", "memberID": "5"}),
 ]
 """Our own cases: boundary values for numbers and sizes, and lock and election errors."""
@@ -225,6 +227,7 @@ AUTH_STEPS: Final[list[tuple[str, str, Json]]] = [
     ("", "auth/role/grant", {"name": "none", "perm": GRANT["perm"]}),
     ("", "auth/role/grant", GRANT),
     ("", "auth/role/grant", READ),
+    ("", "auth/role/grant", {"name": "web", "perm": {"key": WEB["key"]}}),
     ("", "auth/role/get", {"role": "web"}),
     ("", "auth/role/get", {"role": "root"}),
     ("", "auth/role/get", {"role": "none"}),
@@ -253,7 +256,14 @@ AUTH_STEPS: Final[list[tuple[str, str, Json]]] = [
     ("ann", "auth/role/get", {"role": "root"}),
     ("ann", "auth/status", {}),
     ("root", "auth/status", {}),
-    ("ann", "maintenance/status", {}),
+    ("", "maintenance/status", {}),
+    ("", "maintenance/alarm", {}),
+    ("", "cluster/member/list", {}),
+    ("", "lease/leases", {}),
+    ("", "lease/grant", {"TTL": "60"}),
+    ("ann", "kv/compaction", {"revision": "1"}),
+    ("ann", "maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE"}),
+    ("ann", "kv/txn", {"failure": [{"request_txn": {"compare": [{"key": "eQ=="}]}}]}),
     ("ann", "maintenance/alarm", {}),
     ("ann", "cluster/member/add", {"peerURLs": ["http://127.0.0.1:1"]}),
     ("ann", "auth/disable", {}),
@@ -274,6 +284,8 @@ AUTH_STEPS: Final[list[tuple[str, str, Json]]] = [
     ("ann", "kv/range", WEB),
     ("wrong", "kv/range", WEB),
     ("", "auth/authenticate", ANN),
+    ("root", "auth/user/changepw", {"name": "ann"}),
+    ("", "auth/authenticate", {"name": "ann"}),
     ("root", "auth/role/delete", {"role": "web"}),
     ("root", "auth/user/get", {"name": "ann"}),
     ("root", "auth/disable", {}),
@@ -318,9 +330,9 @@ class Guarded:
 
 @pytest.fixture
 async def etcd(tmp_path: Path, peer: Callable[[str], Path]) -> AsyncIterator[aiohttp.ClientSession]:
-    peer("etcd")
+    peer("patched-etcd")
     async with (
-        etcd_server(tmp_path, "--unsafe-no-fsync") as server,
+        etcd_server(tmp_path, "--unsafe-no-fsync", module="patched-etcd") as server,
         aiohttp.ClientSession(server.url) as http,
     ):
         yield http

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from collections.abc import Callable
 from pathlib import Path
@@ -15,7 +16,8 @@ from dwcp_gateway.services.methods import METHODS, UNARY
 from support.gateway.etcd import etcd_server
 from support.gateway.harness import Running
 
-PAGE: Final = (Path(__file__).resolve().parents[2] / "docs/reference/etcd-api.md").read_text()
+PROJECT: Final = Path(__file__).resolve().parents[2]
+PAGE: Final = (PROJECT / "docs/reference/etcd-api.md").read_text()
 SERVED: Final = {*METHODS, health.CHECK.name, health.WATCH.name}
 HTTP_PATHS: Final = (
     "/health",
@@ -32,7 +34,7 @@ HTTP_PATHS: Final = (
     "/version",
     "/metrics",
     "/debug/vars",
-    "/v3beta/watch",
+    "/v3beta/kv/put",
 )
 
 
@@ -76,3 +78,17 @@ async def test_all_that_a_real_etcd_serves_is_served_or_listed(
     rows = re.findall(r"^\| `(/[^`]*)`.*?\| (\w+) \|", PAGE, re.MULTILINE)
     for path in differing:
         assert any(path.startswith(start) and state != "same" for start, state in rows), path
+
+
+@pytest.mark.programs
+@pytest.mark.timeout(600)
+def test_no_error_adds_to_a_text_of_etcd(peer: Callable[[str], Path]) -> None:
+    """Go's `errors.Is` compares whole texts. etcd's are all in its program."""
+    program = (peer("etcd") / "server").read_bytes()
+    folders = ("client/dwcp", "gateway", "replica")
+    sources = (path.read_text() for one in folders for path in (PROJECT / one).rglob("*.py"))
+    nodes = (node for one in sources if "etcdserver: " in one for node in ast.walk(ast.parse(one)))
+    texts = {str(node.value) for node in nodes if isinstance(node, ast.Constant)}
+    errors = {text for text in texts if text.startswith("etcdserver: ")}
+    assert len(errors) > 20
+    assert not {text for text in errors if text.encode() not in program}

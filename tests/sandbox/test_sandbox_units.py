@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from support.peers.build import MODULES
 from support.sandbox import binaries, images, layout, shell, smoke, wheels
 from support.sandbox.components import control_plane, dns, node, pki, storage
 from support.sandbox.host import network
@@ -205,9 +206,10 @@ def test_cache_key_changes_with_a_version(monkeypatch: pytest.MonkeyPatch) -> No
     assert binaries.current_key() != before
 
 
-def test_the_oldest_accepted_go_can_build_the_module() -> None:
-    module = (binaries.SOURCE / "go.mod").read_text()
-    assert "go {}.{}.0\n".format(*binaries.GO_MINIMUM) in module
+def test_the_oldest_accepted_go_can_build_all_modules() -> None:
+    files = (binaries.SOURCE / "go.mod", *MODULES.glob("*/go.mod"))
+    needed = (binaries.parse_go_version(one.read_text().replace("\ngo ", "\ngo")) for one in files)
+    assert max(needed) == binaries.GO_MINIMUM
 
 
 @pytest.mark.parametrize(

@@ -26,8 +26,9 @@ class Error:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """DWCP gives an error that etcd doesn't. The other fields are patterns for their beginnings.
+    """Only one gives an error, or they give different ones.
 
+    The other fields are patterns for their beginnings. An answer without an error is "ok".
     Without `theirs`, etcd might accept the request. It isn't sent there, so that both stay equal.
     """
 
@@ -40,7 +41,7 @@ class Refusal:
 
     def covers(self, method: str, user: str, request: Message, *answers: object) -> bool:
         """True if this allows DWCP's answer. etcd's answer follows, once it was asked."""
-        ours, theirs = (*answers, None)[:2]
+        ours, theirs, *_ = ("ok" if isinstance(one, Message) else one for one in (*answers, None))
         pairs = [(self.method, method), (self.user, user), (self.ours, ours)]
         if self.theirs is not None:
             pairs.append((self.theirs, theirs))
@@ -74,27 +75,14 @@ def _round_ttl(message: Any) -> None:
     message.TTL = min(message.TTL, 1)
 
 
-def _sort_permissions(message: Any) -> None:
-    message.perm.sort(key=attrgetter("key", "range_end"))
+def _names_no_key(request: Message) -> bool:
+    return all(one.DESCRIPTOR.name in ("TxnRequest", "RequestOp") for one in parts(request))
 
 
-def _attaches_a_key(request: Message) -> bool:
-    return any(one.DESCRIPTOR.name == "PutRequest" and one.lease for one in parts(request))
-
-
-def _hides_an_access(request: Message) -> bool:
-    """True for a transaction with something that etcd doesn't check."""
-    inner = list(parts(request))[1:]
-    names = [one.DESCRIPTOR.name for one in inner]
-    return "TxnRequest" in names or any(
-        name == "PutRequest" and one.prev_kv for name, one in zip(names, inner, strict=True)
-    )
-
-
-LEASE_RIGHTS: Final = "a user must be allowed to write all its keys"
 SEVERAL: Final = "If a request has several faults, the error may name another one than etcd's"
 NO_USER: Final = "[23] etcdserver: user name is empty|16 etcdserver: invalid auth token"
 DENIED: Final = "[27] etcdserver: permission denied"
+AT_ONCE: Final = "A call without valid credentials fails at once"
 LIMITED: Final = "(?!root)"
 REFUSALS: Final = (
     Refusal("keys have at most 16 KiB", "KV|Lock|Election", "[23] a key has at most 16384 bytes"),
@@ -103,7 +91,7 @@ REFUSALS: Final = (
     Refusal("if its answer is larger than 8 MiB", "KV.(Txn|DeleteRange)", "8 the answer is larger"),
     Refusal("if it exceeds the [budget of an operation]", "KV.Txn", "8 .*too many keys"),
     Refusal("passwords that they have hashed themselves", "Auth.User", "12 hashed passwords"),
-    Refusal("Transactions can be nested 49 levels deep", "KV.Txn", "3 .*MaxDepth"),
+    Refusal("Transactions can be nested 49 levels deep", "KV.Txn", "13 .*MaxDepth"),
     Refusal("a number that its enum doesn't define fails with code 3", "", r"3 \S+ is not one of"),
     Refusal(SEVERAL, "KV.Put", "3 etcdserver: key not found", "5 .*lease not found"),
     Refusal(SEVERAL, "KV", "3 etcdserver: (key not found|invalid sort option)", "3 "),
@@ -111,23 +99,17 @@ REFUSALS: Final = (
         SEVERAL, "", f"{NO_USER}|{DENIED}|15 ", "3 |8 grpc|2 .*(not provided|too large|larger than)"
     ),
     Refusal(SEVERAL, "KV.Put", "3 .*key not found|5 .*lease not found", "8 .*space exceeded"),
-    Refusal("Every call except `Authenticate` needs a user", "(?!KV.(Put|Range|Del))", NO_USER),
+    Refusal(SEVERAL, "KV", f"{NO_USER}|{DENIED}", "8 .*space exceeded"),
+    Refusal(AT_ONCE, "Watch", NO_USER),
+    Refusal(AT_ONCE, "Lock|Election", NO_USER, "2 "),
+    Refusal(AT_ONCE, "KV.Txn", NO_USER, request=_names_no_key),
     Refusal(
-        "`Compact`, and raising or clearing an alarm, need root",
-        "KV.Compact|Maintenance|Cluster.Member(?!List)",
-        DENIED,
-        user=LIMITED,
+        "a login fails like one with a wrong password",
+        "Auth.Authenticate",
+        "",
+        "2 .*no password user",
     ),
-    Refusal(LEASE_RIGHTS, "Lease.LeaseKeepAlive", DENIED, user=LIMITED),
-    Refusal(LEASE_RIGHTS, "Lock.Lock|Election.(Campaign|Proclaim)", DENIED, user=LIMITED),
-    Refusal(LEASE_RIGHTS, "KV.Txn", DENIED, user=LIMITED, request=_attaches_a_key),
-    Refusal(
-        "Permissions are also checked in nested transactions, and for `prev_kv`",
-        "KV.Txn",
-        DENIED,
-        user=LIMITED,
-        request=_hides_an_access,
-    ),
+    Refusal("etcd shows all or refuses", "Lease.LeaseLeases", "ok", DENIED, user=LIMITED),
     Refusal(
         "limits the items of a `Txn` in total",
         "KV.Txn",
@@ -141,22 +123,16 @@ REFUSALS: Final = (
         "KV.(Txn|Range)|Lock|Election",
         "3 .*is too large",
     ),
-    Refusal("While the alarm `CORRUPT` is raised, reads fail too", "KV.(Range|Txn)", "15 "),
 )
 MASKS: Final = (
     Mask(
-        "`header.member_id` names the leader, and `header.raft_term` is its term",
+        "`header.member_id` names the leader",
         "ResponseHeader",
         _cleared("raft_term", "member_id", "cluster_id"),
     ),
-    Mask("the remaining time is rounded up", "LeaseTimeToLiveResponse", _round_ttl),
+    Mask("the remaining time is an [estimate]", "LeaseTimeToLiveResponse", _round_ttl),
     Mask("`authRevision` counts differently", "AuthStatusResponse", _cleared("authRevision")),
     Mask("`LeaseLeases` shows a user only", "LeaseLeasesResponse", _only_header, user=LIMITED),
-    Mask(
-        "`RoleGet` sorts permissions with the same key by their end",
-        "AuthRoleGetResponse",
-        _sort_permissions,
-    ),
     Mask("lists the members", "MemberListResponse", _only_header),
     Mask("the same on all gateways", "StatusResponse", _only_header),
     Mask("alarms apply to the whole cluster", "AlarmMember", _cleared("memberID")),
@@ -168,25 +144,19 @@ MASKS: Final = (
     Mask(
         "the newest revision only",
         "SnapshotResponse",
-        _cleared("header", "blob", "remaining_bytes", "version"),
+        _cleared("blob", "remaining_bytes"),
     ),
 )
 JOINED: Final = "one response for each revision; etcd may join past revisions in one response"
-PROGRESS: Final = "A progress request is also answered if the stream has no watch that has begun"
+PROGRESS: Final = "A progress request is also answered if a watch is still catching up"
 PASSWORDS: Final = "Passwords can be longer than 72 bytes"
 TIES: Final = "etcd's order of them is arbitrary"
-ENDED: Final = "A watch that a compaction cancels frees its id at once"
-OPEN_END: Final = "A watch without an end needs the permission for all its keys"
-NO_SPACE: Final = "While the alarm `NOSPACE` is raised, a `Txn` fails only if it executes a put"
 QUOTES: Final = (
     *(one.quote for one in (*REFUSALS, *MASKS)),
     JOINED,
     PROGRESS,
     PASSWORDS,
     TIES,
-    ENDED,
-    NO_SPACE,
-    OPEN_END,
 )
 
 

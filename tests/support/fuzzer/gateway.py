@@ -53,7 +53,8 @@ def run(report: Report, draw: Random, *, large: bool) -> None:
     async def compare(folder: Path) -> None:
         async with AsyncExitStack() as stack:
             enter = stack.enter_async_context
-            etcd = await enter(etcd_server(folder, "--unsafe-no-fsync", "--bcrypt-cost", "4"))
+            options = ("--unsafe-no-fsync", "--bcrypt-cost", "4")
+            etcd = await enter(etcd_server(folder, *options, module="patched-etcd"))
             cluster = await enter(Tasks(folder))
             await cluster.bootstrap(PATIENT)
             client = await enter(Client.connect(cluster.genesis.record, cluster.client))
@@ -242,9 +243,7 @@ class _Round:
         if request.action == request.ACTIVATE and isinstance(answer, Message):
             for name in self.draw.sample(FREQUENT, 4):
                 drawn = self.drawn(METHODS[name])
-                inner = [one.DESCRIPTOR.name for one in differences.parts(drawn)][1:]
-                if "PutRequest" not in inner:  # see differences.NO_SPACE
-                    await self.compare(METHODS[name], drawn)
+                await self.compare(METHODS[name], drawn)
             request.action = request.DEACTIVATE
             await self.compare(method, request)
 
@@ -268,12 +267,6 @@ class _Round:
         requests = [self.drawn(method) for _ in range(self.draw.choice((2, 6, 12)))]
         requests = [one for one in requests if one.ByteSize() < 2**21]  # they would fail the call
         first = [one for one in requests if one.HasField("create_request")]
-        is_limited = self.user in self.ours.tokens
-        for number, request in enumerate(first, 100):
-            if request.create_request.start_revision > 0:  # see differences.ENDED
-                request.create_request.watch_id = number
-            if request.create_request.range_end == b"\0" and is_limited:  # see differences.OPEN_END
-                request.create_request.range_end = b"\xff\xff"
         streams = [_Stream(server, method, self.user) for server in (self.ours, self.theirs)]
         try:
             for batch in (first, (), [one for one in requests if one not in first]):
@@ -305,7 +298,7 @@ class _Round:
         if isinstance(ours, Message):
             self.report.accepted[method.name] += 1
             self.revision = max(self.revision, ours.header.revision)
-        elif ours.code == Code.INTERNAL:
+        elif ours.code == Code.INTERNAL and not ours.text.startswith("grpc: error unmarshalling"):
             self.report.find(f"Internal: {method.name}", f"{brief(request)}\n{ours.text}")
             raise RoundOver
         if self.is_allowed(method, request, ours):

@@ -18,8 +18,8 @@ READY_S = 30
 class Etcd:
     """A server that can be killed and restarted. Its data and its log are in `directory`."""
 
-    def __init__(self, directory: Path, *options: str) -> None:
-        self._directory, self._options = directory, options
+    def __init__(self, directory: Path, *options: str, module: str = "etcd") -> None:
+        self._directory, self._options, self._module = directory, options, module
         self._peer, self.url = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
         self._process: asyncio.subprocess.Process | None = None
 
@@ -27,7 +27,7 @@ class Etcd:
         """Start the server, and wait until it is healthy."""
         with (self._directory / "etcd.log").open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
-                ensure("etcd") / "server",
+                ensure(self._module) / "server",
                 *("--name", "one", "--data-dir", self._directory / "etcd"),
                 *("--listen-peer-urls", self._peer, "--initial-advertise-peer-urls", self._peer),
                 *("--listen-client-urls", self.url, "--advertise-client-urls", self.url),
@@ -55,8 +55,8 @@ async def _is_healthy(http: aiohttp.ClientSession) -> bool:
 
 
 @asynccontextmanager
-async def etcd_server(directory: Path, *options: str) -> AsyncIterator[Etcd]:
-    server = Etcd(directory, *options)
+async def etcd_server(directory: Path, *options: str, module: str = "etcd") -> AsyncIterator[Etcd]:
+    server = Etcd(directory, *options, module=module)
     try:
         await server.start()
         yield server

@@ -36,6 +36,10 @@ func check(what string, holds bool) {
 }
 
 func main() {
+	if os.Args[1] == "reconnect" {
+		reconnect(os.Args[2], os.Args[3])
+		return
+	}
 	client, err := clientv3.New(clientv3.Config{Endpoints: os.Args[1:], DialTimeout: 10 * time.Second})
 	must(err)
 	defer client.Close()

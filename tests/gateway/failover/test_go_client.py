@@ -1,0 +1,35 @@
+"""etcd's Go client continues on another gateway, and recognizes the errors."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from subprocess import PIPE
+
+import pytest
+
+from support.client.members import signer
+from support.gateway.guarded import cluster
+
+pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
+
+
+async def test_watches_and_leases_continue_on_a_gateway_that_refuses_the_token(
+    tmp_path: Path, peer: Callable[[str], Path]
+) -> None:
+    program = peer("clientv3") / "clientv3"
+    async with cluster(tmp_path) as members:
+        await members.admin.set_access(signer("web").public_key, None)
+        first, second = await members.gateway(), await members.gateway(client="web")
+        await first.enable()
+        go = await asyncio.create_subprocess_exec(
+            program, "reconnect", first.address, second.address, stdin=PIPE, stdout=PIPE
+        )
+        async for line in go.stdout:
+            assert b"FAILED" not in line
+            if line == b"stop the members\n":
+                break
+        for node in members.loopback.nodes:
+            node.deaf = True
+        assert (await go.communicate(b"\n"))[0] == b"ok: ErrTimeout\n"
