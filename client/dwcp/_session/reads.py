@@ -189,8 +189,13 @@ class Reads:
     @property
     def idle(self) -> bool:
         """True if no read is queued or in flight."""
-        is_busy = self._asked or self._waiting[True].groups or self._waiting[False].groups
-        return not is_busy and self._pages.idle
+        return not self.callers and self._pages.idle
+
+    @property
+    def callers(self) -> int:
+        """How many calls are queued for a query or in flight."""
+        queued = len(self._waiting[True].groups) + len(self._waiting[False].groups)
+        return queued + sum([len(asked.groups) for asked in self._asked.values()])
 
     def deadline_ms(self) -> int | None:
         """The time at which the next `tick` matters."""
@@ -286,10 +291,7 @@ class Reads:
                 asked.busy.add(member)
             case Reply():
                 return Finding(refused="another-request")
-        if not asked.accepted:
-            lies = self._judge(asked)
-            finding = Finding(lies=(*finding.lies, *lies))
-        return finding
+        return finding if asked.accepted else Finding(lies=(*finding.lies, *self._judge(asked)))
 
     def poll(self, now_ms: int, connected: Iterable[int]) -> ReadOutput | None:
         """Batch waiting reads into queries if there is room, and return all output, if any."""

@@ -6,6 +6,9 @@ answer usually asks again within a moment. After an answer to N callers the next
 waits for N operations, as long as they keep coming. A single caller never waits, because its next
 operation is the one that is awaited.
 
+If most callers are reading, those that have written return later, after some reads of their own. A
+log entry costs several times as much as a query, so they are awaited for up to a round trip.
+
 While a request is in flight, operations queue up for the next one, which is sent when the answer
 arrives. It is sent earlier in two cases. If the members are far away, several requests are in
 flight at a time, a quarter of the round trip apart. And a request that takes three times as long as
@@ -31,6 +34,8 @@ PAUSE_SHARE: Final = 8
 PAUSE_MS_MAX: Final = 10
 """Stop waiting for callers if none has returned for an eighth of the round trip, or for this long,
 whichever is shorter."""
+READING_MS_MAX: Final = 20
+"""The longest wait for callers that read between their writes."""
 APART_SHARE: Final = 4
 FAR_MS: Final = 50
 """A leader counts as far away if its fastest answer took longer than this. Load also delays
@@ -74,6 +79,11 @@ class RequestPacer:
         self._expected = max(self._expected, waiting) + callers
         self._extend_wait(now_ms)
 
+    def note_readers(self, readers: int, now_ms: int) -> None:
+        """Note how many callers are reading when a write is answered."""
+        if readers > self._expected:
+            self._until_ms = now_ms + min(READING_MS_MAX, round(self._usual_ms))
+
     def note_waiting(self, waiting: int, now_ms: int) -> None:
         """Note whether more operations wait than when this was last called."""
         if waiting > self._seen:
@@ -91,7 +101,7 @@ class RequestPacer:
 
     def _extend_wait(self, now_ms: int) -> None:
         pause_ms = min(PAUSE_MS_MAX, round(self._usual_ms / PAUSE_SHARE))
-        self._until_ms = now_ms + max(1, pause_ms)
+        self._until_ms = max(self._until_ms, now_ms + max(1, pause_ms))
 
     def _gap_ms(self) -> int:
         """How long a request holds back the next one."""

@@ -501,6 +501,7 @@ class SessionCore:
             # Callers that could wait do not come back at once, so nobody should wait for them.
             callers = [group.due_ms for group in item.groups].count(0)
             self._pacer.answered(callers, len(self._waiting.groups), took_ms, now_ms)
+            self._pacer.note_readers(self.reads.callers if self.reads else 0, now_ms)
             # A slow link is not the leader's fault. But the link is not slow if a large envelope is
             # answered as soon as the backups have it.
             is_small = item.size_bytes <= SAMPLE_BYTES_MAX

@@ -8,7 +8,7 @@ import pytest
 
 from dwcp._session.operation_queue import Limits
 from dwcp._session.outcomes import Answered
-from dwcp._session.request_pacer import FULL_ENVELOPE
+from dwcp._session.request_pacer import FULL_ENVELOPE, READING_MS_MAX, RequestPacer
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.operations import PutResponse
@@ -149,3 +149,18 @@ def test_64_callers_cost_one_envelope_one_signature_and_two_verifications(
         assert all(isinstance(world.outcomes[ticket], Answered) for ticket in tickets)
     assert counts == {"signatures": 10, "verifications": 20}
     assert world.core.envelopes == before + 10
+
+
+@pytest.mark.parametrize(
+    ("writers", "readers", "wait_ms"), [(8, 50, READING_MS_MAX), (8, 2, 5), (1, 50, 0)]
+)
+def test_writers_are_awaited_longer_while_most_callers_read(
+    writers: int, readers: int, wait_ms: int
+) -> None:
+    pacer = RequestPacer(50, FULL_ENVELOPE)
+    for _ in range(50):
+        pacer.sent(0)
+        pacer.answered(writers, 0, ROUND_TRIP_MS, 0)
+    pacer.note_readers(readers, 0)
+    pacer.note_waiting(1, 0)
+    assert pacer.due_ms(1, 0) == wait_ms
