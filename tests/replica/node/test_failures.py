@@ -95,7 +95,8 @@ async def test_a_bug_in_the_store_fails_one_operation_with_internal(
             assert await world.cluster.http.metric(place, "dwcp_internal_errors_total") == 1
         assert "internal-error" in caplog.messages
         async with serving(client, accounts=False) as (gateway, _):
-            url, put = f"{gateway.address}/v3/kv/put", {"key": b64encode(b"bad").decode()}
+            url = f"{gateway.presence.address}/v3/kv/put"
+            put = {"key": b64encode(b"bad").decode()}
             async with world.cluster.http.session.post(url, json=put) as response:
                 assert (await response.json())["code"] == Code.INTERNAL
         monkeypatch.setattr(Mvcc, "at", lambda *_: 1 / 0)
