@@ -44,12 +44,12 @@ class EventLoop(uvloop.Loop):
         number belongs to another connection or file.
         """
         try:
-            transport, protocol = await super().create_connection(*args, **kwargs)
+            made: Any = await super().create_connection(*args, **kwargs)
         finally:
             if (sock := kwargs.get("sock")) is not None:
                 sock.detach()
-        system.keep_alive(transport)  # here it also reaches libraries, such as kopf's watches
-        return transport, protocol
+        system.keep_alive(made[0])  # here it also reaches libraries, such as kopf's watches
+        return made
 
     def close(self) -> None:
         """Cancel the remaining tasks, wait up to a second for them, and close the loop.

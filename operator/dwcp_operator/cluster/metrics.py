@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from prometheus_client import Counter, Gauge, Histogram, generate_latest
 
@@ -20,14 +20,14 @@ class OperatorMetrics:
 
     def __init__(self) -> None:
         self._registry = new_registry()
-        common: dict[str, Any] = {"namespace": "dwcp_operator", "registry": self._registry}
-        counter, self._gauge = partial(Counter, **common), partial(Gauge, **common)
+        counter = partial(Counter, namespace="dwcp_operator", registry=self._registry)
+        self._gauge = partial(Gauge, namespace="dwcp_operator", registry=self._registry)
         self.rounds = Histogram(
-            "reconcile_seconds",
+            "dwcp_operator_reconcile_seconds",
             "Duration of a reconcile round",
             ["kind"],
             buckets=_BUCKETS,
-            **common,
+            registry=self._registry,
         )
         self.errors = counter("errors_total", "Rounds that ended in an error", ["reason"])
         self.steps = counter("steps_total", "Steps that were carried out", ["kind"])
