@@ -16,3 +16,11 @@ async def wait_at_most(seconds: float | None, event: Awaitable[object]) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             await event
+
+
+def until_next_s(period_s: float) -> float:
+    """The time until the clock's next multiple of a period, which is at least a tenth of it.
+
+    Periodic tasks that sleep for this long wake up together. Waking up costs more than their work.
+    """
+    return 1.1 * period_s - (time.monotonic() + period_s / 10) % period_s

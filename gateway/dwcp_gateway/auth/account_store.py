@@ -36,7 +36,7 @@ from dwcp.wire.decoders import json_decoder_of
 from dwcp_gateway.auth.accounts import Accounts, Change, User, refuse
 from dwcp_gateway.auth.tokens import NO_NAME, Caller, Tokens
 from dwcp_gateway.auth.user_file import ANYBODY, UserFile
-from dwcp_runtime.waiting import wait_at_most
+from dwcp_runtime.waiting import until_next_s, wait_at_most
 
 READ_EVERY_S: Final = 1.0
 READ_GAP_S_MIN: Final = 0.02
@@ -203,7 +203,7 @@ class AccountStore:
                 self._read_ended.set()
                 self._read_ended.clear()
             await asyncio.sleep(READ_GAP_S_MIN)
-            await wait_at_most(READ_EVERY_S, self._wanted.wait())
+            await wait_at_most(until_next_s(READ_EVERY_S), self._wanted.wait())
 
     async def authenticate(self, name: str, password: str, address: str) -> str:
         """Check a password, and return a token that ends with the accounts' version.

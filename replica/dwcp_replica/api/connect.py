@@ -47,6 +47,7 @@ from dwcp_replica.api.problems import Problems
 from dwcp_replica.api.reply_routes import REVOKED, Answer, encode_answer
 from dwcp_runtime.frame_socket import FrameSocket, serve_websocket
 from dwcp_runtime.http_server import exempt
+from dwcp_runtime.waiting import until_next_s
 
 HELLO_TIMEOUT_S: Final = 5.0
 HEARTBEAT_S: Final = 10.0
@@ -294,7 +295,9 @@ class ConnectHandler:
         notice = GatewayNotice(self._host.has_leader(), frozenset(urls[:GATEWAYS_LISTED_MAX]))
         gateway.put(msgspec.msgpack.encode(notice))
         if repeats:
-            asyncio.get_running_loop().call_later(GATEWAY_NOTICE_S, self._notify, gateway, repeats)
+            asyncio.get_running_loop().call_later(
+                until_next_s(GATEWAY_NOTICE_S), self._notify, gateway, repeats
+            )
 
     def _take(
         self, service: ClientService, client: bytes, answers: _AnswerWriter, frame: bytes

@@ -150,7 +150,9 @@ class StateDirectory:
 
     def check(self, seconds: float) -> None:
         """Look for damage for about this long, in one pass a day. Raises DiskFailure."""
-        if self._scrubber.is_done and time.monotonic() - self._checked_s >= CHECK_EVERY_S:
+        if self._scrubber.is_done and not self._scrubber.damaged:
+            if time.monotonic() - self._checked_s < CHECK_EVERY_S:
+                return
             self._scrubber, self._checked_s = Scrubber(self.records), time.monotonic()
         with suppress(*_DAMAGE):
             with suppress(lmdb.ReadersFullError):  # the next call goes on

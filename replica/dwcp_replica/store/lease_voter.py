@@ -38,8 +38,9 @@ from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.store import Store
 
 POLL_MS: Final = 50
+"""The shortest time from one `poll` to `due_ms`."""
 REST_MS: Final = 500
-"""The shortest and the longest time from one `poll` to `due_ms`."""
+"""The time between two polls while no timer is due."""
 GAP_MS: Final = 100
 """The minimum time between two votes."""
 GIVE_UP_MS: Final = 10_000
@@ -90,7 +91,8 @@ class LeaseVoter:
 
     def due_ms(self) -> int:
         """When `poll` should be called next."""
-        soon_ms, late_ms = ((self._polled_ms or 0) + ms for ms in (POLL_MS, REST_MS))
+        soon_ms = (self._polled_ms or 0) + POLL_MS
+        late_ms = soon_ms + -soon_ms % REST_MS  # other periodic tasks wake up then too
         if self.has_news() or not self._hears_quorum():
             return soon_ms
         return max(soon_ms, min([late_ms, *(heap[0][0] for heap in self._timers.values() if heap)]))

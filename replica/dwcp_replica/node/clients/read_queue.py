@@ -22,6 +22,7 @@ from dwcp.wire.query import MAX_QUERY_BYTES, Query, QueryBody, decode_query_body
 from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.store.sessions import RefusalReason
 from dwcp_replica.store.store import Store
+from dwcp_runtime.waiting import until_next_s
 
 QUERIES_MAX: Final = 512
 BYTES_MAX: Final = 32 * 1024 * 1024
@@ -131,7 +132,7 @@ class ReadQueue:
         """Count keys in short slices until cancelled, so that a large count finds that done."""
         while True:
             has_more = self._refresh_slice()
-            await asyncio.sleep(SLICE_S_MAX if has_more else INDEX_PAUSE_S)
+            await asyncio.sleep(SLICE_S_MAX if has_more else until_next_s(INDEX_PAUSE_S))
 
     def _refresh_slice(self) -> bool:
         """Returns True if there is more to do."""

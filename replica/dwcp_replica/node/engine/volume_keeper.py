@@ -27,7 +27,7 @@ from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.startup import Recovered
 from dwcp_replica.store.kv.disks import NO_REPORT, is_news
 from dwcp_replica.store.member_operations import member_envelope
-from dwcp_runtime.waiting import wait_at_most
+from dwcp_runtime.waiting import until_next_s, wait_at_most
 
 POLL_S: Final = 1.0
 BUSY_POLL_S: Final = 0.05
@@ -123,7 +123,7 @@ class VolumeKeeper:
             self._state.check(CHECK_S)
             records = self._state.records
             is_busy = (is_busy or records.is_writing) and records.failure is None
-            await wait_at_most(BUSY_POLL_S if is_busy else POLL_S, self._woken.wait())
+            await wait_at_most(BUSY_POLL_S if is_busy else until_next_s(POLL_S), self._woken.wait())
 
     def close(self) -> None:
         """Wait for the threads, and give back the spare file's space."""
