@@ -121,14 +121,23 @@ async def test_a_new_client_that_only_reads_opens_no_session() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("protocol", ["raft", "pbft"])
-@pytest.mark.parametrize("fault", ["down", pytest.param("lies", marks=pytest.mark.liars)])
+@pytest.mark.parametrize(
+    ("protocol", "trust", "fault"),
+    [
+        ("raft", "Crash", "down"),
+        ("raft", "Byzantine", "down"),
+        ("pbft", "Byzantine", "down"),
+        pytest.param("raft", "Byzantine", "lies", marks=pytest.mark.liars),
+        pytest.param("pbft", "Byzantine", "lies", marks=pytest.mark.liars),
+    ],
+)
 async def test_one_faulty_member_sends_no_read_through_the_log(
-    tmp_path: Path, protocol: str, fault: str
+    tmp_path: Path, protocol: str, trust: str, fault: str
 ) -> None:
     """Real members also write entries of their own, so this counts the client's envelopes."""
-    async with Tasks(tmp_path, liars={2: "wrong-replies"} if fault == "lies" else {}) as cluster:
-        cluster.operator.protocol = protocol
+    liars = {2: "wrong-replies"} if fault == "lies" else {}
+    async with Tasks(tmp_path, 3 if trust == "Crash" else 4, liars) as cluster:
+        cluster.operator.protocol, cluster.operator.trust = protocol, trust
         genesis = await cluster.operator.bootstrap(cluster.places, PATIENT)
         if fault == "down":
             await cluster.stop(cluster.places[2])

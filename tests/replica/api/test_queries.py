@@ -182,6 +182,9 @@ async def test_a_member_does_not_hide_a_write_that_it_has_voted_to_commit(
         await until(lambda: member.admission.reads._early, what="the read waits")
         resume.set()
         assert (await reading).revision == written.revision
+        # Its votes say nothing about the writes of another epoch.
+        member.admission.enter(msgspec.structs.replace(member.record, epoch=1), 3, member.signer)
+        assert isinstance(await cluster.http.post(place, client.query(READ)), Busy)
 
 
 @pytest.mark.slow

@@ -8,6 +8,7 @@ in the meantime.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -40,6 +41,7 @@ from dwcp.wire.members.switch import (
     VersionSwitch,
 )
 from dwcp.wire.members.volume import DiskReport
+from dwcp.wire.operations import reads_only
 from dwcp.wire.query import Query, QueryBody
 from dwcp.wire.records import NO_ADMIN, AdminChange, scope_of
 from dwcp.wire.watch import LAST, Pull
@@ -213,6 +215,9 @@ class _Round:
 
     def query(self) -> None:
         body = self.values.of(QueryBody, wide=self.draw.random() < 0.1)
+        if self.draw.random() < 0.9:  # one write gets the whole query refused
+            with suppress(RecursionError):
+                body = QueryBody(body.nonce, tuple(filter(reads_only, body.operations)))
         query = Query(self.draw.choice(self.clients), msgspec.msgpack.encode(body), bytes(64))
         with self.report.measure("Query", body):
             if isinstance(read := read_query(query), QueryBody):

@@ -21,7 +21,7 @@ _Response = TypeVar("_Response")
 
 
 class Ask(Protocol):
-    """Executes one operation through the log. See Driver.ask."""
+    """Executes one operation. See Driver.ask."""
 
     async def __call__(
         self, operation: Operation, kind: type[_Response], timeout_ms: int
