@@ -116,6 +116,7 @@ class Driver:
         self._core.reads.is_sending = lambda member: self._connections[member].is_receiving
         self._connection_tasks: dict[int, asyncio.Task[None]] = {}
         self._watches = Subscriptions(checker, self._send_pull, self._history, self._on_lie)
+        self.has_waiter = self._watches.has_waiter
         self._document_file, self._via = document_file, None if via is None else frozenset(via)
         self._documents: Documents | None = None
         self._claimed_session: int | None = None

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
+from itertools import islice
 from typing import Final, Protocol, Self
 
 from dwcp import errors
@@ -201,6 +202,11 @@ class Subscriptions:
         if watch in self._watches:
             del self._watches[watch]
             self.streams.remove(watch)
+
+    def has_waiter(self, prefix: bytes, newest: int = 64) -> bool:
+        """True if one of the newest watches is on a single key with this prefix."""
+        interests = (watch.interest for watch in islice(reversed(self._watches), newest))
+        return any(one.key.startswith(prefix) and not one.range_end for one in interests)
 
     def resume(self, watch: Subscription) -> None:
         """Resume a watch whose consumer has room again."""

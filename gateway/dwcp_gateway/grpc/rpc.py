@@ -42,6 +42,7 @@ from dwcp_gateway.grpc.http2_headers import header_block
 from dwcp_gateway.grpc.http_bridge import Http1, HttpBridge
 from dwcp_gateway.json_mapping import BadMessageError
 from dwcp_gateway.metrics import GatewayMetrics
+from dwcp_gateway.services.locks import join_wait_ms
 from dwcp_gateway.services.messages import range_response
 from dwcp_gateway.services.methods import DIRECT, METHODS, STREAMS, UNARY, Direct, Method
 from dwcp_gateway.services.ranges import is_list, read_large_range, read_list
@@ -221,7 +222,8 @@ class _Call:
         """Send the call's only operation. Raises errors.DWCPError."""
         self._direct, self._backend, self._operation = direct, backend, operation
         timeout_ms = int(min(backend.timeout_ms, self.timeout_s * 1000 + _AFTER_DEADLINE_MS))
-        ticket = backend.driver.submit((operation,), self, timeout_ms, backend.rights.owner)
+        owner, wait_ms = backend.rights.owner, join_wait_ms(backend, operation, timeout_ms)
+        ticket = backend.driver.submit((operation,), self, timeout_ms, owner, wait_ms)
         self._stop = partial(backend.driver.withdraw, ticket)
 
     def start(self, work: _Work) -> None:

@@ -15,7 +15,9 @@ from dwcp.wire.operations import (
     DeleteRangeResponse,
     LeaseGrantRequest,
     LeaseGrantResponse,
+    Operation,
     PutRequest,
+    RangeRequest,
     TxnRequest,
     TxnResponse,
 )
@@ -31,10 +33,23 @@ NO_LEADER_KEY: Final = '"leader" field must be provided'
 SESSION_EXPIRED: Final = "mutex: session is expired"
 SESSION_TTL_S: Final = 60
 """The TTL of the lease that a caller without one gets, as in etcd. It is never renewed."""
+JOIN_WAIT_MS: Final = 25
 
 _In = TypeVar("_In")
 _Out = TypeVar("_Out")
 _Handler = Callable[[Backend, _In], Coroutine[Any, Any, _Out]]
+
+
+def join_wait_ms(backend: Backend, operation: Operation, timeout_ms: int) -> int:
+    """How long an operation may wait for others: only if it joins the queue of etcd's `Mutex`.
+
+    If another caller of this gateway waits for that lock, its release comes first in any case.
+    Sharing a log entry with it halves the entries of a busy lock.
+    """
+    match type(operation) is TxnRequest and operation.success:
+        case PutRequest(), RangeRequest(key=prefix, sort_target="CREATE", limit=1):
+            return min(JOIN_WAIT_MS, timeout_ms // 10) if backend.driver.has_waiter(prefix) else 0
+    return 0
 
 
 def _with_unknown_code(handler: _Handler[_In, _Out]) -> _Handler[_In, _Out]:

@@ -1,10 +1,11 @@
-"""Locks and elections for callers that don't provide a lease."""
+"""Locks and elections through a gateway."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
 
+import grpc
 import pytest
 import pytest_asyncio
 
@@ -13,8 +14,10 @@ from dwcp.wire.codes import Code
 from dwcp.wire.operations import LeaseGrantRequest, LeaseGrantResponse
 from dwcp_gateway.proto import election_pb2 as election
 from dwcp_gateway.proto import lock_pb2 as lock
-from dwcp_gateway.services import locks
+from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_gateway.services import locks, messages
 from support.gateway.harness import Running, running
+from support.replica.wait import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -65,3 +68,23 @@ async def test_a_negative_lease_keeps_its_sign_in_the_key(gateway: Running) -> N
     await gateway.backend.ask(LeaseGrantRequest(60, -10), LeaseGrantResponse)
     held = await locks.acquire(gateway.backend, lock.LockRequest(name=b"gate", lease=-10))
     assert held.key == b"gate/-a"
+
+
+async def test_joining_a_busy_lock_shares_an_entry_with_the_next_release(
+    gateway: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(locks, "JOIN_WAIT_MS", 60_000)
+    monkeypatch.setattr(gateway.backend, "timeout_ms", 600_000)
+    backend, client = gateway.backend, gateway.client
+    first = pb.RangeRequest(key=b"busy/", range_end=b"busy0", limit=1, sort_target="CREATE")
+    join = pb.TxnRequest(success=[{"request_put": {"key": b"busy/3"}}, {"request_range": first}])
+    await client.put("busy/1", "")
+    async with client.watch("busy/", "busy0"), client.watch("other/1"):
+        assert not locks.join_wait_ms(backend, messages.txn_of(join), 5000), "nobody waits for it"
+    async with client.watch("busy/1"), grpc.aio.insecure_channel(gateway.address) as channel:
+        before = backend.driver.envelopes
+        joining = channel.unary_unary("/etcdserverpb.KV/Txn")(join.SerializeToString())
+        await until(lambda: bool(backend.driver._core._waiting.groups), what="the join waits")
+        await client.delete("busy/1")
+        await joining
+        assert backend.driver.envelopes == before + 1
