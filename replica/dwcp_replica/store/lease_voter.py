@@ -52,8 +52,8 @@ IDLE_MS: Final = AHEAD_MS // 2
 RENEWALS_PER_POLL: Final = 4096
 """Limits the work after a start, when all leases are new to the member."""
 
-_Timers = list[tuple[int, Renewal]]
-"""A heap of (when to vote, the renewal)."""
+_Timers = list[tuple[int, int, int]]
+"""A heap of (when to vote, number of the renewal, id of the lease)."""
 _Kind = tuple[bool, bytes]
 """(True for the end of a lease and False for its half, the lease's owner)."""
 
@@ -77,6 +77,8 @@ class LeaseVoter:
         self._since_ms = now_ms
         self._seen = 0
         """The renewals up to this number have timers."""
+        self._latest: dict[int, int] = {}
+        """By the lease's id, a renewal that has made the timers of earlier ones needless."""
         self._store.key_store.leases.forget_taken()
         self._applied, self._applied_ms = self._store.applied_index, now_ms
         self._timers: defaultdict[_Kind, _Timers] = defaultdict(list)
@@ -119,6 +121,7 @@ class LeaseVoter:
         if keys.keys.head.renewals < self._seen:
             return None  # a fetched state can be older than a lost one
         self._set_timers(keys, now_ms)
+        self._drop_timers(keys)
         if store.applied_index != self._applied:
             self._applied, self._applied_ms = store.applied_index, now_ms
         is_idle = now_ms - self._applied_ms >= IDLE_MS
@@ -132,13 +135,14 @@ class LeaseVoter:
         return self._vote(keys, now_ms, signer, is_idle=is_idle)
 
     def _set_timers(self, keys: KeyStore, now_ms: int) -> None:
-        """Start the timers of new renewals, and from time to time drop those of old ones."""
+        """Start the timers of new renewals."""
         head = keys.keys.head
         if head.renewals > self._seen:
             for id_ in (ids := keys.leases.take_renewed(RENEWALS_PER_POLL)):
                 if (lease := keys.leases.get(id_)) and lease.renewal > self._seen:
+                    self._latest[id_] = lease.renewal
                     for expired, after_ms in ((False, lease.ttl * 500), (True, lease.ttl * 1000)):
-                        timer = (now_ms + after_ms, (lease.renewal, id_))
+                        timer = (now_ms + after_ms, lease.renewal, id_)
                         heapq.heappush(self._timers[expired, lease.owner], timer)
             self._seen = self._seen if len(ids) == RENEWALS_PER_POLL else head.renewals
         if self._epoch != self._store.record.epoch:
@@ -146,8 +150,15 @@ class LeaseVoter:
             while self._counted:
                 kind, timers = self._counted.popitem()
                 self._timers[kind] = sorted(self._timers[kind] + timers)
-        if self.timers > 4 * head.leases + RENEWALS_PER_VOTE:
-            latest = {(lease.renewal, id_) for id_, lease in keys.leases.items()}
+
+    def _drop_timers(self, keys: KeyStore) -> None:
+        """Drop the timers of replaced renewals: the next ones always, and all from time to time."""
+        for heap in self._timers.values():
+            while heap and heap[0][1] < self._latest.get(heap[0][2], 0):
+                heapq.heappop(heap)
+        if self.timers + len(self._latest) > 5 * keys.keys.head.leases + RENEWALS_PER_VOTE:
+            self._latest = {id_: lease.renewal for id_, lease in keys.leases.items()}
+            latest = set(self._latest.values())
             for table in (self._timers, self._counted):
                 for kind in list(table):
                     if kept := sorted(one for one in table.pop(kind) if one[1] in latest):
@@ -200,7 +211,7 @@ class LeaseVoter:
             count_max = min(len(chosen) + max(1, RENEWALS_PER_VOTE // len(due)), RENEWALS_PER_VOTE)
             again: _Timers = []
             while timers and timers[0][0] <= now_ms and len(chosen) < count_max:
-                timer = _, (renewal, id_) = heapq.heappop(timers)
+                timer = _, renewal, id_ = heapq.heappop(timers)
                 if (lease := keys.leases.renewed_by(renewal, id_)) is None:
                     continue
                 # After members were removed, the stored votes may be enough. A vote counts them.
@@ -210,7 +221,7 @@ class LeaseVoter:
                     continue
                 again.append(timer)
                 if id_ not in renewing:
-                    chosen.append(timer[1])
+                    chosen.append((renewal, id_))
             for timer in again:
                 heapq.heappush(timers, timer)
         return tuple(chosen)

@@ -18,6 +18,7 @@ def one_vote_ends_a_lease(patches: Patches) -> None:
 def old_renewal_counts(patches: Patches) -> None:
     """A vote on an earlier renewal of a lease counts for the latest one."""
     patches.set(Leases, "renewed_by", lambda self, _renewal, id_: self.get(id_))
+    patches.set(LeaseVoter, "_drop_timers", lambda _self, _keys: None)
 
 
 def timers_run_fast(patches: Patches) -> None:

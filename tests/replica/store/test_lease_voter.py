@@ -104,6 +104,15 @@ def test_renewed_and_revoked_leases_cost_no_votes_and_leave_no_timers() -> None:
     assert alone.voter.timers < 2 * RENEWALS_PER_VOTE
 
 
+def test_a_lease_that_is_renewed_in_time_has_only_its_newest_timers() -> None:
+    alone = Alone()
+    alone.keys.execute(LeaseGrantRequest(10, 1), 1000)
+    for _ in range(3):
+        alone.keys.execute(LeaseKeepAliveRequest(1), 1000)
+        alone.wait(3000)
+        assert alone.voter.timers == 2
+
+
 def test_each_lease_gets_its_timers_once_also_after_a_state_transfer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
