@@ -54,7 +54,7 @@ OVERLOAD_MS: Final = 2000
 SCAN_BYTES: Final = 1024
 """A range of keys is short to ask for, and costs the members at least as much as this in puts."""
 OVERLOADED: Final = "the cluster is overloaded, and this call was not executed: try again later"
-_PLAIN: Final = (PutRequest, RangeRequest, TxnRequest)
+_PLAIN: Final = (PutRequest, RangeRequest, TxnRequest, LeaseKeepAliveRequest)
 _CHEAP: Final = (LeaseGrantRequest, LeaseKeepAliveRequest, AccountsGetRequest, StatusRequest)
 _RENEWING: Final = {LeaseKeepAliveRequest, LeaseTimeToLiveRequest}
 _VITAL: Final = {*_RENEWING, AccountsGetRequest, StatusRequest}

@@ -80,8 +80,10 @@ def random_lease_id() -> int:
 
 async def grant(backend: Backend, m: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
     """Lease.LeaseGrant."""
-    request = LeaseGrantRequest(m.TTL, m.ID or random_lease_id())
+    now_s, request = time.monotonic(), LeaseGrantRequest(m.TTL, m.ID or random_lease_id())
     header, result = await backend.ask(request, LeaseGrantResponse)
+    is_long = result.ttl / WAITS_PER_TTL >= WAIT_S_MAX  # its stream does not know the TTL yet
+    _note_renewal(backend, result.id, now_s, result.ttl if is_long else 0)
     return pb.LeaseGrantResponse(
         header=backend.header(header.revision), ID=result.id, TTL=result.ttl
     )
@@ -117,14 +119,18 @@ def keep_alive(
         wait_ms = int(1000 * max(0, min(spare_s, ttl_s / WAITS_PER_TTL, WAIT_S_MAX)))
         header, result = await backend.ask(request, LeaseKeepAliveResponse, wait_ms)
         answered_s, ttl_s = time.monotonic(), min(ttl_s, result.ttl or inf)
-        if len(backend.halfway_s) >= REMEMBERED_LEASES_MAX:
-            backend.halfway_s.clear()
-        backend.halfway_s[m.ID] = now_s + min(ttl_s, result.ttl) / 2
+        _note_renewal(backend, m.ID, now_s, min(ttl_s, result.ttl))
         return pb.LeaseKeepAliveResponse(
             header=backend.header(header.revision), ID=result.id, TTL=result.ttl
         )
 
     return pipelined(requests, renew)
+
+
+def _note_renewal(backend: Backend, lease: int, sent_s: float, ttl_s: float) -> None:
+    if len(backend.halfway_s) >= REMEMBERED_LEASES_MAX:
+        backend.halfway_s.clear()  # each lease's next renewal then leaves at once
+    backend.halfway_s[lease] = sent_s + ttl_s / 2
 
 
 async def time_to_live(

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from dwcp._session.operation_queue import Group
+from dwcp.wire.operations import LeaseGrantRequest
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import keys
 from support.gateway.harness import Running
@@ -39,7 +40,7 @@ class Holder:
 @pytest.fixture
 async def holder(gateway: Running, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Holder]:
     for ttl_s in (2, 60, DAY_S):
-        await keys.grant(gateway.backend, pb.LeaseGrantRequest(ID=ttl_s, TTL=ttl_s))
+        await gateway.client.execute(LeaseGrantRequest(ttl_s, ttl_s))
     holder, queue = Holder(gateway), gateway.backend.driver._core._waiting
     add = queue.add
 
@@ -70,6 +71,15 @@ async def test_a_renewal_waits_only_if_no_lease_is_endangered(
     for pause_s, lease, wait_ms in renewals:
         holder.now_s += pause_s
         await holder.renew(lease)
+        assert holder.waits_ms.pop() == wait_ms
+
+
+async def test_a_grant_tells_the_gateway_a_long_ttl(holder: Holder, gateway: Running) -> None:
+    await holder.renew(60)
+    for ttl_s, wait_ms in ((10, 250), (9, 0)):
+        await keys.grant(gateway.backend, pb.LeaseGrantRequest(ID=ttl_s, TTL=ttl_s))
+        holder.now_s += 1
+        await holder.renew(ttl_s)
         assert holder.waits_ms.pop() == wait_ms
 
 
