@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -78,10 +79,15 @@ def test_answers_survive_wrong_code_an_update_a_restore_and_a_recovery(
         assert versions_so_far(local) == b"11"
         assert sum(pid != before[name] for name, pid in local.pids().items()) == 1
 
+        (chain := tmp_path / "chain").mkdir()
+        local.ok("backup create", "--to", str(chain))
+        before_update = datetime.now(UTC).isoformat()
+
         install(tmp_path / "code", 1, 2)
         local.here("up", "-f", manifest(2), "--timeout=150s")
         assert versions_so_far(local) == b"112"
         assert local.names() == [*before]
+        local.ok("backup create", "--to", str(chain), "--incremental", "23")
 
         local.here("down")
         (tmp_path / "code/history.py").write_text(CODE.format((1, 2)).replace("%d", "v%d"))
@@ -96,6 +102,10 @@ def test_answers_survive_wrong_code_an_update_a_restore_and_a_recovery(
         words = ["backup", "restore", *tmp_path.glob("*.dwcpbackup"), "--genesis", genesis]
         subprocess.run([*local.command, *words, "--to", restored.root], check=True, timeout=120)
         assert versions_so_far(restored) == b"11222"
+    with local_cluster(tmp_path / "undone") as undone:
+        words = ["backup", "restore", chain, "--genesis", genesis, "--at", before_update]
+        subprocess.run([*local.command, *words, "--to", undone.root], check=True, timeout=120)
+        assert versions_so_far(undone) == b"111"
     with local_cluster(tmp_path / "recovered") as recovered:
         asked = local.dwcp("recover", "--to", str(recovered.root)).stderr
         index = re.findall(r"--lose-above (\d+)", asked)[0]
