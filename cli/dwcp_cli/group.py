@@ -184,10 +184,12 @@ def _similar(word: str, paths: list[str]) -> list[str]:
     """The commands that a user may have meant by `word`."""
     from difflib import get_close_matches
 
+    if word == "delete":
+        return ["del"]  # more likely than `doc delete`
     if exact := [path for path in paths if word in (path.split()[-1], path.replace(" ", "-"))]:
         return exact
     if begun := [path for path in paths if " " not in path and word.startswith(path)]:
-        return begun  # such as `del` for `delete`
+        return begun
     names = [path for path in paths if " " not in path]
     last = get_close_matches(word, {path.split()[-1] for path in paths}, n=1)
     if last and last[0] not in names:
