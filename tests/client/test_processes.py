@@ -112,6 +112,9 @@ async def test_a_liar_is_outvoted_and_named(tmp_path: Path) -> None:
         for _ in range(100):
             code, out, problems = await dwcp(directory, "get", "a")
             assert (code, out) == (0, b"a\n4\n")
+            # A reply to a read proves nothing if it claims a later revision. One to a write does.
+            code, out, problems = await dwcp(directory, "put", "a", "4")
+            assert (code, out) == (0, b"OK\n")
             if warned in problems:
                 return
         raise AssertionError("its lies always came later than the answer")
