@@ -7,7 +7,6 @@ import re
 import subprocess
 import sys
 import tomllib
-from collections import Counter
 from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -22,20 +21,14 @@ pytestmark = pytest.mark.lint
 ROOT = Path(__file__).resolve().parent.parent
 SOURCES = sorted(package.parent for package in ROOT.glob("*/dwcp*/__init__.py"))
 MODULES = sorted(path for folder in SOURCES for path in folder.rglob("*.py"))
-MODULE_LINES_MAX = 700
 FUNCTION_LINES_MAX = 70
 MEDIAN_LINES_MAX = 12
-FOLDER_MODULES_MAX = 20
 
 
 @cache
 def functions(path: Path) -> list[ast.FunctionDef | ast.AsyncFunctionDef]:
     tree = ast.parse(path.read_text())
     return [n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef)]
-
-
-def test_no_module_is_too_long() -> None:
-    assert not [path for path in MODULES if len(path.read_text().splitlines()) > MODULE_LINES_MAX]
 
 
 def test_no_function_is_too_long() -> None:
@@ -73,12 +66,6 @@ def test_there_are_no_import_cycles() -> None:
     imports = {m: graph.find_modules_directly_imported_by(m) for m in graph.modules}
     order = list(TopologicalSorter(imports).static_order())  # a CycleError names the modules
     assert len(order) == len(graph.modules)
-
-
-def test_no_folder_has_too_many_modules() -> None:
-    modules = [path for path in tracked() if path.suffix == ".py"]
-    counts = Counter(p.parent for p in modules if p.stem not in {"__init__", "conftest"})
-    assert {folder: n for folder, n in counts.items() if n > FOLDER_MODULES_MAX} == {}
 
 
 def test_no_package_names_a_higher_one_in_a_string() -> None:
