@@ -180,7 +180,8 @@ def test_a_liar_cannot_fill_the_log_with_answers_that_nobody_asked_for() -> None
 
 def test_records_and_ranges_that_were_deleted_meanwhile_are_removed() -> None:
     talk = left_behind(keys=1500)
-    before = len(talk.stores[3].storage.ranges().table().ranges)
+    before = {one.low for one in talk.stores[3].storage.ranges().table().ranges}
+    assert len(before) > 1
     talk.write(DeleteRangeRequest(b"\0", b"\0"))
     talk.write(CompactionRequest(talk.stores[0].revision))
     for number in range(12):
@@ -189,7 +190,7 @@ def test_records_and_ranges_that_were_deleted_meanwhile_are_removed() -> None:
     talk.wait(4000)
     assert len(talk.of(3, TransferDone)) == 1
     assert len(set(talk.digests())) == 1
-    assert len(talk.stores[3].storage.ranges().table().ranges) != before
+    assert before - {one.low for one in talk.stores[3].storage.ranges().table().ranges}
 
 
 def _checkpoint(change: Callable[[StableCheckpoint], StableCheckpoint]) -> Change:
