@@ -26,6 +26,7 @@ TOPICS: Final = {
     "Transactions": (
         "txn Key Condition Put Get Delete Txn Op TxnResult execute ExecuteResult Failure"
     ),
+    "Receipts": "verify_receipt VerifiedReceipt",
     "Watches": "watch Watch WatchResponse WatchEvent",
     "Leases": (
         "lease Lease lease_grant lease_keep_alive lease_revoke lease_time_to_live leases "
@@ -76,7 +77,7 @@ CLASSES: Final[tuple[type, ...]] = tuple(
     and not one.__module__.startswith(("dwcp.wire", "dwcp.crdt.conflicts", "dwcp.machine"))
 )
 """The classes that are written for applications, with complete docstrings."""
-FUNCTIONS: Final = (dwcp.prefix_end,)
+FUNCTIONS: Final = (dwcp.prefix_end, dwcp.verify_receipt)
 VALUES: Final = tuple(cls for cls in CLASSES if hasattr(cls, "__match_args__"))
 """Classes that describe each of their fields."""
 ERRORS: Final = (

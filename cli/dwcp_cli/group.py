@@ -46,6 +46,7 @@ SECTIONS: Final[Sections] = {
         "get": Lazy("data.keys:get", "Read a key, or all keys with a prefix."),
         "del": Lazy("data.keys:delete", "Delete a key, or all keys with a prefix."),
         "txn": Lazy("data.txn:txn", "Check conditions and change keys in one atomic step."),
+        "verify": Lazy("data.verify:verify", "Check the receipt of a write."),
         "watch": Lazy("data.watch:watch", "Print changes of keys as they happen."),
         "compact": Lazy("data.keys:compact", "Discard the history before a revision."),
         "lease": Lazy("data.lease:lease", "Create, renew, list and revoke leases."),

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from dwcp.documents.errors import DocumentFileError
     from dwcp.errors import (
         BadCluster,
+        BadReceipt,
         BrokenAnswer,
         Busy,
         ClientClosed,
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
     )
     from dwcp.identity import Ed25519Signer, KeyFileError
     from dwcp.keys import prefix_end
+    from dwcp.receipts import VerifiedReceipt, verify_receipt
     from dwcp.recipes.lock import Election, Lock
     from dwcp.recipes.mirror import Mirror, Snapshot
     from dwcp.results import (
@@ -77,6 +79,7 @@ if TYPE_CHECKING:
 __all__ = [
     "Access",
     "BadCluster",
+    "BadReceipt",
     "BrokenAnswer",
     "Busy",
     "Change",
@@ -139,10 +142,12 @@ __all__ = [
     "Txn",
     "TxnRequest",
     "TxnResult",
+    "VerifiedReceipt",
     "Watch",
     "WatchEvent",
     "WatchResponse",
     "prefix_end",
+    "verify_receipt",
 ]
 
 _HOMES = (
@@ -163,6 +168,7 @@ _HOMES = (
     "dwcp.watch",
     "dwcp.wire.watch",
     "dwcp.wire.documents.strategies",
+    "dwcp.receipts",
     "dwcp.documents.errors",
     "dwcp.documents.doc",
     "dwcp.sync",

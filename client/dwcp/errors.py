@@ -16,6 +16,7 @@ DWCPError
 ├── Stale                  a mirror could not confirm for too long that it is current
 ├── DocumentDeleted        an open document was deleted, with all its edits
 ├── BadCluster             the genesis or the client key is not valid
+├── BadReceipt             a receipt is damaged, forged or from another cluster
 ├── ClientClosed           the client was closed, or not started
 └── ClientFailed           a background task of the client ended: it cannot continue
 """
@@ -126,6 +127,10 @@ class DocumentDeleted(DWCPError):
 
 class BadCluster(DWCPError):
     """The cluster's genesis, its epoch records or the client's key cannot be used."""
+
+
+class BadReceipt(DWCPError):
+    """A receipt proves nothing: it is damaged, forged or from another cluster."""
 
 
 class ClientClosed(DWCPError):

@@ -28,11 +28,13 @@ class Header(Struct, frozen=True):
         revision: The store's revision after the operation, as in etcd's ResponseHeader.
         index: The log entry that executed the operation. For a read that bypassed the log: an
             entry that had been executed before the read.
+        receipt: The proof for `verify_receipt`. Empty unless the call had `receipt=True`.
     """
 
     cluster_id: bytes
     revision: int
     index: int
+    receipt: bytes = b""
 
 
 class PutResult(Struct, frozen=True):
@@ -50,6 +52,11 @@ class PutResult(Struct, frozen=True):
     def revision(self) -> int:
         """The revision that this write created."""
         return self.header.revision
+
+    @property
+    def receipt(self) -> bytes:
+        """The proof for `verify_receipt`. Empty unless the call had `receipt=True`."""
+        return self.header.receipt
 
 
 class RangeResult(Struct, frozen=True):
@@ -91,6 +98,11 @@ class DeleteResult(Struct, frozen=True):
         """The store's revision after the deletion."""
         return self.header.revision
 
+    @property
+    def receipt(self) -> bytes:
+        """The proof for `verify_receipt`. Empty unless the call had `receipt=True`."""
+        return self.header.receipt
+
 
 class ExecuteResult(Struct, frozen=True):
     """The result of `execute`.
@@ -127,6 +139,11 @@ class TxnResult(Struct, frozen=True):
     def revision(self) -> int:
         """The store's revision after the transaction."""
         return self.header.revision
+
+    @property
+    def receipt(self) -> bytes:
+        """The proof for `verify_receipt`. Empty unless the call had `receipt=True`."""
+        return self.header.receipt
 
     @property
     def kvs(self) -> tuple[KeyValue, ...]:

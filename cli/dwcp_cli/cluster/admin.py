@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from dwcp.wire.epoch_chain import STOLEN_KEYS, sign_anchor
+from dwcp.wire.epoch_chain import STOLEN_KEYS, AnchorFile, records_file, sign_anchor
 from dwcp.wire.records import NO_ADMIN, EpochRecord
 from dwcp_cli.cluster import clients, members
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on_admin_errors, fail
@@ -51,7 +51,11 @@ def anchor(data_dir: Path) -> None:
     if chain.current.has_sites:  # a forged chain could name any key as that of a site
         fail(EXIT_REFUSED, f"with spec.policy, no admin key can sign an anchor. {_SITES_ADVICE}")
     signer = admin_key_of(data_dir, chain.current)
-    show(msgspec.to_builtins(sign_anchor(genesis, chain.current, signer)))
+    signed = msgspec.structs.asdict(sign_anchor(genesis, chain.current, signer))
+    file = AnchorFile(
+        **signed, genesis=genesis.hash().hex(), records=records_file(chain.shortest())
+    )
+    show(msgspec.to_builtins(file))
 
 
 @admin.command("verify-chain")

@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
@@ -18,13 +19,14 @@ from dwcp._client.directory import ClientFiles, read_directory
 from dwcp._rights import DENIED, keys_text
 from dwcp.client import Client, client_of
 from dwcp.keys import prefix_end
-from dwcp.results import Header
+from dwcp.results import DeleteResult, Header, PutResult, TxnResult
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Grant, KeyValue
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import SOURCE, stacked, timeout_option
 from dwcp_cli.common.output import RESULT, output_format, show
+from dwcp_runtime.files import replacing
 
 EXIT_INDETERMINATE: Final = 5
 EXIT_HELP: Final = (
@@ -33,8 +35,10 @@ EXIT_HELP: Final = (
 )
 MAY_BE_EXECUTED: Final = "The request may have been executed: read the key before you repeat it."
 GRANTS_SHOWN_MAX: Final = 5
+RECEIPT_RESERVE_BYTES: Final = 64 * 1024
 
 _T = TypeVar("_T")
+_Written = TypeVar("_Written", bound=PutResult | DeleteResult | TxnResult | Header)
 
 
 class Remote(Protocol):
@@ -84,6 +88,11 @@ options: Final = stacked(
     SOURCE, RESULT, timeout_option(15.0, "How long to wait for enough replies.", min_s=0.001)
 )
 """The options of all commands for keys and leases."""
+RECEIPT: Final = click.option(
+    "--receipt",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Save a proof for `dwcp verify` in this new file.",
+)
 
 
 @click.command(epilog=EXIT_HELP)
@@ -91,16 +100,15 @@ options: Final = stacked(
 @click.argument("value")
 @click.option("--lease", type=LEASE_ID, default="0", help="Attach it to this lease (hexadecimal).")
 @click.option("--prev-kv", is_flag=True, help="Print the previous key and value.")
+@RECEIPT
 @options
 @if_interrupted(MAY_BE_EXECUTED)
-def put(
-    key: str, value: str, *, lease: int, prev_kv: bool, source: Source, timeout_s: float
-) -> None:
+def put(key: str, value: str, *, lease: int, prev_kv: bool, **common: Any) -> None:
     """Write VALUE under KEY. If VALUE is "-", it is read from standard input."""
     data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
     name = os.fsencode(key)
-    result = with_client(
-        source, timeout_s, lambda client: client.put(name, data, lease=lease, prev_kv=prev_kv)
+    result = write(
+        partial(Client.put, key=name, value=data, lease=lease, prev_kv=prev_kv), **common
     )
     previous = (result.prev_kv,) if result.prev_kv is not None else ()
     fields = {"prev_kv": in_json(previous[0])} if previous else {}
@@ -171,15 +179,13 @@ def get(
 @click.argument("key")
 @click.option("--prefix", is_flag=True, help="All keys that start with KEY.")
 @click.option("--prev-kv", is_flag=True, help="Print the pairs that were deleted.")
+@RECEIPT
 @options
 @if_interrupted(MAY_BE_EXECUTED)
-def delete(key: str, *, prefix: bool, prev_kv: bool, source: Source, timeout_s: float) -> None:
+def delete(key: str, *, prefix: bool, prev_kv: bool, **common: Any) -> None:
     """Delete KEY and print the number of deleted keys."""
-    result = with_client(
-        source,
-        timeout_s,
-        lambda client: client.delete(*interval(key, prefix=prefix), prev_kv=prev_kv),
-    )
+    low, high = interval(key, prefix=prefix)
+    result = write(partial(Client.delete, key=low, range_end=high, prev_kv=prev_kv), **common)
     fields: dict[str, Any] = {"deleted": result.deleted}
     if result.prev_kvs:
         fields["prev_kvs"] = [in_json(kv) for kv in result.prev_kvs]
@@ -205,6 +211,31 @@ def interval(key: str, *, prefix: bool) -> tuple[bytes, bytes]:
     if not prefix:
         return data, b""
     return data or b"\0", prefix_end(data)
+
+
+def write(
+    call: Callable[..., Coroutine[Any, Any, _Written]],
+    source: Source,
+    timeout_s: float,
+    receipt: Path | None,
+) -> _Written:
+    """Like `with_client`, and save the receipt. Nothing is sent unless its file can be created."""
+    if receipt is None:
+        return with_client(source, timeout_s, call)
+    if os.path.lexists(receipt):  # an overwritten receipt cannot be made again
+        fail(EXIT_REFUSED, f"{receipt} exists: name a new file for the receipt. Nothing was sent")
+    code, outcome = EXIT_REFUSED, "The request was not sent"
+    try:
+        with replacing(receipt) as file:
+            file.write(bytes(RECEIPT_RESERVE_BYTES))  # notice a full disk before the write
+            file.seek(0)
+            code, outcome = EXIT_INDETERMINATE, MAY_BE_EXECUTED
+            result = with_client(source, timeout_s, partial(call, receipt=True))
+            outcome = f"The request was executed at revision {result.revision}: do not repeat it"
+            file.truncate(file.write(result.receipt))
+    except OSError as error:
+        fail(code, f"cannot save the receipt in {receipt}: {error.strerror or error}. {outcome}")
+    return result
 
 
 def with_client(

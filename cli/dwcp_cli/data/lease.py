@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+from typing import Any
 
 import click
 
@@ -10,11 +11,13 @@ from dwcp_cli.common.options import Duration
 from dwcp_cli.data.keys import (
     EXIT_HELP,
     LEASE_ID,
+    RECEIPT,
     Source,
     lease_text,
     options,
     print_result,
     with_client,
+    write,
 )
 
 
@@ -35,10 +38,11 @@ def grant(ttl_s: int, *, source: Source, timeout_s: float) -> None:
 
 @lease.command(epilog=EXIT_HELP)
 @click.argument("lease_id", metavar="ID", type=LEASE_ID)
+@RECEIPT
 @options
-def revoke(lease_id: int, *, source: Source, timeout_s: float) -> None:
+def revoke(lease_id: int, **common: Any) -> None:
     """Revoke a lease and delete its keys."""
-    header = with_client(source, timeout_s, lambda client: client.lease_revoke(lease_id))
+    header = write(lambda client, **wanted: client.lease_revoke(lease_id, **wanted), **common)
     text = f"lease {lease_text(lease_id)} revoked"
     print_result(header, {}, text)
 

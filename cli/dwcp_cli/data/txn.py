@@ -14,12 +14,12 @@ from dwcp_cli.common.output import output_format
 from dwcp_cli.data.keys import (
     EXIT_HELP,
     MAY_BE_EXECUTED,
-    Source,
+    RECEIPT,
     in_json,
     options,
     print_pairs,
     print_result,
-    with_client,
+    write,
 )
 from dwcp_cli.data.txn_syntax import SECTIONS, TxnSyntaxError, parse
 
@@ -35,8 +35,9 @@ INPUT_BYTES_MAX: Final = 8 * 1024 * 1024
     default="-",
     help="The transaction.  [default: standard input]",
 )
+@RECEIPT
 @options
-def txn(file: BinaryIO, *, source: Source, timeout_s: float) -> None:
+def txn(file: BinaryIO, **common: Any) -> None:
     """Check conditions and run requests in one atomic step.
 
     The input has three parts, as for `etcdctl txn`: the conditions, the requests to run if all of
@@ -65,7 +66,7 @@ def txn(file: BinaryIO, *, source: Source, timeout_s: float) -> None:
         request = parse(_lines(file), prompt)
     parts = request.compare, request.success, request.failure
     with if_interrupted(MAY_BE_EXECUTED):
-        result = with_client(source, timeout_s, lambda client: client.txn(*parts))
+        result = write(lambda client, **wanted: client.txn(*parts, **wanted), **common)
     if output_format() != "table":
         responses = [_in_json(response) for response in result.responses]
         print_result(result.header, {"succeeded": result.succeeded, "responses": responses})

@@ -74,6 +74,7 @@ class Calls:
         *,
         lease: int = 0,
         prev_kv: bool = False,
+        receipt: bool = False,
         timeout_ms: int | None = None,
     ) -> PutResult:
         """Write a value under a key.
@@ -84,6 +85,7 @@ class Calls:
             lease: The ID of a lease. The key is deleted when the lease ends. 0 means no lease,
                 and detaches the key from its current one.
             prev_kv: Whether to return the key's previous version.
+            receipt: Whether to return a proof that anyone can check with `verify_receipt`.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
         Returns:
@@ -102,7 +104,7 @@ class Calls:
             b'blue'
         """
         request = PutRequest(as_bytes(key), as_bytes(value), lease, prev_kv=prev_kv)
-        header, result = await self._driver.ask(request, PutResponse, timeout_ms)
+        header, result = await self._driver.ask(request, PutResponse, timeout_ms, receipt=receipt)
         return PutResult(header, result.prev_kv)
 
     @overload
@@ -283,6 +285,7 @@ class Calls:
         *,
         prefix: str | bytes | None = None,
         prev_kv: bool = False,
+        receipt: bool = False,
         timeout_ms: int | None = None,
     ) -> DeleteResult:
         """Delete one key, or several keys in one revision.
@@ -292,6 +295,7 @@ class Calls:
             range_end: The first key after the range, as in `range`. Empty means only `key`.
             prefix: Instead of `key`: delete all keys that start with this. "" means all keys.
             prev_kv: Whether to return the deleted keys with their values.
+            receipt: Whether to return a proof that anyone can check with `verify_receipt`.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
         Returns:
@@ -309,7 +313,9 @@ class Calls:
             2
         """
         request = DeleteRangeRequest(*key_range(key, range_end, prefix), prev_kv=prev_kv)
-        header, result = await self._driver.ask(request, DeleteRangeResponse, timeout_ms)
+        header, result = await self._driver.ask(
+            request, DeleteRangeResponse, timeout_ms, receipt=receipt
+        )
         return DeleteResult(header, result.deleted, result.prev_kvs)
 
     async def command(self, payload: str | bytes, *, timeout_ms: int | None = None) -> bytes:
@@ -376,6 +382,7 @@ class Calls:
         then: Sequence[Op | TxnOperation] = (),
         otherwise: Sequence[Op | TxnOperation] = (),
         *,
+        receipt: bool = False,
         timeout_ms: int | None = None,
     ) -> TxnResult:
         """Check conditions and execute operations in one atomic step.
@@ -387,6 +394,7 @@ class Calls:
             then: The operations to execute if all conditions hold, or there are none: up to 128 of
                 `Put`, `Get`, `Delete` and `Txn`, or of etcd's requests.
             otherwise: The operations to execute if a condition does not hold.
+            receipt: Whether to return a proof that anyone can check with `verify_receipt`.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
         Returns:
@@ -409,7 +417,7 @@ class Calls:
             (False, b'ann')
         """
         request = transaction(when, then, otherwise)
-        header, result = await self._driver.ask(request, TxnResponse, timeout_ms)
+        header, result = await self._driver.ask(request, TxnResponse, timeout_ms, receipt=receipt)
         return TxnResult(header, result.succeeded, result.responses)
 
     # --- leases ------------------------------------------------------------------------------
@@ -463,11 +471,14 @@ class Calls:
         header, result = await self._driver.ask(request, LeaseGrantResponse, timeout_ms)
         return LeaseResult(header, result.id, result.ttl)
 
-    async def lease_revoke(self, lease_id: int, *, timeout_ms: int | None = None) -> Header:
+    async def lease_revoke(
+        self, lease_id: int, *, receipt: bool = False, timeout_ms: int | None = None
+    ) -> Header:
         """End a lease now, and delete its keys.
 
         Args:
             lease_id: The lease's ID.
+            receipt: Whether to return a proof that anyone can check with `verify_receipt`.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
 
         Returns:
@@ -485,7 +496,9 @@ class Calls:
             True
         """
         request = LeaseRevokeRequest(lease_id)
-        header, _ = await self._driver.ask(request, LeaseRevokeResponse, timeout_ms)
+        header, _ = await self._driver.ask(
+            request, LeaseRevokeResponse, timeout_ms, receipt=receipt
+        )
         return header
 
     async def lease_keep_alive(

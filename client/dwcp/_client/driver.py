@@ -297,9 +297,11 @@ class Driver:
         timeout_ms: int | None = None,
         owner: Owner | None = None,
         wait_ms: int = 0,
+        *,
+        receipt: bool = False,
     ) -> tuple[Header, _Response]:
         """Execute one operation. Raises BrokenAnswer if its result is not of this kind."""
-        answered = await self.execute((operation,), timeout_ms, owner, wait_ms)
+        answered = await self.execute((operation,), timeout_ms, owner, wait_ms, receipt=receipt)
         (result,) = answered.results
         if isinstance(result, Failure):
             raise _rights.refusal(result.code, result.message, operation, self.record)
@@ -313,10 +315,12 @@ class Driver:
         timeout_ms: int | None,
         owner: Owner | None = None,
         wait_ms: int = 0,
+        *,
+        receipt: bool = False,
     ) -> Answered:
         """Send operations in one envelope, and get the answer. They wait `wait_ms` for others."""
         future: asyncio.Future[Answered] = asyncio.Future()
-        ticket = self.submit(operations, future, timeout_ms, owner, wait_ms)
+        ticket = self.submit(operations, future, timeout_ms, owner, wait_ms, receipt=receipt)
         if self._spans is not None:
             self._spans.start(ticket, operations, future)
         try:
@@ -327,7 +331,7 @@ class Driver:
 
     def header_of(self, answered: Answered) -> Header:
         """The header of an answer."""
-        return Header(self._genesis.cluster_id, answered.revision, answered.index)
+        return Header(self._genesis.cluster_id, answered.revision, answered.index, answered.receipt)
 
     def submit(
         self,
@@ -336,6 +340,8 @@ class Driver:
         timeout_ms: int | None = None,
         owner: Owner | None = None,
         wait_ms: int = 0,
+        *,
+        receipt: bool = False,
     ) -> int:
         """Like `execute`, but pass the outcome to `waiter`, so that the caller needs no task.
 
@@ -348,7 +354,9 @@ class Driver:
         if math.isnan(deadline_ms):  # also raises TypeError, before anything is queued
             raise ValueError("timeout_ms is not a number")
         try:
-            ticket = self._core.submit(operations, deadline_ms, self._now_ms(), owner, wait_ms)
+            ticket = self._core.submit(
+                operations, deadline_ms, self._now_ms(), owner, wait_ms, receipt=receipt
+            )
         except errors.Busy:
             self.on_busy(owner)
             raise

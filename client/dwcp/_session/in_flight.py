@@ -20,6 +20,7 @@ from dwcp._session.reply_checker import Answer, Collector, Lie, Rejection
 from dwcp.limits import transfer_ms
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Envelope
+from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.operations import Deferred, Dropped, Result, reads_only
 from dwcp.wire.query import Query
 
@@ -69,6 +70,8 @@ class InFlight(Struct):
     """The leader that got the envelope first, or None if it went to all members at once."""
     was_busy: set[int] = field(default_factory=set)
     withdrawn: set[int] = field(default_factory=set)
+    records: dict[int, CertifiedRecord] = field(default_factory=dict)
+    """For a receipt: the records under which earlier replies may have been signed, by epoch."""
 
     @property
     def size_bytes(self) -> int:
@@ -106,7 +109,7 @@ def declined(rejection: Rejection) -> Declined:
 
 
 def share_out(
-    groups: Sequence[Group], answer: Answer, results: tuple[Result, ...]
+    groups: Sequence[Group], answer: Answer, results: tuple[Result, ...], receipt: bytes
 ) -> tuple[list[tuple[int, TicketOutcome]], list[Group]]:
     """Give each group its results, and the revision after its last operation.
 
@@ -129,7 +132,8 @@ def share_out(
         elif type(own[-1]) is Deferred and (rest := group.deferred(own)):
             deferred.append(rest)
         else:
-            outcomes.append((group.ticket, Answered(answer.index, revision, group.done + own)))
+            answered = Answered(answer.index, revision, group.done + own, receipt=receipt)
+            outcomes.append((group.ticket, answered))
         revision -= writes(own[0]) if len(own) == 1 else sum(map(writes, own))
         end = start
     return outcomes[::-1], deferred[::-1]

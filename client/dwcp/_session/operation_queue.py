@@ -142,6 +142,8 @@ class Group(Struct):
     """What it counts for in the window."""
     due_ms: int = 0
     """Until this time it leaves only together with others. 0 if it cannot wait."""
+    wants_receipt: bool = False
+    """A receipt shows the whole envelope, so such a group shares its envelope with no other."""
 
     def deferred(self, results: Sequence[Result]) -> Group | None:
         """The operations that must be sent again after these results, or None."""
@@ -168,6 +170,8 @@ class OperationQueue:
         self._overloaded: Allowance[Owner | None] = Allowance(1, 0, wait_ms_max=OVERLOAD_MS)
         self._operations = self._bytes = self._weight_bytes = self._now_ms = self._overtaking = 0
         self._has_backlog = False
+        self._alone: set[int] = set()
+        """The waiting tickets that want a receipt."""
         self.due_ms = 0
         """The earliest `due_ms` of any group since the queue was last empty."""
 
@@ -261,7 +265,7 @@ class OperationQueue:
         """
         self._now_ms, limits, room_bytes = now_ms, self._limits, self._room_bytes()
         count_max, weight_bytes = count_max or limits.envelope_operations_max, self._weight_bytes
-        is_plain = len(self._turns.lines) == 1 and not self._has_backlog
+        is_plain = len(self._turns.lines) == 1 and not self._has_backlog and not self._alone
         fits = weight_bytes <= min(room_bytes, limits.envelope_bytes_max)
         if is_plain and fits and self._operations <= count_max:  # the usual case, and much faster
             taken = self.drain()
@@ -279,6 +283,7 @@ class OperationQueue:
         """Take all groups."""
         taken, self._turns = list(self.groups.values()), FairQueue()
         self.groups.clear()
+        self._alone.clear()
         self._operations = self._bytes = self._weight_bytes = 0
         return taken
 
@@ -290,6 +295,8 @@ class OperationQueue:
         while (group := self._next(only_vital=not room_bytes)) is not None:
             is_full = len(group.encoded) > count_left or group.size_bytes > bytes_left
             if taken and (is_full or 0 < room_bytes <= weight_bytes):
+                break
+            if taken and (group.wants_receipt or taken[0].wants_receipt):
                 break
             self._remove(group)
             if self._is_too_late(group):
@@ -320,6 +327,8 @@ class OperationQueue:
         if group.due_ms < self.due_ms or not self.groups:
             self.due_ms = group.due_ms
         self.groups[group.ticket] = group
+        if group.wants_receipt:
+            self._alone.add(group.ticket)
         self._turns.put(group.line, group.ticket, is_urgent=is_urgent)
         self._operations += len(group.encoded)
         self._bytes += group.size_bytes
@@ -327,6 +336,7 @@ class OperationQueue:
 
     def _remove(self, group: Group) -> None:
         del self.groups[group.ticket]
+        self._alone.discard(group.ticket)
         self._turns.remove(group.line, group.ticket)
         self._operations -= len(group.encoded)
         self._bytes -= group.size_bytes

@@ -27,6 +27,7 @@ class Answered(Struct, frozen=True):
     revision: int
     results: tuple[Result, ...]
     ordered: bool = True
+    receipt: bytes = b""
 
 
 class Declined(Struct, frozen=True):

@@ -90,6 +90,7 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.query import QueryReply
 from dwcp.wire.quorum import agreed_highest
+from dwcp.wire.receipt import make_receipt
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, Verifier
 
@@ -168,6 +169,9 @@ class SessionCore:
     def learn(self, certified: Sequence[CertifiedRecord], now_ms: int) -> str | None:
         """Follow epochs, or return why a record is invalid. Pending requests are resent to all."""
         before = self.checker.epoch
+        for item in self._in_flight.values():
+            if item.session and item.groups[0].wants_receipt:  # the chain may now drop records
+                item.records |= {one.record.epoch: one for one in self.checker.records.certified}
         fault = self.checker.learn(certified)
         if self.checker.epoch > before:
             for item in self._in_flight.values():
@@ -243,6 +247,8 @@ class SessionCore:
         now_ms: int = 0,
         owner: Owner | None = None,
         wait_ms: int = 0,
+        *,
+        receipt: bool = False,
     ) -> int:
         """Queue operations for one envelope. Returns a ticket. Raises Busy, Refused, TypeError."""
         if (
@@ -251,7 +257,8 @@ class SessionCore:
             self.check_room(owner, now_ms)
         group = group_of(self._next_ticket, operations, timeout_ms)
         group.began_ms, group.owner, group.due_ms = now_ms, owner, wait_ms and now_ms + wait_ms
-        if self.reads is not None and all(map(reads_only, group.operations)):
+        group.wants_receipt = receipt
+        if self.reads is not None and not receipt and all(map(reads_only, group.operations)):
             self.reads.add(group)
         else:
             self._waiting.add(group)
@@ -555,7 +562,10 @@ class SessionCore:
             case (EnvelopeFailure(code, message),):
                 self._envelope_failed(item, code, message, now_ms)
             case tuple() if len(results) == count:
-                outcomes, deferred = share_out(item.groups, answer, results)
+                receipt, chain = b"", self.checker.records
+                if item.groups[0].wants_receipt:  # now, because the next record may lack a signer
+                    receipt = make_receipt(chain, item.records, item.envelope, answer.replies)
+                outcomes, deferred = share_out(item.groups, answer, results, receipt)
                 self._out.outcomes += outcomes
                 if deferred:
                     self._waiting.put_back(

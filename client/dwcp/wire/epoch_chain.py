@@ -58,6 +58,16 @@ class Anchor(Struct, frozen=True):
         return Scope(genesis, self.record).signing_bytes("anchor", payload)
 
 
+class AnchorFile(Anchor, frozen=True):
+    """An anchor with all that is needed to check it offline, also against an older receipt.
+
+    `genesis` is the genesis hash in hex, and `records` is a `records_file` that ends at the anchor.
+    """
+
+    genesis: str
+    records: bytes
+
+
 class Invitation(Struct, frozen=True):
     """What a new replica needs to join: genesis, the records since, and an anchor of the newest.
 

@@ -86,11 +86,11 @@ async def test_a_list_of_the_newest_revision_survives_a_compaction(
     await fill(gateway)
     ask, compacted = gateway.backend.driver.ask, list[int]()
 
-    async def compact_first(operation: Any, *arguments: Any) -> Any:
+    async def compact_first(operation: Any, *arguments: Any, **named: Any) -> Any:
         if isinstance(operation, PageRequest) and not operation.small and not compacted:
             compacted.append((await gateway.client.put("other", "")).revision)
             await gateway.client.compact(compacted[0])
-        return await ask(operation, *arguments)
+        return await ask(operation, *arguments, **named)
 
     monkeypatch.setattr(gateway.backend.driver, "ask", compact_first)
     answer = pb.RangeResponse.FromString(await get(channel, pb.RangeRequest(**SPAN)))

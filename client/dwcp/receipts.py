@@ -1,0 +1,223 @@
+"""Verifies the receipt of a write offline, with the code that checks live replies and records.
+
+A receipt names its own epoch, and nothing in it shows when it was signed. So f+1 keys of any past
+epoch can forge one. Only a recent record from a trusted source helps: it shows whether the signers
+are still members (docs/reference/receipts.md, Stolen keys).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+from dwcp._client.directory import GENESIS_FILE, stored_records
+from dwcp._session.reply_checker import ReplyChecker
+from dwcp.errors import BadCluster, BadReceipt
+from dwcp.identity import Ed25519Verifier
+from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
+from dwcp.wire.envelope import decode_body, decode_results, envelope_signing_bytes
+from dwcp.wire.epoch_chain import AnchorFile, RecordChain, read_records
+from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.operations import Operation, Result, TxnRequest
+from dwcp.wire.quorum import liars
+from dwcp.wire.receipt import FIRST_LINE, MAGIC, ReceiptFile
+from dwcp.wire.records import EpochRecord, decode_genesis
+
+_KINDS: Final = ("put", "delete_range", "txn", "range", "lease_revoke")
+_decode_receipt: Final = canonical_decoder_of(ReceiptFile)
+_decode_anchor: Final = json_decoder_of(AnchorFile)
+
+
+class VerifiedReceipt(Struct, frozen=True):
+    """What a receipt proves.
+
+    Attributes:
+        cluster: The cluster's name.
+        trust: "Byzantine" or "Crash". Under Crash trust, a receipt is the word of one member.
+        client: The name of the client that signed the request.
+        revision: The store's revision after the request. If it changed keys, it created this one.
+        executed: Each executed operation as etcd's request, with its response. A transaction
+            appears with only its conditions, followed by the operations of the branch that ran.
+        signers: The names of the members that signed.
+        trusted_epoch: The newest epoch in `anchor` or `data_dir`. None without them.
+        is_current: Whether f+1 signers are members in `trusted_epoch`. If not, stolen keys of
+            former members could have forged the receipt.
+    """
+
+    cluster: str
+    trust: str
+    client: str
+    revision: int
+    executed: tuple[tuple[Operation, Result], ...]
+    signers: tuple[str, ...]
+    trusted_epoch: int | None
+    is_current: bool
+
+
+def verify_receipt(
+    receipt: bytes,
+    *,
+    genesis: str | None = None,
+    anchor: bytes | None = None,
+    data_dir: str | Path | None = None,
+) -> VerifiedReceipt:
+    """Check the receipt of a write, without a key or a connection.
+
+    Name the cluster with `genesis`, or with either `anchor` or `data_dir`. Get them from a source
+    that you trust, and not with the receipt. See [what a receipt proves](receipts.md).
+
+    Args:
+        receipt: The `receipt` of a result, or the content of a file from `--receipt`.
+        genesis: The cluster's genesis hash: 64 hex digits.
+        anchor: The output of `dwcp admin anchor`.
+        data_dir: A directory with the cluster's `genesis.msgpack` and `epochs.msgpack`.
+
+    Returns:
+        A `VerifiedReceipt`. Check that `executed` has the write that you expect.
+
+    Raises:
+        BadReceipt: If the receipt is damaged, forged or from another cluster.
+        BadCluster: If `anchor` or `data_dir` cannot be used.
+
+    Example:
+        >>> written = await client.put("invoices/7", "paid", receipt=True)
+        >>> proven = dwcp.verify_receipt(written.receipt, genesis=client.genesis.hash().hex())
+        >>> [(request.key, request.value) for request, _ in proven.executed]
+        [(b'invoices/7', b'paid')]
+        >>> proven.revision == written.revision
+        True
+    """
+    if (genesis, anchor, data_dir) == (None, None, None) or None not in (anchor, data_dir):
+        raise TypeError("name the cluster that you trust: give genesis, anchor or data_dir")
+    if not isinstance(receipt, bytes) or not isinstance(genesis, str | None):
+        raise TypeError("verify_receipt(): receipt must be bytes, and genesis must be str")
+    file, requests, responses = _decode(receipt)
+    if genesis is not None:
+        _check_cluster(file.genesis, genesis.lower())
+    trusted = _trusted_chain(file.genesis, anchor, data_dir)
+    chain = _chain(file.genesis, file.records, BadReceipt)
+    signers = _signers(file, chain)
+    return VerifiedReceipt(
+        cluster=file.genesis.cluster,
+        trust=file.genesis.trust,
+        client=_client(file, chain),
+        revision=file.revision,
+        executed=tuple(_executed(requests, responses)),
+        signers=tuple(sorted(signers.values())),
+        trusted_epoch=trusted.current.epoch if trusted else None,
+        is_current=trusted is not None and _is_current(chain, trusted, signers),
+    )
+
+
+def _decode(receipt: bytes) -> tuple[ReceiptFile, Sequence[Operation], Sequence[Result]]:
+    if not receipt.startswith(MAGIC):
+        raise BadReceipt("this is not a receipt: ask for one with --receipt, or receipt=True")
+    if not receipt.startswith(FIRST_LINE):
+        raise BadReceipt("the receipt is damaged, or needs a newer version of DWCP")
+    try:
+        file = _decode_receipt(receipt.removeprefix(FIRST_LINE))
+        requests, responses = (
+            decode_body(file.envelope.body).operations,
+            decode_results(file.results),
+        )
+    except msgspec.DecodeError as error:
+        raise BadReceipt(f"the receipt is damaged or incomplete: {str(error)!a:.200}") from None
+    # The signed revision is only that of an envelope's last operation.
+    if len(requests) != 1:
+        raise BadReceipt(f"the receipt has {len(requests)} operations instead of one")
+    return file, requests, responses
+
+
+def _check_cluster(genesis: EpochRecord, trusted_hash: str) -> None:
+    if genesis.hash().hex() != trusted_hash or genesis.epoch:
+        raise BadReceipt(f"the receipt is not from the cluster with genesis hash {trusted_hash!r}")
+
+
+def _trusted_chain(
+    genesis: EpochRecord, anchor: bytes | None, data_dir: str | Path | None
+) -> RecordChain | None:
+    """The records in the anchor or the directory, which must belong to this genesis."""
+    try:
+        if data_dir is not None:
+            own = decode_genesis(Path(data_dir, GENESIS_FILE).read_bytes())
+            _check_cluster(genesis, own.record.hash().hex())
+            return _chain(genesis, stored_records(Path(data_dir)), BadCluster)
+        if anchor is None:
+            return None
+        signed = _decode_anchor(anchor)
+        _check_cluster(genesis, signed.genesis)
+        chain = _chain(genesis, read_records(signed.records), BadCluster)
+    except (OSError, msgspec.DecodeError) as error:
+        raise BadCluster(f"{data_dir or 'the anchor'} cannot be read: {error}") from None
+    if (fault := chain.anchor_fault(signed)) is not None:
+        raise BadCluster(fault)
+    return chain
+
+
+def _chain(
+    genesis: EpochRecord, records: Sequence[CertifiedRecord], error: type[Exception]
+) -> RecordChain:
+    chain = RecordChain(genesis, Ed25519Verifier(), keeps_all=True)
+    # `extend` skips a record of a known epoch without checking it.
+    if (fault := chain.extend(records)) or chain.certified != list(records):
+        raise error(f"the epoch records are not valid: {fault or 'they are out of order'}")
+    return chain
+
+
+def _signers(file: ReceiptFile, chain: RecordChain) -> dict[bytes, str]:
+    """Check the members' signatures. Returns the signers' names by key."""
+    checker = ReplyChecker(file.genesis, Ed25519Verifier())
+    checker.records = chain
+    checker.enter(chain.current)
+    unused, signers = set(checker.members), {}
+    for reply in map(file.reply, file.signatures):
+        number = next((one for one in unused if not checker.refuse(one, reply, b"")), None)
+        if number is None:
+            raise BadReceipt("a member's signature is invalid or repeated: the receipt was changed")
+        unused.remove(number)
+        signers[checker.peers[number].identity] = checker.peers[number].name
+    if len(signers) < checker.needed:
+        raise BadReceipt(f"the receipt has only {len(signers)} of {checker.needed} signatures")
+    return signers
+
+
+def _client(file: ReceiptFile, chain: RecordChain) -> str:
+    """Check the client's signature. Returns the name that its key had at the time."""
+    envelope, before = file.envelope, (one for one in chain.records if one.start_index < file.index)
+    name = {one.key: one.name for record in before for one in record.clients}.get(envelope.client)
+    signed = envelope_signing_bytes(file.genesis.hash(), envelope.body)
+    if name is None or not Ed25519Verifier.check(envelope.client, signed, envelope.sig):
+        raise BadReceipt("the request in the receipt is not signed by a client of the cluster")
+    return name
+
+
+def _executed(requests: Sequence[Any], responses: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
+    # Members also sign that they have refused or deferred a request. Only the response to an
+    # executed one has the request's own tag.
+    kinds = [one.__struct_config__.tag for one in requests]
+    if kinds != [one.__struct_config__.tag for one in responses] or set(kinds).difference(_KINDS):
+        raise BadReceipt("the members' answer in the receipt does not confirm a write")
+    for request, response in zip(requests, responses, strict=True):
+        if isinstance(request, TxnRequest):
+            yield TxnRequest(request.compare), msgspec.structs.replace(response, responses=())
+            branch = request.success if response.succeeded else request.failure
+            yield from _executed(branch, response.responses)
+        else:
+            yield request, response
+
+
+def _is_current(chain: RecordChain, trusted: RecordChain, signers: dict[bytes, str]) -> bool:
+    """True if f+1 signers are members of the trusted record. Raises BadReceipt for a fork."""
+    shorter, longer = sorted((chain, trusted), key=lambda one: one.current.epoch)
+    same_epoch = longer.at(shorter.current.epoch)
+    if same_epoch is None or same_epoch.configuration != shorter.current.configuration:
+        raise BadReceipt("the receipt is forged: its members or clients are not those you trust")
+    # f comes from the trusted record too. A forger would choose an epoch with fewer members.
+    members = trusted.current.members
+    return sum(one.identity in signers for one in members) > liars(
+        len(members), chain.genesis.trust
+    )

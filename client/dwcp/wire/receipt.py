@@ -1,0 +1,73 @@
+"""The file that proves a write: its envelope, the members' signatures, and who the members were.
+
+docs/reference/receipts.md describes the format. People keep receipts for years, so a change to any
+struct in them needs a new version. A hash or a signature covers every field.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from dwcp.wire.envelope import Envelope, Reply
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.records import EpochRecord
+from dwcp.wire.shared_replies import SharedReply
+from dwcp.wire.signing import Count, Hash, Signature
+
+MAGIC: Final = b"DWCP receipt "
+FIRST_LINE: Final = MAGIC + b"1\n"
+
+
+class ReplySignature(Struct, frozen=True, array_like=True):
+    """The fields in which matching replies differ. `shared` has those of a SharedReply."""
+
+    epoch: Count
+    member: Count
+    sig: Signature
+    shared: tuple[bytes, tuple[Hash, ...]] | None
+
+
+class ReceiptFile(Struct, frozen=True, array_like=True):
+    """What follows FIRST_LINE. The last record decides whose signatures count."""
+
+    genesis: EpochRecord
+    records: tuple[CertifiedRecord, ...]
+    envelope: Envelope
+    index: Count
+    revision: Count
+    results: bytes
+    signatures: tuple[ReplySignature, ...]
+
+    def reply(self, signed: ReplySignature) -> Reply:
+        """The reply that a member signed. Its view is 0, because views are not signed."""
+        answer = (self.envelope.digest(), self.index, self.revision, self.results)
+        fields = (*answer, signed.epoch, 0, signed.member, signed.sig)
+        return SharedReply(*fields, *signed.shared) if signed.shared else Reply(*fields)
+
+
+def make_receipt(
+    chain: RecordChain,
+    earlier: Mapping[int, CertifiedRecord],
+    envelope: Envelope,
+    replies: Sequence[Reply],
+) -> bytes:
+    """Encode replies that were accepted under the chain's newest record.
+
+    `earlier` has the records, by epoch, that the chain may have dropped since a reply arrived.
+    """
+    known = {**earlier, **{one.record.epoch: one for one in chain.certified}}
+    epochs = {one.record.epoch for one in chain.shortest()} | {one.epoch for one in replies}
+    records = tuple(known[epoch] for epoch in sorted(epochs - {0}))
+    answer = (replies[0].index, replies[0].revision, replies[0].results)
+    file = ReceiptFile(chain.genesis, records, envelope, *answer, tuple(map(_signature, replies)))
+    return FIRST_LINE + msgspec.msgpack.encode(file)
+
+
+def _signature(reply: Reply) -> ReplySignature:
+    shared = (reply.salt, reply.digests) if isinstance(reply, SharedReply) else None
+    return ReplySignature(reply.epoch, reply.member, reply.sig, shared)
