@@ -190,7 +190,7 @@ def in_the_store(history: History, operation: FrontierVote | NetworkReport) -> C
     frontiers.create("notes", b"", 1)
 
     def say(key: int, _epoch: int) -> None:
-        body = msgspec.msgpack.encode((0, 0, 0, (operation,), 0))
+        body = msgspec.msgpack.encode((0, 0, 0, (operation,), 0, ()))
         envelope = Envelope(KEYS.signers[key].public_key, body, UNSIGNED)
         store.apply(store.applied_index + 1, Batch(1, (envelope,)))
 

@@ -25,7 +25,7 @@ from dwcp.limits import Allowance, FairQueue, Owner
 from dwcp.wire.accounts import AccountsGetRequest
 from dwcp.wire.codes import Code
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, MAX_ENVELOPE_OPERATIONS
+from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, MAX_ENVELOPE_OPERATIONS, USER_BYTES_MAX
 from dwcp.wire.operations import (
     MEMBER_KINDS,
     CloseSession,
@@ -44,7 +44,7 @@ from dwcp.wire.operations import (
 )
 
 ENVELOPE_OVERHEAD_BYTES: Final = 256
-"""An upper bound for an envelope without operations: key, signature, three counts, framing."""
+"""An upper bound for an envelope without operations: key, signature, counts, one user, framing."""
 GROUP_BYTES_MAX: Final = MAX_ENVELOPE_BYTES - ENVELOPE_OVERHEAD_BYTES
 REPLICA_WINDOW: Final = 64
 WAIT_MS_MAX: Final = 500
@@ -352,6 +352,16 @@ class OperationQueue:
             return False
         is_overloaded = self._overloaded.wait_ms(group.owner, self._now_ms) > 0
         return is_overloaded and left_ms < self._waited_ms(group)
+
+
+def users_of(groups: Sequence[Group]) -> list[bytes]:
+    """The `EnvelopeBody.users` of these groups."""
+    names: dict[Owner | None, bytes] = {
+        owner: owner.name.encode(errors="replace")[:USER_BYTES_MAX]
+        for owner in {group.owner for group in groups}
+        if owner and owner.kind == "user"
+    }
+    return [names.get(one.owner, b"") for one in groups for _ in one.encoded] if names else []
 
 
 def shed(group: Group, message: str) -> Shed:

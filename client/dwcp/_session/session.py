@@ -54,7 +54,7 @@ from dwcp._session.in_flight import (
     ended,
     share_out,
 )
-from dwcp._session.operation_queue import Group, Limits, OperationQueue, group_of, shed
+from dwcp._session.operation_queue import Group, Limits, OperationQueue, group_of, shed, users_of
 from dwcp._session.outcomes import Broken, Declined, TicketOutcome, TicketProgress, Unknown
 from dwcp._session.reads import Reads
 from dwcp._session.reply_checker import (
@@ -414,10 +414,12 @@ class SessionCore:
         is_fresh = now_ms - self._last_used_ms <= self.limits.session_idle_ms_max
         return is_fresh or any(item.session == self._session for item in self._in_flight.values())
 
-    def _sign(self, session: int, sequence: int, acked: int, operations: _Operations) -> Envelope:
+    def _sign(
+        self, session: int, sequence: int, acked: int, operations: _Operations, *users: bytes
+    ) -> Envelope:
         """Encode and sign an EnvelopeBody, which is an array of these fields."""
         assert session == 0 or acked < sequence, f"sequence {sequence} is acknowledged already"
-        body = msgspec.msgpack.encode((session, sequence, acked, operations, self.stamp_ms))
+        body = msgspec.msgpack.encode((session, sequence, acked, operations, self.stamp_ms, users))
         sig = self._signer.sign(envelope_signing_bytes(self._genesis_hash, body))
         return Envelope(self._signer.public_key, body, sig)
 
@@ -430,7 +432,7 @@ class SessionCore:
         groups: tuple[Group, ...],
         now_ms: int,
     ) -> None:
-        envelope = self._sign(session, sequence, acked, operations)
+        envelope = self._sign(session, sequence, acked, operations, *users_of(groups))
         request = envelope.digest()
         assert request not in self._in_flight, "two envelopes are the same: was a nonce repeated?"
         item = InFlight(

@@ -5,13 +5,14 @@ The members store them as one value that they don't interpret (dwcp_gateway.auth
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from dwcp.wire.signing import Count
 
 ACCOUNTS_BYTES_MAX: Final = 1024 * 1024
+SUMMARY_LENGTH_MAX: Final = 256
 
 
 class AccountsGetRequest(Struct, frozen=True, array_like=True, tag="accounts_get"):
@@ -25,11 +26,15 @@ class AccountsGetRequest(Struct, frozen=True, array_like=True, tag="accounts_get
 
 
 class AccountsSetRequest(Struct, frozen=True, array_like=True, tag="accounts_set"):
-    """Replace the accounts if they still have this `version`. Requires admin rights."""
+    """Replace the accounts if they still have this `version`. Requires admin rights.
+
+    `summary` tells the audit trail what has changed.
+    """
 
     version: Count
     enabled: bool
     data: bytes
+    summary: Annotated[str, Meta(max_length=SUMMARY_LENGTH_MAX)] = ""
 
 
 class AccountsResponse(Struct, frozen=True, array_like=True, tag="accounts"):

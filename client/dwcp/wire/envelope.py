@@ -31,6 +31,7 @@ from dwcp.wire.signing import (
 MAX_ENVELOPE_BYTES: Final = 1_572_864
 """1.5 MiB, like etcd's default request limit."""
 MAX_ENVELOPE_OPERATIONS: Final = 4096
+USER_BYTES_MAX: Final = 64
 WALL_MS_MAX: Final = 253_402_300_799_000
 """The end of the year 9999, the last time that can be printed."""
 WallTime = Annotated[int, Meta(ge=0, le=WALL_MS_MAX)]
@@ -43,6 +44,8 @@ class EnvelopeBody(Struct, frozen=True, array_like=True):
     The sequence numbers of a session start at 1. `acked` is a sequence number: the client has
     received all replies up to there, so replicas can forget them. `time_ms` is the agreed time that
     the members last named. With it, they can tell that an evicted session never executed this.
+
+    In `users`, a gateway names the user of each operation. Only the audit trail uses them.
     """
 
     session: Count
@@ -50,6 +53,7 @@ class EnvelopeBody(Struct, frozen=True, array_like=True):
     acked: Count
     operations: tuple[Operation, ...]
     time_ms: Count = 0
+    users: tuple[Annotated[bytes, Meta(max_length=USER_BYTES_MAX)], ...] = ()
 
 
 class Envelope(Struct, frozen=True, array_like=True, tag="envelope", dict=True):

@@ -25,6 +25,7 @@ from dwcp import errors
 from dwcp._client.calls import driver_of
 from dwcp._session.outcomes import Answered
 from dwcp.client import Client
+from dwcp.limits import Owner
 from dwcp.wire.accounts import (
     ACCOUNTS_BYTES_MAX,
     AccountsGetRequest,
@@ -180,7 +181,8 @@ class AccountStore:
             reason = "its client is no administrator" if problem == NO_ADMIN else problem
             _log.warning("the user file applies to this gateway only: %s", reason)
         elif after is not before:
-            write = AccountsSetRequest(stored.version, stored.enabled, msgspec.json.encode(after))
+            data = msgspec.json.encode(after)
+            write = AccountsSetRequest(stored.version, stored.enabled, data, after.summary(before))
             if len(write.data) > ACCOUNTS_BYTES_MAX:
                 _log.warning("the user file applies to this gateway only: it is too large")
             else:
@@ -248,7 +250,7 @@ class AccountStore:
         """Like Accounts.client_of, in the accounts that `user_of` has just used."""
         return self._accounts.client_of(name)
 
-    async def change(self, change: Change) -> int:
+    async def change(self, change: Change, by: Owner | None = None) -> int:
         """Change the newest accounts, and return the store's revision. Raises errors.DWCPError."""
         if self._file is not None:
             raise errors.Refused(Code.UNIMPLEMENTED, IN_A_FILE)
@@ -260,9 +262,9 @@ class AccountStore:
                 return revision
             data = msgspec.json.encode(after)
             # Compare-and-swap: a stale write could undo another gateway's revocation.
-            asked = AccountsSetRequest(before.revision, after.enabled, data)
+            asked = AccountsSetRequest(before.revision, after.enabled, data, after.summary(before))
             try:
-                header, done = await self._driver.ask(asked, AccountsResponse, self._timeout_ms)
+                header, done = await self._driver.ask(asked, AccountsResponse, self._timeout_ms, by)
             except errors.Refused as refused:
                 if refused.code != Code.ABORTED:
                     raise

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from dwcp import errors
 from dwcp.keys import intervals_used
+from dwcp.wire.accounts import SUMMARY_LENGTH_MAX
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
     DeleteRangeRequest,
@@ -75,6 +76,13 @@ class User(Struct, frozen=True):
     client: str = ""
 
 
+def _differences(kind: str, old: Mapping[str, object], new: Mapping[str, object]) -> Iterable[str]:
+    for name in sorted({*old, *new}):
+        if old.get(name) != new.get(name):
+            verb = "added" if name not in old else "changed" if name in new else "deleted"
+            yield f"{verb} {kind} {name}"
+
+
 class Accounts(Struct, frozen=True):
     """All users and roles by name. Each method that changes something returns new accounts.
 
@@ -85,6 +93,12 @@ class Accounts(Struct, frozen=True):
     revision: int = 1
     users: dict[str, User] = {}
     roles: dict[str, tuple[Permission, ...]] = {}
+
+    def summary(self, before: Accounts) -> str:
+        """The users and roles that differ from earlier accounts, for the audit trail."""
+        users = _differences("user", before.users, self.users)
+        roles = _differences("role", before.roles, self.roles)
+        return ", ".join((*roles, *users))[:SUMMARY_LENGTH_MAX]
 
     # --- users -----------------------------------------------------------------------------------
 

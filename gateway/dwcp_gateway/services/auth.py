@@ -40,7 +40,7 @@ async def _change(backend: Backend, change: Change) -> int:
         client = backend.rights.client_name
         return change(newest) if client and newest.client_of(user) == client else deny()
 
-    return await _store(backend).change(checked)
+    return await _store(backend).change(checked, backend.rights.owner)
 
 
 async def enable(backend: Backend, _m: pb.AuthEnableRequest) -> pb.AuthEnableResponse:

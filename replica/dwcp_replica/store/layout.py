@@ -19,6 +19,7 @@
     1b  revision, place in it        a list of deleted keys, see kv/pending_deletes.py
     1c  (nothing)                    Usage: only with sites, see sites/prefix_usage.py
     1d  (nothing)                    Disks: the members' reports, see kv/disks.py
+    1e  log, offset in it            a block of the audit trail, see trail.py
     1f  (nothing), or "d"            the gateways' accounts: their version, and their data
 
 Every value of a key is stored once: the newest in the Live record, and each older one in the event
@@ -60,11 +61,12 @@ VOTES: Final = b"\x1a"
 PENDING: Final = b"\x1b"
 USAGE: Final = b"\x1c"
 DISKS: Final = b"\x1d"
+TRAIL: Final = b"\x1e"
 ACCOUNTS: Final = b"\x1f"
 
 HISTORY: Final = (EVENT, DEAD)
 """The kinds of records that a compaction can delete."""
-_UNCOUNTED: Final = (KEY_HEAD, VOTERS, VOTES, DISKS, PENDING, USAGE)
+_UNCOUNTED: Final = (KEY_HEAD, VOTERS, VOTES, DISKS, PENDING, USAGE, TRAIL)
 RECORD_OVERHEAD_BYTES: Final = 80
 """What the database and the digest add to each record, besides a second copy of its key."""
 TOMBSTONE_BYTES: Final = 160
@@ -78,6 +80,8 @@ LAST: Final = 2**32
 """Higher than any position in a revision."""
 FROM_KEY: Final = b"\0"
 """The `range_end` that means all keys from `key` on."""
+OK: Final = "ok"
+"""The outcome of a Change that took effect."""
 
 Place = tuple[int, int, int]
 """(revision, position in the revision, number of earlier events of the key) of an event."""
@@ -137,6 +141,30 @@ class Event(Struct, frozen=True, array_like=True, gc=False):
     earlier: Place | None
     jump: Place | None
     history: bytes
+
+
+class Change(Struct, array_like=True, gc=False):
+    """A row of the audit trail: what operation number `position` of an envelope did to one thing.
+
+    - `revision`: that of the key's change, or else the newest one at that time.
+    - `range_end`: the row is about an interval. If it is OK, `count` keys in it were deleted.
+    - `lease`: the lease that was granted or has ended, or that the key has after a put.
+    - `subject`: the `Lease.owner` of an ended lease, or the key of a client whose rights were set.
+    - `outcome`: OK, "no_change", "comparison_failed", or the name of a gRPC code.
+    - `user`: for whom the client claims to have acted.
+    """
+
+    revision: int
+    operation: str
+    key: bytes = b""
+    lease: int = 0
+    range_end: bytes = b""
+    count: int = 1
+    subject: bytes = b""
+    outcome: str = OK
+    detail: str = ""
+    user: bytes = b""
+    position: int = 0
 
 
 class Lease(Struct, frozen=True, array_like=True):

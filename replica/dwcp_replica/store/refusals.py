@@ -17,6 +17,7 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store.sessions import RefusalReason
 
+EXECUTED: Final = "the command was executed"
 STALE_VOTE: Final = Failure(
     Code.FAILED_PRECONDITION, "a later vote of this member was already counted: send a new one"
 )
@@ -55,8 +56,7 @@ def executed_too_large(size: int) -> Failure:
     """The result for a command whose answer is too large."""
     return Failure(
         Code.RESOURCE_EXHAUSTED,
-        f"the command was executed, but its answer of {size} bytes is too large: "
-        "ask the machine for less",
+        f"{EXECUTED}, but its answer of {size} bytes is too large: ask the machine for less",
     )
 
 

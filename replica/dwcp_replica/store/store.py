@@ -42,6 +42,7 @@ from dwcp.wire.envelope import (
     decode_body,
 )
 from dwcp.wire.members.modes import HandOverRequest
+from dwcp.wire.members.switch import AdminSwitch, SitesSwitch
 from dwcp.wire.operations import (
     CloseSession,
     Command,
@@ -51,6 +52,7 @@ from dwcp.wire.operations import (
     Failure,
     OpenSession,
     Operation,
+    RangeRequest,
     Result,
     SessionClosed,
     SessionOpened,
@@ -85,6 +87,7 @@ from dwcp_replica.store.sessions import (
     StoredReply,
     Verdict,
 )
+from dwcp_replica.store.trail import Listener, Request, Trail
 
 ROOT: Final = b"\x00"
 REFUSED_REMEMBERED_MAX: Final = 1024
@@ -164,6 +167,8 @@ class Store:
         self._on_error: Callable[[Exception], None] = lambda _error: None
         self.on_limit: Callable[[Limit, bytes], None] = lambda _limit, _client: None
         """Hears of each operation that a limit refuses."""
+        self.on_rows: Listener | None = None
+        """Gets what each envelope adds to the audit trail, even if the trail drops it at once."""
         self._place = 0
         """The number of the current envelope or housekeeping task in its entry."""
         self._known_failures: dict[int, int] = {}
@@ -207,6 +212,7 @@ class Store:
         self.modes.enter(record)
         self._sessions.enter(record)
         self._keys.enter(record)
+        self.trail.enter(record)
         for former in self._refused.keys() - {client.key for client in record.clients}:
             del self._refused[former]
 
@@ -252,6 +258,8 @@ class Store:
         yield from outcomes if self._results.expected is None else list(outcomes)  # checked first
         is_behind = self.modes.state.mode is not self.modes.mode
         self._housekeep("modes", self.modes.end_entry, is_due=is_behind)
+        if isinstance(batch.switch, AdminSwitch | SitesSwitch):
+            self._audited(b"", self.trail.note_switch)
         # It depends on this entry's quota, and members enter the next epoch at different times.
         self._has_garbage = keys.compactor.has_work
         self.in_entry = False
@@ -384,6 +392,7 @@ class Store:
         self.stamp_ms = self.start_ms = self.wall_ms = 0
         self._spent = {}
         self._keys = KeyStore(self.storage, self._limits.keys)
+        self.trail: Trail = Trail(self._keys.keys)
         self._has_garbage = self._keys.keys.has_garbage or self._keys.keys.records.has_work
         self.modes: ModeTable = ModeTable(self._first_record, self.storage)
         self.enter(self.record)
@@ -415,11 +424,21 @@ class Store:
         return None
 
     def _answer(self, envelope: Envelope) -> Outcome:
-        outcome = self._attempt(partial(self._execute, envelope)) or self._fail(envelope)
+        execute = partial(self._execute, envelope)
+        outcome = self._audited(envelope.client, execute) or self._fail(envelope)
         if self._machine_setting and (latest := self.guarded(self.machine.latest)):
             mark = ResultMark(self.applied_index, self._place, latest[1])
             self._results.reached(mark, is_certain=self.failed.is_certain(self.applied_index))
         return outcome
+
+    def _audited(self, client: bytes, step: Callable[[], _Result]) -> _Result | None:
+        """Like `_attempt`, and add what the step notes to the audit trail."""
+        trail, where = self.trail, (self.applied_index, self._place + 1, self.record.epoch)
+        request = Request(*where, self.wall_ms, *trail.names.get(client, ()))
+        result = self._attempt(partial(trail.record, request, step))
+        if result is not None and self.on_rows is not None and trail.noted:
+            self.on_rows((request, change) for change in trail.noted)
+        return result
 
     def _attempt(self, step: Callable[[], _Result]) -> _Result | None:
         """Execute the entry's next step. If it fails, undo it, note the failure and return None."""
@@ -487,6 +506,7 @@ class Store:
             return self._refuse(envelope.client, body, request, refusal.failure)
         if not self._keys.access.knows(envelope.client):
             result = self.members.take(envelope, body, self.record, self.stamp_ms)
+            self.trail.note(1, body.operations[0], result)
             return self._outcome(envelope.client, body, request, encode_results((result,)))
         verdict = self._judge(envelope.client, body, request)
         match verdict:
@@ -537,6 +557,7 @@ class Store:
         revision = self.revision
         self._keys.quota.begin_request()
         failing = self._known_failures.get(self._place, 0)
+        self.trail.name_users(body.users)
         results = self._run_all(body.operations, client, is_small=is_small, failing=failing)
         self._keys.compactor.make_room()
         cost = 0 if is_small else meter.used - began  # or repeating it could keep it deferred
@@ -596,6 +617,8 @@ class Store:
                 if limit := failures.limit_of(result):
                     self.on_limit(limit, client)
             results.append(result)
+            if type(operation) is not RangeRequest:  # it ignores all reads, but this is faster
+                self.trail.note(number, operation, result)
         return tuple(results)
 
     def _run_other(

@@ -232,8 +232,8 @@ class ForgedEnvelopes(Rewriter):
         return [self._forged(envelope) for envelope in envelopes]
 
     def _forged(self, envelope: Envelope) -> Envelope:
-        session, sequence, acked, operations, time_ms = msgspec.msgpack.decode(envelope.body)
-        body = msgspec.msgpack.encode((session, sequence, acked, operations + operations, time_ms))
+        session, sequence, acked, operations, *rest = msgspec.msgpack.decode(envelope.body)
+        body = msgspec.msgpack.encode((session, sequence, acked, operations + operations, *rest))
         return Envelope(
             envelope.client, body, self.random.choice((envelope.sig, self.random_bytes(64)))
         )

@@ -208,3 +208,16 @@ async def test_the_role_root_exists_only_once_it_was_added(tmp_path: Path) -> No
         assert await gateway.code("auth/role/get", role="root") == Code.FAILED_PRECONDITION
         await gateway.ok("auth/role/add", name="root")
         assert (await gateway.ok("auth/role/get", role="root"))["perm"]
+
+
+async def test_the_audit_trail_names_the_user_of_each_call(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as members:
+        gateway = await members.gateway()
+        tokens = dict(zip(("root", "ann"), await gateway.enable(), strict=True))
+        puts = (gateway.ok("kv/put", tokens[n], key=b64(f"web/{n}")) for n in [*tokens] * 8)
+        await asyncio.gather(*puts)
+        await gateway.ok("auth/user/delete", tokens["root"], name="ann")
+        *changes, last = (change for _, change in members.loopback.nodes[0].store.trail.rows())
+    written = {(one.user, one.key) for one in changes if one.operation == "put"}
+    assert written == {(b"root", b"web/root"), (b"ann", b"web/ann")}
+    assert (last.user, last.detail) == (b"root", "authentication on; deleted user ann")

@@ -26,6 +26,7 @@ from dwcp.wire.records import SignedGenesis
 from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.backup.state import Importer
 from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_replica.store.layout import TRAIL, after
 from dwcp_replica.store.records import MemoryRecords
 from support.replica.backups import from_backup, imported, keys, permit, take, write
 from support.replica.harness import Tasks
@@ -61,6 +62,16 @@ def test_a_backup_proves_everything_that_was_acknowledged(backups: Backups) -> N
         assert importer.origin is not None
         assert importer.origin.genesis == genesis.record.hash()
         assert (importer.count > 0) == has_checkpoint
+
+
+def test_a_backup_has_the_audit_trail_and_a_restore_drops_it(backups: Backups) -> None:
+    importer = Importer(records := MemoryRecords(), Ed25519Verifier())
+    *parts, end = parts_of([backups[1]])
+    for part in parts:
+        importer.take(part)
+    assert [change.revision for _, change in importer.flush().trail.rows()] == list(range(2, 27))
+    importer.take(end)
+    assert not list(records.keys(TRAIL, after(TRAIL)))
 
 
 @pytest.mark.slow

@@ -78,7 +78,7 @@ def test_the_digest_covers_every_kind_of_record() -> None:
     driver = Driver()
     scenario(driver)
     records = dict(driver.store.records())
-    assert {key[:1] for key in records} == {ROOT, SESSION, REPLY, *ALL_OF_KEYS}
+    assert {key[:1] for key in records} == {ROOT, SESSION, REPLY, layout.TRAIL, *ALL_OF_KEYS}
     scratch = MemoryRecords()
     scratch.update(dict(records))
     right = scratch.digest()
@@ -115,7 +115,7 @@ def test_deleted_records_are_removed_from_the_digest() -> None:
     driver.apply()
     assert_digest()
     kinds = {key[:1] for key, _ in driver.store.records()}
-    assert kinds == {ROOT, layout.KEY_HEAD, layout.LIVE, layout.EVENT}
+    assert kinds == {ROOT, layout.KEY_HEAD, layout.LIVE, layout.EVENT, layout.TRAIL}
 
 
 OPERATIONS = st.one_of(

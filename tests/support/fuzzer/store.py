@@ -58,6 +58,7 @@ from dwcp_replica.store.store import Store
 from support.client.members import Members, signer
 from support.fuzzer.report import Report, always, brief
 from support.fuzzer.values import WIDTHS, Values, dealt
+from support.store.trail import TrailCheck
 
 KINDS: Final = get_args(wire.Operation)
 ORDERS: Final = get_args(Switch)
@@ -104,6 +105,7 @@ class _Round:
         )
         self.store = Store(self.genesis, records=records)
         self.store.on_error(lambda error: report.raised(error, "caught by the store"))
+        self.trail = TrailCheck(self.store)
         self.clients = [client.key for client in genesis.clients]
         self.values = Values(draw, MAX_ENVELOPE_BYTES - 256 if large else 16_384)
         self.kinds, self.orders = dealt(draw, KINDS + FREQUENT), dealt(draw, ORDERS)
@@ -132,6 +134,7 @@ class _Round:
         with self.report.measure("restart", None, exempt=always):
             again = Store(self.genesis, records=self.store.storage)
             assert again.digest() == self.store.digest(), "a restart keeps the state"
+            self.trail.is_stored_in(again)
 
     def learn(self) -> None:
         """Tell the generator which values mean something now."""
@@ -212,6 +215,7 @@ class _Round:
         if self.last is not None:
             with self.report.measure("a repeated envelope", self.last):
                 self.apply(self.last)
+            self.check_trail(self.last)
 
     def query(self) -> None:
         body = self.values.of(QueryBody, wide=self.draw.random() < 0.1)
@@ -351,8 +355,13 @@ class _Round:
             results = self.apply(envelope)
         if step.was_exempt:
             self.save()  # otherwise the next put would add the deleted keys to the digest
+        self.check_trail(envelope)
         self.judge(body.operations, results)
         return results
+
+    def check_trail(self, envelope: Envelope) -> None:
+        with self.report.measure("the audit trail", envelope, exempt=always):
+            self.trail.matches_events(envelope.client)
 
     def has_deleted_many(self, revision: int) -> bool:
         events = self.store.key_store.keys.events((revision + 1, 0), self.store.revision + 1)

@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "8730d1940a9f746ea92dd96640238e66f49b325162f3fb5127f5da431aef92e4"
+GOLDEN = "a41031d3a472068ecb52f56bbf99dbb885a8614901ab02a2505ac3fdc5bd6571"
 """The digest of the state after `scenario`."""
 
 

@@ -33,6 +33,11 @@ def documents_file_bytes(quota_bytes: int) -> int:
     return quota_bytes // 2
 
 
+def trail_bytes(quota_bytes: int) -> tuple[int, int]:
+    """How much the audit trail keeps of changes, and of attempts that changed nothing."""
+    return min(quota_bytes // 32, 64 * MIB), min(quota_bytes // 128, 16 * MIB)
+
+
 def checkpoint_bytes(quota_bytes: int) -> int:
     """This many bytes of entries make a checkpoint due, however few entries they are."""
     return max(1, min(quota_bytes // 64, 8 * MIB))

@@ -9,6 +9,7 @@ A restored state belongs to a new cluster. It is as it was after the last final 
 - Sessions are deleted, because signatures for the old cluster are not valid in the new one. For the
   same reason each document becomes an image, with an agreed frontier.
 - What the old members measured and voted for is deleted.
+- The audit trail is deleted. Its rows would rest on the word of whoever founds the new cluster.
 - The revision jumps ahead, and all earlier ones are compacted.
 """
 
@@ -52,6 +53,7 @@ from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import PART_BYTES, DocumentImporter
 from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.failed_steps import FAILED, OverruledError
+from dwcp_replica.store.layout import TRAIL, after
 from dwcp_replica.store.machine import MachineError, Results
 from dwcp_replica.store.modes import MODES
 from dwcp_replica.store.records import KEY_BYTES_MAX, VALUE_BYTES_MAX, StateRecords, Target, View
@@ -475,6 +477,8 @@ class Importer:
         store.digest()  # this also writes everything to the records that was still in memory
         # No client can use the old sessions: its requests were signed for the old cluster.
         for key in [key for key, _ in self._records.scan(SESSIONS, SESSIONS_END)]:
+            self._records.remove(key)
+        for key in list(self._records.keys(TRAIL, after(TRAIL))):
             self._records.remove(key)
         self._records.remove(FAILED)
         self._records.remove(MODES)

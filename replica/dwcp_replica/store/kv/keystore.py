@@ -65,7 +65,7 @@ from dwcp.wire.query import results_hash
 from dwcp.wire.records import EpochRecord, Settings
 from dwcp.wire.sites import Sites, sites_of
 from dwcp_replica.store import failures
-from dwcp_replica.store.kv.access import AccessTable
+from dwcp_replica.store.kv.access import DOCUMENT_PREFIX, AccessTable
 from dwcp_replica.store.kv.accounts import AccountTable
 from dwcp_replica.store.kv.browse import browse, response_bytes
 from dwcp_replica.store.kv.compaction import Compactor
@@ -77,7 +77,7 @@ from dwcp_replica.store.kv.mvcc import PUT_DONE, Mvcc
 from dwcp_replica.store.kv.quota import Quota
 from dwcp_replica.store.kv.strategies import StrategyTable
 from dwcp_replica.store.kv.txn import Transactions, answer_bytes, check
-from dwcp_replica.store.layout import KEY_HEAD, decoder, encode
+from dwcp_replica.store.layout import KEY_HEAD, Change, decoder, encode
 from dwcp_replica.store.meter import WRITE_UNITS, OverBudgetError
 from dwcp_replica.store.records import BulkRecords
 from dwcp_replica.store.sites.prefix_usage import Usage
@@ -354,6 +354,9 @@ class KeyStore:
             self._documents.append(operation)
         match operation:
             case DocumentCreateRequest(document):
+                if self.frontiers.agreed(document) is None:  # the result does not show this
+                    key = DOCUMENT_PREFIX + document.encode()
+                    self.keys.changed.append(Change(self.revision, "document_create", key))
                 owner, owners = self.access.document_owner(client)
                 count_max = documents_max(self.quota.quota_bytes) // owners
                 return self.frontiers.create(document, owner, count_max)

@@ -149,7 +149,7 @@ class Leases:
         lease = self.get(request.id)
         if lease is None:
             return failures.LEASE_NOT_FOUND
-        return LeaseRevokeResponse(self._end(request.id, lease))
+        return LeaseRevokeResponse(self._end(request.id, lease, "lease_revoke"))
 
     def keep_alive(self, request: LeaseKeepAliveRequest) -> LeaseKeepAliveResponse:
         """Renew a lease for its full time."""
@@ -213,7 +213,7 @@ class Leases:
                 votes[member] = (vote.sequence, expired)
                 voted = structs.replace(lease, votes=votes)
                 if self.has_enough_votes(voted, voters):
-                    self._end(id_, lease)
+                    self._end(id_, lease, "lease_expire")
                 elif vote_of(member, lease, voters) != expired:
                     self._records.set(LEASE + signed(id_), encode(voted))
         left = (credit[False], credit[True])
@@ -303,14 +303,17 @@ class Leases:
         else:
             self._records.remove(OWNED + client)
 
-    def _end(self, id_: int, lease: Lease) -> int:
+    def _end(self, id_: int, lease: Lease, cause: str) -> int:
         """Delete a lease and its keys in one revision. Returns the number of keys."""
+        earlier = len(self._keys.changed)
         prefix = ATTACHED + signed(id_)
         keys = self._keys.list_keys(prefix, after(prefix), len(prefix))
         self._keys.delete(keys, prefix, after(prefix))
         self._keys.end_revision()
         self._records.remove(LEASE + signed(id_))
         self._count(lease.owner, -1)
+        for change in self._keys.changed[earlier:]:
+            change.operation, change.lease, change.subject = cause, id_, lease.owner
         return len(keys)
 
     def _choose_id(self) -> int:

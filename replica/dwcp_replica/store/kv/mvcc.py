@@ -46,6 +46,7 @@ from dwcp_replica.store.layout import (
     LAST,
     LEASE,
     LIVE,
+    Change,
     Event,
     Live,
     Place,
@@ -72,6 +73,8 @@ SLICE_BYTES_MAX: Final = 8 * 1024**2
 AT_ONCE_KEYS_MAX: Final = 256
 AT_ONCE_BYTES_MAX: Final = 4 * 1024**2
 """A revision only lists the deleted keys beyond these limits (pending_deletes.py)."""
+AUDITED_KEYS_MAX: Final = 1024
+"""For a larger delete, the audit trail has an interval. Its keys could push out all the rest."""
 
 PUT_DONE: Final = PutResponse()
 """The usual result. It does not count towards the size of an answer."""
@@ -111,6 +114,8 @@ class Mvcc:
         self.ranges = Ranges(self, self.records, self.index)
         self._written: set[bytes] | None = None
         self.recent = RecentWrites(head.revision)
+        self.changed: list[Change] = []
+        """What the current operation has changed. The audit trail empties this after each one."""
 
     def take_written(self) -> set[bytes] | None:
         """The keys that may have changed since the last call, or None at the first call."""
@@ -283,6 +288,7 @@ class Mvcc:
     def undone(self, head: KeyHead, restored: Mapping[bytes, bytes | None]) -> None:
         """Go back to an earlier head. `restored` are the records that the caller has undone."""
         self.head, self._sub, self._deleted_bytes = head, 0, 0
+        self.changed.clear()
         self.index.restored(self.records.undone(restored))
 
     def collect(self, events_max: int) -> None:
@@ -353,6 +359,10 @@ class Mvcc:
         self.index.removed([LIVE + key for key in keys])
         self.head.add_change(encode(keys))
         self._sub += len(keys)
+        if self._sub <= AUDITED_KEYS_MAX:
+            self.changed += (Change(revision, "delete", key) for key in keys)
+        else:
+            self.changed.append(Change(revision, "delete", keys[0], 0, keys[-1] + b"\0", len(keys)))
         if self._written is not None:
             self._written.update(keys)
         for key in keys[-WRITES_MAX:]:
@@ -389,6 +399,7 @@ class Mvcc:
             records.set(ATTACHED + signed(lease) + key, b"")
         head.add_change(encode((key, now)))
         self._sub += 1
+        self.changed.append(Change(revision, "delete" if now is None else "put", key, lease))
         if self._written is not None:
             self._written.add(key)
         self.recent.add(revision, key)

@@ -1,0 +1,224 @@
+"""The audit trail: who changed what, without values. It is part of the replicated state.
+
+The trail has two *logs*, and each drops its oldest records beyond a share of the quota. One has the
+changes. The other has the *attempts*, which changed nothing. So a client that may not write cannot
+push out a change, however many refused requests it sends.
+
+A log is a series of blocks, each named by its offset in the log. A block has the records of many
+requests, because hashing and storing each alone would cost more than the write that it describes.
+The blocks are written like keys, so a failed step undoes them too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from heapq import merge
+from itertools import islice
+from typing import Final, TypeVar
+
+from msgspec import Struct
+
+from dwcp.wire import operations as wire
+from dwcp.wire.accounts import AccountsSetRequest
+from dwcp.wire.codes import Code
+from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest, DocumentNames
+from dwcp.wire.members.volume import trail_bytes
+from dwcp.wire.operations import MEMBER_KINDS, reads_only
+from dwcp.wire.records import EpochRecord
+from dwcp.wire.sites import sites_of
+from dwcp_replica.store.kv.access import DOCUMENT_PREFIX
+from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_replica.store.layout import OK, TRAIL, Change, clamped, decoder, encode, number
+from dwcp_replica.store.refusals import EXECUTED
+
+CHANGES: Final = 0
+ATTEMPTS: Final = 1
+BLOCK_BYTES: Final = 15 * 1024
+"""A block of this size takes no further record."""
+RECORD_CHANGES_MAX: Final = 128
+"""Even with the longest keys, these fit into one value."""
+ATTEMPTED_KEYS_MAX: Final = 8
+DETAIL_LENGTH_MAX: Final = 1024
+_ARRAY: Final = b"\xdd"
+"""In MessagePack, an array whose length follows in four bytes."""
+_IGNORED: Final = {
+    wire.LeaseKeepAliveRequest,
+    wire.DocumentRequest,
+    wire.CloseSession,
+    *MEMBER_KINDS,
+}
+_REPORTING: Final = (wire.DeleteRangeRequest, wire.TxnRequest, DocumentCreateRequest)
+"""If these have an effect, it is in `Mvcc.changed`."""
+
+
+class Request(Struct, frozen=True, array_like=True, gc=False):
+    """An envelope: its log entry, its place there, and the names that its client had then.
+
+    `wall_ms` is only the leader's claim. The names are empty for an expiry and a switch.
+    """
+
+    index: int
+    place: int
+    epoch: int
+    wall_ms: int
+    client: str = ""
+    site: str = ""
+
+
+Row = tuple[Request, Change]
+Listener = Callable[[Iterable[Row]], None]
+_Result = TypeVar("_Result")
+_decode_block = decoder(list[tuple[Request, list[Change]]])
+
+
+class Trail:
+    """Writes and reads the trail. The offsets of its logs are in the KeyHead."""
+
+    def __init__(self, keys: Mvcc) -> None:
+        self._keys = keys
+        self._records = keys.records
+        self._users: Sequence[bytes] = ()
+        self.noted: list[Change] = []
+        """The rows of the latest step."""
+
+    def enter(self, record: EpochRecord) -> None:
+        """Use an epoch's clients and quota. This changes no state."""
+        site_of = dict(sites.owners()) if (sites := sites_of(record)) else {}
+        self.names = {one.key: (one.name, site_of.get(one.key, "")) for one in record.clients}
+        self._bytes_max = trail_bytes(record.settings.quota_bytes)
+
+    # --- writing ---------------------------------------------------------------------------------
+
+    def record(self, request: Request, step: Callable[[], _Result]) -> _Result:
+        """Run a step, and store what it notes."""
+        self.noted, self._users = [], ()
+        result = step()
+        attempts = [one for one in self.noted if one.outcome != OK]
+        changes = [one for one in self.noted if one.outcome == OK] if attempts else self.noted
+        for log, part in ((CHANGES, changes), (ATTEMPTS, attempts)):
+            for start in range(0, len(part), RECORD_CHANGES_MAX):
+                self._append(log, encode((request, part[start : start + RECORD_CHANGES_MAX])))
+        return result
+
+    def name_users(self, users: Sequence[bytes]) -> None:
+        """Use the envelope's `users` for the rest of the step."""
+        self._users = users
+
+    def note(self, position: int, operation: wire.Operation, result: wire.Result) -> None:
+        """Take what the envelope's operation number `position` has just done."""
+        changed, users = self._keys.changed, self._users
+        for change in changed or self._without_effect_on_keys(operation, result):
+            change.position = position
+            if type(result) is wire.TxnResponse and changed and not result.succeeded:
+                change.detail = "comparison failed"
+            if position <= len(users):
+                change.user = users[position - 1]
+            self.noted.append(change)
+        changed.clear()
+
+    def note_switch(self) -> Change:
+        """Note an order. The next epoch's record has its content, but no date and no revision."""
+        self.noted.append(change := Change(self._keys.revision, "switch"))
+        return change
+
+    def _without_effect_on_keys(
+        self, operation: wire.Operation, result: wire.Result
+    ) -> Iterator[Change]:
+        if type(operation) in _IGNORED or type(result) is wire.Deferred or reads_only(operation):
+            return
+        outcome = (
+            "no_change" if type(operation) in _REPORTING or result == DocumentNames(()) else OK
+        )
+        if type(result) is wire.Failure and not result.message.startswith(EXECUTED):
+            outcome = Code(result.code).name.lower()  # a machine's message may quote its command
+        elif type(result) is wire.TxnResponse and not result.succeeded:
+            outcome = "comparison_failed"
+        for one in islice(_writes(operation), ATTEMPTED_KEYS_MAX):
+            change = Change(self._keys.revision, str(one.__struct_config__.tag), outcome=outcome)
+            _describe(change, one, result)
+            yield change
+
+    def _append(self, log: int, record: bytes) -> None:
+        first, last = self._keys.head.trail[log]
+        block = self._block(log, last)
+        if len(block) >= BLOCK_BYTES:
+            last, block = last + len(block), b""
+        count = int.from_bytes(block[1:5], "big") + 1
+        block = b"".join((_ARRAY, count.to_bytes(4, "big"), memoryview(block)[5:], record))
+        self._records.set(_block_key(log, last), block)
+        # After the quota was lowered, no single request has to delete all the excess.
+        goal = min(last + len(block) - self._bytes_max[log], first + 2 * len(block), last)
+        while first < goal:
+            size_bytes = len(self._block(log, first))
+            assert size_bytes, "the blocks of a log have no gap"
+            self._records.remove(_block_key(log, first))
+            first += size_bytes
+        self._keys.head.set_trail(log, first, last)
+
+    # --- reading ---------------------------------------------------------------------------------
+
+    def rows(self) -> Iterator[Row]:
+        """All stored changes and attempts, in the order of their execution."""
+        logs = self._rows(CHANGES), self._rows(ATTEMPTS)
+        return merge(*logs, key=lambda row: (row[0].index, row[0].place, row[1].position))
+
+    def complete_after(self, log: int) -> Row | None:
+        """A log's oldest row, or None if the log has dropped nothing since the genesis.
+
+        Nothing after this row is missing. Earlier rows of its entry and revision may be.
+        """
+        return next(self._rows(log)) if self._keys.head.trail[log][0] else None
+
+    def _rows(self, log: int) -> Iterator[Row]:
+        offset = self._keys.head.trail[log][0]
+        while block := self._block(log, offset):
+            offset += len(block)
+            for request, changes in _decode_block(block):
+                yield from ((request, change) for change in changes)
+
+    def _block(self, log: int, offset: int) -> bytes:
+        return self._records.get(_block_key(log, offset)) or b""
+
+
+def _block_key(log: int, offset: int) -> bytes:
+    return TRAIL + bytes((log,)) + number(offset)
+
+
+def _writes(operation: wire.Operation) -> Iterator[wire.Operation]:
+    """The puts and deletes in both branches of a transaction, or else the operation itself."""
+    if type(operation) is wire.TxnRequest:
+        for one in operation.success + operation.failure:
+            yield from _writes(one)
+    elif type(operation) is not wire.RangeRequest:
+        yield operation
+
+
+def _describe(change: Change, operation: wire.Operation, result: wire.Result) -> None:
+    """Fill in what an operation is about. Values, payloads and passwords must stay out."""
+    match operation:
+        case wire.PutRequest(key=key, lease=lease):
+            change.key, change.lease = clamped(key), lease
+        case wire.DeleteRangeRequest(key, end):
+            change.operation, change.key, change.range_end = "delete", clamped(key), clamped(end)
+        case wire.LeaseGrantRequest() | wire.LeaseRevokeRequest():
+            change.lease = result.id if type(result) is wire.LeaseGrantResponse else operation.id
+        case DocumentCreateRequest(document) | DocumentDeleteRequest(document):
+            change.key = DOCUMENT_PREFIX + document.encode()
+        case wire.CompactionRequest(revision):
+            change.detail = f"below revision {revision}"
+        case wire.AlarmRequest(action, alarm):
+            change.detail = f"{action.lower()} {alarm}"
+        case AccountsSetRequest(enabled=enabled, summary=summary):
+            change.detail = f"authentication {'on' if enabled else 'off'}; {summary}".rstrip("; ")
+        case wire.AccessSetRequest(client, access):
+            text = "all rights" if access is None else ", ".join(_rights(access)) or "no rights"
+            change.subject = client
+            change.detail = text[:DETAIL_LENGTH_MAX] + "..." * (len(text) > DETAIL_LENGTH_MAX)
+
+
+def _rights(access: wire.Access) -> Iterator[str]:
+    if access.admin:
+        yield "admin"
+    for grant in access.grants:
+        keys = " to ".join(repr(key)[1:] for key in (grant.key, grant.range_end) if key)
+        yield "read " * grant.read + "write " * grant.write + keys

@@ -1,0 +1,158 @@
+"""The audit trail: what it records, and how much of it it keeps."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from dwcp.wire import operations as op
+from dwcp.wire.accounts import AccountsSetRequest
+from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
+from dwcp.wire.envelope import Batch, EnvelopeBody
+from dwcp.wire.members.leases import LeaseVote
+from dwcp_replica.store.layout import TRAIL, Change
+from dwcp_replica.store.sessions import Sessions
+from dwcp_replica.store.store import Store
+from dwcp_replica.store.trail import ATTEMPTS, BLOCK_BYTES, CHANGES
+from support.store.driver import ALICE, BOB, NOW_MS, seal
+from support.store.failing import Log, fail_to_put, of_member
+from support.store.machines import TALLY
+from support.store.sites import SITES, SitesStore
+from support.store.small_store import MIB, SmallStore
+from support.store.trail import TrailCheck
+
+NEVER = (op.Compare(b"none", "VERSION", version=9),)
+
+
+def table(store: Store, fields: str) -> list[tuple[Any, ...]]:
+    return [
+        tuple(getattr(change if hasattr(change, f) else request, f) for f in fields.split())
+        for request, change in store.trail.rows()
+    ]
+
+
+def stored(store: Store) -> bytes:
+    return b"".join(value for key, value in store.records() if key.startswith(TRAIL))
+
+
+def test_a_row_says_who_changed_what_and_when() -> None:
+    store = Log().store
+    operations = op.RangeRequest(b"k"), op.PutRequest(b"k"), op.DeleteRangeRequest(b"a", b"z")
+    sent = seal(EnvelopeBody(1, 1, 0, operations, users=(b"reader", b"ann")))
+    store.apply(2, Batch(NOW_MS, (sent, sent), wall_ms=77))
+    assert table(store, "index wall_ms client") == [(2, 77, "alice")] * 2
+    assert [change for _, change in store.trail.rows()] == [
+        Change(2, "put", b"k", user=b"ann", position=2),
+        Change(3, "delete", b"k", position=3),
+    ]
+
+
+def test_attempts_appear_between_the_changes() -> None:
+    log = Log()
+    log.run(
+        op.PutRequest(b"a", lease=9),
+        op.TxnRequest(NEVER, (op.PutRequest(b"b"),), (op.PutRequest(b"c"), op.PutRequest(b"d"))),
+        op.TxnRequest(NEVER, (op.PutRequest(b"e"),), (op.RangeRequest(b"f"),)),
+        op.TxnRequest(NEVER, (op.RangeRequest(b"g"),)),
+        op.DeleteRangeRequest(b"h"),
+        op.PutRequest(b"i"),
+    )
+    assert table(log.store, "revision key outcome detail") == [
+        (1, b"a", "not_found", ""),
+        (2, b"c", "ok", "comparison failed"),
+        (2, b"d", "ok", "comparison failed"),
+        (2, b"e", "comparison_failed", ""),
+        (2, b"h", "no_change", ""),
+        (3, b"i", "ok", ""),
+    ]
+
+
+def test_keys_that_go_with_a_lease_name_its_site_also_after_an_eviction() -> None:
+    log = SitesStore().change()
+    for lease, site in enumerate(("ohio", "perth", "tokyo"), 1):
+        attach = op.PutRequest(b"shared/%d" % lease, lease=lease)
+        log.run(site, op.LeaseGrantRequest(5, lease), attach)
+    log.change(names=SITES[:3]).run("paris", op.LeaseKeepAliveRequest(1), op.LeaseRevokeRequest(2))
+    vote = LeaseVote(1, 1, 9000, expired=((1, 1), (3, 3)), halfway=())
+    log.apply(of_member(0, vote), of_member(1, vote))
+    rows = table(log.restarted(), "revision site operation key lease subject")
+    assert rows[2:4] + rows[6:] == [
+        (2, "perth", "lease_grant", b"", 2, b""),
+        (3, "perth", "put", b"shared/2", 2, b""),
+        (5, "paris", "lease_revoke", b"shared/2", 2, b"the site perth"),
+        (6, "", "lease_expire", b"shared/1", 1, b"the site ohio"),
+        (7, "", "lease_expire", b"shared/3", 3, b"the site tokyo"),
+    ]
+
+
+def test_administration_is_recorded_without_secrets() -> None:
+    log = Log(TALLY)
+    log.run(
+        op.PutRequest(b"k", b"secret"),
+        op.Command(b"secret"),
+        AccountsSetRequest(1, enabled=True, data=b"secret", summary="added user ann"),
+        op.AccessSetRequest(BOB.public_key, op.Access(grants=(op.Grant(b"a", b"b", read=True),))),
+        op.CompactionRequest(2),
+        *[DocumentCreateRequest("d")] * 2,
+        *[DocumentDeleteRequest("d")] * 2,
+        op.AlarmRequest("ACTIVATE", "NOSPACE"),
+        op.AlarmRequest("GET"),
+    )
+    assert table(log.store, "operation key outcome detail")[1:] == [
+        ("command", b"", "ok", ""),
+        ("accounts_set", b"", "ok", "authentication on; added user ann"),
+        ("access_set", b"", "ok", "read 'a' to 'b'"),
+        ("compaction", b"", "ok", "below revision 2"),
+        ("document_create", b"documents/d", "ok", ""),
+        ("document_create", b"documents/d", "no_change", ""),
+        ("document_delete", b"documents/d", "ok", ""),
+        ("document_delete", b"documents/d", "no_change", ""),
+        ("alarm", b"", "ok", "activate NOSPACE"),
+    ]
+    assert b"secret" not in stored(log.store)
+
+
+@pytest.mark.parametrize("delete", [op.DeleteRangeRequest(b"k", b"l"), op.LeaseRevokeRequest(1)])
+@pytest.mark.parametrize(("keys", "rows"), [(1024, 1024), (1025, 257)])
+def test_a_large_delete_covers_each_key_with_few_rows(delete: Any, keys: int, rows: int) -> None:
+    log = Log()
+    log.run(op.LeaseGrantRequest(5, 1), *(op.PutRequest(b"k%d" % n, lease=1) for n in range(keys)))
+    check = TrailCheck(log.store)
+    log.run(delete)
+    check.matches_events(ALICE.public_key)
+    assert len(check.rows) == rows
+
+
+def test_what_is_undone_or_deferred_is_no_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    log = Log()
+    check = TrailCheck(log.store)
+    fail_to_put(monkeypatch)
+    log.run(op.PutRequest(b"a"), op.PutRequest(b"bad"), op.PutRequest(b"deferred"))
+    monkeypatch.setattr(Sessions, "record", lambda *_: 1 / 0)
+    log.run(op.PutRequest(b"undone"))
+    assert table(log.store, "key outcome") == [(b"a", "ok"), (b"bad", "internal")]
+    check.is_stored_in(log.store)
+
+
+def test_refused_requests_push_out_no_change_and_take_no_quota() -> None:
+    log = SmallStore(quota_bytes=4 * MIB)
+    log.run(op.PutRequest(b"k"), op.AccessSetRequest(ALICE.public_key, op.Access()))
+    size_bytes = log.quota.size_bytes
+    for _ in range(5):
+        log.run(*[op.PutRequest(bytes(10_000))] * 100)
+    assert log.store.trail.complete_after(ATTEMPTS) is not None
+    assert log.store.trail.complete_after(CHANGES) is None
+    assert log.quota.size_bytes == size_bytes
+
+
+def test_the_trail_keeps_its_share_and_a_listener_misses_nothing() -> None:
+    log = SmallStore()
+    check = TrailCheck(log.store)
+    for quota_bytes in (8 * MIB, 2 * MIB):
+        log.change(quota_bytes=quota_bytes)
+        for _ in range(40):
+            log.run(*[op.PutRequest(bytes(1000))] * 10)
+        assert 0 <= quota_bytes // 32 - len(stored(log.store)) < 2 * BLOCK_BYTES
+        check.is_stored_in(log.store)
+    assert len(check.rows) == 800

@@ -1,0 +1,48 @@
+"""Compares a store's audit trail with the events that watches get."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from dwcp_replica.store.layout import OK
+from dwcp_replica.store.store import Store
+from dwcp_replica.store.trail import ATTEMPTS, CHANGES, Row
+
+ON_KEYS = ("put", "delete", "lease_revoke", "lease_expire")
+
+
+class TrailCheck:
+    """Listens to a store. `rows` are all that it has added to its trail."""
+
+    def __init__(self, store: Store) -> None:
+        self.rows: list[Row] = []
+        store.on_rows = self.rows.extend
+        self._store, self._revision, self._checked = store, store.revision, 0
+
+    def matches_events(self, signer: bytes) -> None:
+        """Check the rows since the last call, which one envelope has added."""
+        store, keys = self._store, self._store.key_store.keys
+        rows, start = self.rows[self._checked :], max(self._revision + 1, keys.head.compacted)
+        before, self._revision, self._checked = self._revision, store.revision, len(self.rows)
+        names = {one.key: one.name for one in store.record.clients}
+        events = keys.events((start, 0), store.revision + 1)
+        for request, change in rows:
+            assert (request.index, request.client) == (store.applied_index, names.get(signer, ""))
+            is_event = change.outcome == OK and change.operation in ON_KEYS and change.key
+            if not is_event or before < change.revision < start:
+                continue
+            seen = list(islice(events, change.count))
+            assert len(seen) == change.count, f"no watch sees {change}"
+            for (revision, _), event in seen:
+                assert (revision, event.deleted) == (change.revision, change.operation != "put")
+                assert change.key <= event.key < (change.range_end or change.key + b"\0")
+        assert next(events, None) is None, "the trail lacks an event"
+
+    def is_stored_in(self, store: Store) -> None:
+        """Check that each log has the newest rows, and knows whether it has dropped any."""
+        stored = list(store.trail.rows())
+        for log, is_ok in ((CHANGES, True), (ATTEMPTS, False)):
+            heard = [row for row in self.rows if (row[1].outcome == OK) == is_ok]
+            kept = [row for row in stored if (row[1].outcome == OK) == is_ok]
+            assert kept == heard[-len(kept) :]
+            assert store.trail.complete_after(log) == (None if kept == heard else kept[0])
