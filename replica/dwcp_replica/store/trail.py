@@ -27,7 +27,7 @@ from dwcp.wire.operations import MEMBER_KINDS, reads_only
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
 from dwcp_replica.store.kv.access import DOCUMENT_PREFIX
-from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_replica.store.kv.mvcc import PUT_DONE, Mvcc
 from dwcp_replica.store.layout import OK, TRAIL, Change, clamped, decoder, encode, number
 from dwcp_replica.store.refusals import EXECUTED
 
@@ -107,6 +107,10 @@ class Trail:
     def note(self, position: int, operation: wire.Operation, result: wire.Result) -> None:
         """Take what the envelope's operation number `position` has just done."""
         changed, users = self._keys.changed, self._users
+        if result is PUT_DONE and not users:  # the usual case, and much faster
+            changed[0].position = position
+            self.noted.append(changed.pop())
+            return
         for change in changed or self._without_effect_on_keys(operation, result):
             change.position = position
             if type(result) is wire.TxnResponse and changed and not result.succeeded:
