@@ -92,7 +92,7 @@ def verify_receipt(
         True
     """
     if (genesis, anchor, data_dir) == (None, None, None) or None not in (anchor, data_dir):
-        raise TypeError("name the cluster that you trust: give genesis, anchor or data_dir")
+        raise TypeError("name the cluster that you trust: give one of genesis, anchor and data_dir")
     if not isinstance(receipt, bytes) or not isinstance(genesis, str | None):
         raise TypeError("verify_receipt(): receipt must be bytes, and genesis must be str")
     file, requests, responses = _decode(receipt)
@@ -120,10 +120,8 @@ def _decode(receipt: bytes) -> tuple[ReceiptFile, Sequence[Operation], Sequence[
         raise BadReceipt("the receipt is damaged, or needs a newer version of DWCP")
     try:
         file = _decode_receipt(receipt.removeprefix(FIRST_LINE))
-        requests, responses = (
-            decode_body(file.envelope.body).operations,
-            decode_results(file.results),
-        )
+        requests = decode_body(file.envelope.body).operations
+        responses = decode_results(file.results)
     except msgspec.DecodeError as error:
         raise BadReceipt(f"the receipt is damaged or incomplete: {str(error)!a:.200}") from None
     # The signed revision is only that of an envelope's last operation.
@@ -215,9 +213,8 @@ def _is_current(chain: RecordChain, trusted: RecordChain, signers: dict[bytes, s
     shorter, longer = sorted((chain, trusted), key=lambda one: one.current.epoch)
     same_epoch = longer.at(shorter.current.epoch)
     if same_epoch is None or same_epoch.configuration != shorter.current.configuration:
-        raise BadReceipt("the receipt is forged: its members or clients are not those you trust")
+        raise BadReceipt("the receipt is forged: its configuration is not the one that you trust")
     # f comes from the trusted record too. A forger would choose an epoch with fewer members.
     members = trusted.current.members
-    return sum(one.identity in signers for one in members) > liars(
-        len(members), chain.genesis.trust
-    )
+    f = liars(len(members), trusted.genesis.trust)
+    return sum(one.identity in signers for one in members) > f

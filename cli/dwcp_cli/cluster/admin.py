@@ -52,10 +52,8 @@ def anchor(data_dir: Path) -> None:
         fail(EXIT_REFUSED, f"with spec.policy, no admin key can sign an anchor. {_SITES_ADVICE}")
     signer = admin_key_of(data_dir, chain.current)
     signed = msgspec.structs.asdict(sign_anchor(genesis, chain.current, signer))
-    file = AnchorFile(
-        **signed, genesis=genesis.hash().hex(), records=records_file(chain.shortest())
-    )
-    show(msgspec.to_builtins(file))
+    records = records_file(chain.shortest())
+    show(msgspec.to_builtins(AnchorFile(**signed, genesis=genesis.hash().hex(), records=records)))
 
 
 @admin.command("verify-chain")

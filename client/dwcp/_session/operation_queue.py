@@ -170,8 +170,7 @@ class OperationQueue:
         self._overloaded: Allowance[Owner | None] = Allowance(1, 0, wait_ms_max=OVERLOAD_MS)
         self._operations = self._bytes = self._weight_bytes = self._now_ms = self._overtaking = 0
         self._has_backlog = False
-        self._alone: set[int] = set()
-        """The waiting tickets that want a receipt."""
+        """True from a deferred group, or one that wants a receipt, until the queue is empty."""
         self.due_ms = 0
         """The earliest `due_ms` of any group since the queue was last empty."""
 
@@ -233,6 +232,7 @@ class OperationQueue:
                 "wait for some of them, or send from fewer tasks"
             )
         group.queued_ms = self.window.served_ms
+        self._has_backlog |= group.wants_receipt  # or `fold` might take all groups together
         self._put(group)
 
     def put_back(self, groups: Sequence[Group]) -> None:
@@ -265,7 +265,7 @@ class OperationQueue:
         """
         self._now_ms, limits, room_bytes = now_ms, self._limits, self._room_bytes()
         count_max, weight_bytes = count_max or limits.envelope_operations_max, self._weight_bytes
-        is_plain = len(self._turns.lines) == 1 and not self._has_backlog and not self._alone
+        is_plain = len(self._turns.lines) == 1 and not self._has_backlog
         fits = weight_bytes <= min(room_bytes, limits.envelope_bytes_max)
         if is_plain and fits and self._operations <= count_max:  # the usual case, and much faster
             taken = self.drain()
@@ -283,7 +283,6 @@ class OperationQueue:
         """Take all groups."""
         taken, self._turns = list(self.groups.values()), FairQueue()
         self.groups.clear()
-        self._alone.clear()
         self._operations = self._bytes = self._weight_bytes = 0
         return taken
 
@@ -327,8 +326,6 @@ class OperationQueue:
         if group.due_ms < self.due_ms or not self.groups:
             self.due_ms = group.due_ms
         self.groups[group.ticket] = group
-        if group.wants_receipt:
-            self._alone.add(group.ticket)
         self._turns.put(group.line, group.ticket, is_urgent=is_urgent)
         self._operations += len(group.encoded)
         self._bytes += group.size_bytes
@@ -336,7 +333,6 @@ class OperationQueue:
 
     def _remove(self, group: Group) -> None:
         del self.groups[group.ticket]
-        self._alone.discard(group.ticket)
         self._turns.remove(group.line, group.ticket)
         self._operations -= len(group.encoded)
         self._bytes -= group.size_bytes
