@@ -93,7 +93,7 @@ def verify_receipt(
     """
     if (genesis, anchor, data_dir) == (None, None, None) or None not in (anchor, data_dir):
         raise TypeError("name the cluster that you trust: give one of genesis, anchor and data_dir")
-    if not isinstance(receipt, bytes) or not isinstance(genesis, str | None):
+    if not all(map(isinstance, (receipt, genesis or ""), (bytes, str))):
         raise TypeError("verify_receipt(): receipt must be bytes, and genesis must be str")
     file, requests, responses = _decode(receipt)
     if genesis is not None:

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.lint
 FOLDERS = ("backups", "certificates", ".dwcp/members/demo-0")
 FILES = (
     "anchor.json",
+    "7.receipt",
     "ca.crt",
     "cluster.yaml",
     "demo.dwcpbackup",
