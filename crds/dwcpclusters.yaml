@@ -168,6 +168,15 @@ spec:
                     type: integer
                     maximum: 1000000000000
                     minimum: 1
+              appendOnly:
+                description: Prefixes whose keys can be created, but not changed, deleted or given a lease,
+                  whatever a client's rights. At most 16, of 1 to 50 characters each.
+                type: array
+                maxItems: 16
+                items:
+                  type: string
+                  maxLength: 50
+                  minLength: 1
               image:
                 description: 'Container image of the members (default: the operator''s own image). With
                   spec.machine or spec.site, backups and restores use it too. Kubernetes only.'
@@ -6409,6 +6418,14 @@ spec:
                             pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                             maxLength: 63
                             minLength: 1
+                  appendOnly:
+                    description: Like spec.appendOnly.
+                    type: array
+                    maxItems: 16
+                    items:
+                      type: string
+                      maxLength: 50
+                      minLength: 1
                   allowVeto:
                     description: 'Allow three sites with one member each. Any of them can then stop the
                       cluster. Default: false.'

@@ -41,6 +41,9 @@ async def test_empty(dwcp_cluster, turn):
     await doc.synced()
     assert doc.view() == {}
 
+    await client.put("log/1", "value")
+    with pytest.raises(dwcp.Refused, match="append-only"):
+        await client.delete("log/1")
     await client.put("key", "value", lease=(await client.lease_grant(ttl_s=600)).id)
     with doc.edit() as edit:
         edit.increment("count")
@@ -79,7 +82,7 @@ def write_project(folder: Path, machine: str) -> None:
     )
     (folder / "cluster.yaml").write_text(
         f"{QUICKSTART.read_text()}  machine: {{name: '{machine}', version: 1}}\n"
-        "  documents: {strategies: [{strategy: Manual}]}\n"
+        "  documents: {strategies: [{strategy: Manual}]}\n  appendOnly: [log/]\n"
         "  clients: [default, reader]\n  access: [{client: reader, read: [public/]}]\n"
     )
     (folder / "src").mkdir()

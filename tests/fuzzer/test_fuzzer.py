@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import re
+import textwrap
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from random import Random
@@ -17,6 +19,8 @@ from dwcp.wire.members.switch import Switch
 from dwcp.wire.operations import Operation, RangeRequest
 from dwcp_gateway.services.methods import METHODS
 from dwcp_replica.store.kv import ranges
+from dwcp_replica.store.kv.leases import Leases
+from dwcp_replica.store.kv.mvcc import Mvcc
 from support.fuzzer import differences
 from support.fuzzer.report import Report
 from support.fuzzer.rounds import run_round
@@ -24,6 +28,7 @@ from support.fuzzer.values import Values
 
 PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "etcd-api.md").read_text()
 STORE = [f"store:{seed}:small" for seed in range(4)]
+APPEND_ONLY = [f"append-only:{seed}:small" for seed in range(4)]
 DOCUMENTS = [f"documents:{seed}:small" for seed in range(3)]
 GATEWAY = [f"gateway:{seed}:small" for seed in range(2)]
 LIMIT_S = 2.0
@@ -45,13 +50,44 @@ def names(*unions: Any) -> set[str]:
 
 @pytest.mark.slow
 def test_the_store_answers_every_kind_of_operation() -> None:
-    """If a kind is never accepted, tell `store._Round.learn` which values it needs."""
+    """If a kind is never accepted, tell `store.Round.learn` which values it needs."""
     report = short_run(STORE)
     assert not report.findings
     # the fuzzer's cluster runs no machine of a user, so it refuses commands
     assert names(Operation, Switch) - report.accepted.keys() == {"Command"}
     assert report.sent["Command"]
     assert report.accepted["Pull"]
+
+
+@pytest.mark.slow
+def test_no_operation_changes_an_append_only_key() -> None:
+    report = short_run(APPEND_ONLY[:2])
+    assert not report.findings
+    assert report.accepted["a new append-only key"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("owner", "name", "right", "wrong", "finding"),
+    [
+        (Mvcc, "_write", "(live or", "(live and now or", "has changed"),
+        (Mvcc, "_write", "(live or", "(not now or", "has changed"),
+        (Mvcc, "_write", "(now and now.lease)", "False", "is not permanent"),
+        (Mvcc, "_delete_later", "self.append_only", "False", "has changed"),
+        (Leases, "_end", "self._keys.append_only", "()", "Internal: LeaseVote"),
+    ],
+    ids=["delete", "overwrite", "lease", "large delete", "stuck expiry"],
+)
+def test_the_fuzzer_finds_a_hole_in_append_only_prefixes(
+    owner: type, name: str, right: str, wrong: str, finding: str
+) -> None:
+    method, planted = getattr(owner, name), {}
+    source = textwrap.dedent(inspect.getsource(method))
+    assert source.count(right) == 1
+    exec(source.replace(right, wrong), method.__globals__, planted)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(owner, name, planted[name])
+        assert finding in str(short_run(APPEND_ONLY).findings)
 
 
 @pytest.mark.slow

@@ -43,8 +43,8 @@ STATE_FORMAT: Final = 10
 """Marks clusters and backups, so that those of development versions are refused."""
 CLUSTER_VERSION: Final = 1
 """The highest cluster version that this code supports (docs/design/versions.md)."""
-ADDED_IN: Final[dict[str, int]] = {}
-"""The first cluster version of each setting that version 1 does not have."""
+ADDED_IN: Final[dict[str, int]] = {"append_only": 1}
+"""The settings that a record may leave out, each with its first cluster version."""
 SITE_MEMBERS_MIN: Final = 3
 """Three of four sites can evict the fourth. One of them may then lie, and none may be down."""
 NO_ADMIN: Final = digest("no-admin")
@@ -141,6 +141,7 @@ class Settings(Struct, frozen=True):
     - `keep_ms` and `keep_revisions` schedule compactions: the store compacts history that is older
       than this much agreed time, or this many revisions. 0 turns that schedule off.
     - `machine` executes the commands in this epoch's entries.
+    - `append_only` has the prefixes whose keys can be created, but not changed or deleted.
     """
 
     checkpoint_interval: Annotated[int, Meta(ge=1, le=1000)] = 100
@@ -150,6 +151,7 @@ class Settings(Struct, frozen=True):
     keep_ms: Count = 3_600_000
     keep_revisions: Count = 0
     machine: MachineSetting | None = None
+    append_only: tuple[str, ...] = ()
 
     def encoded(self, version: int = CLUSTER_VERSION) -> bytes:
         """The only valid encoding in this cluster version: a map, sorted by name.
@@ -304,6 +306,7 @@ class Origin(Struct, frozen=True, array_like=True):
     - `loss` says which data may be lost, as confirmed by the admin after a loss of the quorum.
       Otherwise it is empty.
     - `machine` has executed the last command, if there was any.
+    - `append_only` has the prefixes that were append-only at `index`.
     """
 
     genesis: Hash
@@ -318,6 +321,7 @@ class Origin(Struct, frozen=True, array_like=True):
     documents_bytes: Count
     loss: Annotated[str, Meta(max_length=1024)] = ""
     machine: MachineSetting | None = None
+    append_only: tuple[str, ...] = ()
 
     def hash(self) -> bytes:
         """The hash that identifies the origin. The new genesis contains it as `previous`."""

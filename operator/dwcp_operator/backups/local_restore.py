@@ -46,6 +46,7 @@ def prepare_restore(
         verified = sources.assemble([name], draft)
         record = verified.record
         cluster, namespace, spec = record.cluster, record.namespace, spec_of(record)
+        spec = spec.model_copy(update={"append_only": verified.origin.append_only or None})
         if sources.at is not None and (machine := verified.origin.machine):
             # The record may be newer, and would repeat the migration that the user wants to undo.
             spec = spec.model_copy(update={"machine": Machine(**asdict(machine))})

@@ -93,8 +93,15 @@ def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
                 "cluster that was backed up, or larger ones"
             )
     if spec.site and not spec.policy:
-        return None  # its first policy will name the machine
-    return machine_change_problem(origin.machine, machine_setting((spec.policy or spec).machine))
+        return None  # its first policy will name the machine and the append-only prefixes
+    shared, path = (spec.policy, "spec.policy") if spec.policy else (spec, "spec")
+    kept = shared.append_only or ()
+    if lifted := [one for one in origin.append_only if not one.startswith(kept)]:
+        return (
+            f"the backup has append-only prefixes: add {lifted} to {path}.appendOnly. "
+            "You can remove them once the new cluster runs"
+        )
+    return machine_change_problem(origin.machine, machine_setting(shared.machine))
 
 
 def protocol_for(record: EpochRecord, wanted: Settings) -> Protocol:
@@ -112,8 +119,10 @@ def protocol_for(record: EpochRecord, wanted: Settings) -> Protocol:
 def setting_changes(before: Settings, after: Settings) -> Iterator[str]:
     """What differs between the settings of two epochs, one phrase each."""
     for name, value in msgspec.structs.asdict(after).items():
-        if name != "modes" and value != getattr(before, name):
+        if name not in ("modes", "append_only") and value != getattr(before, name):
             yield _phrase(name, value)
+    for prefix in sorted({*before.append_only} ^ {*after.append_only}):
+        yield f"{'with' if prefix in after.append_only else 'without'} append-only {prefix!r}"
     old, new = before.modes, after.modes
     if (old.detect, old.first) != (new.detect, new.first):
         yield f"mode {'Auto' if new.detect else new.first}"

@@ -72,6 +72,7 @@ from dwcp_operator.resource.sites import (
     is_founding,
 )
 from dwcp_operator.resource.store import (
+    AppendOnly,
     Compaction,
     DiskStatus,
     StoreStatus,
@@ -123,6 +124,7 @@ _SHARED: Final = (
     "modes",
     "quota",
     "compaction",
+    "appendOnly",
     "requestTimeout",
     "documents",
     "machine",
@@ -222,6 +224,9 @@ class ClusterSpec(Model):
     compaction: Compaction | None = None
     """How much history the store keeps. Absent: one hour. Whatever you set, the store compacts
     earlier if it needs the space."""
+    append_only: AppendOnly | None = None
+    """Prefixes whose keys can be created, but not changed, deleted or given a lease, whatever a
+    client's rights. At most 16, of 1 to 50 characters each."""
     image: Annotated[str, Field(min_length=1, max_length=512)] | None = None
     """Container image of the members (default: the operator's own image). With spec.machine or
     spec.site, backups and restores use it too. Kubernetes only."""
@@ -310,6 +315,7 @@ class ClusterSpec(Model):
             keep_ms=compaction.keep_ms,
             keep_revisions=compaction.revisions or 0,
             machine=machine_setting(self.machine),
+            append_only=tuple(sorted(set(self.append_only or ()))),
         )
 
     @property

@@ -19,6 +19,7 @@ from dwcp_operator.resource.fields import DURATION, EMPTY, Label, Model, Size, c
 from dwcp_operator.resource.modes import Modes
 from dwcp_operator.resource.pods import Machine, machine_setting
 from dwcp_operator.resource.services import ADDRESS_PATTERN, SiteService
+from dwcp_operator.resource.store import AppendOnly
 from dwcp_runtime.addresses import join_address, split_address
 
 SLOTS: Final = 10
@@ -151,6 +152,8 @@ class SharedPolicy(Model):
         tuple[PolicyPrefix, ...], Field(strict=False, min_length=1, max_length=wire.PREFIXES_MAX)
     ]
     """The keys that can be written. Prefixes must not overlap."""
+    append_only: AppendOnly = ()
+    """Like spec.appendOnly."""
     allow_veto: bool = False
     """Allow three sites with one member each. Any of them can then stop the cluster."""
     allow_dominant_site: bool = False
@@ -194,6 +197,7 @@ class SharedPolicy(Model):
                 modes=Modes().policy(self.mode),
                 keep_ms=rules.age_ms(self.keep_history),
                 machine=machine_setting(self.machine),
+                append_only=tuple(sorted({*self.append_only})),
             ).encoded(),
             founder=self.founder,
             origin=None if self.origin is None else bytes.fromhex(self.origin.hash),

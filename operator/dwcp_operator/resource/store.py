@@ -29,6 +29,12 @@ QUOTA_DOES_NOT_FIT: Final = (
     "plus spec.logRetention. Raise the size, or lower the quota"
 )
 
+AppendOnly = Annotated[
+    tuple[Annotated[str, Field(min_length=1, max_length=50)], ...],
+    Field(strict=False, max_length=16),
+]
+"""Prefixes. They fit into `EncodedSettings` even if each character takes four bytes."""
+
 
 class Compaction(Model):
     """The schedule of automatic compactions. Set at most one field."""

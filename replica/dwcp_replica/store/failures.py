@@ -59,6 +59,15 @@ ANSWER_TOO_LARGE: Final = Failure(
 )
 
 
+def append_only(prefix: str) -> Failure:
+    """The failure if an operation would change a key with an append-only prefix."""
+    return Failure(
+        Code.FAILED_PRECONDITION,
+        f'the prefix "{prefix}" is append-only, so its keys cannot be changed, deleted or given a '
+        "lease: use a new key without a lease, or another prefix",
+    )
+
+
 def prefix_full(prefix: str, quota_bytes: int) -> Failure:
     """The failure if a write does not fit the quota of its prefix."""
     return Failure(

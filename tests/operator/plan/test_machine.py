@@ -51,7 +51,8 @@ def test_a_machine_that_does_not_fit_the_data_is_refused_and_restarts_nobody(
     assert "belongs to version 2" in str(machine_problem(wanted, status))
     assert rollout(wanted, status).template.revision == cluster(2).template.revision
     assert ordered(wanted, wanted, wanted) == AGREED
-    fields: dict[str, Any] = dict.fromkeys(Origin.__struct_fields__, 0) | {"machine": AGREED}
+    fields: dict[str, Any] = dict.fromkeys(Origin.__struct_fields__, 0)
+    fields |= {"machine": AGREED, "append_only": ()}
     assert "belongs to version 2" in str(restore_problem(Origin(**fields), wanted.spec))
     assert restore_problem(Origin(**fields), spec_of(RECORD)) is None
 

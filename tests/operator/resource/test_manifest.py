@@ -68,7 +68,8 @@ SPEC_PROBLEMS = {
     "use lower-case letters, digits and hyphens, such as default",
     "replica: 4": "spec.replica is not a field: did you mean replicas?",
     "zzz: 4": "spec.zzz is not a field: the fields here are trust, replicas, mode, modes, "
-    "storage, quota, compaction, image, machine, resources, placement, podTemplate, "
+    "storage, quota, compaction, "
+    "appendOnly, image, machine, resources, placement, podTemplate, "
     "jobPodTemplate, service, upgrade, monitoring, tracing, "
     "replaceAfter, hibernate, "
     "requestTimeout, clients, documents, access, tls, gateway, "

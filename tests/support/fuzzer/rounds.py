@@ -7,11 +7,12 @@ from contextlib import suppress
 from random import Random
 from typing import Final
 
-from support.fuzzer import documents, gateway, store
+from support.fuzzer import append_only, documents, gateway, store
 from support.fuzzer.report import Report, RoundOver
 
 TARGETS: Final = {
     "store": store.run,
+    "append-only": append_only.run,
     "documents": documents.run,
     "gateway": gateway.run,
 }

@@ -84,17 +84,17 @@ NOW_MS: Final = 1_700_000_000_000
 STEPS: Final = 500
 
 
-def run(report: Report, draw: Random, *, large: bool) -> None:
+def run(report: Report, draw: Random, *, large: bool, kind: type[Round] | None = None) -> None:
     """One round. Without `large`, the state stays small."""
     with TemporaryDirectory() as folder:
         records = LmdbRecords(Path(folder))
         try:
-            _Round(report, draw, records, large=large).run()
+            (kind or Round)(report, draw, records, large=large).run()
         finally:
             records.close()
 
 
-class _Round:
+class Round:
     def __init__(self, report: Report, draw: Random, records: LmdbRecords, *, large: bool) -> None:
         self.report, self.draw, self.large = report, draw, large
         self.members = Members(others=("limited", "other"))

@@ -484,6 +484,8 @@ class Importer:
         self._records.remove(MODES)
         self._records.ranges().rebalance()
         state = self._rewrite(ZERO_HASH)
+        # Not the newest record: a restore to an earlier time also undoes the end of a rule.
+        *_, in_force = (one for one in self._chain.records if one.start_index <= index)
         self.origin = Origin(
             self._chain.genesis.hash(),
             record.epoch,
@@ -496,6 +498,7 @@ class Importer:
             keys.quota.size_bytes,
             sum(map(len, self.images.values())),
             machine=store.machine.latest()[0],
+            append_only=in_force.settings.append_only,
         )
 
     def _restart_documents(self) -> dict[str, Frontier]:

@@ -73,7 +73,7 @@ from dwcp_replica.store.kv.disks import DiskTable
 from dwcp_replica.store.kv.frontiers import FrontierTable, documents_max
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.leases import ID_OVERHEAD_BYTES, Leases
-from dwcp_replica.store.kv.mvcc import PUT_DONE, Mvcc
+from dwcp_replica.store.kv.mvcc import PUT_DONE, AppendOnlyError, Mvcc
 from dwcp_replica.store.kv.quota import Quota
 from dwcp_replica.store.kv.strategies import StrategyTable
 from dwcp_replica.store.kv.txn import Transactions, answer_bytes, check
@@ -164,7 +164,8 @@ class KeyStore:
         self.access.set_clients(frozenset(one.key for one in record.clients), record.clients, sites)
 
     def set_settings(self, settings: Settings, sites: Sites | None = None) -> None:
-        """Use an epoch's quota and schedule of compactions. This changes no state."""
+        """Use an epoch's quota, compactions and append-only prefixes. This changes no state."""
+        self.keys.append_only = tuple(prefix.encode() for prefix in settings.append_only)
         self.quota = Quota(self.keys, self._records, settings.quota_bytes, sites)
         self.compactor = Compactor(self.keys, self.quota, settings)
 
@@ -255,6 +256,8 @@ class KeyStore:
             return self._all_or_nothing(operation, answer_bytes_max, client)
         except OverBudgetError:
             return failures.OVER_BUDGET, 0
+        except AppendOnlyError as error:
+            return error.failure, 0
         finally:
             self.meter.stop()
 

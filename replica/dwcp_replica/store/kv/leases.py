@@ -15,6 +15,9 @@ vote is ignored when none is left. An honest member names a renewal once as half
 expired, and again after an outage. Credits for both come with the clients' renewals, so a liar can
 only add work in proportion to theirs. They don't come with time, which a leader could hold back.
 
+*Append-only keys.* A key may have had a lease before its prefix became append-only. It outlives the
+lease unchanged, with its attachment record: to rewrite any number of keys would stall the members.
+
 *Fair share.* An eighth of all leases is reserved, in equal parts for each client. Sites share
 nothing: each has an equal part, and together their leases take at most a sixteenth of the quota.
 """
@@ -127,7 +130,7 @@ class Leases:
         """Create a lease that belongs to a client or a site."""
         if request.ttl > TTL_MAX:
             return failures.TTL_TOO_LARGE
-        if request.id and self.get(request.id) is not None:
+        if request.id and self._is_taken(request.id):
             return failures.LEASE_EXISTS
         if self._keys.head.refuses_writes:
             return failures.NO_SPACE
@@ -307,8 +310,9 @@ class Leases:
         """Delete a lease and its keys in one revision. Returns the number of keys."""
         earlier = len(self._keys.changed)
         prefix = ATTACHED + signed(id_)
-        keys = self._keys.list_keys(prefix, after(prefix), len(prefix))
-        self._keys.delete(keys, prefix, after(prefix))
+        attached = self._keys.list_keys(prefix, after(prefix), len(prefix))
+        keys = [key for key in attached if not key.startswith(self._keys.append_only)]
+        self._keys.delete(keys, (prefix, after(prefix)) if keys == attached else None)
         self._keys.end_revision()
         self._records.remove(LEASE + signed(id_))
         self._count(lease.owner, -1)
@@ -316,10 +320,15 @@ class Leases:
             change.operation, change.lease, change.subject = cause, id_, lease.owner
         return len(keys)
 
+    def _is_taken(self, id_: int) -> bool:
+        # A new lease would inherit the keys that outlived the old one. Once they are no longer
+        # append-only, anybody could delete them by letting it expire.
+        return self.get(id_) is not None or bool(self.attached(id_, limit=1))
+
     def _choose_id(self) -> int:
         """Choose an unused positive id that clients are unlikely to choose themselves."""
         while True:
             digest = sha256(b"lease" + number(self._keys.head.next_grant())).digest()
             id_ = int.from_bytes(digest[:8], "big") >> 1
-            if id_ and self.get(id_) is None:
+            if id_ and not self._is_taken(id_):
                 return id_

@@ -84,6 +84,13 @@ _decode_dead = decoder(Tip)
 _decode_event = decoder(Event)
 
 
+class AppendOnlyError(Exception):
+    """The operation would change an append-only key. The caller undoes it."""
+
+    def __init__(self, prefix: bytes) -> None:
+        self.failure = failures.append_only(prefix.decode())
+
+
 def _first_events(
     events: Iterator[tuple[Position, bytes]], events_max: int, bytes_max: int
 ) -> tuple[list[tuple[Position, bytes]], bool]:
@@ -101,10 +108,13 @@ class Mvcc:
     """The key space in `records`. If a method returns a Failure, it changed nothing.
 
     After all changes that belong to one revision, the caller must call `end_revision`.
+    Keys change only in `_write` and `_delete_later`. Both can raise AppendOnlyError.
     """
 
     def __init__(self, records: UndoRecords, head: KeyHead) -> None:
         self.head = head
+        self.append_only: tuple[bytes, ...] = ()
+        """The epoch's append-only prefixes."""
         self.meter = Meter()
         self.records = KeyRecords(records, self.meter)
         self._sub = self._deleted_bytes = 0
@@ -179,7 +189,7 @@ class Mvcc:
                 keys = [kv.key for kv in prev_kvs]
             else:
                 keys = self.list_keys(low, high, len(LIVE))
-            self.delete(keys, low, high)
+            self.delete(keys, (low, high))
         return DeleteRangeResponse(len(keys), tuple(prev_kvs) if request.prev_kv else ())
 
     def compact(self, request: CompactionRequest) -> CompactionResponse | Failure:
@@ -266,12 +276,13 @@ class Mvcc:
             keys += part
         return keys
 
-    def delete(self, keys: list[bytes], low: bytes, high: bytes) -> None:
-        """Delete all the keys between two record keys, as part of the current revision."""
+    def delete(self, keys: list[bytes], gap: tuple[bytes, bytes] | None) -> None:
+        """Delete keys in the current revision. None remains between the record keys of `gap`."""
         for done, key in enumerate(keys):
             if self._sub >= AT_ONCE_KEYS_MAX or self._deleted_bytes >= AT_ONCE_BYTES_MAX:
                 self._delete_later(keys[done:])
-                self.records.note_gap(low, high)
+                if gap is not None:
+                    self.records.note_gap(*gap)
                 return
             data = self.records.get(LIVE + key)
             assert data is not None, "a key that is deleted exists"
@@ -353,7 +364,13 @@ class Mvcc:
 
     # --- helpers ------------------------------------------------------------------------------
 
+    def _require_mutable(self, key: bytes) -> None:
+        if key.startswith(self.append_only):
+            raise AppendOnlyError(next(filter(key.startswith, self.append_only)))
+
     def _delete_later(self, keys: list[bytes]) -> None:
+        for key in keys if self.append_only else ():
+            self._require_mutable(key)
         revision = self.head.revision + 1
         self.records.delete_later(keys, (revision, self._sub))
         self.index.removed([LIVE + key for key in keys])
@@ -370,6 +387,8 @@ class Mvcc:
 
     def _write(self, key: bytes, live: Live | None, now: Version | None, size_bytes: int) -> None:
         """Add an event to the current revision: the key becomes `now`, or is deleted (None)."""
+        if self.append_only and (live or (now and now.lease)):
+            self._require_mutable(key)
         head, records, sub = self.head, self.records, self._sub
         self.meter.charge(WRITE_UNITS + len(key) // WRITTEN_KEY_BYTES_PER_UNIT, 0, size_bytes)
         revision, history = head.revision + 1, b"" if sub else head.history
