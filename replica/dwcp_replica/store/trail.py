@@ -39,8 +39,6 @@ RECORD_CHANGES_MAX: Final = 128
 """Even with the longest keys, these fit into one value."""
 ATTEMPTED_KEYS_MAX: Final = 8
 DETAIL_LENGTH_MAX: Final = 1024
-_ARRAY: Final = b"\xdd"
-"""In MessagePack, an array whose length follows in four bytes."""
 _IGNORED: Final = {
     wire.LeaseKeepAliveRequest,
     wire.DocumentRequest,
@@ -147,8 +145,9 @@ class Trail:
         block = self._block(log, last)
         if len(block) >= BLOCK_BYTES:
             last, block = last + len(block), b""
+        # A block is a MessagePack array: the byte dd, four bytes for its length, and the records.
         count = int.from_bytes(block[1:5], "big") + 1
-        block = b"".join((_ARRAY, count.to_bytes(4, "big"), memoryview(block)[5:], record))
+        block = b"".join((b"\xdd", count.to_bytes(4, "big"), memoryview(block)[5:], record))
         self._records.set(_block_key(log, last), block)
         # After the quota was lowered, no single request has to delete all the excess.
         goal = min(last + len(block) - self._bytes_max[log], first + 2 * len(block), last)

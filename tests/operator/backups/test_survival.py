@@ -59,6 +59,7 @@ KINDS = {
     0x1B: (CHANGED, "the lists of a large delete, which the new cluster completes"),
     0x1C: (CHANGED, "the sizes of the sites' prefixes, which follow the new policy, if any"),
     0x1D: (DROPPED, "the members' reports of their disks"),
+    0x1E: (DROPPED, "the audit trail"),
     0x1F: (KEPT, "users and roles"),
 }
 RIGHTS = Access(grants=(Grant(b"documents/", b"documents0", read=True, write=True),))
