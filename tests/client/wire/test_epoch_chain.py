@@ -18,7 +18,7 @@ from dwcp.wire.epoch_chain import (
     successor_fault,
 )
 from dwcp.wire.epochs import CertifiedRecord, Records
-from dwcp.wire.records import EpochRecord
+from dwcp.wire.records import EpochRecord, Settings
 from dwcp_operator.kube.platform import EPOCHS_BYTES_MAX
 from support.client.epochs import Epochs
 from support.consensus.conversation import Conversation
@@ -99,6 +99,14 @@ def test_a_record_cannot_skip_a_change_of_the_configuration(change: str) -> None
     assert "is missing" in (chain.extend([epochs.next()]) or "")
     assert chain.current == epochs.genesis
     assert chain.extend([first, *epochs.certified]) is None
+
+
+def test_a_chain_cannot_hide_that_settings_were_changed_for_a_while() -> None:
+    epochs = Epochs()
+    epochs.next(encoded_settings=Settings(keep_ms=1).encoded())
+    epochs.next(encoded_settings=epochs.genesis.encoded_settings)
+    assert "is missing" in (epochs.chain().extend([epochs.next()]) or "")
+    assert epochs.chain(epochs.certified).shortest() == epochs.certified
 
 
 def churned(count: int) -> Epochs:
