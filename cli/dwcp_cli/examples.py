@@ -71,6 +71,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "admin rotate-admin-key": [""],
     "admin rotate-key": ["quickstart-1"],
     "admin verify-chain": ["--anchor anchor.json"],
+    "audit": ["--prefix ledger/", "s3://backups/demo --genesis $GENESIS_HASH -o json"],
     "backup": ["create --to ./backups"],
     "backup create": [
         "--to ./backups --keep 7",

@@ -60,6 +60,7 @@ SECTIONS: Final[Sections] = {
         "evidence": Lazy(
             "diagnostics.evidence:evidence", "Show, export and verify proofs that a member lied."
         ),
+        "audit": Lazy("cluster.audit:audit", "List who changed what."),
         "report": Lazy("diagnostics.report:report", "Collect logs and status for a bug report."),
     },
     "Back up and recover": {

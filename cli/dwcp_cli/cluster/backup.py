@@ -55,11 +55,11 @@ def _hash(text: str) -> bytes:
     raise click.BadParameter(f"{text!r} is not a hash of 64 hex digits")
 
 
-_genesis_hash = click.option(
+GENESIS_HASH: Final = click.option(
     "--genesis", type=_hash, metavar="HASH", help="The genesis hash that you trust."
 )
 _sources = click.argument("names", metavar="SOURCE...", nargs=-1, required=True)
-_key_file = click.option("--key-file", type=_FILE, help="The encryption key, from `keygen`.")
+KEY_FILE: Final = click.option("--key-file", type=_FILE, help="The encryption key, from `keygen`.")
 _at = click.option(
     "--at",
     type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z", "%Y-%m-%dT%H:%M:%S.%f%z"]),
@@ -96,7 +96,7 @@ def keygen(file: Path) -> None:
     metavar="LOCATION",
     help="A directory, or s3://BUCKET/PREFIX.",
 )
-@_key_file
+@KEY_FILE
 @click.option(
     "--incremental",
     type=click.IntRange(0, 9000),
@@ -216,8 +216,8 @@ def list_(location: str) -> None:
 @backup.command()
 @click.argument("source")
 @_data
-@_genesis_hash
-@_key_file
+@GENESIS_HASH
+@KEY_FILE
 @click.option(
     "--max-age",
     "max_age_s",
@@ -235,7 +235,7 @@ def verify(
     """Check the backups in SOURCE with a trial restore. Needs no cluster."""
     from dwcp_operator.backups.replay import verify_all
 
-    genesis = genesis or _genesis_hash_in(data_dir)
+    genesis = genesis or genesis_hash_in(data_dir)
     with exit_on(EXIT_REFUSED, BackupError, OSError):
         problems = verify_all(source, encryption.read_key(key_file), genesis, max_age_s, _show)
     if problems:
@@ -247,8 +247,8 @@ def verify(
 @click.option("--to", "file", type=_FILE, required=True, help="The new file. It is not encrypted.")
 @_at
 @_data
-@_genesis_hash
-@_key_file
+@GENESIS_HASH
+@KEY_FILE
 @RESULT
 def export(
     names: tuple[str, ...],
@@ -265,7 +265,7 @@ def export(
     """
     from dwcp_operator.backups.sources import Sources
 
-    genesis = genesis or _genesis_hash_in(data_dir)
+    genesis = genesis or genesis_hash_in(data_dir)
     if file.exists():
         fail(EXIT_REFUSED, f"{file} exists: name a new file with --to")
     with exit_on(EXIT_REFUSED, BackupError, OSError, AdminError):
@@ -279,8 +279,8 @@ def export(
 @click.option("-f", "--file", type=EXISTING_FILE, help="The new cluster's manifest.")
 @_at
 @data_option(help="The old cluster's or a client's directory, instead of --genesis.")
-@_genesis_hash
-@_key_file
+@GENESIS_HASH
+@KEY_FILE
 @RESULT
 def restore(
     source: str,
@@ -303,7 +303,7 @@ def restore(
 
     with exit_on(EXIT_BAD_INPUT, ManifestError):
         wanted = None if file is None else load_manifest(file)
-    genesis = genesis or _genesis_hash_in(data_dir)
+    genesis = genesis or genesis_hash_in(data_dir)
     with exit_on(EXIT_REFUSED, BackupError, OSError, AdminError), progress("checking the backup"):
         sources = Sources(genesis, warn, encryption.read_key(key_file), at)
         verified = prepare_restore(sources, source, new_dir, wanted)
@@ -318,9 +318,9 @@ def restore(
 @backup.command()
 @_sources
 @click.option("--compare", multiple=True, metavar="SOURCE", help="Fail if this one has more data.")
-@_genesis_hash
+@GENESIS_HASH
 @_at
-@_key_file
+@KEY_FILE
 @click.option("--listen", type=Address(), default="127.0.0.1:7430", show_default=True)
 @click.option("--revision", type=int, help="The first revision, if sites have agreed on one.")
 @click.option("--origin-port", default=7431, show_default=True, help="Serves only its hashes.")
@@ -360,7 +360,8 @@ def serve(
         asyncio.run(serve_backup(file, origin, *listen, origin_port, TlsFiles.in_directory(tls)))
 
 
-def _genesis_hash_in(data_dir: Path) -> bytes:
+def genesis_hash_in(data_dir: Path) -> bytes:
+    """The hash of the genesis in `--data`, for a command that also has `--genesis`."""
     source = click.get_current_context().get_parameter_source("data_dir")
     if source is click.core.ParameterSource.DEFAULT and not data_dir.exists():
         raise click.UsageError(

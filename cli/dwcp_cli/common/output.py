@@ -89,7 +89,7 @@ def serialize(data: object, output: str, *, indent: int | None = None) -> str:
     """
     text = json.dumps(data, indent=indent, ensure_ascii=False)
     if output == "json":  # JSON escapes only the first range of control characters
-        return re.sub("[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", text)
+        return re.sub("[\x7f-\x9f\u2028\u2029]", lambda found: f"\\u{ord(found[0]):04x}", text)
     import yaml
 
     document = yaml.safe_dump(json.loads(text), sort_keys=False, explicit_start=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -15,7 +15,9 @@ UPDATE_S: Final = 1.0
 
 
 @contextmanager
-def progress(what: str, total_s: float | None = None, *, at_most: bool = False) -> Iterator[None]:
+def progress(
+    what: str | Callable[[], str], total_s: float | None = None, *, at_most: bool = False
+) -> Iterator[None]:
     """Count down from `total_s` while the block runs, or count up if the duration is unknown.
 
     Prints nothing if stderr is not a terminal.
@@ -31,7 +33,7 @@ def progress(what: str, total_s: float | None = None, *, at_most: bool = False) 
             text = f"{spent_s:.0f} s so far"
             if total_s is not None and spent_s < total_s:
                 text = f"{'at most ' if at_most else ''}{total_s - spent_s:.0f} s left"
-            click.echo(f"\033[K{what}: {text}\r", err=True, nl=False)
+            click.echo(f"\033[K{what() if callable(what) else what}: {text}\r", err=True, nl=False)
 
     thread = threading.Thread(target=update, daemon=True)
     thread.start()

@@ -125,11 +125,12 @@ class KubeCluster:
         from dwcp._client.directory import parse_files
 
         self.require_awake()
-        data = self._client_secret().get("data", {})
+        data = self.client_secret().get("data", {})
         self.check_port_forward()
         return parse_files({name: base64.b64decode(value) for name, value in data.items()})
 
-    def _client_secret(self) -> Object:
+    def client_secret(self) -> Object:
+        """The Secret of the chosen client, or else the first that the user may read."""
         first, *others = clients = self.raw["spec"].get("clients", ["default"])
         names = {first: f"{self.name}-client"} | {c: f"{self.name}-client-{c}" for c in others}
         if self._client not in (None, *clients):

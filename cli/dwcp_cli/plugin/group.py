@@ -28,6 +28,7 @@ SECTIONS: Final[Sections] = {
         "top": Lazy("top:top", "Watch members, speed and events live."),
         "logs": Lazy("logs:logs", "Print the logs of all members."),
         "console": Lazy("servers:console", "Serve the web console on a local port."),
+        "audit": Lazy("audit:audit", "List who changed what."),
         "report": Lazy("diagnostics:report", "Collect logs and status for a bug report."),
     },
     "Manage the cluster": {
@@ -61,6 +62,7 @@ EXAMPLES: Final = {
     "mode": ["demo Internet"],
     "hibernate": ["on demo", "off demo"],
     "backup": ["demo", "demo --claim backups"],
+    "audit": ["demo --prefix ledger/", "demo s3://backups/demo --key-file backup.key"],
     "report": ["demo --to bug.tar.gz"],
 }
 

@@ -10,11 +10,11 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -50,12 +50,14 @@ from dwcp_replica.store.backup.documents import LOST
 from dwcp_runtime.expiry import time_text
 from dwcp_runtime.files import pieces_of, replace_file
 
-_USE_VOLUMES: Final = "If the members cannot run, take the backup from their volumes (--volumes)"
+_USE_VOLUMES: Final = "If the members cannot run, back up their volumes (`backup create --volumes`)"
 OVERHEAD_BYTES_MAX: Final = 2 * PART_BYTES_MAX
 """Room for the epoch records and the certificates."""
 RETRY_S: Final = 1.0
 CHAIN_S_MAX: Final = 300.0
 """A chain gets this time, and 1 s for each MiB of the quota. A Pod then has time for a full one."""
+Run = Callable[[Coroutine[Any, Any, Any]], Any]
+"""Like asyncio.run, on a loop that reaches the members."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +80,7 @@ class Attempt:
         scratch: Path,
         series: str,
         warn: Warn,
+        run: Run = asyncio.run,
     ) -> None:
         self._began_s = time.monotonic()
         self._genesis = load_genesis(data_dir).record
@@ -86,13 +89,13 @@ class Attempt:
         self._trust = trust_in(data_dir)
         self._data_dir, self._permit_file = data_dir, permit_file
         self._catalog = catalog
-        self._warn = warn
-        self._file = scratch / "download"
+        self._warn, self._run = warn, run
+        self.file = scratch / "download"
         self._record = self._genesis
         newest = self._known[-1].record if self._known else self._genesis
         self._quota_bytes = newest.settings.quota_bytes
         self._stored_index = 0
-        self._has_quorum = True
+        self.has_quorum = True
         self._other_sites: dict[bytes, Path] = {}
         self._warnings: list[str] = []
 
@@ -120,7 +123,7 @@ class Attempt:
             row = self._take(policy.incremental, timeout_s)
             self._note_for_console(row)
         else:
-            verified = volumes.take(self._genesis, self._file)
+            verified = volumes.take(self._genesis, self.file)
             row = self._store(self._catalog.next_name(self._name, time.time()), verified)
         if policy.keep or policy.keep_days:
             self._prune(policy.keep or 1, policy.keep_days, on_removed)
@@ -153,28 +156,30 @@ class Attempt:
             self._warnings.append(f"the log archive has a gap before this backup: {error}")
         return row
 
-    def _full(self, timeout_s: float) -> dict[str, object]:
+    def download(self, timeout_s: float) -> Verified:
+        """Save a verified full backup in `file`, without storing it. Raises the errors of `run`."""
         ends_s = time.monotonic() + timeout_s
         while True:
             try:
-                verified = self._fetch(None)
+                return self._fetch(None)
             except NotTakenError:
                 if time.monotonic() >= ends_s:
                     raise
                 time.sleep(RETRY_S)
-            else:
-                name = self._catalog.next_name(self._name, time.time())
-                return self._store(name, verified)
+
+    def _full(self, timeout_s: float) -> dict[str, object]:
+        verified = self.download(timeout_s)
+        return self._store(self._catalog.next_name(self._name, time.time()), verified)
 
     def _extend(self, chain: Chain) -> dict[str, object]:
         return self._store(chain.name(max(chain.files) + 1), self._fetch(chain))
 
     def _store(self, name: str, verified: Verified) -> dict[str, object]:
-        self._catalog.add(name, self._file)
+        self._catalog.add(name, self.file)
         self._stored_index = verified.origin.index
-        if not self._has_quorum:  # no error: a cluster that is failing needs its backup most
+        if not self.has_quorum:  # no error: a cluster that is failing needs its backup most
             self._warnings.append(f"{name} may lack recent writes: too few members answered")
-        return verified.row(self._catalog.storage.url(name), self._file.stat().st_size)
+        return verified.row(self._catalog.storage.url(name), self.file.stat().st_size)
 
     def _fetch(self, chain: Chain | None) -> Verified:
         """Download a full backup, or the next one of a chain."""
@@ -188,7 +193,7 @@ class Attempt:
         In this order, the state has the frontier of each image, and the epoch of each edit.
         """
         replay: Replay | None = self._replay(chain)
-        record, files, members, index_min = asyncio.run(self._members())
+        record, files, members, index_min = self._run(self._members())
         witnesses = Witnesses(record)
         index_min = max(index_min, self._stored_index)
         problems = []
@@ -196,8 +201,8 @@ class Attempt:
             replay = replay or self._replay(chain)
             document_lists, used_bytes = replay.document_lists, replay.importer.used_bytes
             try:
-                asyncio.run(self._download(member, None if chain is None else replay.index))
-                replay.take(member.name, pieces_of(self._file))
+                self._run(self._download(member, None if chain is None else replay.index))
+                replay.take(member.name, pieces_of(self.file))
             except NotTakenError as error:
                 problems.append(str(error))
                 continue
@@ -223,11 +228,11 @@ class Attempt:
 
     def _is_padded(self, used_bytes: int) -> bool:
         """True if a member has filled its valid download with bytes that a restore ignores."""
-        return self._file.stat().st_size > 2 * used_bytes + OVERHEAD_BYTES_MAX
+        return self.file.stat().st_size > 2 * used_bytes + OVERHEAD_BYTES_MAX
 
     def _add_documents(self, replay: Replay, files: dict[bytes, Path]) -> Verified:
         parts = documents.joined_parts(files.items(), replay, self._other_sites.items())
-        documents.insert(parts, self._file)
+        documents.insert(parts, self.file)
         try:
             replay.take("the members' documents", map(framed, (*parts, replay.end)))
         except BackupError as error:
@@ -249,7 +254,7 @@ class Attempt:
             except NoAnswerError:
                 raise BadCluster(f"the cluster cannot be reached. {_USE_VOLUMES}") from None
             record = self._record = records.current
-            folder, sources = self._file.parent, self._sources(record)
+            folder, sources = self.file.parent, self._sources(record)
             # They are asked first, so that our own members have their edits by then.
             others = [member for member in record.members if member not in sources]
             self._other_sites = await download.download_witnesses(
@@ -271,7 +276,7 @@ class Attempt:
             except NotTakenError as error:
                 raise NotTakenError(f"{error}. {_USE_VOLUMES}") from None
             known = early or await download.members_of(http, records, self._trust)
-            members, index_min, size_bytes, self._has_quorum = known
+            members, index_min, size_bytes, self.has_quorum = known
             # Lowering the quota deletes no data.
             self._quota_bytes = max(record.settings.quota_bytes, size_bytes)
             return record, files, [sources[m] for m in members if m in sources], index_min
@@ -293,7 +298,7 @@ class Attempt:
     async def _download(self, member: Member, after: int | None) -> None:
         async with http_session() as http:
             await download.download(
-                http, member, self._permit, self._file, self._trust, after, self._quota_bytes
+                http, member, self._permit, self.file, self._trust, after, self._quota_bytes
             )
 
     def _prune(self, keep: int, days: int, on_removed: Callable[[str], None]) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import base64
 import json
 import os
 import shlex
@@ -18,6 +20,7 @@ from click.testing import CliRunner, Result
 from dwcp_cli.plugin.group import COMMANDS, EXAMPLES, plugin
 from dwcp_cli.plugin.logs import LINE_BYTES_MAX
 from dwcp_operator.resource import cluster as resource
+from support.backups.history import History
 from support.cli import fake_kubectl
 from support.pages import until
 
@@ -74,6 +77,28 @@ def test_every_command_has_valid_examples() -> None:
     for name, lines in EXAMPLES.items():
         for line in lines:
             plugin.get_command(context, name).make_context(name, line.split())
+
+
+async def test_an_audit_needs_the_admins_secret(kubernetes: Kubernetes, tmp_path: Path) -> None:
+    def secret(name: str) -> tuple[int, object]:
+        data = {name: base64.b64encode((tmp_path / name).read_bytes()).decode()}
+        return 200, {"kind": "Secret", "metadata": {"name": name}, "data": data}
+
+    raw = demo() | {"kind": "DWCPCluster"}
+    raw["metadata"]["uid"] = "0123abcd"
+    async with History(tmp_path) as cluster:
+        await cluster.begin()
+        await cluster.write(2)
+        kubernetes.answers = {
+            "get": [(0, raw)],
+            "GET portforward": [(400, {})],
+            "GET demo-client": [secret("genesis.msgpack")],
+            "GET demo-0123abcd-admin": [secret("admin.key")],
+        }
+        done = await asyncio.to_thread(kubernetes.run, "audit demo --key k001")
+    assert done.stdout.splitlines()[1].split()[-3:] == ["put", "k001", "ok"]
+    kubernetes.answers["GET demo-0123abcd-admin"] = [(403, {"message": "cannot get secrets"})]
+    assert "cannot get secrets" in kubernetes.run("audit demo").stderr
 
 
 def test_kubectl_gets_the_flags_from_before_and_after_the_command(kubernetes: Kubernetes) -> None:

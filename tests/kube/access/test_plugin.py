@@ -42,6 +42,9 @@ def test_keys_status_and_logs(admin: User, cluster: Cluster) -> None:
     assert admin.run("put demo colour blue") == "OK\n"
     assert admin.run("get demo colour --client web") == "colour\nblue\n"
     assert admin.run("del demo colour") == "1\n"
+    _, *rows = map(json.loads, admin.run("audit demo --key colour -o json").splitlines())
+    done = [(row["client"], row["operation"]) for row in rows]
+    assert done == [("default", "put"), ("default", "delete")]
     status = json.loads(admin.run("status demo -o json"))
     assert (status["namespace"], status["ready"]) == (cluster.namespace, "4/4")
     assert "no DWCPCluster demo" in admin.run("-n default status demo", code=3)
@@ -73,6 +76,7 @@ def test_a_refusal_names_the_missing_right(
     assert 'cannot get resource "pods/portforward"' in ann.run("get demo k", code=1)
     web_console.grant(cluster, "forward", "--verb=get,create", "--resource=pods/portforward")
     assert ann.run("put demo k v") == "OK\n"
+    assert 'cannot get resource "secrets"' in ann.run("audit demo", code=1)
     assert not ann.leftovers()
 
 

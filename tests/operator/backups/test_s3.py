@@ -23,6 +23,7 @@ from dwcp_operator.kube.objects import backup as build
 from dwcp_operator.kube.objects.secrets import data_of
 from dwcp_operator.resource.backups import DWCPBackup
 from support.backups.history import History, rows, run, times_of_writes
+from support.backups.ledger import audited
 from support.backups.pods import PROGRAMS, SETTINGS, as_process, running, served_origin
 from support.kube.backups import mounted
 from support.kube.subjects import resource, subject
@@ -101,6 +102,7 @@ async def test_a_schedule_keeps_whole_chains_and_damage_is_found(tmp_path: Path)
                 assert b"revision" in await asyncio.to_thread(process.stdout.readline)
         await cluster.create(url, *policy)
     assert len(rows("verify", url, *cluster.options)) == 2
+    assert [row["revision"] for row in audited(url, *cluster.options)[1:]] == [*range(2, 12)]
     bucket = Bucket(url)
     old, new = Catalog(bucket, None).chains()
     bucket.delete(old.name(0))

@@ -35,6 +35,7 @@ from dwcp_operator.backups.download import NotTakenError, download, download_wit
 from dwcp_operator.backups.storage import Directory
 from dwcp_replica.api import backup, connect, connection_limit
 from dwcp_replica.net.tls import server_context
+from support.backups.ledger import audited
 from support.client.members import signer
 from support.replica.harness import RawClient, Tasks
 from support.replica.site_keys import NAMES, clients_of, list_of, policy_of
@@ -115,6 +116,20 @@ async def test_any_site_may_ask_a_witness_but_gets_no_data(tmp_path: Path) -> No
         for permit in (permits["ohio"], replayed):
             with pytest.raises(NotTakenError, match="answers 403"):
                 await download(http, paris, permit, tmp_path / "backup", pinned)
+
+
+@pytest.mark.slow
+async def test_a_site_audits_with_its_own_key(tmp_path: Path) -> None:
+    async with named(Tasks(tmp_path)) as cluster:
+        raw, places = await grow(cluster), cluster.places[:3]
+        raw.opened((await cluster.http.post_all(places, raw.opening()))[0])
+        await cluster.http.post_all(places, raw.put(b"k"))
+        genesis = cluster.running["test-ohio-0"].genesis()
+        (tmp_path / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
+        signer("ohio").save(tmp_path / "site.key")
+        _, first, *_, last = await asyncio.to_thread(audited, "--data", tmp_path)
+    assert (first["revision"], first["operation"]) == (1, "policy")
+    assert (last["site"], last["client"], last["key"]) == ("paris", "c0.paris", "k")
 
 
 async def test_an_unfinished_list_is_charged_and_frees_the_sites_place(

@@ -1,0 +1,150 @@
+"""`dwcp audit`: list who changed what."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory, TemporaryFile
+from typing import Any, Final
+
+import click
+
+from dwcp.errors import BadCluster
+from dwcp.identity import Ed25519Verifier
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp_cli.cluster.backup import GENESIS_HASH, KEY_FILE, genesis_hash_in
+from dwcp_cli.common.exit_codes import (
+    EXIT_NO_ANSWER,
+    EXIT_REFUSED,
+    exit_on_admin_errors,
+    fail,
+)
+from dwcp_cli.common.options import data_option, timeout_option
+from dwcp_cli.common.output import RESULT, cell_text, output_format, serialize, show, warn
+from dwcp_cli.common.progress import progress
+from dwcp_operator.admin.directory import load_genesis, load_records
+from dwcp_operator.backups import audit_report
+from dwcp_operator.backups.attempt import Attempt, Run
+from dwcp_operator.backups.audit import Audit
+from dwcp_operator.backups.audit_report import COLUMNS, Fields, Filter
+from dwcp_operator.backups.catalog import Catalog
+from dwcp_operator.backups.download import NotTakenError
+from dwcp_operator.backups.encryption import read_key
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.storage import Directory
+
+_LINE: Final = "{:8}  {:24}  {:8}  {:16}  {:8}  {:12}  {:24}  {}"
+"""The widths are fixed, because the rows may not fit into memory."""
+_REVISION: Final = click.IntRange(min=1)
+
+
+@click.command()
+@click.argument("sources", metavar="[SOURCE]...", nargs=-1)
+@data_option(help="The directory of the cluster or site. With SOURCE, a client's is enough.")
+@GENESIS_HASH
+@KEY_FILE
+@click.option("--key", type=os.fsencode, metavar="KEY", help="Only this key.")
+@click.option("--prefix", type=os.fsencode, metavar="PREFIX", help="Only keys with this prefix.")
+@click.option("--client", metavar="NAME", help="Only this client. With sites: CLIENT.SITE.")
+@click.option("--from-revision", type=_REVISION, metavar="N", help="The first revision to show.")
+@click.option("--to-revision", type=_REVISION, metavar="N", help="The last revision to show.")
+@timeout_option(60.0, "How long to keep asking the members.")
+@RESULT
+@exit_on_admin_errors()
+def audit(
+    sources: Sequence[str],
+    data_dir: Path,
+    genesis: bytes | None,
+    key_file: Path | None,
+    timeout_s: float,
+    permit_file: Path | None = None,
+    run: Run = asyncio.run,
+    **wanted: Any,
+) -> None:
+    """List who changed what, after verifying it against the genesis.
+
+    A SOURCE is a directory with backups, s3://BUCKET/PREFIX, or one backup. Without one, this
+    downloads a temporary backup from the cluster, which needs the admin's or the site's key.
+    """
+    if key_file and not sources:
+        raise click.UsageError("--key-file needs a SOURCE")
+    given = click.get_current_context().get_parameter_source("data_dir")
+    has_only_hash = genesis and sources and given is click.core.ParameterSource.DEFAULT
+    if genesis is None:
+        genesis = genesis_hash_in(data_dir) if sources else load_genesis(data_dir).record.hash()
+    warnings = []
+    with TemporaryFile() as spool:
+        with _exit_on_errors(), TemporaryDirectory() as scratch:
+            found = Audit(genesis, None if has_only_hash else _known(data_dir), spool)
+            if not sources:
+                catalog = Catalog(Directory(Path(scratch)), None)
+                attempt = Attempt(data_dir, permit_file, catalog, Path(scratch), "", warn, run)
+                with progress("downloading a backup"):
+                    attempt.download(timeout_s)
+                sources = [str(attempt.file)]
+                if not attempt.has_quorum:
+                    warnings.append("recent changes may be missing: too few members answered")
+            with progress(found.progress):
+                found.read(sources, read_key(key_file))
+        summary = audit_report.summary(found)
+        summary["warnings"] += warnings
+        _print(summary, audit_report.rows(found, Filter(**wanted)))
+
+
+@contextmanager
+def _exit_on_errors() -> Iterator[None]:
+    """Messages may quote a member or the name of a file, so they are escaped like rows."""
+    try:
+        yield
+    except (BackupError, NotTakenError, BadCluster) as error:
+        fail(EXIT_REFUSED if isinstance(error, BackupError) else EXIT_NO_ANSWER, cell_text(error))
+
+
+def _known(data_dir: Path) -> RecordChain:
+    chain = RecordChain(load_genesis(data_dir).record, Ed25519Verifier())
+    if fault := chain.extend(load_records(data_dir, warn)):
+        raise BackupError(f"the epoch records in {data_dir} are not valid: {fault}")
+    return chain
+
+
+def _print(summary: Fields, rows: Iterable[Fields]) -> None:
+    changes, attempts = (_ranges(summary[name]) for name in ("changes", "attempts"))
+    click.echo(
+        f"Verified: all changes {changes}, all attempts {attempts}, and the configuration up to "
+        f"epoch {summary['epoch']}.\nOnly claims: TIME is the leader's, and USER the client's.",
+        err=True,
+    )
+    for warning in summary["warnings"]:
+        warn(cell_text(warning))
+    show(summary, _LINE.format(*COLUMNS).upper())
+    output = output_format()
+    lines = (_line(row) if output == "table" else serialize(row, output) for row in rows)
+    sys.stdout.writelines(f"{line}\n" for line in lines)  # click.echo would flush each one
+    sys.stdout.flush()
+
+
+def _ranges(ranges: Iterable[Fields]) -> str:
+    return " and ".join(
+        (f"after revision {one['after']}" if one["after"] else "from the genesis")
+        + f" up to revision {one['upTo']}"
+        for one in ranges
+    )
+
+
+def _line(row: Fields) -> str:
+    del row["index"]
+    line = _LINE.format(*[_word(row.pop(name)) for name in COLUMNS])
+    return line + "".join([f"  {name}={_word(value)}" for name, value in row.items()])
+
+
+def _word(value: object) -> str:
+    """Quote a value if it could pass for no value, several values, or another line."""
+    if value is None:
+        return "-"
+    text = ",".join(value) if isinstance(value, list) else str(value)
+    is_plain = text.isprintable() and " " not in text and text[:1] not in "-'\""
+    return text if is_plain else repr(text)

@@ -1,0 +1,213 @@
+"""Reads the audit trail from backups, and trusts nobody who sent or stored them.
+
+A chain of backups yields the trail of its checkpoint, and then what its entries add. Only the end
+of a chain proves these entries. So all rows wait in a temporary file until every chain is verified.
+
+Chains overlap, and must agree where they do. They must also agree with the epoch records that the
+auditor has. The keys of former members can then forge only a chain that nothing contradicts, and
+`doubts` names each chain that depends on such keys.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from itertools import groupby, islice
+from operator import itemgetter
+from typing import IO, Final, NamedTuple
+
+import msgspec
+
+from dwcp.identity import Ed25519Verifier
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.quorum import liars, quorum
+from dwcp_operator.backups.catalog import Catalog, Chain
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.replay import Replay
+from dwcp_replica.store.layout import OK
+from dwcp_replica.store.store import Store
+from dwcp_replica.store.trail import ATTEMPTS, CHANGES, Row
+
+BLOCK_ROWS: Final = 128
+"""So many rows of each chain are in memory at a time."""
+_decode_block: Final = msgspec.msgpack.Decoder(list[Row]).decode
+
+
+class Point(NamedTuple):
+    """A log entry, and a revision in it."""
+
+    entry: int
+    revision: int
+
+
+GENESIS: Final = Point(0, 0)
+
+
+@dataclass(slots=True)
+class _Part:
+    """What one chain adds. Its rows are at `offset` in the temporary file.
+
+    Each log of the trail is complete from `after` to `last`. `proofs` has the epoch and the index
+    of what was signed: the checkpoint, and the last entry.
+    """
+
+    url: str
+    offset: int
+    blocks: int = 0
+    after: dict[int, Point] = field(default_factory=dict)
+    last: Point = GENESIS
+    proofs: list[tuple[int, int]] = field(default_factory=list)
+
+
+class Audit:
+    """The history of the cluster with the hash `genesis`. `spool` is an empty temporary file.
+
+    `known` are the records that the auditor has from elsewhere. After an error, the object cannot
+    be used.
+    """
+
+    records: RecordChain
+    """The auditor's records, and those of all backups."""
+
+    def __init__(self, genesis: bytes, known: RecordChain | None, spool: IO[bytes]) -> None:
+        self._genesis, self._known, self._spool = genesis, known, spool
+        self._parts: list[_Part] = []
+        self._replay = Replay(genesis)
+        self._done_bytes = self._all_bytes = 0
+
+    def progress(self) -> str:
+        """How far `read` is. Another thread may ask."""
+        done_bytes = self._done_bytes + self._replay.importer.used_bytes
+        return f"verifying, {min(99, 100 * done_bytes // (self._all_bytes or 1))}%"
+
+    def read(self, sources: Sequence[str], key: bytes | None) -> None:
+        """Verify all chains in these locations or files. Raises BackupError, OSError."""
+        found = (Catalog.find(source, key) for source in sources)
+        chains = [(catalog, chain) for catalog, some, _ in found for chain in some]
+        self._all_bytes = sum(chain.size_bytes for _, chain in chains)
+        for catalog, chain in chains:
+            self._parts.append(self._read_chain(catalog, chain))
+            self._replay = Replay(self._genesis)
+            self._done_bytes += chain.size_bytes
+        for part in self._parts:
+            for epoch, index in part.proofs:
+                if any(one.record.start_index < index for one in self.records.after(epoch, 1)):
+                    raise BackupError(f"{part.url}: epoch {epoch} had ended before entry {index}")
+        if len(chains) > 1:
+            for _ in self.rows():  # find contradictions before the first row is shown
+                pass
+
+    def rows(self) -> Iterator[Row]:
+        """All changes and attempts in the order of their execution, each once."""
+        if len(self._parts) == 1:
+            yield from self._rows_of(self._parts[0])
+            return
+        merged = heapq.merge(*map(self._operations, self._parts), key=itemgetter(0))
+        for (index, _, _, log), same in groupby(merged, itemgetter(0)):
+            versions = {url: rows for _, url, rows in same}
+            # A trail may have only the end of its oldest operation.
+            url, rows = max(versions.items(), key=lambda version: len(version[1]))
+            for part in self._parts:
+                is_covered = part.after[log].entry < index <= part.last.entry
+                if is_covered and versions.get(part.url) != rows:
+                    raise BackupError(f"{part.url} contradicts {url} in entry {index}")
+            yield from rows
+
+    def covered(self, log: int) -> list[tuple[Point, Point]]:
+        """The ranges in which no row of a log is missing: after one point, up to the other."""
+        ranges: list[tuple[Point, Point]] = []
+        for after, last in sorted((part.after[log], part.last) for part in self._parts):
+            if ranges and after.entry <= ranges[-1][1].entry:
+                ranges[-1] = ranges[-1][0], max(last, ranges[-1][1])
+            else:
+                ranges.append((after, last))
+        return ranges
+
+    def doubts(self) -> Iterator[str]:
+        """What the keys of former members could have forged, one sentence each."""
+        # A forged backup would not show that members were replaced.
+        if self._known is None or self._is_former(self._known.current.epoch):
+            yield (
+                "if members were replaced, their old keys could have forged all of this: to rule "
+                "that out, name a current directory of the cluster or of a client with --data"
+            )
+        for part in self._parts:
+            if former := [epoch for epoch, _ in part.proofs if self._is_former(epoch)]:
+                yield f"the former members of epoch {min(former)} could have forged {part.url}"
+
+    def _is_former(self, epoch: int) -> bool:
+        """True if a quorum of this epoch need not include an honest member of the newest one."""
+        then, now = self.records.at(epoch), self.records.current
+        assert then is not None, "its records were added"
+        gone = sum(now.member_with(member.identity) is None for member in then.members)
+        return gone + liars(len(now.members), now.trust) >= quorum(len(then.members), then.trust)
+
+    def _read_chain(self, catalog: Catalog, chain: Chain) -> _Part:
+        part = _Part(catalog.storage.url(chain.last.name), self._spool.tell())
+        importer = self._replay.importer
+        importer.on_checkpoint = lambda store: self._begin(part, store)
+        verified = self._replay.read(catalog, chain).finish()
+        part.last = Point(verified.origin.index, verified.revision)
+        held = importer.documents.chain
+        newest = next(
+            r for r in reversed(held.records) if importer.is_proven_since(r, verified.end)
+        )
+        part.proofs.append((newest.epoch, part.last.entry))
+        if checkpoint := importer.checkpoint:
+            part.proofs.append((checkpoint.header.epoch, checkpoint.header.index))
+        self._add_records(part.url, held)
+        return part
+
+    def _add_records(self, url: str, held: RecordChain) -> None:
+        if not self._parts:
+            first = self._known or held
+            self.records = RecordChain(first.genesis, Ed25519Verifier(), keeps_all=True)
+            self.records.extend(first.certified)
+        self.records.extend(held.certified)  # it stops at a record that does not fit
+        for record in held.records:
+            if self.records.record(record.epoch) != record:
+                raise BackupError(
+                    f"{url}: its record of epoch {record.epoch} contradicts those of the "
+                    "directory or of another backup"
+                )
+
+    def _begin(self, part: _Part, store: Store) -> None:
+        """Take the trail of a verified checkpoint, and listen to the entries after it."""
+
+        def keep(rows: Iterable[Row]) -> None:
+            rows = iter(rows)
+            while block := list(islice(rows, BLOCK_ROWS)):
+                if any(request.index > store.applied_index for request, _ in block):
+                    raise BackupError("its audit trail goes beyond its state")
+                data = msgspec.msgpack.encode(block)
+                self._spool.write(len(data).to_bytes(4, "big") + data)
+                part.blocks += 1
+
+        try:
+            keep(store.trail.rows())
+        except msgspec.DecodeError:
+            raise BackupError("its audit trail cannot be decoded") from None
+        for log in (CHANGES, ATTEMPTS):
+            oldest = store.trail.complete_after(log)
+            part.after[log] = Point(oldest[0].index, oldest[1].revision) if oldest else GENESIS
+        store.on_rows = keep
+
+    def _rows_of(self, part: _Part) -> Iterator[Row]:
+        offset = part.offset
+        for _ in range(part.blocks):
+            self._spool.seek(offset)  # the other chains are read in between
+            data = self._spool.read(int.from_bytes(self._spool.read(4), "big"))
+            offset += 4 + len(data)
+            yield from _decode_block(data)
+
+    def _operations(self, part: _Part) -> Iterator[tuple[tuple[int, ...], str, list[Row]]]:
+        for place, rows in groupby(self._rows_of(part), _place):
+            yield place, part.url, list(rows)
+
+
+def _place(row: Row) -> tuple[int, ...]:
+    """Identifies a row's operation, and the log that has it."""
+    request, change = row
+    log = CHANGES if change.outcome == OK else ATTEMPTS
+    return request.index, request.place, change.position, log
