@@ -14,10 +14,12 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final
+from itertools import islice
+from typing import Any, Final
 
 import msgspec
 from aiohttp import WSCloseCode, web
+from sortedcontainers import SortedDict
 
 from dwcp._net.frame_rules import FrameError
 from dwcp.limits import Owner
@@ -165,14 +167,14 @@ class _AnswerWriter:
     """Sends answers to a client, after the work that is running now.
 
     A slow client must not delay others. If too much is queued, this calls `on_overflow`.
-    `backlog` has the writers of its owner that may have unsent data, at most `bytes_max` in all.
+    `backlog` has the last known unsent bytes of its owner's writers, at most `bytes_max` in all.
     """
 
     def __init__(
         self,
         socket: FrameSocket,
         on_overflow: Callable[[], None],
-        backlog: set[_AnswerWriter],
+        backlog: dict[_AnswerWriter, int],
         bytes_max: int,
     ) -> None:
         self._backlog, self._bytes_max = backlog, bytes_max
@@ -219,11 +221,13 @@ class _AnswerWriter:
             if is_page or answer is None or not self.channel.carries(answer.request):
                 is_ordered = is_page and len(frame) > _SMALL_PAGE_BYTES
                 self.channel.put(frame, time.monotonic() * 1000, is_ordered=is_ordered)
-        if self.unsent_bytes:
-            self._backlog -= {one for one in self._backlog if not one.unsent_bytes}
-            self._backlog.add(self)
-            if sum(one.unsent_bytes for one in self._backlog) > self._bytes_max:
-                max(self._backlog, key=lambda one: one.unsent_bytes).on_overflow()
+        if self.unsent_bytes and self in (backlog := self._backlog):
+            backlog[self] = self.unsent_bytes
+            # Asking all writers each time would stall a member that sends notices to thousands.
+            if sum(backlog.values()) > self._bytes_max:
+                backlog.update({one: one.unsent_bytes for one in backlog})
+                if sum(backlog.values()) > self._bytes_max:
+                    max(backlog, key=backlog.__getitem__).on_overflow()
 
 
 class ConnectHandler:
@@ -240,9 +244,11 @@ class ConnectHandler:
         self._host = host
         self._problems = problems
         self._metrics = metrics
-        self._backlogs: dict[Owner, set[_AnswerWriter]] = {}
+        self._backlogs: dict[Owner, dict[_AnswerWriter, int]] = {}
         self._gateways: dict[_AnswerWriter, tuple[bytes, str]] = {}
         """For each gateway's connection: its client key and group, and its URL."""
+        self._listed: Any = SortedDict()
+        """How many connections have each of these values. A notice must not visit them all."""
         self.sockets = ClientSockets(host, metrics, CONNECTIONS_MAX, MAX_ENVELOPE_BYTES)
 
     async def get(self, request: web.Request) -> web.StreamResponse:
@@ -262,7 +268,7 @@ class ConnectHandler:
         client: bytes,
     ) -> None:
         exempt(request)
-        backlog = self._backlogs.setdefault(service.shares.owner(client), set())
+        backlog = self._backlogs.setdefault(service.shares.owner(client), {})
         bytes_max = SITE_UNSENT_BYTES_MAX if service.shares.sites else CLIENT_UNSENT_BYTES_MAX
         answers = _AnswerWriter(
             socket, partial(self._drop, request, socket, client), backlog, bytes_max
@@ -270,16 +276,17 @@ class ConnectHandler:
         if (notice := _notice(service)) != greeted:  # it was announced during the handshake
             answers.put(encode_answer(notice))
         with service.replies.connected(client, answers):
+            backlog[answers] = 0
             try:
                 await serve_frames(
                     service, socket, client, partial(self._take, service, client, answers)
                 )
             finally:
-                self._gateways.pop(answers, None)
+                self._unlist(answers)
                 service.unwatch(answers.answer)
                 if socket.unsent_bytes:  # or it would stay, uncounted
                     self._drop(request, socket, client)
-                backlog.discard(answers)
+                del backlog[answers]
 
     def _drop(self, request: web.Request, socket: FrameSocket, client: bytes) -> None:
         """Abort a connection whose client does not read. A close frame would not reach it."""
@@ -288,12 +295,16 @@ class ConnectHandler:
             _log.warning("client-too-slow", extra={"from": request.remote})
             socket.abort()
 
+    def _unlist(self, gateway: _AnswerWriter) -> None:
+        if (own := self._gateways.pop(gateway, None)) and (count := self._listed.pop(own) - 1):
+            self._listed[own] = count
+
     def _notify(self, gateway: _AnswerWriter, repeats: bool) -> None:
         if (own := self._gateways.get(gateway)) is None:
             return
-        urls = sorted({url for group, url in self._gateways.values() if group == own[0]})
-        notice = GatewayNotice(self._host.has_leader(), frozenset(urls[:GATEWAYS_LISTED_MAX]))
-        gateway.put(msgspec.msgpack.encode(notice))
+        nearest = islice(self._listed.irange(own[:1]), GATEWAYS_LISTED_MAX)
+        urls = frozenset(url for group, url in nearest if group == own[0])
+        gateway.put(msgspec.msgpack.encode(GatewayNotice(self._host.has_leader(), urls)))
         if repeats:
             asyncio.get_running_loop().call_later(
                 until_next_s(GATEWAY_NOTICE_S), self._notify, gateway, repeats
@@ -321,7 +332,9 @@ class ConnectHandler:
                 self._metrics.refusals.remember(f"{limit} at a gateway", owner)
             case GatewayNote(group, url):
                 is_new = answers not in self._gateways
-                self._gateways[answers] = client + group, url
+                self._unlist(answers)
+                own = self._gateways[answers] = client + group, url
+                self._listed[own] = self._listed.get(own, 0) + 1
                 self._notify(answers, repeats=is_new)
             case (reason, message):
                 answers.answer(service.unreadable(reason, message))

@@ -3,26 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import aiohttp
 import msgspec
 import pytest
 
+from dwcp import system
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Busy, ClaimSession, Envelope, Rejected, Reply
+from dwcp.wire.hello import GATEWAYS_LISTED_MAX, GatewayNote
 from dwcp.wire.operations import PutResponse, RangeRequest
-from dwcp.wire.records import EpochRecord
+from dwcp.wire.records import EpochRecord, Settings, SignedGenesis
 from dwcp_replica.api.connect import (
     ClientHello,
     ServerHello,
     client_hello_signing_bytes,
 )
 from dwcp_replica.store.admission_rules import SPARE_PLACES
+from support.client.processes import process_cluster
 from support.replica.harness import Answer, Place, Tasks, decode_answer
 from support.replica.wait import until
+from support.speed import assert_fast
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -286,3 +291,57 @@ async def test_a_stranger_cannot_make_a_member_wait_for_a_large_frame(
             await ws.receive_bytes(timeout=20)
             ws._writer.transport.write(header + bytes(512))
             assert (await ws.receive(timeout=20)).extra == "hello-oversize", path
+
+
+async def test_a_notice_names_the_first_gateways_of_its_group(shared_cluster: Tasks) -> None:
+    client, place = await shared_cluster.open_session(), shared_cluster.places[0]
+
+    async def introduce(ws: aiohttp.ClientWebSocketResponse, group: int, url: str) -> list[str]:
+        await ws.send_bytes(msgspec.msgpack.encode(GatewayNote(bytes([group]) * 32, url)))
+        await ws.send_bytes(b"junk")
+        while (frame := msgspec.msgpack.decode(await ws.receive_bytes()))[0] != "rejected":
+            if frame[0] == "gateways":
+                urls = frame[2]
+        return sorted(urls)
+
+    async with AsyncExitStack() as stack, asyncio.timeout(60):
+        urls = [f"{number:02}" for number in range(GATEWAYS_LISTED_MAX + 1)]
+        for url in (*reversed(urls), urls[0]):
+            ws = await stack.enter_async_context(_connection(shared_cluster, place, client.signer))
+            await introduce(ws, 1, url)
+        assert await introduce(ws, 0, "before") == ["before"]
+        assert await introduce(ws, 1, "0") == ["0", *urls[:-2]]
+        assert await introduce(ws, 1, "last") == urls[:-1]
+
+
+@pytest.mark.e2e
+@pytest.mark.linux
+async def test_thousands_of_idle_gateways_do_not_stall_a_member(tmp_path: Path) -> None:
+    count = min(3000, system.raise_file_limit(65_536) // 2)
+    async with (
+        process_cluster(tmp_path, settings=Settings()) as (processes, directory),
+        aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, ssl=False)) as http,
+        asyncio.timeout(120),
+    ):
+        data, key = (directory / "genesis.msgpack").read_bytes(), processes.client
+        genesis = msgspec.msgpack.decode(data, type=SignedGenesis).record.hash()
+        sockets: list[aiohttp.ClientWebSocketResponse] = []
+
+        async def connect() -> None:
+            ws = await http.ws_connect(f"{processes.places[0].url}/dwcp/v1/connect")
+            hello = msgspec.msgpack.decode(await ws.receive_bytes(), type=ServerHello)
+            sig = key.sign(client_hello_signing_bytes(genesis, hello))
+            await ws.send_bytes(msgspec.msgpack.encode(ClientHello(key.public_key, sig)))
+            sockets.append(ws)
+
+        for batch in range(count // 20):
+            await asyncio.gather(*(connect() for _ in range(20)))
+            for ws in sockets[batch % 10 :: 10]:
+                await ws.pong()  # or the member would close it
+        for number, ws in enumerate(sockets):
+            await ws.send_bytes(msgspec.msgpack.encode(GatewayNote(bytes(32), f"http://{number}")))
+        times_s: list[float] = []
+        while len(times_s) < 4:
+            if b"gateways" in await ws.receive_bytes():
+                times_s.append(time.monotonic())
+    assert_fast(times_s[3] - times_s[2], 1.5, "seconds between two notices")
