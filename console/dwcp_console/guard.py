@@ -64,7 +64,10 @@ def refusal(request: web.Request, names: Collection[str]) -> str | None:
 
     `names` are the host names by which people reach this gateway, besides addresses and localhost.
     """
-    host = urlsplit(f"//{request.host}").hostname or ""
+    try:
+        host = urlsplit(f"//{request.host}").hostname or ""
+    except ValueError:
+        return "the header Host is invalid"
     # With TLS, DNS rebinding fails already: our certificate doesn't match the attacker's name.
     if not request.secure and not _is_ours(host, names):
         return (
@@ -77,7 +80,7 @@ def refusal(request: web.Request, names: Collection[str]) -> str | None:
         if not opens or "/api/" in request.path:
             return "requests of other web sites are refused"
     origin = request.headers.get("Origin")
-    if origin is not None and urlsplit(origin).netloc != request.host:
+    if origin is not None and origin.partition("://")[2] != request.host:
         return "requests of other web sites are refused"
     if request.method not in _SAFE and HEADER not in request.headers:
         return f"the header {HEADER} is missing"

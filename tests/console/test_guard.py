@@ -27,6 +27,11 @@ def test_dns_rebinding_is_refused(host: str) -> None:
     assert refused(Host=host)
 
 
+def test_invalid_addresses_are_refused() -> None:
+    assert refused(Host="[")
+    assert refused(Origin="http://[")
+
+
 def test_pages_of_other_sites_are_refused() -> None:
     assert not refused(Sec_Fetch_Site="same-origin", Origin=f"http://{HERE}")
     for site in ("cross-site", "same-site"):

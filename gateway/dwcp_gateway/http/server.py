@@ -16,7 +16,6 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from contextlib import aclosing
 from typing import Final
-from urllib.parse import urlsplit
 
 import msgspec
 from aiohttp import web
@@ -264,9 +263,8 @@ def _is_cross_origin(request: web.Request) -> bool:
     origin = request.headers.get("Origin")
     if origin is None:
         return False
-    url = urlsplit(origin)
-    local = re.fullmatch(r"localhost|[0-9.]+|[0-9a-f:]+:[0-9a-f:]*", url.hostname or "")
-    return local is None or url.netloc != request.host
+    local = re.fullmatch(r"https?://((localhost|[0-9.]+|\[[0-9a-f:]+\])(:[0-9]+)?)", origin)
+    return local is None or local[1] != request.host
 
 
 def _request_of(kind: type[Message], data: bytes) -> Message:

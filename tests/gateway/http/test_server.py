@@ -112,6 +112,8 @@ async def test_cross_origin_requests_are_refused(caller: Caller) -> None:
     assert "kvs" not in await caller.ok("/v3/kv/range", key=b64("k"))
     rebound = {"Host": "page.example:2379", "Origin": "http://page.example:2379"}
     assert (await caller.raw("/v3/kv/put", body, **rebound))[0] == 403
+    assert (await caller.raw("/v3/kv/put", body, Origin="http://["))[0] == 403
+    assert (await caller.raw("/v3/kv/put", body, Host="[::1]:1", Origin="http://[::1]:1"))[0] == 200
     own = str(caller.http._base_url).rstrip("/")
     assert (await caller.raw("/v3/kv/put", body, Origin=own))[0] == 200
 
