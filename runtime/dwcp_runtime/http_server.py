@@ -105,10 +105,10 @@ async def take_turn(request: web.BaseRequest, size_bytes: int, cost_s: float = 0
         await connection.turn(size_bytes)
 
 
-def release(request: web.BaseRequest) -> None:
-    """Report that the data received so far was used. A stream calls this after each message."""
+def release(request: web.BaseRequest, kept_bytes: int = 0) -> None:
+    """Report that the data received so far was used. A stream keeps only its last message."""
     if isinstance(connection := request.transport, Accepted):  # HTTP/2 counts for itself
-        connection.hold(0)
+        connection.hold(kept_bytes)
 
 
 @web.middleware

@@ -9,7 +9,7 @@ import struct
 import sys
 import zlib
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from time import thread_time
@@ -326,3 +326,26 @@ async def test_a_flood_of_health_checks_does_not_fill_the_log() -> None:
         gateway.client.store_status = lambda **how: checks.append(1) or ask(**how)  # type: ignore[method-assign,func-returns-value]
         assert set(await asyncio.gather(*(status() for _ in range(100)))) == {200}
         assert len(checks) < 50
+
+
+@pytest.mark.parametrize("is_socket", [False, True])
+async def test_the_last_request_of_an_idle_json_stream_counts(
+    monkeypatch: pytest.MonkeyPatch, is_socket: bool
+) -> None:
+    monkeypatch.setattr(listener, "TRUSTED", replace(listener.TRUSTED, held_bytes=1_000_000))
+    body = {"create_request": {"key": "aw=="}, "unknown": "x" * 300_000}
+    async with (
+        running() as gateway,
+        aiohttp.ClientSession(gateway.url) as http,
+        AsyncExitStack() as kept,
+    ):
+        with suppress(aiohttp.ClientError):
+            for _ in range(4):
+                if is_socket:
+                    socket = await kept.enter_async_context(http.ws_connect("/v3/watch"))
+                    await socket.send_json(body)
+                    await socket.receive()
+                else:
+                    await kept.enter_async_context(http.post("/v3/watch", json=body))
+        reason = {"limit": "too-much-memory", "owner": "other"}
+        assert gateway.metrics.registry.get_sample_value("dwcp_refusals_total", reason)

@@ -350,18 +350,22 @@ def _bytes_max(method: Method) -> int:
 
 
 async def _requests(stream: Stream, method: Method) -> AsyncGenerator[Message, None]:
-    """Yield the client's messages until it ends the stream."""
-    port = _port(stream)
+    """Yield the client's messages until it ends the stream.
+
+    A message counts against the connection until the next one, because handlers keep their last.
+    """
+    port, data = _port(stream), b""
     while True:
         if (end := message_end(stream.body, _bytes_max(method))) is not None:
             port.charge(_TASK_S)
             await port.turn(end)
+            stream.reserve(-len(data))
             is_compressed, data = stream.body[0], stream.take(end)[PREFIX.size :]
             if is_compressed:
                 data = await _decompress(stream, method, data)
+            else:
+                stream.reserve(len(data))
             yield decode(method, data)
-            if is_compressed:
-                stream.reserve(-len(data))
         elif stream.ended:
             return
         else:

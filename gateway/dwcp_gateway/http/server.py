@@ -281,7 +281,7 @@ async def _messages(kind: type[Message], request: web.Request) -> AsyncGenerator
         await take_turn(request, len(part), len(part) * _PART_BYTE_S)
         for one in objects.feed(part):
             empty = False
-            release(request)
+            release(request, len(one))
             await take_turn(request, len(one), _MESSAGE_S)
             yield _request_of(kind, one)
         if len(objects.rest) > BODY_BYTES_MAX:
@@ -299,7 +299,7 @@ async def _socket_requests(
             break
         data = message.data
         await take_turn(request, len(data), _MESSAGE_S)
-        release(request)
+        release(request, len(data))
         yield _request_of(kind, data.encode() if isinstance(data, str) else data)
     raise ConnectionResetError("the client has closed the WebSocket")
 

@@ -124,7 +124,7 @@ def keep_alive(
             header=backend.header(header.revision), ID=result.id, TTL=result.ttl
         )
 
-    return pipelined(requests, renew)
+    return pipelined(requests, renew, backend.rights)
 
 
 def _note_renewal(backend: Backend, lease: int, sent_s: float, ttl_s: float) -> None:

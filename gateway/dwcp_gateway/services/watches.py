@@ -175,7 +175,7 @@ class _Stream:
         async def numbered(request: pb.WatchRequest) -> tuple[int, pb.WatchRequest]:
             return batch + 1, request
 
-        async with aclosing(pipelined(requests, numbered)) as arriving:
+        async with aclosing(pipelined(requests, numbered, self._backend.rights)) as arriving:
             async for number, request in arriving:
                 if number > batch:
                     batch, self._history = number, None

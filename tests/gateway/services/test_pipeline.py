@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, aclosing
 
 import pytest
 
+from dwcp_gateway.auth.rights import Rights
+from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_gateway.services import pipeline
 from dwcp_gateway.services.pipeline import AHEAD_MAX, SMALL_BYTES_MAX, pipelined
 from support.replica.wait import until
 
@@ -25,8 +29,31 @@ async def test_a_caller_that_takes_no_answers_is_not_read(size_bytes: int, ahead
         if len(started) > 1:
             await asyncio.Event().wait()
 
-    answers = pipelined(requests(), start)
+    answers = pipelined(requests(), start, Rights())
     await anext(answers)
     await until(lambda: len(started) >= ahead, what="the requests start")
     await answers.aclose()
     assert (len(started), asyncio.all_tasks()) == (ahead, before)
+
+
+async def test_the_streams_of_one_caller_share_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pipeline, "CALLER_AHEAD_MAX", 10)
+
+    async def read_ahead(streams: AsyncExitStack, address: str, count: int = 100) -> int:
+        read, rights = [], Rights()
+        rights.caller = Caller(address=address)
+
+        async def requests() -> AsyncIterator[pb.PutRequest]:
+            for number in range(count):
+                read.append(number)
+                yield pb.PutRequest()
+
+        answers = pipelined(requests(), lambda _: asyncio.sleep(0), rights)
+        await anext(await streams.enter_async_context(aclosing(answers)))
+        return len(read)
+
+    async with AsyncExitStack() as lasting:
+        await read_ahead(lasting, "a", count=1)
+        async with AsyncExitStack() as ending:
+            assert [await read_ahead(ending, address) for address in "aab"] == [10, 1, 10]
+        assert await read_ahead(lasting, "a") == 10
