@@ -423,8 +423,9 @@ def _caller(stream: Stream) -> Caller:
     headers = stream.headers
     token = headers.get(b"token") or headers.get(b"authorization", b"")
     assert isinstance(stream.connection, _RpcConnection), "it was accepted here"
-    if (peer := stream.connection.without_token) is None:
-        dialed = headers.get(b":authority", b"").decode("utf-8", "replace")
+    # A proxy's callers share a connection. One must not choose the address that the others get.
+    dialed = headers.get(b":authority", b"").decode("utf-8", "replace")
+    if (peer := stream.connection.without_token) is None or peer.dialed != dialed:
         peer = stream.connection.without_token = caller_of("", stream.connection.port, dialed)
     if not token:
         return peer

@@ -20,7 +20,7 @@ from dwcp_gateway.grpc.http2_headers import (
 from dwcp_gateway.proto import lock_pb2
 from dwcp_gateway.proto import rpc_pb2 as pb
 from support.gateway.grpc_client import WatchStream
-from support.gateway.harness import Running
+from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import PUT, RANGE, RANGE_MESSAGE, RawClient, raw_client
 from support.replica.wait import until
 
@@ -115,3 +115,29 @@ async def test_a_call_ends_at_its_deadline_even_if_the_client_does_not_cancel_it
                 await until(lambda: not driver._waiters, what="the put is withdrawn")
         for node in gateway.loopback.nodes:
             node.deaf = False
+
+
+@pytest.mark.parametrize("is_compressed", [False, True])
+async def test_the_last_request_of_an_idle_stream_counts_against_its_connection(
+    monkeypatch: pytest.MonkeyPatch, gateway: Running, is_compressed: bool
+) -> None:
+    monkeypatch.setattr(http2, "REQUESTS_BYTES_MAX", 250_000)
+    compression = grpc.Compression.Gzip if is_compressed else None
+    large = {"filters": [0] * 100_000}
+    async with grpc.aio.insecure_channel(gateway.address, compression=compression) as channel:
+        first, second, third = (WatchStream(channel) for _ in range(3))
+        for stream in (first, first, first, second):
+            assert (await stream.create(b"k", **large)).created
+        with pytest.raises(grpc.aio.AioRpcError):
+            await third.create(b"k", **large)
+
+
+async def test_callers_on_one_connection_get_the_address_that_each_has_dialed() -> None:
+    async with running(accounts=True) as gateway, raw_client(gateway) as proxy:
+        gateway.backend.presence.advertises_dialed = True
+        for number, dialed in ((1, "thief:1"), (3, "proxy:1")):
+            path = "/etcdserverpb.Cluster/MemberList"
+            call(proxy, number, path, message(b"", 0), {":authority": dialed})
+            while (answer := await proxy.frame())[0] != DATA:
+                pass
+            assert f"http://{dialed}".encode() in answer[3]
