@@ -139,6 +139,8 @@ class _Stream:
         self._advanced = asyncio.Event()
         self._progress: asyncio.Task[None] | None = None
         self._is_progress_asked = False
+        self._announcing = asyncio.Lock()
+        """Progress counts for each watch whose creation is queued before it, so they take turns."""
         self._notifying: asyncio.Task[None] | None = None
         self._history: tuple[int, int] | None = None
         """The store's revision and last compaction, read once for each batch of requests."""
@@ -231,7 +233,8 @@ class _Stream:
             return await self._refuse(DUPLICATE_ID)
         number = request.watch_id or self._free_number()
         header = self._backend.header(revision)
-        await self._put(pb.WatchResponse(header=header, watch_id=number, created=True))
+        async with self._announcing:
+            await self._put(pb.WatchResponse(header=header, watch_id=number, created=True))
         if self._closing:
             return None
         entry = _Entry(number, watch, request)
@@ -434,16 +437,17 @@ class _Stream:
                 ):
                     self._advanced.clear()
                     await self._advanced.wait()
-            entries, newest = self._watches.values(), self._backend.newest
-            # After a reconnect, Go's client resumes all watches after the reported revision. One
-            # that starts in the future would then get events that it has not asked for.
-            if any(entry.start_revision > newest + 1 for entry in entries):
-                return
-            revision = min([newest, *(entry.revision for entry in entries)])
-            if revision >= self._sent_revision:
-                header = self._backend.header(revision)
-                await self._put(pb.WatchResponse(header=header, watch_id=EVERY_WATCH))
-                return
+            async with self._announcing:
+                entries, newest = self._watches.values(), self._backend.newest
+                # After a reconnect, Go's client resumes all watches after the reported revision.
+                # One that starts in the future would then get events that it has not asked for.
+                if any(entry.start_revision > newest + 1 for entry in entries):
+                    return
+                revision = min([newest, *(entry.revision for entry in entries)])
+                if revision >= max(wanted, self._sent_revision):  # a new watch may be behind
+                    header = self._backend.header(revision)
+                    await self._put(pb.WatchResponse(header=header, watch_id=EVERY_WATCH))
+                    return
 
     def _is_running(self, entry: _Entry) -> bool:
         return self._watches.get(entry.number) is entry

@@ -1,0 +1,32 @@
+"""A progress notification is true for watches that were created after its request, too."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_gateway.services import watches
+from support.gateway.harness import Running
+from support.replica.wait import until
+
+
+async def test_progress_waits_for_a_new_watch_of_the_past(
+    gateway: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watches, "RESPONSES_WAITING_MAX", 1)
+    revision = (await gateway.client.put(b"past", b"")).header.revision
+    stream = watches._Stream(gateway.backend)
+    await stream._handle(pb.WatchRequest(create_request={"key": b"idle"}))
+    await stream._handle(pb.WatchRequest(progress_request={}))
+    past = pb.WatchRequest(create_request={"key": b"past", "start_revision": revision})
+    stream.start(stream._handle(past))
+    await until(lambda: stream._watches[0].updates > 0, what="the first watch has progress")
+    sent: list[pb.WatchResponse] = []
+    async with asyncio.timeout(20):
+        while not sent or sent[-1].watch_id != watches.EVERY_WATCH:
+            sent += await stream.next()
+    await stream.close()
+    assert [len(one.events) for one in sent] == [0, 0, 1, 0]
+    assert sent[-1].header.revision == revision
