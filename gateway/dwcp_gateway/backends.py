@@ -52,6 +52,8 @@ class Backends:
 
     async def choose(self, method: str, caller: Caller) -> Backend:
         """The backend for a call of this method (Service.Method). Raises errors.DWCPError."""
+        if method == "Maintenance.Status":  # now, or it would wait for the users and time out
+            self.presence.require_leader()
         if (backend := self.choose_now(method, caller)) is not None:
             return backend
         if self.own.accounts is not None and self._has_to_wait(caller):

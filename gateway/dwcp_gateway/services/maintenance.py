@@ -43,7 +43,6 @@ CHECKSUM_BYTES: Final = 32
 
 async def status(backend: Backend, _m: pb.StatusRequest) -> pb.StatusResponse:
     """Maintenance.Status: the store's status, and the leader."""
-    backend.presence.require_leader()
     read, result = await backend.ask(StatusRequest(), StatusResponse)
     header, size_bytes = backend.header(read.revision), max(result.db_size, DB_BYTES_MIN)
     return pb.StatusResponse(

@@ -133,6 +133,19 @@ async def test_only_calls_and_streams_that_require_a_leader_end_without_one(
         assert pb.WatchResponse.FromString(await patient.read()).events
 
 
+async def test_the_status_of_a_lost_gateway_does_not_wait_for_the_users(members: Cluster) -> None:
+    gateway = await start(members, "http://a:1")
+    for node in members.loopback.nodes:
+        node.deaf = True
+    await lose_leader(members, gateway)
+    accounts = gateway.backends.own.accounts
+    assert accounts is not None
+    accounts._valid_until_s = 0
+    assert await gateway.call("maintenance/status") == NO_LEADER
+    for node in members.loopback.nodes:
+        node.deaf = False
+
+
 async def test_a_lost_gateway_sends_its_callers_to_another(members: Cluster) -> None:
     gateway, _ = [await start(members, f"http://{name}:1") for name in "ab"]
     assert len(await listed(gateway)) == 2
