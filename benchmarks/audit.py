@@ -38,6 +38,11 @@ def prepare(folder: Path, writes: int) -> None:
 
 
 def measure(*words: str) -> tuple[float, float, int]:
+    """The fastest of three runs."""
+    return min(run(*words) for _ in range(3))
+
+
+def run(*words: str) -> tuple[float, float, int]:
     """A command's seconds, its highest memory in MiB, and the lines that it has printed."""
     with TemporaryFile() as out:
         process = subprocess.Popen([*DWCP, *words], stdout=out, stderr=subprocess.DEVNULL)

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Iterable, Sequence
+from functools import lru_cache, partial
+from itertools import islice
 from pathlib import Path
-from tempfile import TemporaryDirectory, TemporaryFile
+from tempfile import TemporaryFile
 from typing import Any, Final
 
 import click
+import msgspec
 
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Verifier
@@ -28,16 +29,13 @@ from dwcp_cli.common.output import RESULT, cell_text, output_format, serialize, 
 from dwcp_cli.common.progress import progress
 from dwcp_operator.admin.directory import load_genesis, load_records
 from dwcp_operator.backups import audit_report
-from dwcp_operator.backups.attempt import Attempt, Run
-from dwcp_operator.backups.audit import Audit
+from dwcp_operator.backups.audit import BLOCK_ROWS, Audit
 from dwcp_operator.backups.audit_report import COLUMNS, Fields, Filter
-from dwcp_operator.backups.catalog import Catalog
-from dwcp_operator.backups.download import NotTakenError
+from dwcp_operator.backups.download import NotTakenError, Run
 from dwcp_operator.backups.encryption import read_key
 from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.storage import Directory
 
-_LINE: Final = "{:8}  {:24}  {:8}  {:16}  {:8}  {:12}  {:24}  {}"
+_LINE: Final = "%-8s  %-24s  %-8s  %-16s  %-8s  %-12s  %-24s  %s"
 """The widths are fixed, because the rows may not fit into memory."""
 _REVISION: Final = click.IntRange(min=1)
 
@@ -70,38 +68,24 @@ def audit(
     A SOURCE is a directory with backups, s3://BUCKET/PREFIX, or one backup. Without one, this
     downloads a temporary backup from the cluster, which needs the admin's or the site's key.
     """
-    if key_file and not sources:
+    if key_file and not sources:  # the user means the backups, and would get less history
         raise click.UsageError("--key-file needs a SOURCE")
     given = click.get_current_context().get_parameter_source("data_dir")
     has_only_hash = genesis and sources and given is click.core.ParameterSource.DEFAULT
     if genesis is None:
         genesis = genesis_hash_in(data_dir) if sources else load_genesis(data_dir).record.hash()
-    warnings = []
     with TemporaryFile() as spool:
-        with _exit_on_errors(), TemporaryDirectory() as scratch:
+        try:
             found = Audit(genesis, None if has_only_hash else _known(data_dir), spool)
-            if not sources:
-                catalog = Catalog(Directory(Path(scratch)), None)
-                attempt = Attempt(data_dir, permit_file, catalog, Path(scratch), "", warn, run)
-                with progress("downloading a backup"):
-                    attempt.download(timeout_s)
-                sources = [str(attempt.file)]
-                if not attempt.has_quorum:
-                    warnings.append("recent changes may be missing: too few members answered")
             with progress(found.progress):
-                found.read(sources, read_key(key_file))
-        summary = audit_report.summary(found)
-        summary["warnings"] += warnings
-        _print(summary, audit_report.rows(found, Filter(**wanted)))
-
-
-@contextmanager
-def _exit_on_errors() -> Iterator[None]:
-    """Messages may quote a member or the name of a file, so they are escaped like rows."""
-    try:
-        yield
-    except (BackupError, NotTakenError, BadCluster) as error:
-        fail(EXIT_REFUSED if isinstance(error, BackupError) else EXIT_NO_ANSWER, cell_text(error))
+                if sources:
+                    found.read(sources, read_key(key_file))
+                else:
+                    found.download(data_dir, permit_file, timeout_s, warn, run)
+        except (BackupError, NotTakenError, BadCluster) as error:
+            code = EXIT_REFUSED if isinstance(error, BackupError) else EXIT_NO_ANSWER
+            fail(code, cell_text(error))  # it may quote a member, or the name of a file
+        _print(audit_report.summary(found), audit_report.rows(found, Filter(**wanted)))
 
 
 def _known(data_dir: Path) -> RecordChain:
@@ -120,11 +104,16 @@ def _print(summary: Fields, rows: Iterable[Fields]) -> None:
     )
     for warning in summary["warnings"]:
         warn(cell_text(warning))
-    show(summary, _LINE.format(*COLUMNS).upper())
-    output = output_format()
-    lines = (_line(row) if output == "table" else serialize(row, output) for row in rows)
-    sys.stdout.writelines(f"{line}\n" for line in lines)  # click.echo would flush each one
-    sys.stdout.flush()
+    show(summary, (_LINE % COLUMNS).upper())
+    formats = {"table": _line, "json": _json}
+    lines = map(formats.get(output_format(), partial(serialize, output="yaml")), rows)
+    while some := list(islice(lines, BLOCK_ROWS)):
+        click.echo("\n".join(some))
+
+
+def _json(row: Fields) -> str:
+    text = msgspec.json.encode(row).decode()  # much faster, but it escapes less
+    return text if text.isprintable() else serialize(row, "json")
 
 
 def _ranges(ranges: Iterable[Fields]) -> str:
@@ -137,14 +126,17 @@ def _ranges(ranges: Iterable[Fields]) -> str:
 
 def _line(row: Fields) -> str:
     del row["index"]
-    line = _LINE.format(*[_word(row.pop(name)) for name in COLUMNS])
-    return line + "".join([f"  {name}={_word(value)}" for name, value in row.items()])
+    line = _LINE % tuple(map(_word, map(row.pop, COLUMNS)))
+    for name, value in row.items():
+        line += f"  {name}={_word(value)}"
+    return line
 
 
+@lru_cache
 def _word(value: object) -> str:
     """Quote a value if it could pass for no value, several values, or another line."""
     if value is None:
         return "-"
-    text = ",".join(value) if isinstance(value, list) else str(value)
+    text = ",".join(value) if isinstance(value, tuple) else str(value)
     is_plain = text.isprintable() and " " not in text and text[:1] not in "-'\""
     return text if is_plain else repr(text)

@@ -10,11 +10,11 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -40,7 +40,7 @@ from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_operator.admin.errors import NoAnswerError
 from dwcp_operator.backups import documents, download
 from dwcp_operator.backups.catalog import Catalog, Chain
-from dwcp_operator.backups.download import NotTakenError
+from dwcp_operator.backups.download import NotTakenError, Run
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.volumes import Volumes
@@ -56,8 +56,6 @@ OVERHEAD_BYTES_MAX: Final = 2 * PART_BYTES_MAX
 RETRY_S: Final = 1.0
 CHAIN_S_MAX: Final = 300.0
 """A chain gets this time, and 1 s for each MiB of the quota. A Pod then has time for a full one."""
-Run = Callable[[Coroutine[Any, Any, Any]], Any]
-"""Like asyncio.run, on a loop that reaches the members."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,8 +13,10 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby, islice
+from itertools import groupby, islice, pairwise
 from operator import itemgetter
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import IO, Final, NamedTuple
 
 import msgspec
@@ -22,9 +24,12 @@ import msgspec
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import liars, quorum
+from dwcp_operator.admin.directory import Warn
 from dwcp_operator.backups.catalog import Catalog, Chain
+from dwcp_operator.backups.download import Run
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay
+from dwcp_operator.backups.storage import open_storage
 from dwcp_replica.store.layout import OK
 from dwcp_replica.store.store import Store
 from dwcp_replica.store.trail import ATTEMPTS, CHANGES, Row
@@ -75,11 +80,25 @@ class Audit:
         self._parts: list[_Part] = []
         self._replay = Replay(genesis)
         self._done_bytes = self._all_bytes = 0
+        self._has_quorum = True
 
     def progress(self) -> str:
         """How far `read` is. Another thread may ask."""
-        done_bytes = self._done_bytes + self._replay.importer.used_bytes
-        return f"verifying, {min(99, 100 * done_bytes // (self._all_bytes or 1))}%"
+        done_bytes = min(self._done_bytes + self._replay.importer.used_bytes, self._all_bytes)
+        return f"verified {done_bytes / self._all_bytes:.0%}" if self._all_bytes else "downloading"
+
+    def download(
+        self, data_dir: Path, permit_file: Path | None, timeout_s: float, warn: Warn, run: Run
+    ) -> None:
+        """Read a temporary backup of the running cluster. Raises the errors of `Attempt.run`."""
+        from dwcp_operator.backups.attempt import Attempt  # it imports most of a replica
+
+        with TemporaryDirectory() as scratch:
+            unused = Catalog(open_storage(scratch), None)
+            attempt = Attempt(data_dir, permit_file, unused, Path(scratch), "", warn, run)
+            attempt.download(timeout_s)
+            self._has_quorum = attempt.has_quorum
+            self.read([str(attempt.file)], None)
 
     def read(self, sources: Sequence[str], key: bytes | None) -> None:
         """Verify all chains in these locations or files. Raises BackupError, OSError."""
@@ -125,7 +144,11 @@ class Audit:
         return ranges
 
     def doubts(self) -> Iterator[str]:
-        """What the keys of former members could have forged, one sentence each."""
+        """What may be missing, and what the keys of former members could have forged."""
+        for (_, last), (after, _) in pairwise(self.covered(CHANGES)):
+            yield f"changes may be missing from revision {last.revision} to {after.revision}"
+        if not self._has_quorum:
+            yield "recent changes may be missing: too few members answered"
         # A forged backup would not show that members were replaced.
         if self._known is None or self._is_former(self._known.current.epoch):
             yield (

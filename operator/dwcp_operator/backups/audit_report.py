@@ -20,8 +20,7 @@ from dwcp.wire.records import ClientIdentity, EpochRecord, Member
 from dwcp.wire.sites import sites_of
 from dwcp_operator.backups.audit import Audit
 from dwcp_operator.backups.catalog import time_text
-from dwcp_operator.plan.settings import setting_changes
-from dwcp_operator.plan.site import differences
+from dwcp_operator.plan.differences import differences, setting_changes
 from dwcp_replica.store.layout import OK, Change
 from dwcp_replica.store.trail import ATTEMPTS, CHANGES, Request
 
@@ -61,11 +60,7 @@ def summary(audit: Audit) -> Fields:
     fields: Fields = {"operation": "covered", "genesis": audit.records.genesis.hash().hex()}
     for name, log in (("changes", CHANGES), ("attempts", ATTEMPTS)):
         fields[name] = [{"after": a.revision, "upTo": b.revision} for a, b in audit.covered(log)]
-    gaps = (
-        f"changes may be missing between the revisions {last.revision} and {after.revision + 1}"
-        for (_, last), (after, _) in pairwise(audit.covered(CHANGES))
-    )
-    epoch, warnings = audit.records.current.epoch, [*gaps, *audit.doubts()]
+    epoch, warnings = audit.records.current.epoch, list(audit.doubts())
     return fields | {"epoch": epoch, "claims": ["time", "user"], "warnings": warnings}
 
 
@@ -84,7 +79,7 @@ def rows(audit: Audit, wanted: Filter) -> Iterator[Fields]:
                 0 if wall_ms is None else revision, operation, detail="; ".join(phrases)
             )
             if phrases and wanted.takes("", change):
-                more = {"epoch": new.epoch, "approvers": _approvers(old, new)}
+                more = {"epoch": new.epoch, "approvers": tuple(_approvers(old, new))}
                 yield _fields(request, change, names) | more
 
     for request, change in audit.rows():

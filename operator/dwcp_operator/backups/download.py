@@ -7,10 +7,10 @@ import base64
 import os
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import aiohttp
 import msgspec
@@ -40,6 +40,8 @@ ALL_S_MAX: Final = 3600.0
 PATIENCE_S: Final = 2.0
 PAUSE_S_MAX: Final = 30.0
 """How long a member may send nothing, while it prepares a backup."""
+Run = Callable[[Coroutine[Any, Any, Any]], Any]
+"""Like asyncio.run, on a loop that reaches the members."""
 
 
 class NotTakenError(Exception):

@@ -33,7 +33,8 @@ from dwcp_operator.cluster.rights import (
 )
 from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.plan.desired_state import rollout
-from dwcp_operator.plan.settings import protocol_for, setting_changes, settings_of
+from dwcp_operator.plan.differences import setting_changes
+from dwcp_operator.plan.settings import protocol_for, settings_of
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.access import AccessStatus, rotation_annotation, rotations
 from dwcp_operator.status.concerns import Concern

@@ -18,7 +18,8 @@ from dwcp.wire.quorum import faults, quorum
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import ZERO_HASH, Verifier
 from dwcp.wire.sites import VALID_MS, Approval, Policy, Site, SiteList, Sites, founding_record
-from dwcp_operator.plan.site import Standing, differences
+from dwcp_operator.plan.differences import differences
+from dwcp_operator.plan.site import Standing
 from dwcp_operator.resource.sites import is_founding
 
 SKEW_MS_MAX: Final = 60_000

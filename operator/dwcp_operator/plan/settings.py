@@ -6,9 +6,9 @@ admin key, and begins a new epoch.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -21,6 +21,7 @@ from dwcp.wire.records import (
     decode_settings,
     machine_change_problem,
 )
+from dwcp_operator.plan.differences import setting_changes
 from dwcp_operator.plan.growth import has_grown
 from dwcp_operator.plan.observation import Desired, MemberObserved
 from dwcp_operator.resource import rules
@@ -114,31 +115,6 @@ def protocol_for(record: EpochRecord, wanted: Settings) -> Protocol:
     if policy.detect or policy == record.settings.modes:
         return record.protocol
     return policy.protocol
-
-
-def setting_changes(before: Settings, after: Settings) -> Iterator[str]:
-    """What differs between the settings of two epochs, one phrase each."""
-    for name, value in msgspec.structs.asdict(after).items():
-        if name not in ("modes", "append_only") and value != getattr(before, name):
-            yield _phrase(name, value)
-    for prefix in sorted({*before.append_only} ^ {*after.append_only}):
-        yield f"{'with' if prefix in after.append_only else 'without'} append-only {prefix!r}"
-    old, new = before.modes, after.modes
-    if (old.detect, old.first) != (new.detect, new.first):
-        yield f"mode {'Auto' if new.detect else new.first}"
-    elif old != new:
-        yield "other thresholds for mode Auto"
-
-
-def _phrase(name: str, value: Any) -> str:
-    """Such as "request timeout 700 ms". The name of a setting ends with its unit."""
-    if name == "machine":
-        return f"machine {value.name} version {value.version}" if value else "no machine"
-    words = name.replace("keep_", "history_").replace("_", " ")
-    what, _, unit = words.rpartition(" ")
-    if unit == "bytes":
-        return f"{what} {value / MIB:g} MiB"
-    return f"{what} {value} {unit}" if unit in ("ms", "revisions") else f"{words} {value}"
 
 
 def with_settings(

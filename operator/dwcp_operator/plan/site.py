@@ -7,10 +7,9 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from dwcp.wire.members.site_rules import lists_needed
-from dwcp.wire.records import EpochRecord, decode_settings, settings_problem
+from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import Policy, Site, SiteClient, SiteList, SiteMember, Sites, sites_of
 from dwcp_operator.plan.observation import Desired, SiteRule
-from dwcp_operator.plan.settings import setting_changes
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.sites import is_founding, policy_line, slot_urls
 
@@ -151,40 +150,3 @@ def first_policy_problem(
     if is_founding(policy) and (policy.origin is None) != (spec.restore is None):
         return "set both spec.bootstrap and spec.policy.origin, or neither"
     return None
-
-
-def differences(old: Policy, new: Policy) -> Iterator[str]:
-    """What `new` has instead of `old`, one phrase each."""
-    for site in new.sites:
-        if (before := old.site(site.name)) is None:
-            yield f"with {site.name}"
-            continue
-        if site.key != before.key:
-            yield f"key of {site.name} {site.key.hex()}"
-        if site.address != before.address:
-            yield f"{site.name} at {site.address}"
-        if site.members != before.members:
-            yield f"{site.members} members at {site.name}"
-    yield from (f"without {site.name}" for site in old.sites if new.site(site.name) is None)
-    for one in new.prefixes:
-        if one not in old.prefixes:
-            writers = ", ".join(one.write) or "nobody"
-            yield f"prefix {one.prefix!r} with {one.quota_bytes / 1024**2:g} MiB for {writers}"
-    kept = {one.prefix for one in new.prefixes}
-    yield from (f"without prefix {one.prefix!r}" for one in old.prefixes if one.prefix not in kept)
-    yield from (phrase for phrase in _settings(new) if phrase not in _settings(old))
-    # Another site can send any bytes, or have newer code.
-    both = old.encoded_settings, new.encoded_settings
-    if any(map(settings_problem, both)):
-        yield "settings that this version of DWCP does not know"
-    else:
-        yield from setting_changes(*map(decode_settings, both))
-
-
-def _settings(policy: Policy) -> tuple[str, ...]:
-    return (
-        f"allowVeto {str(policy.allow_veto).lower()}",
-        f"allowDominantSite {str(policy.allow_dominant_site).lower()}",
-        f"founder {policy.founder or 'absent'}",
-        f"origin {policy.origin.hex() if policy.origin else 'absent'}",
-    )

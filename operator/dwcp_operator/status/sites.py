@@ -9,8 +9,9 @@ from dwcp.wire.members.site_rules import approvals_missing, dominance, veto
 from dwcp.wire.records import Origin
 from dwcp.wire.sites import Policy, Site, Sites
 from dwcp.wire.status import plain
+from dwcp_operator.plan.differences import differences
 from dwcp_operator.plan.notices import Notices
-from dwcp_operator.plan.site import Standing, differences
+from dwcp_operator.plan.site import Standing
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.sites import (
     HOW_TO,

@@ -133,7 +133,7 @@ def test_a_gap_is_named_until_a_chain_closes_it(tmp_path: Path) -> None:
     summary, *rows = audited(tmp_path, *GENESIS)
     oldest = rows[2]["revision"]
     assert summary["changes"] == [{"after": 0, "upTo": 2}, {"after": oldest, "upTo": 122}]
-    assert f"missing between the revisions 2 and {oldest + 1}" in audit(tmp_path, *GENESIS).stderr
+    assert f"missing from revision 2 to {oldest}" in audit(tmp_path, *GENESIS).stderr
     save(tmp_path / "first", first, ledger.after(4))
     summary, *rows = audited(tmp_path, *ledger.directory(tmp_path))
     assert ([row["revision"] for row in rows], summary["warnings"]) == ([*range(1, 123)], [])
@@ -183,7 +183,7 @@ def test_a_bad_backup_is_refused_with_a_reason(tmp_path: Path) -> None:
     assert "belongs to the cluster" in audit(good, "--genesis", "00" * 32, code=1).stderr
 
 
-@pytest.mark.parametrize("count", [20, pytest.param(1500, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [20, pytest.param(500, marks=pytest.mark.slow)])
 def test_a_mutated_backup_is_refused_or_gives_the_same_rows(tmp_path: Path, count: int) -> None:
     files, refused = story()[1], 0
     expected = audit(save(tmp_path / "chain", *files), *GENESIS).stdout

@@ -9,8 +9,8 @@ import pytest
 from pydantic import ValidationError
 
 from dwcp.wire.records import EncodedSettings, Origin
+from dwcp_operator.plan.differences import differences
 from dwcp_operator.plan.settings import restore_problem
-from dwcp_operator.plan.site import differences
 from dwcp_operator.resource.cluster import ClusterSpec
 
 LINES = [{"name": name, "address": f"{name}:7000", "key": name * 64} for name in "abcd"]

@@ -9,8 +9,9 @@ from msgspec.structs import replace
 
 from dwcp.wire.records import ADDED_IN, ModePolicy, Settings
 from dwcp.wire.sites import founding_record
+from dwcp_operator.plan.differences import setting_changes
 from dwcp_operator.plan.observation import MemberObserved
-from dwcp_operator.plan.settings import setting_changes, settings_of
+from dwcp_operator.plan.settings import settings_of
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.sites import SharedPolicy
 from support.store.driver import GENESIS
