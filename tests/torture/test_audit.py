@@ -1,0 +1,90 @@
+"""After a liar, switches and replacements, the audit lists exactly what the clients wrote."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from random import Random
+
+import pytest
+from click.testing import CliRunner
+
+from dwcp import Client, Key, Put
+from dwcp_cli.group import dwcp
+from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
+from dwcp_torture import local
+from dwcp_torture.schedule import Fault, Schedule, Tally
+
+FAULTS = {"lying, then replaced": 1, "protocol switched": 2, "replaced": 1, "killed": 1}
+"""How often each must happen at least."""
+PATIENT = {"timeout_ms": 120_000}
+"""Clients outwait every fault, so they know the outcome of each write."""
+Written = tuple[int, str, str, str]
+
+
+class Cluster(local.LocalCluster):
+    def faults(self) -> Sequence[Fault]:
+        return [fault for fault in super().faults() if fault.name in FAULTS]
+
+
+async def write(client: Client, name: str, stop: asyncio.Event) -> list[Written]:
+    """Returns the revision, operation, key and outcome of each acknowledged write."""
+    written: list[Written] = []
+    for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count()):
+        key, other = f"{name}/{number}", f"shared/{number % 3}"
+        lease = await client.lease_grant(3600, **PATIENT)
+        put = await client.put(key, "v", lease=lease.id, **PATIENT)
+        written.append((put.revision, "put", key, "ok"))
+        txn = await client.txn(when=[Key(other).version == 0], then=[Put(other, "v")], **PATIENT)
+        written.append((txn.revision, "put", other, "ok" if txn.succeeded else "comparison_failed"))
+        gone = await client.delete(other, **PATIENT)
+        written.append((gone.revision, "delete", other, "ok" if gone.deleted else "no_change"))
+        revoked = await client.lease_revoke(lease.id, **PATIENT)
+        written.append((revoked.revision, "lease_revoke", key, "ok"))
+        await asyncio.sleep(0.1)  # leaves the processor to the members
+    return written
+
+
+@pytest.mark.slow
+@pytest.mark.linux
+@pytest.mark.liars
+@pytest.mark.processes
+@pytest.mark.timeout(400)
+@pytest.mark.filterwarnings("ignore:subprocess .* is still running")  # it is detached on purpose
+async def test_the_audit_matches_the_acknowledged_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(local, "LIES", ("lie",))  # and not only silence
+    manifest = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "audit"}}
+    cluster = Cluster(tmp_path, DWCPCluster.model_validate(manifest | {"spec": {"replicas": 4}}))
+    stop, tally = asyncio.Event(), Tally()
+    try:
+        await cluster.start()
+        async with (
+            Client.from_directory(tmp_path) as one,
+            Client.from_directory(tmp_path) as two,
+            asyncio.TaskGroup() as group,
+        ):
+            tasks = [group.create_task(write((one, two)[n % 2], f"w{n}", stop)) for n in range(6)]
+            schedule = Schedule(cluster, Random(1), tally, print)
+            while any(tally.counts.get(name, 0) < times for name, times in FAULTS.items()):
+                await schedule.run(time.monotonic() + 0.1)
+            stop.set()
+            assert one.liars or two.liars
+        words = ["audit", "--data", str(tmp_path), "-o", "json"]
+        done = await asyncio.to_thread(CliRunner().invoke, dwcp, words, catch_exceptions=False)
+        assert not await cluster.unplanned()
+    finally:
+        cluster.stop()
+    assert done.exit_code == 0, done.output
+    rows = [json.loads(line) for line in done.stdout.splitlines()]
+    listed = [(r["revision"], r["operation"], r["key"], r["outcome"]) for r in rows if r.get("key")]
+    written = [row for task in tasks for row in task.result()]
+    print(f"{len(written)} writes during {tally.counts}")
+    assert len(written) > 100
+    assert sorted(listed) == sorted(written)
+    assert sum(row["operation"] == "members" for row in rows) >= 2
