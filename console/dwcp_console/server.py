@@ -47,7 +47,7 @@ from dwcp_console.history import SPANS_S
 from dwcp_console.monitor import Monitor
 from dwcp_console.site import Site, method_of
 from dwcp_console.users import users
-from dwcp_gateway.auth.tokens import TOKEN_S
+from dwcp_gateway.auth.tokens import SESSION_S
 from dwcp_gateway.backend import Backend, code_of
 from dwcp_gateway.backends import PUBLIC_METHODS
 from dwcp_runtime.http_server import trust
@@ -186,7 +186,7 @@ class Console:
         given = _decode_login(await request.read())
         token = await self._site.sign_in(request, given.name, given.password)
         response = _json({})
-        set_session(request, response, token, TOKEN_S)
+        set_session(request, response, token, SESSION_S)
         return response
 
     async def _logout(self, request: web.Request) -> web.Response:

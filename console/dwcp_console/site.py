@@ -18,11 +18,10 @@ from dwcp_console.monitor import Monitor, Status
 from dwcp_console.session import Session, session_of
 from dwcp_console.users import ONLY_ADMINS_SEE
 from dwcp_gateway.auth.rights import NEEDS, Need
-from dwcp_gateway.auth.tokens import caller_of
+from dwcp_gateway.auth.tokens import SESSION_S, caller_of
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.backends import Backends
-from dwcp_gateway.proto.rpc_pb2 import AuthenticateRequest
-from dwcp_gateway.services.auth import authenticate
+from dwcp_gateway.services.auth import log_in
 
 ONLY_ADMINS: Final = "only administrators can change the cluster"
 
@@ -105,9 +104,8 @@ class GatewaySite:
         await self.backend(request)
 
     async def sign_in(self, request: web.Request, name: str, password: str) -> str:
-        """Return the same token that etcd's clients get."""
-        asked = AuthenticateRequest(name=name, password=password)
-        return (await authenticate(await self.backend(request), asked)).token
+        """Return a token like those of etcd's clients, which lasts for the whole session."""
+        return await log_in(await self.backend(request), name, password, SESSION_S)
 
     def sign_out(self, request: web.Request) -> None:
         """Tokens are signed, so the gateway has nothing to forget."""

@@ -207,7 +207,7 @@ class AccountStore:
             await asyncio.sleep(READ_GAP_S_MIN)
             await wait_at_most(until_next_s(READ_EVERY_S), self._wanted.wait())
 
-    async def authenticate(self, name: str, password: str, address: str) -> str:
+    async def authenticate(self, name: str, password: str, address: str, lifetime_s: int) -> str:
         """Check a password, and return a token that ends with the accounts' version.
 
         Old accounts are safe during an outage, because a token is checked again when it is used.
@@ -218,7 +218,7 @@ class AccountStore:
                 await self.refresh()  # another gateway may just have added the user
         if not self.last_known().enabled:
             refuse(NOT_ENABLED)
-        token = await self.tokens.authenticate(name, password, address)
+        token = await self.tokens.authenticate(name, password, address, lifetime_s)
         return f"{token}.{self._accounts.revision}"
 
     def is_behind(self, token: str) -> bool:

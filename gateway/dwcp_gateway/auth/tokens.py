@@ -27,7 +27,10 @@ from dwcp_runtime.addresses import source_of
 
 T = TypeVar("T")
 
-TOKEN_S: Final = 3600
+TOKEN_S: Final = 420
+"""etcd's five minutes, and two more because the agreed time advances in steps."""
+SESSION_S: Final = 3600
+"""How long a person stays signed in to the console."""
 EXTENDED_MAX: Final = 16_384
 """The last use is remembered for this many tokens. Others count from their login."""
 TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
@@ -84,7 +87,7 @@ class Tokens:
         self._running = 0
         self._extended_to_s: OrderedDict[str, float] = OrderedDict()
 
-    async def authenticate(self, name: str, password: str, address: str = "") -> str:
+    async def authenticate(self, name: str, password: str, address: str, lifetime_s: int) -> str:
         """A token for a user's password. Raises errors.Refused, with etcd's text."""
         if not name:
             raise errors.Refused(Code.INVALID_ARGUMENT, NO_NAME)
@@ -93,7 +96,7 @@ class Tokens:
         is_correct = await self._run(address, matches, password, stored or self._dummy_hash)
         if not is_correct or not stored:
             raise errors.Refused(Code.INVALID_ARGUMENT, WRONG_PASSWORD)
-        return self._token(name, stored, int(self._now_s()) + TOKEN_S)
+        return self._token(name, stored, int(self._now_s()) + lifetime_s)
 
     async def hash(self, password: str) -> str:
         """Hash a password for storage."""

@@ -8,6 +8,7 @@ from dwcp.wire.codes import Code
 from dwcp_gateway.auth.account_store import NOT_ENABLED, AccountStore
 from dwcp_gateway.auth.accounts import END, ROOT, Accounts, Change, Permission, refuse
 from dwcp_gateway.auth.rights import deny
+from dwcp_gateway.auth.tokens import SESSION_S, TOKEN_S
 from dwcp_gateway.auth.user_file import ANYBODY
 from dwcp_gateway.backend import Backend, Unsupported
 from dwcp_gateway.proto import rpc_pb2 as pb
@@ -69,11 +70,18 @@ async def status(backend: Backend, _m: pb.AuthStatusRequest) -> pb.AuthStatusRes
 
 async def authenticate(backend: Backend, m: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
     """Auth.Authenticate: a token for a name and its password."""
+    # A gateway that is cut off knows only an old time. Its token must outlast the jump to the new.
+    lifetime_s = SESSION_S if backend.presence.is_lost else TOKEN_S
+    token = await log_in(backend, m.name, m.password, lifetime_s)
+    return pb.AuthenticateResponse(header=backend.header(backend.newest), token=token)
+
+
+async def log_in(backend: Backend, name: str, password: str, lifetime_s: int) -> str:
+    """A token that lasts this long if it is not used. Raises errors.DWCPError."""
     address = backend.rights.caller.address
     if backend.accounts is None:
         refuse(NOT_ENABLED)
-    token = await backend.accounts.authenticate(m.name, m.password, address)
-    return pb.AuthenticateResponse(header=backend.header(backend.newest), token=token)
+    return await backend.accounts.authenticate(name, password, address, lifetime_s)
 
 
 # --- users -----------------------------------------------------------------------------------

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
 from dwcp import errors
+from dwcp.wire.codes import Code
 from dwcp_gateway.auth.passwords import hash_password
 from dwcp_gateway.auth.tokens import TOKEN_S, Tokens
+from support.gateway.guarded import cluster
 
 
 async def test_a_token_needs_the_same_secret_and_expires() -> None:
@@ -18,7 +21,7 @@ async def test_a_token_needs_the_same_secret_and_expires() -> None:
         return closing(Tokens(lambda _name: password_hash, secret, lambda: now_s))
 
     with tokens(b"same") as one, tokens(b"same") as same, tokens(b"other") as other:
-        token = await one.authenticate("ann", "secret")
+        token = await one.authenticate("ann", "secret", "", TOKEN_S)
         assert same.holder(token) == "ann"
         with pytest.raises(errors.Refused, match="invalid auth token"):
             other.holder(token)
@@ -31,3 +34,20 @@ async def test_a_token_needs_the_same_secret_and_expires() -> None:
         assert one.holder(token, may_be_expired=True) == "ann", "this does not revive it"
         with pytest.raises(errors.Refused, match="invalid auth token"):
             one.holder(token)
+
+
+async def test_only_tokens_of_the_console_and_of_an_outage_outlast_ten_idle_minutes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with cluster(tmp_path) as members:
+        gateway, now_s = await members.gateway(file=True), 0
+        assert gateway.backends.own.accounts is not None
+        monkeypatch.setattr(gateway.backends.own.accounts.tokens, "_now_s", lambda: now_s)
+        tokens = [await gateway.log_in("ann")]
+        async with gateway.console("login", "", {"name": "ann", "password": "ann"}) as answer:
+            tokens.append(answer.cookies["dwcp-session"].value)
+        gateway.backends.presence.is_lost = True
+        tokens.append(await gateway.log_in("ann"))
+        now_s = 600
+        codes = [await gateway.code("cluster/member/list", token) for token in tokens]
+        assert codes == [Code.UNAUTHENTICATED, Code.OK, Code.OK]

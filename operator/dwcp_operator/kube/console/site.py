@@ -36,7 +36,7 @@ from dwcp_console.monitor import Monitor
 from dwcp_console.session import Session, session_of
 from dwcp_console.site import method_of
 from dwcp_gateway.auth.rights import Need, need_of
-from dwcp_gateway.auth.tokens import TOKEN_S
+from dwcp_gateway.auth.tokens import SESSION_S
 from dwcp_gateway.backend import Backend
 from dwcp_operator.kube.api import BACKUP, CLUSTER, SECRET, ApiError, KubeApi
 from dwcp_operator.kube.console.actions import KubeActions, observe, refusals
@@ -159,7 +159,7 @@ class KubeSite:
         if len(earlier) >= SESSIONS_PER_USER_MAX:
             del self._users[earlier[0]]
         key = secrets.token_urlsafe(32)
-        self._users[key] = User(name, api, time.monotonic() + TOKEN_S)
+        self._users[key] = User(name, api, time.monotonic() + SESSION_S)
         return key
 
     def sign_out(self, request: web.Request) -> None:
