@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 from dwcp import errors
+from dwcp.wire.operations import StatusResponse
 from dwcp_gateway.auth.account_store import UNKNOWN
 from dwcp_gateway.backend import Backend
 
@@ -25,6 +26,7 @@ class Checked:
 
     problem: str | None = None
     alarms: tuple[str, ...] = ()
+    store: StatusResponse | None = field(default=None, compare=False)
 
 
 class SharedCheck:
@@ -109,7 +111,7 @@ async def check_backend(backend: Backend, *, serializable: bool) -> Checked:
     try:
         if not serializable:
             answer = await backend.client.store_status(timeout_ms=HEALTH_TIMEOUT_MS)
-            return Checked(alarms=answer.status.alarms)
+            return Checked(alarms=answer.status.alarms, store=answer.status)
         await backend.client.range(
             b"health", count_only=True, serializable=True, timeout_ms=HEALTH_TIMEOUT_MS
         )

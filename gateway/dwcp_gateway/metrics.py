@@ -12,17 +12,16 @@ from functools import partial
 from itertools import accumulate
 from typing import Final
 
-from prometheus_client import Gauge
+from prometheus_client import Counter, Gauge
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from dwcp._client.calls import driver_of
-from dwcp.client import Client
 from dwcp.limits import Allowance
 from dwcp.wire.codes import Code
+from dwcp.wire.operations import StatusResponse
 from dwcp_gateway.auth.rights import TOO_MANY_LISTED
 from dwcp_gateway.auth.tokens import TOO_MANY_LOGINS
-from dwcp_gateway.backend import TOO_LARGE, code_of
+from dwcp_gateway.backend import TOO_LARGE, Backend, code_of
 from dwcp_gateway.json_mapping import TOO_MANY_ITEMS, TOO_MANY_OPERATIONS
 from dwcp_gateway.services.methods import Method
 from dwcp_runtime.certificates import TlsMonitor
@@ -45,6 +44,8 @@ class Calls:
     codes: list[int] = field(default_factory=lambda: [0] * len(Code))
     buckets: list[int] = field(default_factory=lambda: [0] * len(_BOUNDS))
     total_s: float = 0.0
+    received: int = 0
+    sent: int = 0
 
     def handled(self, code: int, began_s: float) -> None:
         """Count the end of a call that started at `began_s` of the monotonic clock."""
@@ -60,6 +61,7 @@ class GatewayMetrics(Collector):
     def __init__(self) -> None:
         self.registry = new_registry()
         self.calls: defaultdict[Method, Calls] = defaultdict(Calls)
+        self._in_bytes = self._out_bytes = self._leader = 0
         self.registry.register(self)
         self.tls = TlsMonitor(self.registry)
         gauge = partial(Gauge, namespace="dwcp_gateway", registry=self.registry)
@@ -68,8 +70,24 @@ class GatewayMetrics(Collector):
         self.refused = gauge("replies_refused", "Dropped messages from members.", ("reason",))
         self.reads = gauge("reads", "Reads that tried to bypass the log, by outcome.", ("ended",))
         self.refusals = Refusals(self.registry)
+        etcd = partial(Gauge, namespace="etcd", registry=self.registry)
+        self.has_leader = etcd("server_has_leader", "1 if the members report a leader, else 0.")
+        self._size = etcd("mvcc_db_total_size_in_bytes", "The size that counts against the quota.")
+        self._quota = etcd("server_quota_backend_bytes", "The store's quota.")
+        text = "Scrapes that found a new leader."
+        self._changes = Counter("etcd_server_leader_changes_seen", text, registry=self.registry)
         self._explained = Allowance[int](per_s=0.1, burst=0)
         """Limits the log lines for each code, because all calls fail during an outage."""
+
+    def received(self, method: Method, size_bytes: int) -> None:
+        """Count a request, with its size in protobuf."""
+        self.calls[method].received += 1
+        self._in_bytes += size_bytes
+
+    def sent(self, method: Method, size_bytes: int) -> None:
+        """Count an answer, with its size in protobuf."""
+        self.calls[method].sent += 1
+        self._out_bytes += size_bytes
 
     def failed(self, error: Exception) -> tuple[int, str]:
         """Count and log the error of a call. Returns the code and the text for the caller."""
@@ -88,6 +106,8 @@ class GatewayMetrics(Collector):
     def collect(self) -> Iterator[Metric]:
         """The calls, with the names and labels that etcd has. It counts JSON calls here, too."""
         started = CounterMetricFamily("grpc_server_started", "Calls started.", labels=_LABELS)
+        received = CounterMetricFamily("grpc_server_msg_received", "Requests.", labels=_LABELS)
+        sent = CounterMetricFamily("grpc_server_msg_sent", "Answers.", labels=_LABELS)
         handled = CounterMetricFamily(
             "grpc_server_handled", "Calls that have ended.", labels=(*_LABELS, "grpc_code")
         )
@@ -97,17 +117,29 @@ class GatewayMetrics(Collector):
         for method, calls in self.calls.items():
             labels = (*method.path.split("/")[1:], method.kind)
             started.add_metric(labels, calls.started)
+            received.add_metric(labels, calls.received)
+            sent.add_metric(labels, calls.sent)
             for code in Code:  # also those without a call, or `rate` would miss the first errors
                 handled.add_metric((*labels, code.go_name), calls.codes[code])
             buckets = list(zip(_BOUNDS, accumulate(calls.buckets), strict=True))
             seconds.add_metric(labels, buckets, calls.total_s)
-        yield from (started, handled, seconds)
+        yield from (started, received, sent, handled, seconds)
+        traffic = "etcd_network_client_grpc"
+        yield CounterMetricFamily(f"{traffic}_received_bytes", "Request sizes.", self._in_bytes)
+        yield CounterMetricFamily(f"{traffic}_sent_bytes", "Answer sizes.", self._out_bytes)
 
-    def update(self, client: Client) -> None:
-        """Update the metrics from the client's state."""
+    def update(self, backend: Backend, store: StatusResponse | None) -> None:
+        """Update the metrics of the cluster. Without `store`, the sizes keep their last values."""
+        client, (leader, _) = backend.client, backend.leader()
+        self.has_leader.set(not backend.presence.is_lost)
+        if store is not None:
+            self._changes.inc(leader != self._leader)
+            self._leader = leader
+            self._size.set(store.db_size)  # not the files: etcd's alerts compare it with the quota
+            self._quota.set(store.quota_bytes)
         self.liars.set(len(client.liars))
         self.connected.set(sum(client.connected.values()))
-        for reason, count in driver_of(client).refused.items():
+        for reason, count in backend.driver.refused.items():
             self.refused.labels(reason).set(count)
-        for ended, count in driver_of(client).reads.items():
+        for ended, count in backend.driver.reads.items():
             self.reads.labels(ended).set(count)

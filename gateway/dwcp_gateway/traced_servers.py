@@ -14,9 +14,9 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from dwcp._tracing.export import W3C, get_tracer
 from dwcp_gateway.grpc.http2 import Stream
-from dwcp_gateway.grpc.rpc import RpcServer
-from dwcp_gateway.http.server import JsonServer
-from dwcp_gateway.services.methods import PATHS, Direct, Method
+from dwcp_gateway.grpc.rpc import RpcServer, _Call
+from dwcp_gateway.http.server import JsonServer, method_of
+from dwcp_gateway.services.methods import Direct, Method
 
 _TRACER: Final = get_tracer()
 
@@ -26,16 +26,16 @@ class TracedRpcServer(RpcServer):
 
     direct: Mapping[str, Direct] = {}  # a span needs the context of a task
 
-    async def _unary(self, stream: Stream, method: Method) -> None:
+    async def _unary(self, stream: Stream, method: Method, call: _Call) -> None:
         with _span(method.name, stream.headers.get(b"traceparent", b"").decode("latin-1")):
-            await super()._unary(stream, method)
+            await super()._unary(stream, method, call)
 
 
 class TracedJsonServer(JsonServer):
     """Traces JSON calls."""
 
     async def _call(self, request: web.Request) -> web.Response:
-        with _span(PATHS[request.path], request.headers.get("traceparent", "")):
+        with _span(method_of(request).name, request.headers.get("traceparent", "")):
             return await super()._call(request)
 
 

@@ -4,6 +4,9 @@ import asyncio
 import time
 from collections.abc import Awaitable
 from contextlib import suppress
+from typing import TypeVar
+
+_T = TypeVar("_T")
 
 
 def monotonic_ms() -> int:
@@ -11,11 +14,12 @@ def monotonic_ms() -> int:
     return int(time.monotonic() * 1000)
 
 
-async def wait_at_most(seconds: float | None, event: Awaitable[object]) -> None:
-    """Wait for something, or cancel it and return when the time is over."""
+async def wait_at_most(seconds: float | None, event: Awaitable[_T]) -> _T | None:
+    """Wait for something, or cancel it and return None when the time is over."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
-            await event
+            return await event
+    return None
 
 
 def until_next_s(period_s: float) -> float:

@@ -54,6 +54,7 @@ _STATUS_200: Final = b"\x88"
 _HEAD: Final = _STATUS_200 + header_block((b"content-type", b"application/grpc"))
 _GZIP_HEAD: Final = _HEAD + header_block((b"grpc-encoding", b"gzip"))
 _OK: Final = header_block((b"grpc-status", b"%d" % Code.OK))
+_UNDECODABLE: Final = "grpc: error unmarshalling request"
 _MESSAGE_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
 """Characters that need no escaping, besides letters and digits: all printable ones except `%`."""
 
@@ -128,7 +129,7 @@ class RpcServer:
             return
         if method.kind != "unary":
             stream.reserve(_CALL_BYTES)
-            call.start(partial(self._stream, stream, method))
+            call.start(partial(self._stream, stream, method, call))
         else:
             stream.ready_bytes = SMALL_REQUEST_BYTES_MAX + PREFIX.size
             stream.on_ready = partial(self._call, stream, method, call)
@@ -137,7 +138,7 @@ class RpcServer:
         """Start a unary call whose request has arrived, or is too large to wait for."""
         try:
             if not (stream.ended and self._call_directly(stream, method, call)):
-                call.start(partial(self._unary, stream, method))
+                call.start(partial(self._unary, stream, method, call))
         except Exception as error:  # noqa: BLE001 the caller gets the error
             call.set_exception(error)
 
@@ -152,11 +153,11 @@ class RpcServer:
         _port(stream).trust()  # only now: strangers must keep their small share of the port
         if method.name == "KV.Txn":  # converting it costs much more than refusing it
             backend.driver.check_room(backend.rights.owner)
-        operation = direct.operation_of(decode(method, _only_message(stream)))
+        operation = direct.operation_of(call.decode(_only_message(stream)))
         if not backend.rights.permits_now(operation):
             return False
         if type(operation) is RangeRequest and is_list(operation):
-            call.start(partial(_list, stream, backend, operation))
+            call.start(partial(call.send_list, backend, operation))
         else:
             call.submit(direct, backend, operation)
         return True
@@ -170,7 +171,7 @@ class RpcServer:
             _port(stream).trust()
         return backend
 
-    async def _unary(self, stream: Stream, method: Method) -> None:
+    async def _unary(self, stream: Stream, method: Method, call: _Call) -> None:
         backend = await self._choose(stream, method)
         bytes_max = _bytes_max(method)
         if message_end(stream.body, bytes_max) is None or not stream.ended:
@@ -182,15 +183,15 @@ class RpcServer:
         data = _only_message(stream)
         if stream.body[0]:
             data = await _decompress(stream, method, data)
-        request = decode(method, data)
+        request = call.decode(data)
         if method is health.CHECK:
             answer: Message = await health.check(self._backends.health, request)
         else:
             answer = await self.unary[method.name][0](backend, request)
-        await _send(stream, answer, _OK)
+        await _send(stream, call.encode(answer), _OK)
 
-    async def _stream(self, stream: Stream, method: Method) -> None:
-        backend, requests = await self._choose(stream, method), _requests(stream, method)
+    async def _stream(self, stream: Stream, method: Method, call: _Call) -> None:
+        backend, requests = await self._choose(stream, method), _requests(stream, method, call)
         if method is health.WATCH:
             answers = health.watch(self._backends.health, requests)
         else:
@@ -199,7 +200,7 @@ class RpcServer:
             answers = self._presence.while_led(answers)
         async with aclosing(answers):
             async for answer in answers:
-                await _send(stream, answer, b"")
+                await _send(stream, call.encode(answer), b"")
                 del answer  # or each idle stream would keep its last one
         stream.answer(b"" if stream.begun else _HEAD, b"", _OK)
 
@@ -217,6 +218,20 @@ class _Call:
         self._stop: Callable[[], object] | None = None
         self._is_counted = False
         metrics.calls[method].started += 1
+
+    def decode(self, data: bytes) -> Message:
+        """Count and decode a request. Raises errors.Refused."""
+        self._metrics.received(self._method, len(data))
+        try:
+            return self._method.request.FromString(data)
+        except DecodeError as bad:
+            raise errors.Refused(Code.INTERNAL, f"{_UNDECODABLE}: {bad}") from None
+
+    def encode(self, answer: Message) -> bytes:
+        """Count and frame an answer."""
+        message = framed(answer)
+        self._metrics.sent(self._method, len(message) - PREFIX.size)
+        return message
 
     def submit(self, direct: Direct, backend: Backend, operation: Operation) -> None:
         """Send the call's only operation. Raises errors.DWCPError."""
@@ -272,7 +287,7 @@ class _Call:
         try:
             empty = backend.empty_answer(answered)
             answer = empty if result == direct.empty else direct.answer_of(result, empty.header)
-            self._stream.answer(_HEAD, framed(answer), _OK)
+            self._stream.answer(_HEAD, self.encode(answer), _OK)
         except Exception as error:  # noqa: BLE001 the caller gets the error
             return self.set_exception(error)
         return self._count(Code.OK)
@@ -299,18 +314,18 @@ class _Call:
     async def _read_pages(self, asked: RangeRequest) -> None:
         header, result = await read_large_range(self._backend, asked)
         answer = range_response(result, self._backend.header(header.revision))
-        await _send(self._stream, answer, _OK)
+        await _send(self._stream, self.encode(answer), _OK)
 
-
-async def _list(stream: Stream, backend: Backend, asked: RangeRequest) -> None:
-    """Answer a list with the encoded pages as they are, without copying them into one message."""
-    parts = await read_list(backend, asked)
-    parts.insert(0, prefix_of(size_bytes := sum(map(len, parts))))
-    if size_bytes <= _LARGE_BYTES:
-        return stream.answer(_HEAD, b"".join(parts), _OK)
-    for part in parts:
-        stream.answer(b"" if stream.begun else _HEAD, part, b"")
-    return stream.answer(b"", b"", _OK)
+    async def send_list(self, backend: Backend, asked: RangeRequest) -> None:
+        """Answer with the encoded pages as they are, without copying them into one message."""
+        stream, parts = self._stream, await read_list(backend, asked)
+        parts.insert(0, prefix_of(size_bytes := sum(map(len, parts))))
+        self._metrics.sent(self._method, size_bytes)
+        if size_bytes <= _LARGE_BYTES:
+            return stream.answer(_HEAD, b"".join(parts), _OK)
+        for part in parts:
+            stream.answer(b"" if stream.begun else _HEAD, part, b"")
+        return stream.answer(b"", b"", _OK)
 
 
 class _RpcConnection(Connection):
@@ -349,7 +364,7 @@ def _bytes_max(method: Method) -> int:
     return SMALL_REQUEST_BYTES_MAX if method.name in PUBLIC_METHODS else REQUEST_BYTES_MAX
 
 
-async def _requests(stream: Stream, method: Method) -> AsyncGenerator[Message, None]:
+async def _requests(stream: Stream, method: Method, call: _Call) -> AsyncGenerator[Message, None]:
     """Yield the client's messages until it ends the stream.
 
     A message counts against the connection until the next one, because handlers keep their last.
@@ -365,7 +380,7 @@ async def _requests(stream: Stream, method: Method) -> AsyncGenerator[Message, N
                 data = await _decompress(stream, method, data)
             else:
                 stream.reserve(len(data))
-            yield decode(method, data)
+            yield call.decode(data)
         elif stream.ended:
             return
         else:
@@ -393,9 +408,9 @@ async def _decompress(stream: Stream, method: Method, data: bytes) -> bytes:
     return await decompressed(data, size_bytes, _port(stream))
 
 
-async def _send(stream: Stream, answer: Message, trailers: bytes) -> None:
+async def _send(stream: Stream, message: bytes, trailers: bytes) -> None:
     """Send an answer, compressed if the request was. Without trailers, wait for room for more."""
-    connection, message = stream.connection, framed(answer)
+    connection = stream.connection
     # One event wakes thousands of streams at once. They all run before the port can cancel them.
     if len(message) > _LARGE_BYTES and connection.transport.is_closing():
         return
@@ -430,11 +445,3 @@ def _caller(stream: Stream) -> Caller:
     if not token:
         return peer
     return Caller(token.decode("utf-8", "replace"), peer.common_name, peer.address, peer.dialed)
-
-
-def decode(method: Method, data: bytes) -> Message:
-    """Decode a request. Raises errors.Refused."""
-    try:
-        return method.request.FromString(data)
-    except DecodeError as error:
-        raise errors.Refused(Code.INTERNAL, f"grpc: error unmarshalling request: {error}") from None

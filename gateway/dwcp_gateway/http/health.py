@@ -17,14 +17,16 @@ import msgspec
 from aiohttp import web
 
 from dwcp_gateway.backend import Backend
-from dwcp_gateway.health import Health, SharedCheck, check_backend
+from dwcp_gateway.health import Health, check_backend
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_runtime.http_server import runner_of
 from dwcp_runtime.metrics import metrics_response
 from dwcp_runtime.probe_settings import QUERY
 from dwcp_runtime.readiness import KubeletProbes
+from dwcp_runtime.waiting import wait_at_most
 
 SHUTDOWN_S: Final = 0.5
+SCRAPE_WAIT_S: Final = 0.5
 CHECKS: Final = {
     "livez": ("serializable_read",),
     "readyz": ("data_corruption", "serializable_read", "linearizable_read", "non_learner"),
@@ -64,9 +66,10 @@ async def run_checks(health: Health, metrics: GatewayMetrics, request: web.Reque
     return web.Response(text=(lines if "verbose" in request.query else "") + "ok\n")
 
 
-def show_metrics(backend: Backend, metrics: GatewayMetrics) -> web.Response:
-    """Serve the metrics for Prometheus."""
-    metrics.update(backend.client)
+async def show_metrics(backend: Backend, health: Health, metrics: GatewayMetrics) -> web.Response:
+    """Serve the metrics for Prometheus, also if the cluster does not answer."""
+    checked = await wait_at_most(SCRAPE_WAIT_S, health.ordered.result())
+    metrics.update(backend, checked.store if checked else None)
     return metrics_response(metrics.registry)
 
 
@@ -74,13 +77,13 @@ def probes_runner(
     backend: Backend, metrics: GatewayMetrics, kubelet: KubeletProbes
 ) -> web.AppRunner:
     """The aiohttp runner for the probes, for an `HttpServer`."""
-    check = SharedCheck(partial(check_backend, backend, serializable=True))
+    health = Health(partial(check_backend, backend))
 
     async def livez(_request: web.Request) -> web.Response:
         return web.Response(text="ok\n")
 
     async def why_not() -> str | None:
-        return metrics.tls.problem() or (await check.result()).problem
+        return metrics.tls.problem() or (await health.serializable.result()).problem
 
     async def readyz(request: web.Request) -> web.Response:
         reason = await (kubelet.answer(why_not) if QUERY in request.query else why_not())
@@ -89,7 +92,7 @@ def probes_runner(
         return web.Response(body=body, status=status, content_type="application/json")
 
     async def scrape(_request: web.Request) -> web.Response:
-        return show_metrics(backend, metrics)
+        return await show_metrics(backend, health, metrics)
 
     app = web.Application()
     app.router.add_get("/livez", livez)

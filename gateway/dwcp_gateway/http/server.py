@@ -38,7 +38,7 @@ from dwcp_gateway.http.health import CHECKS, run_checks, show_metrics, why_unhea
 from dwcp_gateway.http.openapi import document
 from dwcp_gateway.json_mapping import Json, ObjectSplitter, decode_json, json_of, message_of
 from dwcp_gateway.metrics import GatewayMetrics
-from dwcp_gateway.services.methods import METHODS, PATHS, STREAMS, UNARY
+from dwcp_gateway.services.methods import METHODS, PATHS, STREAMS, UNARY, Method
 from dwcp_runtime.http_server import (
     CONSOLE_LINE_BYTES_MAX,
     Handler,
@@ -79,6 +79,7 @@ _PATHS: Final = PATHS | {path.replace("/v3/", "/v3beta/"): name for path, name i
 """Clients that were written for etcd 3.3 use the second prefix."""
 
 _CALLERS_FAULTS: Final = (ConnectionResetError, HttpProcessingError)
+_METRICS: Final = web.AppKey("metrics", GatewayMetrics)
 _CODE: Final = web.ResponseKey("code", int)
 """The gRPC code of a call that has failed."""
 
@@ -109,6 +110,7 @@ class JsonServer:
 
     def _application(self) -> web.Application:
         app = web.Application(middlewares=[self._middleware], client_max_size=BODY_BYTES_MAX)
+        app[_METRICS] = self._metrics
         for path, name in _PATHS.items():
             app.router.add_post(path, self._call if name in self.unary else self._stream)
             if name in self.streams:
@@ -138,21 +140,19 @@ class JsonServer:
         body = await request.read()
         await take_turn(request, len(body))
         backend = await self._choose(request)  # the caller may have lost its rights meanwhile
-        message = _request_of(METHODS[name].request, body)
-        return _json(json_of(await self.unary[name][0](backend, message)))
+        answer = await self.unary[name][0](backend, _request_of(request, body))
+        return _json(_answer_of(request, answer))
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
         """Handle a streaming method: one JSON line per answer, until the caller disconnects."""
-        name = _PATHS[request.path]
         backend = await self._choose(request)
-        messages = _messages(METHODS[name].request, request)
-        async with aclosing(self._answers(request, backend, messages)) as answers:
+        async with aclosing(self._answers(request, backend, _messages(request))) as answers:
             first = await anext(answers, None)
             response = web.StreamResponse(headers={"Content-Type": "application/json"})
             await response.prepare(request)
             if first is not None:
-                await response.write(_result(first))
-                async for line in _lines(answers, response, self._metrics):
+                await response.write(_result(request, first))
+                async for line in _lines(request, answers, response):
                     await response.write(line)
                     del line
             await response.write_eof()
@@ -160,13 +160,12 @@ class JsonServer:
 
     async def _socket(self, request: web.Request) -> web.StreamResponse:
         """Handle a streaming method over a WebSocket: one text message per request or answer."""
-        name = _PATHS[request.path]
         backend = await self._choose(request)
         socket = web.WebSocketResponse(max_msg_size=BODY_BYTES_MAX, compress=False)
         await socket.prepare(request)
-        messages = _socket_requests(METHODS[name].request, request, socket)
+        messages = _socket_requests(request, socket)
         async with aclosing(self._answers(request, backend, messages)) as answers:
-            async for line in _lines(answers, socket, self._metrics):
+            async for line in _lines(request, answers, socket):
                 await socket.send_str(line.decode())
                 del line
         await socket.close()
@@ -188,7 +187,7 @@ class JsonServer:
         return _json(document())
 
     async def _show_metrics(self, _request: web.Request) -> web.Response:
-        return show_metrics(self._backends.own, self._metrics)
+        return await show_metrics(self._backends.own, self._backends.health, self._metrics)
 
     # --- helpers -------------------------------------------------------------------------------
 
@@ -217,22 +216,21 @@ class JsonServer:
             text = "requests from web pages of another origin aren't allowed"
             return _error(Code.PERMISSION_DENIED, text)
         if request.path not in _PATHS:
-            return await _with_etcd_errors(request, handler, self._metrics)
-        calls, began_s = self._metrics.calls[METHODS[_PATHS[request.path]]], time.monotonic()
+            return await _with_etcd_errors(request, handler)
+        calls, began_s = self._metrics.calls[method_of(request)], time.monotonic()
         calls.started += 1
         code: int = Code.CANCELLED
         try:
-            response = await _with_etcd_errors(request, handler, self._metrics)
+            response = await _with_etcd_errors(request, handler)
             code = response.get(_CODE, Code.OK)
         finally:
             calls.handled(code, began_s)
         return response
 
 
-async def _with_etcd_errors(
-    request: web.Request, handler: Handler, metrics: GatewayMetrics
-) -> web.StreamResponse:
+async def _with_etcd_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Run the handler, and return its answer or its error in etcd's format."""
+    metrics = request.app[_METRICS]
     try:
         return await handler(request)
     except _CALLERS_FAULTS:
@@ -243,6 +241,11 @@ async def _with_etcd_errors(
         return _error(Code.NOT_FOUND if error.status == 404 else Code.UNIMPLEMENTED, error.reason)
     except Exception as error:  # noqa: BLE001 the caller gets the error
         return _error(*metrics.failed(error))
+
+
+def method_of(request: web.Request) -> Method:
+    """The method of a request to one of etcd's JSON paths."""
+    return METHODS[_PATHS[request.path]]
 
 
 def _caller(request: web.Request) -> Caller:
@@ -267,14 +270,15 @@ def _is_cross_origin(request: web.Request) -> bool:
     return local is None or local[1] != request.host
 
 
-def _request_of(kind: type[Message], data: bytes) -> Message:
+def _request_of(request: web.Request, data: bytes) -> Message:
     """Decode a request, with gRPC's limit. Raises BadMessageError, errors.Refused."""
-    message = message_of(kind, decode_json(data))
-    check_size(message.ByteSize())
+    message = message_of(method_of(request).request, decode_json(data))
+    check_size(size_bytes := message.ByteSize())
+    request.app[_METRICS].received(method_of(request), size_bytes)
     return message
 
 
-async def _messages(kind: type[Message], request: web.Request) -> AsyncGenerator[Message, None]:
+async def _messages(request: web.Request) -> AsyncGenerator[Message, None]:
     """The requests in a body, each as soon as it has arrived. Raises BadMessageError."""
     objects, empty = ObjectSplitter(), True
     while part := await request.content.read(_PART_BYTES):
@@ -283,15 +287,15 @@ async def _messages(kind: type[Message], request: web.Request) -> AsyncGenerator
             empty = False
             release(request, len(one))
             await take_turn(request, len(one), _MESSAGE_S)
-            yield _request_of(kind, one)
+            yield _request_of(request, one)
         if len(objects.rest) > BODY_BYTES_MAX:
             raise errors.Refused(Code.INVALID_ARGUMENT, TOO_LARGE)
     if empty or objects.rest.strip():
-        yield _request_of(kind, bytes(objects.rest))
+        yield _request_of(request, bytes(objects.rest))
 
 
 async def _socket_requests(
-    kind: type[Message], request: web.Request, socket: web.WebSocketResponse
+    request: web.Request, socket: web.WebSocketResponse
 ) -> AsyncGenerator[Message, None]:
     """The requests on a WebSocket. Raises BadMessageError, and ConnectionResetError at its end."""
     async for message in socket:
@@ -300,28 +304,33 @@ async def _socket_requests(
         data = message.data
         await take_turn(request, len(data), _MESSAGE_S)
         release(request, len(data))
-        yield _request_of(kind, data.encode() if isinstance(data, str) else data)
+        yield _request_of(request, data.encode() if isinstance(data, str) else data)
     raise ConnectionResetError("the client has closed the WebSocket")
 
 
 async def _lines(
-    answers: AsyncGenerator[Message, None], response: web.StreamResponse, metrics: GatewayMetrics
+    request: web.Request, answers: AsyncGenerator[Message, None], response: web.StreamResponse
 ) -> AsyncIterator[bytes]:
     """One line for each answer. An error ends the stream."""
     try:
         async for answer in answers:
-            yield _result(answer)
+            yield _result(request, answer)
             del answer  # or each idle stream would keep its last one
     except _CALLERS_FAULTS:
         raise
     except Exception as error:  # noqa: BLE001 the caller gets the error
-        code, message = metrics.failed(error)
+        code, message = request.app[_METRICS].failed(error)
         response[_CODE] = code
         yield _line({"error": {"code": code, "message": message}})
 
 
-def _result(answer: Message) -> bytes:
-    return _line({"result": json_of(answer)})
+def _answer_of(request: web.Request, answer: Message) -> Json:
+    request.app[_METRICS].sent(method_of(request), answer.ByteSize())
+    return json_of(answer)
+
+
+def _result(request: web.Request, answer: Message) -> bytes:
+    return _line({"result": _answer_of(request, answer)})
 
 
 def _line(body: Json) -> bytes:
