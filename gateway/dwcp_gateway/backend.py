@@ -153,7 +153,7 @@ def member_id_of(public_key: bytes) -> int:
     return int.from_bytes(hashlib.sha256(public_key).digest()[:8], "big")
 
 
-def code_of(error: Exception) -> tuple[int, str] | None:
+def code_of(error: Exception, *, is_write: bool = False) -> tuple[int, str] | None:
     """The gRPC code and etcd's text for an error, or None if the error is unexpected.
 
     etcd's clients compare the whole text, so advice must not be added to it.
@@ -166,8 +166,8 @@ def code_of(error: Exception) -> tuple[int, str] | None:
         case BadMessageError():
             return error.code, str(error)
         case errors.Busy():
-            # With RESOURCE_EXHAUSTED, Go's client would give up all watches of a stream.
-            return Code.UNAVAILABLE, TOO_MANY_REQUESTS
+            # etcd refuses only writes. With its code, Go's client would give up a stream's watches.
+            return Code.RESOURCE_EXHAUSTED if is_write else Code.UNAVAILABLE, TOO_MANY_REQUESTS
         case errors.TimedOut() | errors.NotEnoughReplies():
             return Code.UNAVAILABLE, "etcdserver: request timed out"
         case errors.DWCPError():

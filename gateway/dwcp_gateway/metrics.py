@@ -23,7 +23,7 @@ from dwcp_gateway.auth.rights import TOO_MANY_LISTED
 from dwcp_gateway.auth.tokens import TOO_MANY_LOGINS
 from dwcp_gateway.backend import TOO_LARGE, Backend, code_of
 from dwcp_gateway.json_mapping import TOO_MANY_ITEMS, TOO_MANY_OPERATIONS
-from dwcp_gateway.services.methods import Method
+from dwcp_gateway.services.methods import WRITES, Method
 from dwcp_runtime.certificates import TlsMonitor
 from dwcp_runtime.metrics import new_registry
 from dwcp_runtime.refusals import Refusals
@@ -89,9 +89,9 @@ class GatewayMetrics(Collector):
         self.calls[method].sent += 1
         self._out_bytes += size_bytes
 
-    def failed(self, error: Exception) -> tuple[int, str]:
+    def failed(self, error: Exception, method: str = "") -> tuple[int, str]:
         """Count and log the error of a call. Returns the code and the text for the caller."""
-        if (failure := code_of(error)) is None:
+        if (failure := code_of(error, is_write=method in WRITES)) is None:
             _log.error("a call failed", exc_info=error)
             return Code.INTERNAL, "internal error: see the gateway's log"
         (code, text), detail = failure, str(error)

@@ -294,7 +294,7 @@ class _Call:
 
     def set_exception(self, error: Exception) -> None:
         """End the call with an error."""
-        stream, failure = self._stream, self._metrics.failed(error)
+        stream, failure = self._stream, self._metrics.failed(error, self._method.name)
         if time.monotonic() >= self._began_s + self.timeout_s:
             self._expire()
         else:

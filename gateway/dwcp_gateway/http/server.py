@@ -240,7 +240,7 @@ async def _with_etcd_errors(request: web.Request, handler: Handler) -> web.Strea
     except web.HTTPException as error:
         return _error(Code.NOT_FOUND if error.status == 404 else Code.UNIMPLEMENTED, error.reason)
     except Exception as error:  # noqa: BLE001 the caller gets the error
-        return _error(*metrics.failed(error))
+        return _error(*metrics.failed(error, _PATHS.get(request.path, "")))
 
 
 def method_of(request: web.Request) -> Method:

@@ -20,6 +20,7 @@ from google.protobuf.message import Message
 from dwcp import errors, system
 from dwcp._net.transports import abort_transport
 from dwcp.wire.codes import Code
+from dwcp_gateway.auth.tokens import TOO_MANY_REQUESTS
 from dwcp_gateway.grpc.framing import ANSWER_BYTES_MAX, PREFIX, framed, message_end
 from dwcp_gateway.grpc.http2 import CANCEL, NO_TRAILERS, Connection, Stream
 from dwcp_gateway.grpc.http2_headers import (
@@ -71,7 +72,7 @@ class Call(Stream):
             await self.wait_for_data()
 
     async def finish(self) -> None:
-        """Wait for the end of the answer. Raises errors.Refused or errors.Indeterminate."""
+        """Wait for the end of the answer. Raises errors.DWCPError."""
         while not self.ended:
             await self.wait_for_data()
         if self.failure is not None:
@@ -80,6 +81,8 @@ class Call(Stream):
         if code == Code.OK:
             return
         text = unquote(self.headers.get(b"grpc-message", b"no status was sent").decode())
+        if text == TOO_MANY_REQUESTS:  # unlike other refusals, it is worth another try
+            raise errors.Busy(text)
         if code in (Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE):
             raise errors.Indeterminate(text)
         raise errors.Refused(code, text)

@@ -32,6 +32,7 @@ from dwcp_gateway.migrate.revisions import Revisions
 from dwcp_gateway.migrate.roles import LEADER, LeaderRecord, Roles
 from dwcp_gateway.migrate.stores import MigrationError, Store, first, header_of
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_gateway.services.methods import WRITES
 from dwcp_gateway.services.pipeline import pipelined
 
 CATCH_UP_S: Final = 10.0
@@ -48,17 +49,6 @@ RETRY_S: Final = 0.1
 RESTART_S: Final = 5.0
 UNSEEN_REVISIONS: Final = 100_000
 """More than a failed leader can have shown in watches after its last known revision."""
-WRITES: Final = {
-    "KV.Put",
-    "KV.DeleteRange",
-    "KV.Txn",
-    "KV.Compact",
-    "Lease.LeaseGrant",
-    "Lease.LeaseRevoke",
-    "Lock.Unlock",
-    "Election.Proclaim",
-    "Election.Resign",
-}
 BLOCKING: Final = {"Lock.Lock", "Election.Campaign"}
 """These methods can block as long as another client holds a lock."""
 LEADER_CHANGED: Final = "etcdserver: request timed out, possibly due to previous leader failure"

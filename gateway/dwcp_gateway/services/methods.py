@@ -121,6 +121,18 @@ DIRECT: Final = {
     "KV.Txn": Direct(messages.txn_of, messages.txn_response, TxnResponse()),
 }
 """The most frequent methods. gRPC answers them like those of UNARY, but without a task."""
+WRITES: Final = {
+    "KV.Put",
+    "KV.DeleteRange",
+    "KV.Txn",
+    "KV.Compact",
+    "Lease.LeaseGrant",
+    "Lease.LeaseRevoke",
+    "Lock.Unlock",
+    "Election.Proclaim",
+    "Election.Resign",
+}
+"""The methods that can change keys or leases, and do not wait for other callers."""
 PATHS: Final = {
     f"/v3/{path}": name
     for name, (_, paths) in (*UNARY.items(), *STREAMS.items())

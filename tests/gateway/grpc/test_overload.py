@@ -7,23 +7,25 @@ from pathlib import Path
 import grpc
 import pytest
 
-from dwcp import Client, Limits
+from dwcp import Client, Limits, errors
 from dwcp.limits import Owner
 from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc import http2
+from dwcp_gateway.migrate.channel import Channel
 from dwcp_gateway.proto import rpc_pb2 as pb
-from dwcp_gateway.services.methods import METHODS
+from dwcp_gateway.services.methods import METHODS, UNARY
 from support.gateway.guarded import cluster
 from support.gateway.harness import running, serving
+from support.gateway.process import post
 from support.replica.wait import until
 
 REQUEST = pb.RangeRequest(key=b"k").SerializeToString()
 """A PutRequest with only a key is encoded alike."""
 
 
-@pytest.mark.parametrize("method", ["KV.Put", "KV.Range"])
-async def test_a_refused_call_may_be_retried_and_is_counted(method: str) -> None:
+@pytest.mark.parametrize(("method", "code"), [("KV.Put", 8), ("KV.Range", 14)])
+async def test_a_refused_call_may_be_retried_and_is_counted(method: str, code: int) -> None:
     async with running() as gateway:
         members, limits = gateway.loopback.members, Limits(waiting_operations_max=0)
         async with (
@@ -33,10 +35,16 @@ async def test_a_refused_call_may_be_retried_and_is_counted(method: str) -> None
         ):
             Backends(backend).count_refusals(metrics.refusals)
             call = channel.unary_unary(METHODS[method].path)(REQUEST, timeout=20)
-            assert await call.code() == grpc.StatusCode.UNAVAILABLE
+            assert (await call.code()).value[0] == code
             assert await call.details() == "etcdserver: too many requests"
+            url = backend.presence.address
+            assert (await post(f"{url}/v3/{UNARY[method][1]}", key="aw=="))[1]["code"] == code
+            migration = Channel([url])
+            with pytest.raises(errors.Busy):
+                await migration.call(method, pb.RangeRequest(key=b"k"))
+            await migration.close()
     labels = {"limit": "gateway-queue", "owner": "other"}
-    assert metrics.registry.get_sample_value("dwcp_refusals_total", labels) == 1
+    assert metrics.registry.get_sample_value("dwcp_refusals_total", labels) == 3
 
 
 async def test_too_many_operations_and_open_calls_are_counted(
