@@ -38,7 +38,7 @@ _Answer = TypeVar("_Answer")
 
 
 class Presence:
-    """What the members tell one gateway. Unless `run` is running, the cluster is never lost.
+    """What the members tell one gateway. Without `run` or `tick`, the cluster is never lost.
 
     Time counts in ticks of the event loop, so that the gateway's own stall is not an outage.
     """
@@ -72,13 +72,21 @@ class Presence:
             if (group := msgspec.msgpack.encode(kind, order="sorted")) != self._group:
                 self._group = group
                 self.introduce()
-            await asyncio.sleep(GATEWAY_NOTICE_S)
-            self._tick += 1
-            if (self._tick - self._confirmed_tick) % PATIENCE_TICKS == 0:
-                self.is_lost = True
-                self.on_lost()
-                while self._streams:
-                    self._streams.pop().reschedule(0)
+            await self.tick()
+
+    async def tick(self) -> None:
+        """Wait for a second. The cluster is lost if no leader was confirmed for several."""
+        await asyncio.sleep(GATEWAY_NOTICE_S)
+        self._tick += 1
+        if (self._tick - self._confirmed_tick) % PATIENCE_TICKS == 0:
+            self.is_lost = True
+            self.on_lost()
+            while self._streams:
+                self._streams.pop().reschedule(0)
+
+    def confirm(self) -> None:
+        """Note that there is a leader, for a server that gets no notices."""
+        self._confirmed_tick, self.is_lost = self._tick, False
 
     def introduce(self) -> None:
         """Tell the members of this gateway. Each answers with a notice at once."""

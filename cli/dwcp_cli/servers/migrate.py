@@ -135,7 +135,7 @@ def proxy(
     from dwcp_gateway.migrate.server import serve
 
     def on_ready(running: Proxy) -> None:
-        click.echo(f"etcd's API on {running.address}; {running.roles.leader.name} leads")
+        click.echo(f"etcd's API on {running.presence.address}; {running.roles.leader.name} leads")
 
     _run(serve(sides, listen, advertise, files, control, on_ready), sides)
 

@@ -31,6 +31,7 @@ from dwcp_gateway.migrate.reads import MovedReads
 from dwcp_gateway.migrate.revisions import Revisions
 from dwcp_gateway.migrate.roles import LEADER, LeaderRecord, Roles
 from dwcp_gateway.migrate.stores import MigrationError, Store, first, header_of
+from dwcp_gateway.presence import Presence
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import WRITES
 from dwcp_gateway.services.pipeline import pipelined
@@ -65,7 +66,8 @@ class Proxy:
     """
 
     def __init__(self, etcd: Store, dwcp: Store, address: str = "") -> None:
-        self.address = address
+        self.presence = Presence()
+        self.presence.address = address
         self.roles = Roles(etcd, dwcp, Revisions())
         self.follower = Follower(etcd, dwcp)
         self.reads = MovedReads()
@@ -105,9 +107,22 @@ class Proxy:
         """True from the cut-over on, unless it was rolled back."""
         return self.roles.leader is self._dwcp
 
+    async def check_leader(self) -> None:
+        """Ask the leading store each second whether it has a leader, until cancelled."""
+
+        async def ask() -> None:
+            with suppress(errors.DWCPError):
+                await header_of(self.roles.leader)  # a linearizable read needs a quorum
+                self.presence.confirm()
+
+        async with asyncio.TaskGroup() as asking:  # a slow answer counts, and delays no other
+            while True:
+                asking.create_task(ask())
+                await self.presence.tick()
+
     # --- calls of clients ------------------------------------------------------------------------
 
-    async def call(self, method: str, request: Any, token: str = "") -> Any:
+    async def call(self, method: str, request: Any, token: str = "", dialed: str = "") -> Any:
         """Answer a call. Raises errors.DWCPError."""
         if method in WRITES:
             return await self._write(method, request, token)
@@ -132,7 +147,7 @@ class Proxy:
         if method == "Cluster.MemberList":
             for member in answer.members:  # clients that look for other endpoints must stay here
                 is_reached = member.clientURLs or answer.header.member_id == member.ID
-                member.clientURLs[:] = [self.address] if is_reached else []
+                member.clientURLs[:] = self.presence.urls(dialed) if is_reached else []
         return roles.revisions.for_client(answer)
 
     def keep_alive(

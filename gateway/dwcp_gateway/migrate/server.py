@@ -32,8 +32,7 @@ from dwcp_gateway.migrate.endpoints import Sides
 from dwcp_gateway.migrate.proxy import Proxy
 from dwcp_gateway.migrate.stores import MigrationError, header_of, open_stores
 from dwcp_gateway.port import open_port, url_of
-from dwcp_gateway.presence import Presence
-from dwcp_gateway.process import stop_on_signal
+from dwcp_gateway.process import ALL_ADDRESSES, stop_on_signal
 from dwcp_gateway.services.methods import STREAMS, UNARY, Direct, Stream, Unary
 from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.metrics import metrics_response
@@ -47,6 +46,7 @@ class _Client:
 
     proxy: Proxy
     token: str
+    dialed: str
 
 
 class _Clients(Backends):
@@ -54,7 +54,7 @@ class _Clients(Backends):
 
     def __init__(self, proxy: Proxy) -> None:
         self._proxy = proxy
-        self.health, self.presence = Health(self._check), Presence()
+        self.health, self.presence = Health(self._check), proxy.presence
 
     async def _check(self, *, serializable: bool) -> Checked:  # noqa: ARG002 both alike
         try:
@@ -65,11 +65,11 @@ class _Clients(Backends):
 
     async def choose(self, method: str, caller: Caller) -> Any:  # noqa: ARG002 all methods are alike
         """Return the caller, for any method."""
-        return _Client(self._proxy, caller.token)
+        return _Client(self._proxy, caller.token, caller.dialed)
 
 
 async def _call(method: str, client: _Client, request: Message) -> Message:
-    answer: Message = await client.proxy.call(method, request, client.token)
+    answer: Message = await client.proxy.call(method, request, client.token, client.dialed)
     return answer
 
 
@@ -108,6 +108,7 @@ class _Http(JsonServer):
     streams = _STREAMS
 
     async def _show_metrics(self, _request: web.Request) -> web.Response:
+        self._metrics.has_leader.set(not self._backends.presence.is_lost)
         return metrics_response(self._metrics.registry)
 
 
@@ -182,6 +183,8 @@ async def serve(
         proxy = await stack.enter_async_context(
             Proxy(etcd, dwcp, advertise or url_of(*listen, tls))
         )
+        proxy.presence.advertises_dialed = not advertise and listen[0] in ALL_ADDRESSES
+        stack.callback(asyncio.create_task(proxy.check_leader()).cancel)
         http, rpc = servers(proxy)
         rpc.metrics.tls.others = sides.certificates()
         await stack.enter_async_context(open_port(http, rpc, *listen, tls))

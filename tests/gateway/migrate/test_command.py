@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from subprocess import PIPE
 
+import aiohttp
 import pytest
 
 from dwcp.client import Client
@@ -19,6 +20,7 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from support.client.processes import dwcp, process_cluster
 from support.gateway.etcd import etcd_server
 from support.gateway.etcdctl import Etcdctl, end, line_of
+from support.gateway.guarded import cluster
 from support.gateway.process import post
 from support.migrate.etcd import write
 from support.peers.build import ensure
@@ -42,6 +44,30 @@ async def test_all_steps_of_a_migration_work_from_the_command_line(tmp_path: Pat
         assert b"200 leases" in out, problem
         await steps(directory, server.url)
         await channel.close()
+
+
+async def test_a_proxy_on_all_addresses_names_the_dialed_one_and_reports_a_lost_leader(
+    tmp_path: Path,
+) -> None:
+    port, control = free_port(), f"127.0.0.1:{free_port()}"
+    url, options = f"http://127.0.0.1:{port}", ("--listen", f"0.0.0.0:{port}", "--control", control)
+    async with (
+        cluster(tmp_path),
+        etcd_server(tmp_path) as server,
+        command("proxy", "--data", str(tmp_path), "--from", server.url, *options) as proxy,
+        aiohttp.ClientSession(url, headers={"Grpc-Metadata-hasleader": "true"}) as http,
+        asyncio.timeout(60),
+    ):
+        await line_of(proxy)
+        _, listed = await post(f"{url}/v3/cluster/member/list")
+        assert listed["members"][0]["clientURLs"] == [url]
+        async with http.post("/v3/watch", json={"create_request": {"key": "aw=="}}) as watch:
+            assert b"created" in await watch.content.readline()
+            server.signal(signal.SIGSTOP)
+            assert b"etcdserver: no leader" in await watch.content.readline()
+        server.signal(signal.SIGCONT)
+        while not (await http.post("/v3/kv/put", json={"key": "aw=="})).ok:  # noqa: ASYNC110 no event
+            await asyncio.sleep(0.05)
 
 
 @pytest.mark.e2e

@@ -39,6 +39,10 @@ class Etcd:
             while not await _is_healthy(http):  # noqa: ASYNC110 another program can only be polled
                 await asyncio.sleep(0.05)
 
+    def signal(self, number: int) -> None:
+        assert self._process is not None
+        self._process.send_signal(number)
+
     async def kill(self) -> None:
         if self._process is not None:
             if self._process.returncode is None:
