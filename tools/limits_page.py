@@ -296,7 +296,8 @@ ROWS: Final = (
     ),
     Row(
         "logins that wait at a gateway",
-        f"{tokens.WAITING_MAX} for each of {tokens.ADDRESSES_MAX} addresses",
+        f"{tokens.WAITING_MAX} for each of {tokens.ADDRESSES_MAX} addresses, or more while fewer "
+        f"than {tokens.WAITING_SHARED:,} wait in all",
         "hundreds of programs that start at once",
         "`too many requests`",
         "Retry, or use client certificates",

@@ -37,6 +37,9 @@ TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
 TOO_MANY_LOGINS: Final = "too many logins are waiting: try again, or use client certificates"
 WAITING_MAX: Final = 64
 """The limit for one address's queued password checks. They are expensive, and open to anyone."""
+WAITING_SHARED: Final = 1024
+"""That limit applies once this many wait in all. Clients behind a proxy share an address, and all
+log in when another gateway fails. Go's client gives up its watches if that login is refused."""
 ADDRESSES_MAX: Final = 256
 THREADS: Final = 2
 DIALED_LENGTH_MAX: Final = 260
@@ -139,7 +142,8 @@ class Tokens:
         """Addresses take turns, so that a flood of logins from one doesn't lock the others out."""
         lines = self._waiting.lines
         is_full = address not in lines and len(lines) >= ADDRESSES_MAX
-        if is_full or len(lines.get(address, ())) >= WAITING_MAX:
+        has_share = len(lines.get(address, ())) >= WAITING_MAX
+        if is_full or (has_share and len(self._waiting) >= WAITING_SHARED):
             raise errors.Refused(Code.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS, TOO_MANY_LOGINS)
         self._waiting.put(address, turn := asyncio.Event())
         try:

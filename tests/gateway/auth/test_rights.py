@@ -346,7 +346,7 @@ async def test_a_flood_of_logins_locks_out_only_its_own_address(tmp_path: Path) 
         accounts = gateway.backends.own.accounts
         assert accounts is not None
         waiting = accounts.tokens._waiting
-        for _ in range(tokens.WAITING_MAX):
+        for _ in range(tokens.WAITING_SHARED):
             waiting.put("127.0.0.1", asyncio.Event())
         waiting.charge("127.0.0.1", 1)  # it has just had a turn
         login = {"name": "ann", "password": "ann"}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import closing
 from pathlib import Path
 
@@ -51,3 +52,13 @@ async def test_only_tokens_of_the_console_and_of_an_outage_outlast_ten_idle_minu
         now_s = 600
         codes = [await gateway.code("cluster/member/list", token) for token in tokens]
         assert codes == [Code.UNAUTHENTICATED, Code.OK, Code.OK]
+
+
+async def test_hundreds_of_clients_behind_a_proxy_can_log_in_at_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("dwcp_gateway.auth.passwords.N", 2)
+    password_hash = hash_password("secret")
+    with closing(Tokens(lambda _name: password_hash, b"", lambda: 0)) as tokens:
+        logins = (tokens.authenticate("ann", "secret", "proxy", TOKEN_S) for _ in range(500))
+        assert set(map(tokens.holder, await asyncio.gather(*logins))) == {"ann"}
