@@ -15,13 +15,14 @@ import re
 import socket
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
+from heapq import nlargest
 from typing import Final, TypeVar
 
 import msgspec
 
 from dwcp import errors
 from dwcp._client.driver import Driver
-from dwcp.wire.hello import GATEWAY_NOTICE_S, GatewayNote, GatewayNotice
+from dwcp.wire.hello import GATEWAY_NOTICE_S, GATEWAYS_LISTED_MAX, GatewayNote, GatewayNotice
 from dwcp.wire.quorum import agreed_highest, agreed_values, liars
 from dwcp.wire.signing import digest
 from dwcp_gateway.auth.user_file import UserFile
@@ -31,6 +32,9 @@ TRY_ANOTHER: Final = "there is no connection available"
 """With this text, etcd's Go client knows that even a write can be repeated on its next endpoint."""
 PATIENCE_TICKS: Final = 5
 """etcd ends streams 4 to 5 s after it has last heard from a leader."""
+LISTED_TICKS: Final = 600
+"""A gateway that has stopped stays listed for this long. Otherwise a client that reads the list in
+a rolling restart would keep only the gateway that stops next."""
 _LOCAL_URL: Final = re.compile(r"//(localhost|127\.[0-9.]+|0\.0\.0\.0|\[::1?\])(:|/|$)")
 _HOST_AND_PORT: Final = re.compile(r"([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}")
 
@@ -56,6 +60,8 @@ class Presence:
         self._notices: dict[bytes, tuple[int, frozenset[str]]] = {}
         """By member: the tick and the URLs of its last notice that had a leader."""
         self._others: set[str] = set()
+        self._seen: dict[str, int] = {}
+        """The other gateways, and the tick at which each was last running."""
         self._group = b""
         self._streams: set[asyncio.Timeout] = set()
 
@@ -70,7 +76,7 @@ class Presence:
             users = self._file and self._file.accounts().users
             kind = (self.address.partition(":")[0], needs_certificate, host, users)
             if (group := msgspec.msgpack.encode(kind, order="sorted")) != self._group:
-                self._group = group
+                self._group, self._seen, self._notices = group, {}, {}
                 self.introduce()
             await self.tick()
 
@@ -108,13 +114,16 @@ class Presence:
             self.is_lost = False
             named = (url for _, urls in recent for url in urls if url != self.address)
             self._others = set(agreed_values(named, f))
+            self._seen |= dict.fromkeys(self._others, self._tick)
+            self._seen = dict(nlargest(GATEWAYS_LISTED_MAX, self._seen.items(), lambda one: one[1]))
 
     def urls(self, dialed: str) -> list[str]:
         """The gateways for a caller that has dialed this host and port, this one first."""
         url = f"{self.address.partition(':')[0]}://{dialed}"
         if self.advertises_dialed and _HOST_AND_PORT.fullmatch(dialed) and url != self.address:
             return [url]  # it is in another network, where the others' addresses mean nothing
-        return [self.address, *sorted(self._others)] if self.address else []
+        recent = {url for url, tick in self._seen.items() if self._tick - tick < LISTED_TICKS}
+        return [self.address, *sorted(self._others | recent)] if self.address else []
 
     def require_leader(self) -> None:
         """Raise etcd's error if the cluster is lost."""
