@@ -51,7 +51,7 @@ def traceparent(parent: bytes, flags: str = "01") -> str:
 
 
 def put_json(port: int, header: str) -> None:
-    url = f"http://127.0.0.1:{port}/v3/kv/put"
+    url = f"http://127.0.0.1:{port}/v3beta/kv/put"  # the older prefix must be traced, too
     request = urllib.request.Request(url, b'{"key": "YQ=="}', {"traceparent": header})
     urllib.request.urlopen(request, timeout=30).close()
 

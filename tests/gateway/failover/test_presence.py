@@ -58,7 +58,9 @@ async def lose_leader(members: Cluster, gateway: HttpCaller) -> None:
     await until(lambda: gateway.backends.presence.is_lost, what="lost")
 
 
-async def test_equal_gateways_are_listed_once_and_also_while_they_restart(members: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_equal_gateways_are_listed_once_and_also_while_they_restart(
+    members: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     first, second, _ = [await start(members, f"http://{name}:1") for name in "aba"]
     entries = len(members.loopback.log)
     assert await listed(first) == ["http://a:1", "http://b:1"]
@@ -90,7 +92,9 @@ async def test_gateways_that_differ_are_not_listed(
     assert await listed(local) == ["http://127.0.0.1:1"]
 
 
-async def test_a_liar_with_the_clients_key_cannot_get_the_users_of_a_file(members: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_liar_with_the_clients_key_cannot_get_the_users_of_a_file(
+    members: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     users = user_file()
     first = await start(members, "http://a:1", file=users)
     second = await start(members, "http://b:1", file=users)
