@@ -338,9 +338,7 @@ def _line(body: Json) -> bytes:
 
 
 def _json(body: Json, status: int = 200) -> web.Response:
-    return web.Response(
-        body=msgspec.json.encode(body), status=status, content_type="application/json"
-    )
+    return web.json_response(body=msgspec.json.encode(body), status=status)
 
 
 def _error(code: int, message: str) -> web.Response:

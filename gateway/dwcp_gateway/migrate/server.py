@@ -11,9 +11,8 @@ A refused step is answered with 409 and the reason.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -33,20 +32,11 @@ from dwcp_gateway.migrate.proxy import Proxy
 from dwcp_gateway.migrate.stores import MigrationError, header_of, open_stores
 from dwcp_gateway.port import open_port, url_of
 from dwcp_gateway.process import ALL_ADDRESSES, stop_on_signal
-from dwcp_gateway.services.methods import STREAMS, UNARY, Direct, Stream, Unary
+from dwcp_gateway.services.methods import STREAMS, UNARY
 from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.metrics import metrics_response
 
 STATUS_S: Final = 1.0
-
-
-@dataclass(frozen=True, slots=True)
-class _Client:
-    """A caller of the proxy. It takes the place of a gateway's Backend."""
-
-    proxy: Proxy
-    token: str
-    dialed: str
 
 
 class _Clients(Backends):
@@ -64,48 +54,28 @@ class _Clients(Backends):
         return Checked()
 
     async def choose(self, method: str, caller: Caller) -> Any:  # noqa: ARG002 all methods are alike
-        """Return the caller, for any method."""
-        return _Client(self._proxy, caller.token, caller.dialed)
+        """Return the caller, which takes the place of a gateway's Backend."""
+        return caller
 
 
-async def _call(method: str, client: _Client, request: Message) -> Message:
-    answer: Message = await client.proxy.call(method, request, client.token, client.dialed)
-    return answer
+async def _call(proxy: Proxy, method: str, caller: Caller, request: Message) -> Any:
+    return await proxy.call(method, request, caller.token, caller.dialed)
 
 
 def _stream(
-    method: str, client: _Client, requests: AsyncIterator[Any]
+    proxy: Proxy, method: str, caller: Caller, requests: AsyncIterator[Any]
 ) -> AsyncGenerator[Message, None]:
     match method:
         case "Watch.Watch":
-            return client.proxy.watch(requests, client.token)
+            return proxy.watch(requests, caller.token)
         case "Lease.LeaseKeepAlive":
-            return client.proxy.keep_alive(requests, client.token)
+            return proxy.keep_alive(requests, caller.token)
         case _:
-            return client.proxy.stream(method, requests, client.token)
-
-
-_UNARY: Final[dict[str, tuple[Unary, str]]] = {
-    name: (partial(_call, name), paths) for name, (_, paths) in UNARY.items()
-}
-_STREAMS: Final[dict[str, tuple[Stream, str]]] = {
-    name: (partial(_stream, name), paths) for name, (_, paths) in STREAMS.items()
-}
-
-
-class _Rpc(RpcServer):
-    """etcd's API over gRPC."""
-
-    unary = _UNARY
-    streams = _STREAMS
-    direct: Mapping[str, Direct] = {}
+            return proxy.stream(method, requests, caller.token)
 
 
 class _Http(JsonServer):
     """etcd's JSON API, health and metrics."""
-
-    unary = _UNARY
-    streams = _STREAMS
 
     async def _show_metrics(self, _request: web.Request) -> web.Response:
         self._metrics.has_leader.set(not self._backends.presence.is_lost)
@@ -115,7 +85,12 @@ class _Http(JsonServer):
 def servers(proxy: Proxy) -> tuple[web.AppRunner, RpcServer]:
     """The proxy's HTTP/1 and gRPC servers, for `dwcp_gateway.port.open_port`."""
     clients, metrics = _Clients(proxy), GatewayMetrics()
-    return _Http(clients, metrics).runner(), _Rpc(clients, metrics)
+    http, rpc = _Http(clients, metrics), RpcServer(clients, metrics)
+    for server in (http, rpc):
+        server.unary = {name: (partial(_call, proxy, name), "") for name in UNARY}
+        server.streams = {name: (partial(_stream, proxy, name), "") for name in STREAMS}
+    rpc.direct = {}
+    return http.runner(), rpc
 
 
 class Status(msgspec.Struct, frozen=True):
@@ -198,59 +173,40 @@ async def serve(
 
 def _control_runner(proxy: Proxy) -> web.AppRunner:
     """The aiohttp runner for the control port."""
-
-    async def show(_request: web.Request) -> Any:
-        return await status(proxy)
-
-    async def reads(request: web.Request) -> Any:
-        if proxy.dwcp_leads:
-            raise MigrationError("DWCP leads, and answers all reads")
-        percent = request.query.get("percent", "")
-        if not (percent.isascii() and percent.isdigit() and int(percent) <= 100):
-            raise MigrationError("`percent` is a number from 0 to 100")
-        proxy.reads.percent = int(percent)
-        return await status(proxy)
-
-    async def compare(_request: web.Request) -> Any:
-        leader, follower = await proxy.compare()
-        return {"equal": leader.equals(follower), "leader": leader, "follower": follower}
-
-    def step(act: Callable[[], Awaitable[None]]) -> Callable[[web.Request], Awaitable[Any]]:
-        async def run(_request: web.Request) -> Any:
-            await act()
-            return await status(proxy)
-
-        return run
-
-    app = web.Application()
-    app.router.add_get("/status", _json_handler(show))
-    for path, act in (
-        ("/reads", reads),
-        ("/compare", compare),
-        ("/cut-over", step(proxy.cut_over)),
-        ("/roll-back", step(proxy.roll_back)),
-        ("/finish", step(proxy.finish)),
-    ):
-        app.router.add_post(path, _json_handler(act))
+    app, handler = web.Application(), partial(_control, proxy)
+    app.router.add_get("/status", handler)
+    app.router.add_post("/{step:reads|compare|cut-over|roll-back|finish}", handler)
     return web.AppRunner(app, access_log=None)
 
 
-def _json_handler(
-    act: Callable[[web.Request], Awaitable[Any]],
-) -> Callable[[web.Request], Awaitable[web.Response]]:
-    """Wrap a step in a handler that answers in JSON, with 409 if the step is refused."""
+async def _control(proxy: Proxy, request: web.Request) -> web.Response:
+    """Answer in JSON, with 409 if the step is refused."""
+    # The control port has no login, so any web page could reach it through a local browser.
+    if "Origin" in request.headers:
+        raise web.HTTPForbidden(text="web pages can't control a migration")
+    try:
+        code, body = 200, await _take_step(proxy, request)
+    except (MigrationError, errors.DWCPError, TimeoutError) as error:
+        code, body = 409, {"error": str(error) or "a store didn't answer in time"}
+    return web.json_response(body=msgspec.json.encode(body), status=code)
 
-    async def run(request: web.Request) -> web.Response:
-        # The control port has no login, so any web page could reach it through a local browser.
-        if "Origin" in request.headers:
-            raise web.HTTPForbidden(text="web pages can't control a migration")
-        code = 200
-        try:
-            body = await act(request)
-        except (MigrationError, errors.DWCPError, TimeoutError) as error:
-            code, body = 409, {"error": str(error) or "a store didn't answer in time"}
-        return web.Response(
-            body=msgspec.json.encode(body), status=code, content_type="application/json"
-        )
 
-    return run
+async def _take_step(proxy: Proxy, request: web.Request) -> object:
+    match request.match_info.get("step"):
+        case "reads":
+            if proxy.dwcp_leads:
+                raise MigrationError("DWCP leads, and answers all reads")
+            percent = request.query.get("percent", "")
+            if not (percent.isascii() and percent.isdigit() and int(percent) <= 100):
+                raise MigrationError("`percent` is a number from 0 to 100")
+            proxy.reads.percent = int(percent)
+        case "compare":
+            leader, follower = await proxy.compare()
+            return {"equal": leader.equals(follower), "leader": leader, "follower": follower}
+        case "cut-over":
+            await proxy.cut_over()
+        case "roll-back":
+            await proxy.roll_back()
+        case "finish":
+            await proxy.finish()
+    return await status(proxy)

@@ -167,12 +167,8 @@ async def open_stores(sides: Sides) -> AsyncIterator[tuple[Store, Store]]:
         if sides.target is not None:
             yield etcd, remote("DWCP", sides.target)
         else:
-            yield (
-                etcd,
-                LocalStore(
-                    await open_backends(stack, sides.data_dir, TIMEOUT_MS, None, PROGRESS_NOTIFY_MS)
-                ),
-            )
+            own = await open_backends(stack, sides.data_dir, TIMEOUT_MS, None, PROGRESS_NOTIFY_MS)
+            yield etcd, LocalStore(own)
 
 
 async def one(request: Message) -> AsyncGenerator[Message, None]:
