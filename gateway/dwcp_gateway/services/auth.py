@@ -18,8 +18,6 @@ from dwcp_gateway.services.messages import enum_name
 EVERYTHING: Final = PermissionMessage(
     permType=PermissionMessage.READWRITE, key=b"", range_end=b"\0"
 )
-_ACCESS: Final = ((True, False), (False, True), (True, True))
-"""For each `permType`: whether it allows reading, and writing."""
 
 
 def _store(backend: Backend) -> AccountStore:
@@ -190,8 +188,8 @@ async def role_grant(
         refuse("permission not given", Code.INVALID_ARGUMENT)
     if not m.perm.key or (m.perm.range_end not in (b"", END) and m.perm.range_end <= m.perm.key):
         refuse("invalid auth management", Code.INVALID_ARGUMENT)
-    read, write = enum_name(_ACCESS, m.perm.permType, "permType")
-    permission = Permission(m.perm.key, m.perm.range_end, read, write)
+    kind = enum_name(("READ", "WRITE", "READWRITE"), m.perm.permType, "permType")
+    permission = Permission(m.perm.key, m.perm.range_end, kind != "WRITE", kind != "READ")
     revision = await _change(backend, lambda now: now.grant(m.name, permission))
     return pb.AuthRoleGrantPermissionResponse(header=backend.header(revision))
 
