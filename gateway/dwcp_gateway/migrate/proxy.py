@@ -25,6 +25,7 @@ from google.protobuf.message import Message
 
 from dwcp import errors
 from dwcp.wire.codes import Code
+from dwcp_gateway.auth.rights import Rights
 from dwcp_gateway.migrate import authentication, key_copy, watches
 from dwcp_gateway.migrate.follower import Follower, Position, prepare
 from dwcp_gateway.migrate.reads import MovedReads
@@ -163,7 +164,7 @@ class Proxy:
                 answer = await first(self.roles.leader, "Lease.LeaseKeepAlive", request, token)
             return self.roles.revisions.for_client(answer)
 
-        return pipelined(requests, renew)
+        return pipelined(requests, renew, Rights())  # only the stores know the callers' names
 
     def watch(
         self, requests: AsyncIterator[pb.WatchRequest], token: str = ""

@@ -61,6 +61,7 @@ async def test_a_proxy_on_all_addresses_names_the_dialed_one_and_reports_a_lost_
         await line_of(proxy)
         _, listed = await post(f"{url}/v3/cluster/member/list")
         assert listed["members"][0]["clientURLs"] == [url]
+        assert "result" in (await post(f"{url}/v3/lease/keepalive", ID=1))[1]
         async with http.post("/v3/watch", json={"create_request": {"key": "aw=="}}) as watch:
             assert b"created" in await watch.content.readline()
             server.signal(signal.SIGSTOP)
