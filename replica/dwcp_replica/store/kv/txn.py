@@ -243,7 +243,7 @@ class Transactions:
                     result = keys.delete_range(one, left_bytes)
                 if result is not PUT_DONE:
                     self.answer_bytes += answer_bytes(result)
-            if type(result) is Failure:
+            if isinstance(result, Failure):
                 return result
             results.append(result)
         return TxnResponse(succeeded, tuple(results))
