@@ -7,6 +7,7 @@ import re
 import shutil
 from collections.abc import Callable
 from datetime import UTC, datetime
+from itertools import takewhile
 from pathlib import Path
 
 import psutil
@@ -16,7 +17,7 @@ import yaml
 from support.cli.sites import NAMES, agree, free_address, local_sites
 from support.collector import collecting
 from support.gateway.json_api import b64
-from support.pages import DOCS, Page, stop, until
+from support.pages import DOCS, Page, steps, stop, until
 from support.peers.s3 import s3_server
 from support.replica.authority import Authority
 from support.replica.ports import free_port
@@ -110,6 +111,27 @@ def test_the_sites_guide_works(here: Path) -> None:
         assert b64("hello") in call("kv/range", token, key=b64("shared/a"))
         assert "permission denied" in call("kv/put", token, key=b64("shared/a"))
         assert "user name is empty" in call("kv/range", key=b64("shared/a"))
+
+
+def test_the_audit_guide_works(here: Path) -> None:
+    with Page("how-to/audit.md", here) as page:
+        page.own = {f"7{n}00": free_address().partition(":")[2] for n in range(1, 5)}
+        example = here / "examples" / "hosts" / "site.yaml"
+        example.write_text(example.read_text().replace("7100", page.own["7100"]))
+        *tutorial, down = (step.command for step in steps(DOCS / "tutorial" / "sites.md"))
+        page.callback(page.sh, down)
+        for command in takewhile(lambda one: "allowVeto" not in one, tutorial):
+            page.sh(command)
+        page.own = {
+            "5f0c...": json.loads(page.sh("dwcp status --data tokyo -o json"))["genesisHash"]
+        }
+
+        page.run("dwcp put", "dwcp del", "dwcp audit", "sed", "for site")
+        assert "evicted" in page.sh("! dwcp put --data ohio shared/late x")
+        page.run("dwcp verify", "sed", "for site", "dwcp put")
+        page.run("dwcp del", code=1)
+        page.run("dwcp audit")
+        assert "default.ohio" in page.run("mkdir", "dwcp backup create", "dwcp audit")
 
 
 def test_the_state_machine_guide_works(here: Path) -> None:
