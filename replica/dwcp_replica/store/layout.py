@@ -54,6 +54,8 @@ LEASE: Final = b"\x14"
 OWNED: Final = b"\x15\x01"
 VOTERS: Final = b"\x15\x02"
 ATTACHED: Final = b"\x16"
+OUTLIVED: Final = ATTACHED
+"""This record, without a lease and a key, exists once any key has outlived its lease."""
 ACCESS: Final = b"\x17"
 STRATEGIES: Final = b"\x18"
 FRONTIER: Final = b"\x19"

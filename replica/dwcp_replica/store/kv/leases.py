@@ -52,6 +52,7 @@ from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.layout import (
     ATTACHED,
     LEASE,
+    OUTLIVED,
     OWNED,
     VOTERS,
     Lease,
@@ -313,6 +314,8 @@ class Leases:
         attached = self._keys.list_keys(prefix, after(prefix), len(prefix))
         keys = [key for key in attached if not key.startswith(self._keys.append_only)]
         self._keys.delete(keys, (prefix, after(prefix)) if keys == attached else None)
+        if keys != attached:
+            self._records.set(OUTLIVED, b"")
         self._keys.end_revision()
         self._records.remove(LEASE + signed(id_))
         self._count(lease.owner, -1)
@@ -323,7 +326,8 @@ class Leases:
     def _is_taken(self, id_: int) -> bool:
         # A new lease would inherit the keys that outlived the old one. Once they are no longer
         # append-only, anybody could delete them by letting it expire.
-        return self.get(id_) is not None or bool(self.attached(id_, limit=1))
+        has_keys = self._records.get(OUTLIVED) is not None and self.attached(id_, limit=1)
+        return bool(has_keys) or self.get(id_) is not None
 
     def _choose_id(self) -> int:
         """Choose an unused positive id that clients are unlikely to choose themselves."""
