@@ -102,6 +102,9 @@ def _print(summary: Fields, rows: Iterable[Fields]) -> None:
         f"epoch {summary['epoch']}.\nOnly claims: TIME is the leader's, and USER the client's.",
         err=True,
     )
+    for site, ranges in summary["changesBySite"].items():
+        if ranges != summary["changes"]:
+            click.echo(f"Also verified: all changes by {site} {_ranges(ranges)}.", err=True)
     for warning in summary["warnings"]:
         warn(cell_text(warning))
     show(summary, (_LINE % COLUMNS).upper())

@@ -32,7 +32,7 @@ from dwcp_operator.backups.replay import Replay
 from dwcp_operator.backups.storage import open_storage
 from dwcp_replica.store.layout import OK
 from dwcp_replica.store.store import Store
-from dwcp_replica.store.trail import ATTEMPTS, CHANGES, Row
+from dwcp_replica.store.trail import ATTEMPTS, CHANGES, Log, Row
 
 BLOCK_ROWS: Final = 128
 """So many rows of each chain are in memory at a time."""
@@ -53,16 +53,21 @@ GENESIS: Final = Point(0, 0)
 class _Part:
     """What one chain adds. Its rows are at `offset` in the temporary file.
 
-    Each log of the trail is complete from `after` to `last`. `proofs` has the epoch and the index
-    of what was signed: the checkpoint, and the last entry.
+    Each log of the trail is complete up to `last`: after its point in `cuts`, or from the genesis.
+    `proofs` has the epoch and the index of what was signed: the checkpoint, and the last entry.
     """
 
     url: str
     offset: int
     blocks: int = 0
-    after: dict[int, Point] = field(default_factory=dict)
+    cuts: dict[Log, Point] = field(default_factory=dict)
     last: Point = GENESIS
     proofs: list[tuple[int, int]] = field(default_factory=list)
+
+    def after(self, kind: int, site: str | None) -> Point:
+        """After this point it has each row of a kind: of one site, or with None of all."""
+        cuts = (at for log, at in self.cuts.items() if log[0] == kind and site in (None, log[1]))
+        return max(cuts, default=GENESIS)
 
 
 class Audit:
@@ -119,24 +124,25 @@ class Audit:
 
     def rows(self) -> Iterator[Row]:
         """All changes and attempts in the order of their execution, each once."""
-        if len(self._parts) == 1:
-            yield from self._rows_of(self._parts[0])
-            return
+        return self._rows_of(self._parts[0]) if len(self._parts) == 1 else self._merged()
+
+    def _merged(self) -> Iterator[Row]:
         merged = heapq.merge(*map(self._operations, self._parts), key=itemgetter(0))
-        for (index, _, _, log), same in groupby(merged, itemgetter(0)):
+        for (index, _, _, kind), same in groupby(merged, itemgetter(0)):
             versions = {url: rows for _, url, rows in same}
             # A trail may have only the end of its oldest operation.
             url, rows = max(versions.items(), key=lambda version: len(version[1]))
             for part in self._parts:
-                is_covered = part.after[log].entry < index <= part.last.entry
-                if is_covered and versions.get(part.url) != rows:
+                is_covered = part.after(kind, rows[0][0].site).entry < index <= part.last.entry
+                own = versions.get(part.url, [])
+                if own != (rows if is_covered else rows[len(rows) - len(own) :]):
                     raise BackupError(f"{part.url} contradicts {url} in entry {index}")
             yield from rows
 
-    def covered(self, log: int) -> list[tuple[Point, Point]]:
-        """The ranges in which no row of a log is missing: after one point, up to the other."""
+    def covered(self, kind: int, site: str | None = None) -> list[tuple[Point, Point]]:
+        """The ranges in which no row of a kind is missing: after one point, up to the other."""
         ranges: list[tuple[Point, Point]] = []
-        for after, last in sorted((part.after[log], part.last) for part in self._parts):
+        for after, last in sorted((part.after(kind, site), part.last) for part in self._parts):
             if ranges and after.entry <= ranges[-1][1].entry:
                 ranges[-1] = ranges[-1][0], max(last, ranges[-1][1])
             else:
@@ -211,9 +217,8 @@ class Audit:
             keep(store.trail.rows())
         except msgspec.DecodeError:
             raise BackupError("its audit trail cannot be decoded") from None
-        for log in (CHANGES, ATTEMPTS):
-            oldest = store.trail.complete_after(log)
-            part.after[log] = Point(oldest[0].index, oldest[1].revision) if oldest else GENESIS
+        for log, (request, change) in store.trail.complete_after().items():
+            part.cuts[log] = Point(request.index, change.revision)
         store.on_rows = keep
 
     def _rows_of(self, part: _Part) -> Iterator[Row]:
@@ -230,7 +235,7 @@ class Audit:
 
 
 def _place(row: Row) -> tuple[int, ...]:
-    """Identifies a row's operation, and the log that has it."""
+    """Identifies a row's operation, and its kind."""
     request, change = row
-    log = CHANGES if change.outcome == OK else ATTEMPTS
-    return request.index, request.place, change.position, log
+    kind = CHANGES if change.outcome == OK else ATTEMPTS
+    return request.index, request.place, change.position, kind

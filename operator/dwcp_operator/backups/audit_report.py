@@ -57,10 +57,16 @@ def _spans(change: Change, key: bytes) -> bool:
 
 def summary(audit: Audit) -> Fields:
     """What the rows cover, and what is not proven."""
-    fields: Fields = {"operation": "covered", "genesis": audit.records.genesis.hash().hex()}
-    for name, log in (("changes", CHANGES), ("attempts", ATTEMPTS)):
-        fields[name] = [{"after": a.revision, "upTo": b.revision} for a, b in audit.covered(log)]
-    epoch, warnings = audit.records.current.epoch, list(audit.doubts())
+
+    def ranges(kind: int, site: str | None = None) -> list[Fields]:
+        return [{"after": a.revision, "upTo": b.revision} for a, b in audit.covered(kind, site)]
+
+    chain = audit.records
+    names = {one.site for sites in map(sites_of, chain.records) if sites for one in sites.lists}
+    fields: Fields = {"operation": "covered", "genesis": chain.genesis.hash().hex()}
+    fields |= {"changes": ranges(CHANGES), "attempts": ranges(ATTEMPTS)}
+    fields["changesBySite"] = {site: ranges(CHANGES, site) for site in sorted(names)}
+    epoch, warnings = chain.current.epoch, list(audit.doubts())
     return fields | {"epoch": epoch, "claims": ["time", "user"], "warnings": warnings}
 
 

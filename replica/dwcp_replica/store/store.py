@@ -557,7 +557,7 @@ class Store:
         revision = self.revision
         self._keys.quota.begin_request()
         failing = self._known_failures.get(self._place, 0)
-        self.trail.name_users(body.users)
+        self.trail.users = body.users
         results = self._run_all(body.operations, client, is_small=is_small, failing=failing)
         self._keys.compactor.make_room()
         cost = 0 if is_small else meter.used - began  # or repeating it could keep it deferred

@@ -1,8 +1,11 @@
 """The audit trail: who changed what, without values. It is part of the replicated state.
 
-The trail has two *logs*, and each drops its oldest records beyond a share of the quota. One has the
-changes. The other has the *attempts*, which changed nothing. So a client that may not write cannot
-push out a change, however many refused requests it sends.
+The trail has two *kinds* of rows, each with a share of the quota: the changes, and the *attempts*,
+which changed nothing. So a client that may not write cannot push out a change.
+
+Each site has a *log* of each kind, and so has the empty name, for rows without a site. If a share
+is full, its longest log drops its oldest records. A site that floods the trail to hide a change
+then loses its own rows first, and the others can still prove that they did not make that change.
 
 A log is a series of blocks, each named by its offset in the log. A block has the records of many
 requests, because hashing and storing each alone would cost more than the write that it describes.
@@ -34,9 +37,7 @@ from dwcp_replica.store.refusals import EXECUTED
 CHANGES: Final = 0
 ATTEMPTS: Final = 1
 BLOCK_BYTES: Final = 15 * 1024
-"""A block of this size takes no further record."""
-RECORD_CHANGES_MAX: Final = 128
-"""Even with the longest keys, these fit into one value."""
+"""A block of this size takes no further record. Only a record with one row can be larger."""
 ATTEMPTED_KEYS_MAX: Final = 8
 DETAIL_LENGTH_MAX: Final = 1024
 _IGNORED: Final = {
@@ -64,6 +65,8 @@ class Request(Struct, frozen=True, array_like=True, gc=False):
 
 
 Row = tuple[Request, Change]
+Log = tuple[int, str]
+"""The kind and the site."""
 Listener = Callable[[Iterable[Row]], None]
 _Result = TypeVar("_Result")
 _decode_block = decoder(list[tuple[Request, list[Change]]])
@@ -75,7 +78,8 @@ class Trail:
     def __init__(self, keys: Mvcc) -> None:
         self._keys = keys
         self._records = keys.records
-        self._users: Sequence[bytes] = ()
+        self.users: Sequence[bytes] = ()
+        """Those of the current step's envelope."""
         self.noted: list[Change] = []
         """The rows of the latest step."""
 
@@ -89,22 +93,17 @@ class Trail:
 
     def record(self, request: Request, step: Callable[[], _Result]) -> _Result:
         """Run a step, and store what it notes."""
-        self.noted, self._users = [], ()
+        self.noted, self.users = [], ()
         result = step()
         attempts = [one for one in self.noted if one.outcome != OK]
         changes = [one for one in self.noted if one.outcome == OK] if attempts else self.noted
-        for log, part in ((CHANGES, changes), (ATTEMPTS, attempts)):
-            for start in range(0, len(part), RECORD_CHANGES_MAX):
-                self._append(log, encode((request, part[start : start + RECORD_CHANGES_MAX])))
+        self._append((CHANGES, request.site), request, changes)
+        self._append((ATTEMPTS, request.site), request, attempts)
         return result
-
-    def name_users(self, users: Sequence[bytes]) -> None:
-        """Use the envelope's `users` for the rest of the step."""
-        self._users = users
 
     def note(self, position: int, operation: wire.Operation, result: wire.Result) -> None:
         """Take what the envelope's operation number `position` has just done."""
-        changed, users = self._keys.changed, self._users
+        changed, users = self._keys.changed, self.users
         if result is PUT_DONE and not users:  # the usual case, and much faster
             changed[0].position = position
             self.noted.append(changed.pop())
@@ -140,8 +139,16 @@ class Trail:
             _describe(change, one, result)
             yield change
 
-    def _append(self, log: int, record: bytes) -> None:
-        first, last = self._keys.head.trail[log]
+    def _append(self, log: Log, request: Request, changes: list[Change]) -> None:
+        if not changes:
+            return
+        record = encode((request, changes))
+        # Each log keeps its newest block, so large blocks would exceed the share.
+        if len(record) > BLOCK_BYTES and (half := len(changes) // 2):
+            self._append(log, request, changes[:half])
+            self._append(log, request, changes[half:])
+            return
+        first, last = self._keys.head.trail.get(log, (0, 0))
         block = self._block(log, last)
         if len(block) >= BLOCK_BYTES:
             last, block = last + len(block), b""
@@ -149,42 +156,50 @@ class Trail:
         count = int.from_bytes(block[1:5], "big") + 1
         block = b"".join((b"\xdd", count.to_bytes(4, "big"), memoryview(block)[5:], record))
         self._records.set(_block_key(log, last), block)
+        self._keys.head.set_trail(log, first, last)
+        self._make_room(log[0], len(block))
+
+    def _make_room(self, kind: int, block_bytes: int) -> None:
+        head = self._keys.head
+        sizes = {log: last - first for log, (first, last) in head.trail.items() if log[0] == kind}
         # After the quota was lowered, no single request has to delete all the excess.
-        goal = min(last + len(block) - self._bytes_max[log], first + 2 * len(block), last)
-        while first < goal:
+        goal = max(self._bytes_max[kind] - block_bytes, sum(sizes.values()) - 2 * block_bytes, 0)
+        while sum(sizes.values()) > goal:
+            _, log = max((size_bytes, log) for log, size_bytes in sizes.items())
+            first, last = head.trail[log]
             size_bytes = len(self._block(log, first))
             assert size_bytes, "the blocks of a log have no gap"
             self._records.remove(_block_key(log, first))
-            first += size_bytes
-        self._keys.head.set_trail(log, first, last)
+            head.set_trail(log, first + size_bytes, last)
+            sizes[log] -= size_bytes
 
     # --- reading ---------------------------------------------------------------------------------
 
     def rows(self) -> Iterator[Row]:
         """All stored changes and attempts, in the order of their execution."""
-        logs = self._rows(CHANGES), self._rows(ATTEMPTS)
+        logs = map(self._rows, self._keys.head.trail)
         return merge(*logs, key=lambda row: (row[0].index, row[0].place, row[1].position))
 
-    def complete_after(self, log: int) -> Row | None:
-        """A log's oldest row, or None if the log has dropped nothing since the genesis.
+    def complete_after(self) -> dict[Log, Row]:
+        """The oldest row of each log that has dropped any since the genesis.
 
         Nothing after this row is missing. Earlier rows of its entry and revision may be.
         """
-        return next(self._rows(log)) if self._keys.head.trail[log][0] else None
+        return {log: next(self._rows(log)) for log, at in self._keys.head.trail.items() if at[0]}
 
-    def _rows(self, log: int) -> Iterator[Row]:
+    def _rows(self, log: Log) -> Iterator[Row]:
         offset = self._keys.head.trail[log][0]
         while block := self._block(log, offset):
             offset += len(block)
             for request, changes in _decode_block(block):
                 yield from ((request, change) for change in changes)
 
-    def _block(self, log: int, offset: int) -> bytes:
+    def _block(self, log: Log, offset: int) -> bytes:
         return self._records.get(_block_key(log, offset)) or b""
 
 
-def _block_key(log: int, offset: int) -> bytes:
-    return TRAIL + bytes((log,)) + number(offset)
+def _block_key(log: Log, offset: int) -> bytes:
+    return TRAIL + b"%c%s\0" % (log[0], log[1].encode()) + number(offset)
 
 
 def _writes(operation: wire.Operation) -> Iterator[wire.Operation]:

@@ -22,7 +22,7 @@ from dwcp.wire.operations import (
     PutRequest,
 )
 from dwcp.wire.records import Settings
-from dwcp.wire.sites import Approval, SiteMember, Sites
+from dwcp.wire.sites import Approval, SiteClient, SiteMember, Sites
 from dwcp_cli import DWCP
 from dwcp_console.maintenance import LAST_BACKUP_FILE
 from dwcp_operator.backups import download
@@ -30,6 +30,7 @@ from support.backups.history import History
 from support.backups.ledger import Ledger, audit, audited, save
 from support.client.members import signer
 from support.replica.site_keys import NAMES, list_of, policy_of
+from support.store.sites import with_sites
 
 GENESIS = ("--genesis", Ledger().hash.hex())
 
@@ -137,6 +138,25 @@ def test_a_gap_is_named_until_a_chain_closes_it(tmp_path: Path) -> None:
     save(tmp_path / "first", first, ledger.after(4))
     summary, *rows = audited(tmp_path, *ledger.directory(tmp_path))
     assert ([row["revision"] for row in rows], summary["warnings"]) == ([*range(1, 123)], [])
+
+
+def test_a_site_that_hides_a_delete_with_a_flood_is_the_only_suspect(tmp_path: Path) -> None:
+    ledger = Ledger()
+    ann, bob = ([SiteClient(name, signer(name).public_key, bytes(64))] for name in ("ann", "bob"))
+    record = with_sites(ledger.record, names=("paris", "ohio"), paris=ann, ohio=bob)
+    settings = Settings(quota_bytes=4 * 2**20).encoded()
+    ledger.switch(encoded_sites=record.encoded_sites, encoded_settings=settings)
+    ledger.write(put(b"shared/k"))
+    ledger.write(DeleteRangeRequest(b"shared/k"), *[put(b"ohio/" * 2000)] * 20, client="bob")
+    words = tmp_path, *GENESIS, "--key", "shared/k"
+    save(tmp_path / "state", ledger.checkpoint())
+    assert columns(audited(*words), "site", "operation") == [("paris", "put")]
+    assert [line for line in audit(*words).stderr.splitlines() if "all changes by" in line] == [
+        "Also verified: all changes by paris from the genesis up to revision 23."
+    ]
+    save(tmp_path / "log", ledger.log())
+    assert columns(audited(*words), "site", "operation") == [("paris", "put"), ("ohio", "delete")]
+    assert "all changes by" not in audit(*words).stderr
 
 
 def test_keys_and_users_cannot_forge_lines_or_columns(tmp_path: Path) -> None:

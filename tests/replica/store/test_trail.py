@@ -11,6 +11,7 @@ from dwcp.wire.accounts import AccountsSetRequest
 from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
 from dwcp.wire.envelope import Batch, EnvelopeBody
 from dwcp.wire.members.leases import LeaseVote
+from dwcp.wire.members.volume import trail_bytes
 from dwcp_replica.store.layout import TRAIL, Change
 from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Store
@@ -141,9 +142,28 @@ def test_refused_requests_push_out_no_change_and_take_no_quota() -> None:
     size_bytes = log.quota.size_bytes
     for _ in range(5):
         log.run(*[op.PutRequest(bytes(10_000))] * 100)
-    assert log.store.trail.complete_after(ATTEMPTS) is not None
-    assert log.store.trail.complete_after(CHANGES) is None
+    assert list(log.store.trail.complete_after()) == [(ATTEMPTS, "")]
     assert log.quota.size_bytes == size_bytes
+
+
+def test_a_site_that_floods_the_trail_pushes_out_only_its_own_rows() -> None:
+    log = SitesStore().change()
+    check = TrailCheck(log.store)
+    log.run("paris", *(op.PutRequest(b"shared/%d" % n) for n in range(2000)))
+    log.run("ohio", op.DeleteRangeRequest(b"shared/7"))
+    other = log.restarted()
+    puts = [op.PutRequest(b"ohio/" + bytes(16_000))] * 90
+    refused = [op.PutRequest(bytes(16_000))] * 90
+    for operations in (puts, refused, puts):
+        batch = Batch(log.stamp_ms, (log.request("ohio", *operations),))
+        for store in (log.store, other):
+            store.apply(store.applied_index + 1, batch)
+    assert other.digest() == log.store.digest()
+    assert table(other, "site").count(("paris",)) == 2000
+    assert set(other.trail.complete_after()) == {(CHANGES, "ohio"), (ATTEMPTS, "ohio")}
+    shares_bytes = sum(trail_bytes(other.record.settings.quota_bytes))
+    assert abs(len(stored(other)) - shares_bytes) < 3 * BLOCK_BYTES
+    check.is_stored_in(other)
 
 
 def test_the_trail_keeps_its_share_and_a_listener_misses_nothing() -> None:

@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "a41031d3a472068ecb52f56bbf99dbb885a8614901ab02a2505ac3fdc5bd6571"
+GOLDEN = "e9a291a871547083d8c1df14fe5631a4a562c1f9d13c4be7284a720a5aa53270"
 """The digest of the state after `scenario`."""
 
 

@@ -6,7 +6,7 @@ from itertools import islice
 
 from dwcp_replica.store.layout import OK
 from dwcp_replica.store.store import Store
-from dwcp_replica.store.trail import ATTEMPTS, CHANGES, Row
+from dwcp_replica.store.trail import ATTEMPTS, CHANGES, Log, Row
 
 ON_KEYS = ("put", "delete", "lease_revoke", "lease_expire")
 
@@ -41,8 +41,12 @@ class TrailCheck:
     def is_stored_in(self, store: Store) -> None:
         """Check that each log has the newest rows, and knows whether it has dropped any."""
         stored = list(store.trail.rows())
-        for log, is_ok in ((CHANGES, True), (ATTEMPTS, False)):
-            heard = [row for row in self.rows if (row[1].outcome == OK) == is_ok]
-            kept = [row for row in stored if (row[1].outcome == OK) == is_ok]
+        for log in set(map(_log, self.rows + stored)):
+            heard = [row for row in self.rows if _log(row) == log]
+            kept = [row for row in stored if _log(row) == log]
             assert kept == heard[-len(kept) :]
-            assert store.trail.complete_after(log) == (None if kept == heard else kept[0])
+            assert store.trail.complete_after().get(log) == (None if kept == heard else kept[0])
+
+
+def _log(row: Row) -> Log:
+    return CHANGES if row[1].outcome == OK else ATTEMPTS, row[0].site

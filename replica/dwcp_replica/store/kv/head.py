@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from hashlib import sha256
-from typing import Final
 
 from msgspec import Struct
-
-EMPTY_TRAIL: Final = ((0, 0), (0, 0))
 
 
 class KeyHead(Struct, array_like=True, gc=False):
@@ -46,7 +43,7 @@ class KeyHead(Struct, array_like=True, gc=False):
     disks_low: bool = False
     defragments: int = 0
     longest_key_bytes: int = 0
-    trail: tuple[tuple[int, int], ...] = EMPTY_TRAIL
+    trail: dict[tuple[int, str], tuple[int, int]] = {}
 
     # --- keys --------------------------------------------------------------------------------
 
@@ -70,9 +67,9 @@ class KeyHead(Struct, array_like=True, gc=False):
         """Note the size of a user's machine."""
         self.machine_bytes = machine_bytes
 
-    def set_trail(self, log: int, first: int, last: int) -> None:
+    def set_trail(self, log: tuple[int, str], first: int, last: int) -> None:
         """Note where a log of the audit trail begins and ends."""
-        self.trail = (*self.trail[:log], (first, last), *self.trail[log + 1 :])
+        self.trail = self.trail | {log: (first, last)}  # an undo needs the old one
 
     def add_mark(self, stamp_ms: int) -> None:
         """Note that the current revision existed at this agreed time."""
@@ -87,7 +84,7 @@ class KeyHead(Struct, array_like=True, gc=False):
 
     def jump(self, revision: int) -> None:
         """Continue at a later revision after a restore, as if all history was compacted."""
-        self.revision, self.trail = revision, EMPTY_TRAIL
+        self.revision, self.trail = revision, {}
         self.compact(revision)
         # The old cluster granted more leases after the backup, and clients still know their ids.
         self.leases_granted = max(self.leases_granted, revision)
