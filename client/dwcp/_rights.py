@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from dwcp import errors
@@ -49,19 +49,19 @@ def denied(right: str, record: EpochRecord | None) -> errors.Refused:
     )
 
 
-def keys_text(key: bytes, range_end: bytes) -> str:
+def _quoted(key: bytes) -> str:
+    rest = "..." if len(key) > KEY_SHOWN_BYTES_MAX else ""
+    return repr(key[:KEY_SHOWN_BYTES_MAX].decode(errors="replace")) + rest
+
+
+def keys_text(key: bytes, range_end: bytes, quoted: Callable[[bytes], str] = _quoted) -> str:
     """An interval of keys in words, such as "the prefix 'web/'"."""
-    first, end = map(_quoted, (key, range_end))
+    first, end = map(quoted, (key, range_end))
     if range_end == b"\0":
         return "all keys" if key <= b"\0" else f"all keys from {first} on"
     if range_end in (b"", key + b"\0"):
         return f"the key {first}"
     return f"the prefix {first}" if range_end == prefix_end(key) else f"{first} to {end}"
-
-
-def _quoted(key: bytes) -> str:
-    rest = "..." if len(key) > KEY_SHOWN_BYTES_MAX else ""
-    return repr(key[:KEY_SHOWN_BYTES_MAX].decode(errors="replace")) + rest
 
 
 def _needs(operation: Operation) -> Iterator[str]:

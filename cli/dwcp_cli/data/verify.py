@@ -69,7 +69,7 @@ def _lines(request: operations.Operation, response: Any) -> Iterator[str]:
             written = "its previous value" if request.ignore_value else _quoted(value)
             yield f"put {_quoted(key)} = {written}{leased}"
         case operations.DeleteRangeRequest(key, end):
-            yield f"del {keys_text(key, end)}: {response.deleted} deleted"
+            yield f"del {keys_text(key, end, _quoted)}: {response.deleted} deleted"
         case operations.RangeRequest(keys_only=keys_only, revision=revision):
             past = f" (as of revision {revision})" if revision > 0 else ""
             for kv in response.kvs:

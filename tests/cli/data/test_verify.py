@@ -39,6 +39,8 @@ def test_each_write_has_a_receipt_that_shows_what_happened(shared: Local) -> Non
     failed = ["txn: FAILURE, a condition did not hold", "put 'bill' = 'late'"]
     assert proven("txn", "-f", "txn") == failed
     assert proven("del", "bill") == ["del the key 'bill': 1 deleted"]
+    long = "k" * 300 + "\udcff"  # no other key may look the same
+    assert proven("del", long) == [f"del the key {long!r}: 0 deleted"]
     lease = shared.here("lease grant", "60").split()[1]
     assert proven("lease revoke", lease) == [f"lease revoke {lease}: 0 deleted"]
 
