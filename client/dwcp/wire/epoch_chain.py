@@ -165,7 +165,8 @@ def successor_fault(
     # records).
     if record.configuration != _configuration_digest(previous, record):
         return f"record {record.epoch} needs a record after {previous.epoch} that is missing"
-    if record.cluster_id != genesis.cluster_id:
+    # The trust never changes. With another one, old keys could give the true log other outcomes.
+    if (record.cluster_id, record.trust) != (genesis.cluster_id, genesis.trust):
         return f"record {record.epoch} belongs to another cluster"
     if (fault := admin_fault(genesis, previous, record, verifier)) is not None:
         return fault

@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.wire.backup import BackupEnd, BackupEntries, BackupPart, BackupRecords, framed
+from dwcp.wire.members.leases import LeaseVote
 from dwcp.wire.operations import (
     Access,
     AccessSetRequest,
@@ -252,6 +253,26 @@ def test_former_members_cannot_give_the_true_log_other_settings(tmp_path: Path) 
         tmp_path / "log", [replace(head, records=(*forged.certified, *head.records[2:])), *rest]
     )
     assert "records are not valid" in audit(file, *GENESIS, code=1).stderr
+
+
+def test_former_members_cannot_give_the_true_log_another_trust(tmp_path: Path) -> None:
+    """With Crash trust, one member's vote would expire the lease, and hide bob's delete."""
+    true, forged = Ledger(), Ledger()
+    true.switch()
+    forged.switch(trust="Crash")
+    true.write(LeaseGrantRequest(60, 7), put(b"k", lease=7))
+    true.vote(LeaseVote(1, 1, 0, expired=((1, 7),), halfway=()))
+    true.write(DeleteRangeRequest(b"k"), client="bob")
+    true.switch()
+    true.switch(has_entry=False)
+    true.replace_members(4)
+    true.write(put(b"later"))
+    head, *rest = true.log()
+    del true.certified[:2]  # a client keeps only those that it needs
+    file = save(
+        tmp_path / "log", [replace(head, records=(*forged.certified, *true.certified)), *rest]
+    )
+    assert "records are not valid" in audit(file, *true.directory(tmp_path), code=1).stderr
 
 
 def test_newer_records_expose_what_former_members_have_signed(tmp_path: Path) -> None:

@@ -19,12 +19,13 @@ from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody, batch_digest, enve
 from dwcp.wire.epoch_chain import records_file, successor
 from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
 from dwcp.wire.members.switch import AdminSwitch
-from dwcp.wire.operations import OpenSession, Operation
+from dwcp.wire.operations import MemberOperation, OpenSession, Operation
 from dwcp.wire.records import Member, scope_of
 from dwcp_cli.group import dwcp
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import document_parts, witness_of
 from dwcp_replica.store.backup.state import full_parts, incremental_parts
+from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.store import Store
 from dwcp_sim.world.process import reraise
 from support.client.members import Members, signer
@@ -67,6 +68,10 @@ class Ledger:
         session, acked = [*self._sequences].index(client) + 1, self._sequences[client]
         self._sequences[client] += 1
         self._send(client, EnvelopeBody(session, acked + 1, acked, operations, users=(user,)))
+
+    def vote(self, operation: MemberOperation) -> None:
+        """Execute an entry with an operation of the first member."""
+        self._append((member_envelope(self.hash, self._signers[0], operation),))
 
     def switch(self, *, has_entry: bool = True, **changes: Any) -> None:
         """Start an epoch whose record has these changes."""
