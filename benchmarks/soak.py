@@ -1,6 +1,6 @@
 """Wears out a cluster with default settings, and checks that disk and memory stay flat.
 
-    sudo .venv/bin/python benchmarks/soak.py --write docs/reference
+    sudo PYTHONPATH=tests .venv/bin/python benchmarks/soak.py --write docs/reference
 
 Four members run as processes, each on a tmpfs of 1 GiB. Clients overwrite small and large
 values, watch them, hold leases and edit documents, while one epoch follows the other. Everything
@@ -23,16 +23,22 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 import aiohttp
+import msgspec
 import psutil
 
 from dwcp import Client, DWCPError
-from dwcp_operator.admin.epochs import refresh_epoch
+from dwcp._net.http import http_session
+from dwcp._net.member_client import MemberError
+from dwcp._net.tls import pinned
+from dwcp_operator.admin.directory import admin_key_of, load_genesis
+from dwcp_operator.admin.epochs import newest_chain
+from dwcp_operator.cluster.probe import Probe, post_to_all
 from dwcp_operator.local import control, ports
 from dwcp_operator.local.gateway import request_port
 from dwcp_operator.local.layout import Layout, open_layout, prepare
@@ -41,6 +47,7 @@ from dwcp_operator.resource.manifest import load_manifest
 from dwcp_runtime.event_loop import EventLoop
 from dwcp_sim.command import commit
 from dwcp_sim.page import rewritten
+from support.mode_order import mode_order
 
 MIB: Final = 2**20
 MANIFEST: Final = (
@@ -92,7 +99,7 @@ class Soak:
         async with self._client() as client, aiohttp.ClientSession() as http:
             async with asyncio.TaskGroup() as background:
                 watching = background.create_task(self._watch())
-                await asyncio.gather(
+                work = (
                     self._write_small(),
                     self._write_small(),
                     self._write_at_gateway(http),
@@ -103,6 +110,7 @@ class Soak:
                     self._edit("other"),
                     self._measure(http),
                 )
+                await asyncio.wait([background.create_task(one) for one in work])
                 watching.cancel()
             await self._check_documents()
 
@@ -157,8 +165,19 @@ class Soak:
                 self.done["bytes"] += len(value)
 
     async def _end_epochs(self) -> None:
-        async for _ in self._paced("epochs", self.goals["epochs"]):
-            self.done["epochs"] = (await refresh_epoch(self._layout.root, 60, print)).epoch
+        """Order epochs that change nothing, so that their records need not be kept."""
+        root = self._layout.root
+        genesis = record = load_genesis(root).record
+        admin = admin_key_of(root, genesis)
+        async with http_session() as http:
+            probes = {one.name: Probe.of(http, one, pinned) for one in genesis.members}
+            async for _ in self._paced("epochs", self.goals["epochs"]):
+                order = mode_order(genesis, record, admin, record.settings.modes, record.protocol)
+                with suppress(MemberError):  # the last order may have taken effect meanwhile
+                    await post_to_all(probes, "/dwcp/v1/orders", msgspec.msgpack.encode(order))
+                await asyncio.sleep(0.2)
+                record = (await newest_chain(genesis, root, print)).current
+                self.done["epochs"] = record.epoch
 
     async def _hold_leases(self, client: Client) -> None:
         """Keep one lease alive all the time, and let many others expire."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
+import sys
 from collections import Counter
 from importlib import import_module
 from pathlib import Path
@@ -124,3 +125,12 @@ def test_a_mark_is_reached_only_within_its_bound(
     results: ModuleType, measured: float | None, bound: str, reached: str
 ) -> None:
     assert results.Mark("work", measured, bound, 2).row().endswith(f"| {reached} |")
+
+
+def test_every_benchmark_can_be_imported() -> None:
+    """Most run too rarely for anybody to notice that they use a name that is gone."""
+    paths = (path.relative_to(ROOT / "benchmarks") for path in ROOT.glob("benchmarks/**/*.py"))
+    names = [".".join(path.with_suffix("").parts) for path in paths if path.stem[0] != "_"]
+    folders = ["tests", "benchmarks", "benchmarks/load"]
+    code = f"import sys; sys.path += {folders}; import {', '.join(names)}"
+    subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True, timeout=100)
