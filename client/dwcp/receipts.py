@@ -81,7 +81,7 @@ def verify_receipt(
 
     Raises:
         BadReceipt: If the receipt is damaged, forged or from another cluster.
-        BadCluster: If `anchor` or `data_dir` cannot be used.
+        BadCluster: If `genesis`, `anchor` or `data_dir` cannot be used.
 
     Example:
         >>> written = await client.put("invoices/7", "paid", receipt=True)
@@ -93,10 +93,12 @@ def verify_receipt(
     """
     if (genesis, anchor, data_dir) == (None, None, None) or None not in (anchor, data_dir):
         raise TypeError("name the cluster that you trust: give one of genesis, anchor and data_dir")
-    if not all(map(isinstance, (receipt, genesis or ""), (bytes, str))):
-        raise TypeError("verify_receipt(): receipt must be bytes, and genesis must be str")
+    if not all(map(isinstance, (receipt, anchor or b"", genesis or ""), (bytes, bytes, str))):
+        raise TypeError("receipt and anchor must be a file's content as bytes, and genesis a str")
     file, requests, responses = _decode(receipt)
     if genesis is not None:
+        if len(genesis := genesis.strip()) != 64:  # the caller's mistake, and not the receipt's
+            raise BadCluster(f"{genesis!r} is not a hash of 64 hex digits")
         _check_cluster(file.genesis, genesis.lower())
     trusted = _trusted_chain(file.genesis, anchor, data_dir)
     chain = _chain(file.genesis, file.records, BadReceipt)

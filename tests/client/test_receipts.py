@@ -251,6 +251,8 @@ async def test_a_receipt_of_another_cluster_is_refused(client: Client, tmp_path:
             verify_receipt(receipt, **{name: source})
     with pytest.raises(TypeError, match="name the cluster"):
         verify_receipt(receipt)
+    with pytest.raises(TypeError, match="a file's content"):
+        verify_receipt(receipt, anchor="anchor.json")
 
 
 @pytest.mark.parametrize("bits", [[0], pytest.param(range(1, 8), marks=pytest.mark.slow)])

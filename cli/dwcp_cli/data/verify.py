@@ -19,7 +19,7 @@ from dwcp_cli.common.output import RESULT, cell_text, show, warn
 from dwcp_cli.data.keys import lease_text
 
 
-@click.command(epilog="Exit codes: 0 valid; 1 not valid; 2 wrong usage; 3 unusable anchor or DIR.")
+@click.command(epilog="Exit codes: 0 valid; 1 not valid; 2 wrong usage; 3 bad HASH, anchor or DIR.")
 @click.argument("file", type=EXISTING_FILE)
 @click.option("--genesis", metavar="HASH", help="The genesis hash that you trust.")
 @click.option("--anchor", type=EXISTING_FILE, help="A file from `dwcp admin anchor`.")

@@ -48,6 +48,8 @@ def test_each_write_has_a_receipt_that_shows_what_happened(shared: Local) -> Non
     assert "stolen keys" in verify("r", "--genesis", genesis).stderr
     assert not verify("r", "--genesis", genesis, "--require-current", code=1).stdout
     assert "not from the cluster" in verify("r", "--genesis", "0" * 64, code=1).stderr
+    assert verify("r", "--genesis", genesis + "\n").stdout.startswith("Valid")
+    assert "64 hex digits" in verify("r", "--genesis", genesis[:8], code=3).stderr
     assert "not a receipt" in verify("txn", "--genesis", genesis, code=1).stderr
     assert "name the cluster" in verify("r", code=2).stderr
     assert "cannot be read" in verify("r", "--data", ".", code=3).stderr
