@@ -217,7 +217,8 @@ def _signature(function: Any) -> str:
 
 def _parameters(function: Any) -> list[str]:
     # The annotations as they are written: msgspec's signatures have them evaluated.
-    written = function.__annotations__ if hasattr(function, "__match_args__") else {}
+    bases = reversed(function.__mro__) if hasattr(function, "__match_args__") else ()
+    written = {name: hint for base in bases for name, hint in inspect.get_annotations(base).items()}
     parameters: list[str] = []
     for one in inspect.signature(function).parameters.values():
         if one.kind is one.KEYWORD_ONLY and not any(text[0] == "*" for text in parameters):

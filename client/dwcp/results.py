@@ -37,7 +37,23 @@ class Header(Struct, frozen=True):
     receipt: bytes = b""
 
 
-class PutResult(Struct, frozen=True):
+class _Result(Struct, frozen=True):
+    header: Header
+
+    @property
+    def revision(self) -> int:
+        """The store's newest revision after the call. A call that changed keys has created it."""
+        return self.header.revision
+
+
+class _WriteResult(_Result, frozen=True):
+    @property
+    def receipt(self) -> bytes:
+        """The proof for `verify_receipt`. Empty unless the call had `receipt=True`."""
+        return self.header.receipt
+
+
+class PutResult(_WriteResult, frozen=True):
     """The result of `put`.
 
     Attributes:
@@ -45,21 +61,10 @@ class PutResult(Struct, frozen=True):
         prev_kv: The key's previous version, if it was requested and the key existed.
     """
 
-    header: Header
     prev_kv: KeyValue | None
 
-    @property
-    def revision(self) -> int:
-        """The revision that this write created."""
-        return self.header.revision
 
-    @property
-    def receipt(self) -> bytes:
-        """The proof for `verify_receipt`. Empty unless the call had `receipt=True`."""
-        return self.header.receipt
-
-
-class RangeResult(Struct, frozen=True):
+class RangeResult(_Result, frozen=True):
     """The result of `range`.
 
     Attributes:
@@ -69,18 +74,12 @@ class RangeResult(Struct, frozen=True):
         count: The number of keys in the range, regardless of `limit`.
     """
 
-    header: Header
     kvs: tuple[KeyValue, ...]
     more: bool
     count: int
 
-    @property
-    def revision(self) -> int:
-        """The store's newest revision at the time of the read, even if an older one was read."""
-        return self.header.revision
 
-
-class DeleteResult(Struct, frozen=True):
+class DeleteResult(_WriteResult, frozen=True):
     """The result of `delete`.
 
     Attributes:
@@ -89,22 +88,11 @@ class DeleteResult(Struct, frozen=True):
         prev_kvs: The deleted keys with their values, if they were requested.
     """
 
-    header: Header
     deleted: int
     prev_kvs: tuple[KeyValue, ...]
 
-    @property
-    def revision(self) -> int:
-        """The store's revision after the deletion."""
-        return self.header.revision
 
-    @property
-    def receipt(self) -> bytes:
-        """The proof for `verify_receipt`. Empty unless the call had `receipt=True`."""
-        return self.header.receipt
-
-
-class ExecuteResult(Struct, frozen=True):
+class ExecuteResult(_Result, frozen=True):
     """The result of `execute`.
 
     Attributes:
@@ -112,17 +100,11 @@ class ExecuteResult(Struct, frozen=True):
         results: For each operation, in order, its response or a `Failure`.
     """
 
-    header: Header
     results: tuple[Result, ...]
-
-    @property
-    def revision(self) -> int:
-        """The store's revision after the last operation."""
-        return self.header.revision
 
 
 @checked
-class TxnResult(Struct, frozen=True):
+class TxnResult(_WriteResult, frozen=True):
     """The result of `txn`. It is true if the transaction succeeded.
 
     Attributes:
@@ -131,19 +113,8 @@ class TxnResult(Struct, frozen=True):
         responses: etcd's response to each operation of the branch that ran, in order.
     """
 
-    header: Header
     succeeded: bool
     responses: tuple[TxnStep, ...]
-
-    @property
-    def revision(self) -> int:
-        """The store's revision after the transaction."""
-        return self.header.revision
-
-    @property
-    def receipt(self) -> bytes:
-        """The proof for `verify_receipt`. Empty unless the call had `receipt=True`."""
-        return self.header.receipt
 
     @property
     def kvs(self) -> tuple[KeyValue, ...]:
