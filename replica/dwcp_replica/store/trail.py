@@ -238,5 +238,6 @@ def _rights(access: wire.Access) -> Iterator[str]:
     if access.admin:
         yield "admin"
     for grant in access.grants:
-        keys = " to ".join(repr(key)[1:] for key in (grant.key, grant.range_end) if key)
+        end = "the end" if grant.range_end == b"\0" else repr(grant.range_end)[1:]
+        keys = repr(grant.key)[1:] + f" to {end}" * bool(grant.range_end)
         yield "read " * grant.read + "write " * grant.write + keys
