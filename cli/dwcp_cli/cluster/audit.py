@@ -15,19 +15,12 @@ import click
 import msgspec
 
 from dwcp.errors import BadCluster
-from dwcp.identity import Ed25519Verifier
-from dwcp.wire.epoch_chain import RecordChain
 from dwcp_cli.cluster.backup import GENESIS_HASH, KEY_FILE, genesis_hash_in
-from dwcp_cli.common.exit_codes import (
-    EXIT_NO_ANSWER,
-    EXIT_REFUSED,
-    exit_on_admin_errors,
-    fail,
-)
+from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_REFUSED, exit_on_admin_errors, fail
 from dwcp_cli.common.options import data_option, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, output_format, serialize, show, warn
 from dwcp_cli.common.progress import progress
-from dwcp_operator.admin.directory import load_genesis, load_records
+from dwcp_operator.admin.directory import load_chain, load_genesis
 from dwcp_operator.backups import audit_report
 from dwcp_operator.backups.audit import BLOCK_ROWS, Audit
 from dwcp_operator.backups.audit_report import COLUMNS, Fields, Filter
@@ -74,9 +67,12 @@ def audit(
     has_only_hash = genesis and sources and given is click.core.ParameterSource.DEFAULT
     if genesis is None:
         genesis = genesis_hash_in(data_dir) if sources else load_genesis(data_dir).record.hash()
+    known = None if has_only_hash else load_chain(data_dir, warn)
+    if known and known.genesis.hash() != genesis:
+        fail(EXIT_REFUSED, "--genesis is another cluster: use `dwcp audit SOURCE --genesis HASH`")
     with TemporaryFile() as spool:
         try:
-            found = Audit(genesis, None if has_only_hash else _known(data_dir), spool)
+            found = Audit(genesis, known, spool)
             with progress(found.progress):
                 if sources:
                     found.read(sources, read_key(key_file))
@@ -85,14 +81,10 @@ def audit(
         except (BackupError, NotTakenError, BadCluster) as error:
             code = EXIT_REFUSED if isinstance(error, BackupError) else EXIT_NO_ANSWER
             fail(code, cell_text(error))  # it may quote a member, or the name of a file
+        names = sorted({one.name for record in found.records.records for one in record.clients})
+        if wanted["client"] not in (None, *names):  # no rows would look like proof of innocence
+            raise click.UsageError(f"--client must be one of: {cell_text(', '.join(names))}")
         _print(audit_report.summary(found), audit_report.rows(found, Filter(**wanted)))
-
-
-def _known(data_dir: Path) -> RecordChain:
-    chain = RecordChain(load_genesis(data_dir).record, Ed25519Verifier())
-    if fault := chain.extend(load_records(data_dir, warn)):
-        raise BackupError(f"the epoch records in {data_dir} are not valid: {fault}")
-    return chain
 
 
 def _print(summary: Fields, rows: Iterable[Fields]) -> None:

@@ -12,6 +12,7 @@ from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE, no_cluster, stored
 from dwcp._net.tls import Trust
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
+from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.epochs import CertifiedRecord
 from dwcp.wire.records import EpochRecord, SignedGenesis, check_genesis, decode_genesis
 from dwcp_operator.admin.errors import AdminError, NoClusterError
@@ -69,6 +70,14 @@ def load_records(data_dir: Path, warn: Warn) -> tuple[CertifiedRecord, ...]:
     except (msgspec.DecodeError, OSError) as error:
         warn(f"{data_dir / EPOCHS_FILE} cannot be read: {error}")
         return ()
+
+
+def load_chain(data_dir: Path, warn: Warn) -> RecordChain:
+    """The genesis and the saved epoch records, as far as they are valid. Raises AdminError."""
+    chain = RecordChain(load_genesis(data_dir).record, Ed25519Verifier())
+    if fault := chain.extend(load_records(data_dir, warn)):
+        warn(f"the epoch records in {data_dir} are not valid: {fault}")
+    return chain
 
 
 def load_trust(data_dir: Path) -> Trust:

@@ -23,14 +23,7 @@ from dwcp._client.directory import trust_in
 from dwcp._net.http import http_session
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.backup import (
-    PART_BYTES_MAX,
-    BackupDamagedError,
-    BackupHead,
-    Permit,
-    framed,
-    parts_of,
-)
+from dwcp.wire.backup import PART_BYTES_MAX, Permit, framed
 from dwcp.wire.quorum import down_max
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.sites import owner_key, sites_of
@@ -304,7 +297,7 @@ class Attempt:
             expired = self._catalog.expired(self._name, keep, days, time.time())
             for chain in self._catalog.chains(self._name):
                 # An empty cluster with a lost cluster's name must not delete that one's backups.
-                if chain.name(0) in expired and not self._is_ours(chain):
+                if chain.name(0) in expired and self._catalog.genesis(chain) != self._genesis:
                     expired = [name for name in expired if not name.startswith(chain.stem)]
                     self._warnings.append(
                         f"{chain.name(0)} is unreadable or belongs to another cluster, so it is "
@@ -315,11 +308,3 @@ class Attempt:
                 on_removed(self._catalog.storage.url(name))
         except OSError as error:
             self._warnings.append(f"old backups were not deleted: {error}")
-
-    def _is_ours(self, chain: Chain) -> bool:
-        """Whether the chain's full backup has this cluster's genesis."""
-        try:
-            head = next(parts_of(self._catalog.read(chain.name(0))), None)
-        except (BackupError, BackupDamagedError, OSError):
-            return False
-        return isinstance(head, BackupHead) and head.genesis.record == self._genesis

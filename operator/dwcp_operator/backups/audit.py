@@ -85,7 +85,7 @@ class Audit:
         self._parts: list[_Part] = []
         self._replay = Replay(genesis)
         self._done_bytes = self._all_bytes = 0
-        self._has_quorum = True
+        self._warnings: list[str] = []
 
     def progress(self) -> str:
         """How far `read` is. Another thread may ask."""
@@ -102,13 +102,13 @@ class Audit:
             unused = Catalog(open_storage(scratch), None)
             attempt = Attempt(data_dir, permit_file, unused, Path(scratch), "", warn, run)
             attempt.download(timeout_s)
-            self._has_quorum = attempt.has_quorum
+            if not attempt.has_quorum:
+                self._warnings.append("recent changes may be missing: too few members answered")
             self.read([str(attempt.file)], None)
 
     def read(self, sources: Sequence[str], key: bytes | None) -> None:
         """Verify all chains in these locations or files. Raises BackupError, OSError."""
-        found = (Catalog.find(source, key) for source in sources)
-        chains = [(catalog, chain) for catalog, some, _ in found for chain in some]
+        chains = [one for source in sources for one in self._find(source, key)]
         self._all_bytes = sum(chain.size_bytes for _, chain in chains)
         for catalog, chain in chains:
             self._parts.append(self._read_chain(catalog, chain))
@@ -153,8 +153,9 @@ class Audit:
         """What may be missing, and what the keys of former members could have forged."""
         for (_, last), (after, _) in pairwise(self.covered(CHANGES)):
             yield f"changes may be missing from revision {last.revision} to {after.revision}"
-        if not self._has_quorum:
-            yield "recent changes may be missing: too few members answered"
+        yield from self._warnings
+        if any(self.records.genesis.previous):
+            yield "this cluster was restored: for earlier changes, audit the old cluster's backups"
         # A forged backup would not show that members were replaced.
         if self._known is None or self._is_former(self._known.current.epoch):
             yield (
@@ -171,6 +172,17 @@ class Audit:
         assert then is not None, "its records were added"
         gone = sum(now.member_with(member.identity) is None for member in then.members)
         return gone + liars(len(now.members), now.trust) >= quorum(len(then.members), then.trust)
+
+    def _find(self, source: str, key: bytes | None) -> Iterator[tuple[Catalog, Chain]]:
+        """The chains to read. After a restore, a location also has those of another cluster."""
+        catalog, chains, _ = Catalog.find(source, key)
+        hashes = [record.hash() if record else None for record in map(catalog.genesis, chains)]
+        for chain, genesis in zip(chains, hashes, strict=True):
+            # A damaged chain, or a source without this cluster, must be read and refused.
+            if genesis and genesis != self._genesis and self._genesis in hashes:
+                self._warnings.append(f"skipped {chain.stem}: it has the genesis {genesis.hex()}")
+            else:
+                yield catalog, chain
 
     def _read_chain(self, catalog: Catalog, chain: Chain) -> _Part:
         part = _Part(catalog.storage.url(chain.last.name), self._spool.tell())

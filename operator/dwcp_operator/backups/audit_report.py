@@ -74,16 +74,17 @@ def rows(audit: Audit, wanted: Filter) -> Iterator[Fields]:
     """The wanted rows, oldest first."""
     records = audit.records.records
     names = {client.key: client.name for record in records for client in record.clients}
-    steps, revision = deque(pairwise(records)), 0
+    # A rule that the cluster had from the start gets a row too: auditors ask since when it holds.
+    no_rule = replace(records[0].settings, append_only=()).encoded()
+    steps, revision = deque(pairwise((replace(records[0], encoded_settings=no_rule), *records))), 0
     switched_ms: dict[int, int] = {}
 
     def configuration(old: EpochRecord, new: EpochRecord) -> Iterator[Fields]:
         wall_ms = switched_ms.pop(new.epoch, None)
+        at_revision = 0 if wall_ms is None else revision
         request = Request(new.start_index, 0, new.epoch, wall_ms or 0)
         for operation, phrases in _differences(old, new).items():
-            change = Change(
-                0 if wall_ms is None else revision, operation, detail="; ".join(phrases)
-            )
+            change = Change(at_revision, operation, detail="; ".join(phrases))
             if phrases and wanted.takes("", change):
                 more = {"epoch": new.epoch, "approvers": tuple(_approvers(old, new))}
                 yield _fields(request, change, names) | more

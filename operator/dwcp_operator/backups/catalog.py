@@ -14,6 +14,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import pairwise
@@ -21,6 +22,9 @@ from pathlib import Path
 from statistics import median_low
 from typing import Final
 
+from dwcp.identity import Ed25519Verifier
+from dwcp.wire.backup import BackupDamagedError, BackupHead, parts_of
+from dwcp.wire.records import EpochRecord, check_genesis
 from dwcp_operator.backups.download import SUFFIX
 from dwcp_operator.backups.encryption import decrypt, encrypt
 from dwcp_operator.backups.errors import BackupError
@@ -109,6 +113,14 @@ class Catalog:
     def read(self, name: str) -> Iterator[bytes]:
         """Read and decrypt a backup."""
         return decrypt(self.storage.read(name), self.key)
+
+    def genesis(self, chain: Chain) -> EpochRecord | None:
+        """The genesis of a chain's cluster. None if it is damaged or cannot be read."""
+        with suppress(BackupError, BackupDamagedError, OSError):
+            head = next(parts_of(self.read(chain.name(0))), None)
+            if isinstance(head, BackupHead) and not check_genesis(head.genesis, Ed25519Verifier()):
+                return head.genesis.record
+        return None
 
     def add(self, name: str, path: Path) -> None:
         """Encrypt and store a file, then read it back."""

@@ -22,10 +22,9 @@ import yaml
 from dwcp._net.http import http_session
 from dwcp._net.member_client import ask_statuses, clients_of, follow_chain
 from dwcp._net.tls import pinned
-from dwcp.identity import Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import quorum
-from dwcp_operator.admin.directory import load_admin_key, load_genesis, load_records
+from dwcp_operator.admin.directory import load_admin_key, load_chain
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.local_restore import claim, commit
 from dwcp_operator.backups.replay import Verified
@@ -47,8 +46,7 @@ def prepare_recovery(
     `shared` is the backup that the sites have chosen. `volumes.until` accepts the loss.
     Raises AdminError, BackupError, OSError, QuorumAliveError.
     """
-    chain = RecordChain(load_genesis(data_dir).record, Ed25519Verifier())
-    chain.extend(load_records(data_dir, volumes.warn))
+    chain = load_chain(data_dir, volumes.warn)
     has_sites = chain.current.has_sites
     if has_sites and shared is None:
         raise BackupError(

@@ -97,6 +97,34 @@ def test_filters(tmp_path: Path) -> None:
         assert [row["revision"] for row in rows] == revisions, options
 
 
+def test_a_name_that_no_client_ever_had_is_an_error(tmp_path: Path) -> None:
+    file = save(tmp_path / "chain", *story()[1])
+    assert "one of: ann, app, bob" in audit(file, *GENESIS, "--client", "eve", code=2).stderr
+
+
+def test_a_rule_from_the_genesis_has_a_row(tmp_path: Path) -> None:
+    ledger = Ledger(encoded_settings=Settings(append_only=("a/",)).encoded())
+    rows = audited(save(tmp_path / "log", ledger.log()), *ledger.directory(tmp_path))
+    assert columns(rows, "epoch", "detail") == [(0, "with append-only 'a/'")]
+
+
+def test_two_clusters_can_share_a_location(tmp_path: Path) -> None:
+    old, new = Ledger(), Ledger(cluster="second")
+    old.write(put(b"old"))
+    new.write(put(b"new"))
+    save(tmp_path / "old", old.log())
+    file, data = save(tmp_path / "new", new.log()), new.directory(tmp_path)
+    assert columns(audited(tmp_path, *GENESIS), "key") == [("old",)]
+    rows = audited(tmp_path, *data)
+    assert columns(rows, "key") == [("new",)]
+    assert rows[0]["warnings"] == [f"skipped old: it has the genesis {old.hash.hex()}"]
+    assert "is another cluster" in audit(tmp_path, *data, *GENESIS, code=1).stderr
+    assert "belongs to the cluster" in audit(tmp_path, file, *GENESIS, code=1).stderr
+    # A changed genesis does not pass for another cluster's.
+    (tmp_path / "bad.dwcpbackup").write_bytes(file.read_bytes().replace(b"second", b"secund"))
+    assert "bad.dwcpbackup" in audit(tmp_path, *data, code=1).stderr
+
+
 def test_changes_of_sites_name_their_approvers(tmp_path: Path) -> None:
     ledger, policy = Ledger(), policy_of(NAMES)
     members = zip(NAMES, ledger.record.members, strict=True)

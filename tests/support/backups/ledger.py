@@ -51,8 +51,9 @@ def audited(*words: object) -> list[dict[str, Any]]:
 class Ledger:
     """Four members, and the clients ann and bob. All instances have the same keys."""
 
-    def __init__(self) -> None:
+    def __init__(self, **genesis: Any) -> None:
         members = Members(others=("ann", "bob"))
+        members.genesis = replace(members.genesis, **genesis)
         self._genesis, self._signers = members.signed_genesis(), members.signers
         self.record, self.hash = members.genesis, members.genesis.hash()
         self.certified: list[CertifiedRecord] = []
