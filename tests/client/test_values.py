@@ -42,6 +42,8 @@ def example(kind: Any) -> Any:
             return example(kind.types[0])
         case types.VarTupleType():
             return (example(kind.item_type),)
+        case types.TupleType():
+            return tuple(map(example, kind.item_types))
         case types.LiteralType():
             return kind.values[0]
     simple = {types.IntType: 1, types.BoolType: True, types.StrType: "a", types.BytesType: b"a"}
