@@ -79,11 +79,11 @@ def test_answers_survive_wrong_code_an_update_a_restore_and_a_recovery(
         assert versions_so_far(local) == b"11"
         assert sum(pid != before[name] for name, pid in local.pids().items()) == 1
 
+        install(tmp_path / "code", 1, 2)
         (chain := tmp_path / "chain").mkdir()
         local.ok("backup create", "--to", str(chain))
         before_update = datetime.now(UTC).isoformat()
 
-        install(tmp_path / "code", 1, 2)
         local.here("up", "-f", manifest(2), "--timeout=150s")
         assert versions_so_far(local) == b"112"
         assert local.names() == [*before]
