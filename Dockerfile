@@ -13,7 +13,7 @@ ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=igno
 # Only the build environment contains pip. The shipped environment does not.
 RUN python3 -m venv /build && python3 -m venv --without-pip /opt/dwcp
 WORKDIR /source
-COPY requirements.txt requirements-build.txt ./
+COPY tools/requirements.txt tools/requirements-build.txt ./
 RUN --mount=type=bind,from=wheels,target=/wheels \
     /build/bin/pip install --quiet --require-hashes --requirement requirements-build.txt && \
     /build/bin/pip --python /opt/dwcp/bin/python install --quiet --no-compile \

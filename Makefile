@@ -40,25 +40,25 @@ venv-is-ours:
 		{ echo ".venv was set up for another folder. Run: rm -r .venv"; exit 1; }
 
 # site-packages is listed to bring back the locked versions after `uv run` has installed others.
-INSTALL_INPUTS := .venv/bin/pip requirements-build.txt pyproject.toml simulator/pyproject.toml
+INSTALL_INPUTS := .venv/bin/pip tools/requirements-build.txt pyproject.toml tests/packages/pyproject.toml
 INSTALL_INPUTS += $(if $(wildcard .venv/bin/pip),$(wildcard .venv/lib/*/site-packages))
 
-.venv/.installed: $(INSTALL_INPUTS) requirements.txt
+.venv/.installed: $(INSTALL_INPUTS) tools/requirements.txt
 	@echo "installing DWCP into .venv"
-	@tools/install.sh -r requirements.txt -r requirements-build.txt
+	@tools/install.sh -r tools/requirements.txt -r tools/requirements-build.txt
 	@touch $@
 
-.venv/.installed-dev: $(INSTALL_INPUTS) requirements-dev.txt
+.venv/.installed-dev: $(INSTALL_INPUTS) tools/requirements-dev.txt
 	@echo "installing DWCP and the test tools into .venv"
-	@tools/install.sh -r requirements-dev.txt -r requirements-build.txt
+	@tools/install.sh -r tools/requirements-dev.txt -r tools/requirements-build.txt
 	@touch .venv/.installed $@
 
 lock: .venv/bin/pip ## update the locked requirements
-	@$(PIP) install --require-hashes -r requirements-install.txt
-	@$(LOCK) pyproject.toml -o requirements.txt
-	@$(LOCK) pyproject.toml --group dev -o requirements-dev.txt
-	@$(LOCK) --group build -o requirements-build.txt
-	@$(LOCK) --group install -o requirements-install.txt
+	@$(PIP) install --require-hashes -r tools/requirements-install.txt
+	@$(LOCK) pyproject.toml -o tools/requirements.txt
+	@$(LOCK) pyproject.toml --group dev -o tools/requirements-dev.txt
+	@$(LOCK) --group build -o tools/requirements-build.txt
+	@$(LOCK) --group install -o tools/requirements-install.txt
 	@$(LOCK) client/pyproject.toml examples/shop/requirements.in -o tests/support/peers/environments/shop.txt
 
 demo: setup ## four replicas; one is killed, one lies; nothing is lost (no root, no network)
@@ -145,7 +145,7 @@ sim: setup ## run the simulator with new seeds for a minute
 	@$(BIN)/dwcp sim campaign --seconds 60
 
 model: ## search the switching protocol for mistakes, about four minutes (docs/design/epochs.md)
-	@PYTHONPATH=simulator $(PYTHON) -m dwcp_model
+	@PYTHONPATH=tests/packages $(PYTHON) -m dwcp_model
 
 bench: setup-dev ## compare with etcd, about ten minutes; writes docs/reference/performance.md
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare etcd --write
@@ -158,12 +158,12 @@ bench-all: bench ## bench, and all other marks of speed, about half an hour; wri
 	@test ! -d ../shared/conformance/text_traces || PYTHONPATH=tests:benchmarks $(BIN)/python benchmarks/documents.py --write
 
 docs: setup-dev ## build the documentation site into build/site; needs Node.js
-	@cd console && npm ci --no-audit --no-fund --silent
+	@cd operator/console && npm ci --no-audit --no-fund --silent
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet
 	@echo "open build/site/index.html; for search, run  $(BIN)/mkdocs serve"
 
 console: ## build the web console into the Python package; needs Node.js
-	@cd console && npm ci --no-audit --no-fund --silent && npm run --silent check && npm run --silent build
+	@cd operator/console && npm ci --no-audit --no-fund --silent && npm run --silent check && npm run --silent build
 
 picture: setup-dev ## take the README's picture of the console, about five minutes; needs Chromium
 	@PYTHONPATH=tests $(BIN)/python -m support.console.readme_picture
@@ -175,9 +175,9 @@ reference: setup-dev ## write the reference pages for commands, metrics and erro
 	@$(BIN)/python -m tools.reference
 
 generate: reference ## regenerate CRDs, reference pages, traces and latency tables
-	@$(BIN)/python -m dwcp_operator.resource.crds > crds/dwcpclusters.yaml
+	@$(BIN)/python -m tools.crds > crds/dwcpclusters.yaml
 	@cp crds/dwcpclusters.yaml charts/dwcp-operator/files/dwcpclusters.yaml
-	@$(BIN)/python -m dwcp_operator.resource.crds backups > crds/dwcpbackups.yaml
+	@$(BIN)/python -m tools.crds backups > crds/dwcpbackups.yaml
 	@cp crds/dwcpbackups.yaml charts/dwcp-operator/files/dwcpbackups.yaml
 	@$(BIN)/python -m tools.resource_reference backups > docs/reference/dwcpbackup.md
 	@$(BIN)/python -m tools.values_schema > charts/dwcp-cluster/values.schema.json

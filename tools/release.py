@@ -72,10 +72,10 @@ def bill_of_materials(version: str, debian: Iterable[tuple[str, str]] = ()) -> d
 
 
 def _dependencies() -> Iterator[tuple[str, str, str]]:
-    locked = (ROOT / "requirements.txt").read_text()
+    locked = (ROOT / "tools/requirements.txt").read_text()
     for name, version in re.findall(r"^([\w.-]+)(?:\[.*\])?==(\S+)", locked, re.MULTILINE):
         yield "pypi", name, version
-    packages = json.loads((ROOT / "console" / "package-lock.json").read_text())["packages"]
+    packages = json.loads((ROOT / "operator/console" / "package-lock.json").read_text())["packages"]
     for path, package in packages.items():
         if path and not package.get("dev"):
             yield "npm", path.rpartition("node_modules/")[2], package["version"]
@@ -119,7 +119,7 @@ def main() -> None:
         shutil.make_archive(f"{folder}/dwcp-olm-bundle-{version}", "gztar", temporary, "bundle")
         print("building the image for amd64 and arm64; this takes a few minutes", flush=True)
         debian = build_image(wheel, version, folder / f"dwcp-image-{version}.oci.tar")
-        shutil.copy(ROOT / "requirements.txt", folder)
+        shutil.copy(ROOT / "tools/requirements.txt", folder)
         materials = json.dumps(bill_of_materials(version, debian), indent=2)
         (folder / f"dwcp-{version}.cdx.json").write_text(materials + "\n")
         (folder / "RELEASE_NOTES.md").write_text(notes)

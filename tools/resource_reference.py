@@ -7,8 +7,9 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from dwcp_operator.resource import backups, crds
+from dwcp_operator.resource import backups
 from dwcp_operator.resource import cluster as resources
+from tools import crds
 
 _HEADER = f"""\
 # {resources.KIND} ({resources.API_VERSION})

@@ -10,7 +10,8 @@ import sys
 from typing import Any
 
 from dwcp.wire.quorum import SIZES
-from dwcp_operator.resource import crds, rules
+from dwcp_operator.resource import rules
+from tools import crds
 
 Schema = dict[str, Any]
 

@@ -24,8 +24,8 @@ import grpc
 
 from dwcp.client import Client
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_operator.diagnostics.bench import Latencies
 from dwcp_runtime.event_loop import EventLoop
-from dwcp_torture.bench import Latencies
 
 PATIENCE_S = 60
 VALUE = bytes(256)

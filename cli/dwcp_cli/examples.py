@@ -92,8 +92,6 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "links": ["-o json"],
     "report": ["--to bug.tar.gz"],
     "links predict": ["-f sites.yaml"],
-    "demo": [""],
-    "torture": ["--minutes 5 --seed 7"],
     "completion": ["bash > dwcp.bash"],
 }
 """For each command, the arguments of its examples."""

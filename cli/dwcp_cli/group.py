@@ -1,6 +1,6 @@
 """The command group: a table of commands, each loaded only when it runs.
 
-Other packages add commands through the entry point group `dwcp.commands`, as the simulator does.
+Other packages add commands through the entry point group `dwcp.commands`, as tests/packages does.
 """
 
 from __future__ import annotations
@@ -76,16 +76,12 @@ SECTIONS: Final[Sections] = {
         "completion": Lazy("completion:completion", "Set up tab completion in your shell."),
     },
     TRIALS: {
-        "demo": Lazy("trials.demo:demo", "Watch a cluster survive a crash and a lying member."),
-        "bench": Lazy("trials.bench:bench", "Measure a cluster's speed."),
-        "torture": Lazy("trials.torture:torture", "Test a throw-away cluster with random faults."),
+        "bench": Lazy("diagnostics.bench:bench", "Measure a cluster's speed."),
     },
 }
 COMMANDS: Final = {name: lazy for section in SECTIONS.values() for name, lazy in section.items()}
-NO_SIMULATOR: Final = (
-    "`dwcp sim` needs a checkout: clone DWCP's repository, run `make setup` there, and use "
-    "`.venv/bin/dwcp sim`"
-)
+CHECKOUT_ONLY: Final = ("demo", "sim", "torture")
+"""These commands inject faults, so they are in no wheel."""
 
 
 def plugins() -> dict[str, str]:
@@ -145,8 +141,9 @@ class LazyGroup(click.Group):
             return _built_in(cmd_name)
         if (path := plugins().get(cmd_name)) is not None:
             return load(path)
-        if cmd_name == "sim" and not ctx.resilient_parsing:  # tab completion must print no error
-            fail(EXIT_BAD_INPUT, NO_SIMULATOR)
+        if cmd_name in CHECKOUT_ONLY and not ctx.resilient_parsing:  # completion prints no error
+            how = "clone DWCP's repository, run `make setup` there, and use its .venv/bin/dwcp"
+            fail(EXIT_BAD_INPUT, f"the command `{cmd_name}` needs a checkout: {how}")
         return None
 
     def resolve_command(

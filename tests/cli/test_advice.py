@@ -54,7 +54,7 @@ FOLLOWED = {
 MENTION = "names a command, and doesn't ask the user to type it as it is"
 SAME = "hard to provoke; a test follows the same command from another message"
 KUBERNETES = "tests/kube/access/test_plugin.py"
-GUIDES = "tests/test_how_to.py"
+GUIDES = "tests/docs/test_how_to.py"
 NOT_FOLLOWED = {
     MENTION: {
         "cli/cluster/admin.py: admin client export",
@@ -114,12 +114,9 @@ NOT_FOLLOWED = {
         "replica/api/documents.py: doc token",
     },
     "tests/cli/diagnostics/test_evidence.py": {"console/src/evidence.tsx: evidence"},
-    "tests/cli/trials/test_demo.py": {"cli/trials/demo.py: demo"},
-    "tests/cli/trials/test_torture.py": {"cli/trials/torture.py: torture"},
     "tests/gateway/auth/test_accounts.py": {"gateway/auth/account_store.py: gateway disable-auth"},
     "tests/operator/backups/test_local_restore.py": {"operator/backups/local_restore.py: up"},
-    "tests/simulator/test_command.py": {"cli/group.py: sim"},
-    "tests/test_upgrade.py": {"operator/local/changes.py: restart"},
+    "tests/release/test_upgrade.py": {"operator/local/changes.py: restart"},
 }
 """The other suggestions, by the reason or by the test that runs the command."""
 
@@ -130,7 +127,7 @@ SUGGESTION = re.compile(r"(?:^|[`\"]|: |; )((?:kubectl )?dwcp [a-z][^`\";\n]*)")
 
 
 def suggestions() -> Iterator[tuple[Message, str]]:
-    pages = (ROOT / "console" / "src").glob("*.*")
+    pages = (ROOT / "operator/console" / "src").glob("*.*")
     texts = [Message(f"console/src/{path.name}", path.read_text()) for path in pages]
     for message in (*messages(("dwcp ",)), *texts):
         for line in SUGGESTION.findall(message.text):
@@ -292,7 +289,7 @@ def test_advice_leads_from_no_cluster_to_a_first_key(tmp_path: Path) -> None:
 
 # --- missing clusters and files --------------------------------------------------------------
 
-CREATE_A_CLUSTER = ("up", "torture", "backup restore")
+CREATE_A_CLUSTER = ("up", "backup restore")
 
 
 def examples_with_data() -> Iterator[list[str]]:

@@ -14,8 +14,10 @@ from dwcp_cli import examples
 from dwcp_cli.examples import walk
 from dwcp_cli.group import dwcp
 from dwcp_sim import command as simulator
+from dwcp_torture import command as torture
+from dwcp_torture import demo_command
 
-EXAMPLES = examples.EXAMPLES | simulator.EXAMPLES
+EXAMPLES = examples.EXAMPLES | simulator.EXAMPLES | torture.EXAMPLES | demo_command.EXAMPLES
 pytestmark = pytest.mark.lint
 
 FOLDERS = ("backups", "certificates", ".dwcp/members/demo-0")

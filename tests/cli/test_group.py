@@ -45,15 +45,19 @@ def test_optimised_python_is_refused() -> None:
     assert "python -O" in done.stderr
 
 
-def test_the_simulator_is_added_through_its_entry_point() -> None:
-    assert "\n  sim " in CliRunner().invoke(dwcp, ["--help"]).output
-    assert "Usage: dwcp sim" in CliRunner().invoke(dwcp, ["sim", "--help"]).output
+@pytest.mark.parametrize("name", group.CHECKOUT_ONLY)
+def test_the_checkout_adds_commands_through_entry_points(name: str) -> None:
+    assert f"\n  {name} " in CliRunner().invoke(dwcp, ["--help"]).output
+    assert f"Usage: dwcp {name}" in CliRunner().invoke(dwcp, [name, "--help"]).output
 
 
-def test_without_a_checkout_sim_says_how_to_get_it(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("name", group.CHECKOUT_ONLY)
+def test_without_a_checkout_the_error_says_how_to_get_one(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(group, "plugins", dict)
-    assert "\n  sim " not in CliRunner().invoke(dwcp, ["--help"]).output
-    result = CliRunner().invoke(dwcp, ["sim", "--seed", "7"])
+    assert f"\n  {name} " not in CliRunner().invoke(dwcp, ["--help"]).output
+    result = CliRunner().invoke(dwcp, [name, "--seed", "7"])
     assert result.exit_code == 2
     (line,) = result.stderr.splitlines()
     assert "needs a checkout" in line

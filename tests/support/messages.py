@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-SHIPPED = ("cli", "client", "console", "gateway", "operator", "replica", "runtime", "torture")
+SHIPPED = sorted(path.parent for path in ROOT.glob("*/dwcp*/__init__.py"))
 
 
 @dataclass(frozen=True)
@@ -16,15 +16,16 @@ class Message:
     """A string in the code. Each field of an f-string appears as its source text in braces."""
 
     file: str
-    """The path below the package, after its folder's name, such as `operator/local/layout.py`."""
+    """The path below the package, after its short name, such as `operator/local/layout.py`."""
     text: str
     is_help: bool = False
 
 
 def messages(containing: tuple[str, ...]) -> Iterator[Message]:
     """The strings with one of these lower-case words, except docstrings and those of asserts."""
-    for folder in SHIPPED:
-        for path in sorted(ROOT.glob(f"{folder}/dwcp*/**/*.py")):
+    for package in SHIPPED:
+        folder = package.name.partition("_")[2] or "client"
+        for path in sorted(package.rglob("*.py")):
             source = path.read_text()
             if "_pb2" not in path.name and any(word in source.lower() for word in containing):
                 file = "/".join((folder, *path.relative_to(ROOT).parts[2:]))

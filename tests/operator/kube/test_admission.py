@@ -18,13 +18,14 @@ from dwcp_operator.kube.objects.names import RESTORED_LABEL, Object, Subject
 from dwcp_operator.kube.objects.pod import PodSettings, pod
 from dwcp_operator.kube.process.options import from_environment
 from dwcp_operator.kube.snapshot import subject_of
-from dwcp_operator.resource import crds, rules, template_schema
+from dwcp_operator.resource import rules, template_schema
 from dwcp_operator.resource.backups import DWCPBackup
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import reconciler
 from support.kube.rounds import condition, rounds, status_of
 from support.kube.subjects import resource, subject
 from support.pod_templates import ADMIN, REFUSED_BY_THE_CRD, sidecar
+from tools import crds
 
 SETTINGS = PodSettings("dwcp:1")
 SOURCE = {"claim": "backups", "keySecretName": "key", "file": "a", "genesisHash": "0" * 64}

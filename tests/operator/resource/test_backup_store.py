@@ -8,10 +8,10 @@ import celpy
 import pytest
 from pydantic import ValidationError
 
-from dwcp_operator.resource import crds
 from dwcp_operator.resource.backups import BackupSpec
 from dwcp_operator.resource.cluster import BackupSource
 from support.kube.subjects import subject
+from tools import crds
 
 S3 = {"s3": {"url": "s3://backups/demo", "secretName": "s3"}}
 CLAIM = {"claim": "backups"}

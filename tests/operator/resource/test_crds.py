@@ -7,8 +7,9 @@ from typing import Any, get_args
 import pytest
 import yaml
 
-from dwcp_operator.resource import crds, rules
+from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import ClusterSpec, ConditionType
+from tools import crds
 from tools import resource_reference as reference
 
 ROOT = Path(__file__).parents[3]
@@ -23,7 +24,7 @@ def spec_schema() -> dict[str, Any]:
 def test_the_definition_is_not_stale() -> None:
     path = ROOT / "crds" / "dwcpclusters.yaml"
     assert path.read_text() == crds.render(), (
-        "repeat: python -m dwcp_operator.resource.crds > crds/dwcpclusters.yaml"
+        "repeat: python -m tools.crds > crds/dwcpclusters.yaml"
     )
 
 

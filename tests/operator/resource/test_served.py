@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 import yaml
 
-from dwcp_operator.resource import crds
 from dwcp_operator.resource.cluster import ClusterStatus, MemberStatus, UpgradeStatus
 from dwcp_operator.resource.pods import PodTemplate
 from support.gateway.apiserver import Api, serving
@@ -17,6 +16,7 @@ from support.gateway.etcd import etcd_server
 from support.kube.product import ROOT
 from support.sandbox.binaries import ensure
 from support.sandbox.layout import default_cache
+from tools import crds
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 

@@ -24,7 +24,6 @@ from dwcp_operator.plan.observation import (
     Volume,
 )
 from dwcp_operator.plan.steps import ReportRollFailed, RollMember, Step, WaitFor, WaitReason
-from dwcp_operator.resource import crds
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.status.cluster_status import cluster_status
 from dwcp_operator.status.conditions import situation
@@ -34,6 +33,7 @@ from dwcp_operator.status.transitions import transitions
 from dwcp_operator.status.warning_events import Warnings, votes_needed
 from support.kube.reports import healthy_report
 from support.sandbox.host import packages
+from tools import crds
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
 NOW = "2026-01-01T00:00:00Z"

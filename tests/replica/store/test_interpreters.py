@@ -21,7 +21,9 @@ import pytest
 from support.store.history import GOLDEN
 
 PROJECT = Path(__file__).resolve().parents[3]
-PATHS = [str(PROJECT / name) for name in ("client", "runtime", "replica", "simulator", "tests")]
+PATHS = [
+    str(PROJECT / name) for name in ("client", "runtime", "replica", "tests/packages", "tests")
+]
 
 
 @dataclass(frozen=True)

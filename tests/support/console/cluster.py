@@ -17,7 +17,7 @@ import pytest
 from support.replica.ports import free_port
 
 ROOT = Path(__file__).resolve().parents[3]
-SOURCES = ROOT / "console"
+SOURCES = ROOT / "operator/console"
 DWCP = [sys.executable, "-c", "from dwcp_cli import main; main()"]
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from dwcp_operator.resource import crds
+from tools import crds
 
 Schema = dict[str, Any]
 SPEC: Schema = crds.schema()["properties"]["spec"]

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from dwcp_operator.kube.api import CLUSTER, ApiError, KubeApi
-from dwcp_operator.resource import crds
+from dwcp_operator.resource.cluster import DWCPCluster
 
 PUBLISHED_S: Final = 5.0
 """The API server publishes a new schema with a short delay."""
@@ -20,13 +20,15 @@ PUBLISHED_S: Final = 5.0
 _log = logging.getLogger(__name__)
 
 
-def fields(schema: Mapping[str, Any], place: str = "") -> Iterator[str]:
-    """Every field of a schema, such as spec.storage.size."""
+def fields(schema: Mapping[str, Any], named: Mapping[str, Any], place: str = "") -> Iterator[str]:
+    """Every field of a schema, such as spec.storage.size. Its references point into `named`."""
+    if "$ref" in schema:
+        schema = named.get(schema["$ref"].rpartition("/")[2], {})
     for name, inner in schema.get("properties", {}).items():
         yield f"{place}{name}"
-        yield from fields(inner, f"{place}{name}.")
-    if isinstance(items := schema.get("items"), Mapping):
-        yield from fields(items, place)
+        yield from fields(inner, named, f"{place}{name}.")
+    for inner in filter(None, (schema.get("items"), *schema.get("anyOf", ()))):
+        yield from fields(inner, named, place)
 
 
 async def dropped(api: KubeApi) -> tuple[str, ...]:
@@ -38,7 +40,9 @@ async def dropped(api: KubeApi) -> tuple[str, ...]:
     served = next((s for name, s in schemas.items() if name.endswith(f".{CLUSTER.kind}")), None)
     if served is None:
         return ()
-    return tuple(sorted(set(fields(crds.schema())) - set(fields(served))))
+    model = DWCPCluster.model_json_schema()
+    lacking = set(fields(model, model["$defs"])) - set(fields(served, {}))
+    return tuple(sorted(name for name in lacking if name.startswith(("spec.", "status."))))
 
 
 async def warn_if_old(api: KubeApi) -> None:

@@ -11,8 +11,8 @@ import yaml
 
 from dwcp_operator.kube.objects.storage import AccessMode
 from dwcp_operator.resource.cluster import ClusterSpec
-from dwcp_operator.resource.crds import backup_definition, definition, render
 from tools import values_schema as cluster_chart
+from tools.crds import backup_definition, definition, render
 
 pytestmark = pytest.mark.lint
 

@@ -6,8 +6,8 @@ import pytest
 
 from dwcp_operator.kube.api import ApiError
 from dwcp_operator.kube.process.crd_check import dropped
-from dwcp_operator.resource import crds
 from support.kube.apiserver import serving
+from tools import crds
 
 PATH = "/openapi/v3/apis/dwcp.dev/v1alpha1"
 

@@ -1,1 +1,0 @@
-"""Commands that put a cluster under load or faults."""

@@ -1,0 +1,136 @@
+"""The published figures are those of the data files in benchmarks/results."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from collections import Counter
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+pytestmark = pytest.mark.lint
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@pytest.fixture
+def results(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
+    monkeypatch.syspath_prepend(ROOT / "benchmarks")
+    return import_module("compare.results")
+
+
+def stale(results: ModuleType, runs: dict[str, Any]) -> set[str]:
+    files = results.page.generated(ROOT, runs)
+    return {path.name for path, text in files.items() if path.read_text() != text}
+
+
+def test_the_pages_show_the_data_files(results: ModuleType) -> None:
+    assert not stale(results, results.load()), "PYTHONPATH=benchmarks python -m compare.results"
+
+
+def test_a_page_that_is_older_than_its_data_is_noticed(results: ModuleType) -> None:
+    runs = results.load() | {"etcd": invented(results)}
+    assert stale(results, runs) == {"performance.md", "README.md"}
+
+
+def invented(results: ModuleType, **ours: float) -> dict[str, Any]:
+    """A run in which all of etcd's figures are 1, and all marks are 2."""
+    page = results.page
+    fields = ("seconds", "cpu_s", "per_second", "p50_ms", "p99_ms", "slowest_write_s")
+    cases = {name: [name, 2] for name in ("lone", "puts", page.PYTHON_PUTS, *page.LARGE)}
+    figures = [
+        {"system": system, "case": case, "failed": 0, **dict.fromkeys(fields, 1), **changed}
+        for system, changed in ((page.GATEWAY, ours), (page.ETCD, {}))
+        for case in cases
+    ]
+    source = {"commit": "0123abcd", "date": "today", "cores": 1, "python": "3", "rounds": 1}
+    return {**source, "cases": cases, "figures": figures, "marks": []}
+
+
+def performance_page(results: ModuleType, runs: dict[str, Any]) -> str:
+    return str(results.page.generated(ROOT, runs)[ROOT / results.page.PERFORMANCE])
+
+
+def test_the_performance_page_shows_only_one_run(results: ModuleType) -> None:
+    runs, own = results.load(), {"etcd": invented(results)}
+    page = performance_page(results, runs | own)
+    assert re.findall(r"commit (\w+)", page) == ["0123abcd"]
+    other_digits = str.maketrans("123456789", "234567891")
+    others = json.loads(
+        json.dumps(runs), parse_float=lambda number: float(number.translate(other_digits))
+    )
+    assert performance_page(results, others | own) == page
+
+
+def test_each_data_file_is_from_one_commit_and_has_three_rounds(results: ModuleType) -> None:
+    for part, run in results.load().items():
+        assert not run["commit"].endswith(results.CHANGED), f"measure {part} again"
+        if "cases" in run:
+            rounds = Counter((one["system"], one["case"]) for one in run["figures"])
+            assert set(rounds.values()) == {run["rounds"]}, part
+            assert run["rounds"] >= 3, part
+
+
+def test_a_commit_during_a_run_is_noticed(
+    results: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def commit(name: str) -> None:
+        (tmp_path / name).touch()
+        git = ["git", "-c", "user.name=a", "-c", "user.email=a@example.com"]
+        for words in (["init"], ["add", name], ["commit", "--no-gpg-sign", "-m", name]):
+            subprocess.run([*git, *words], cwd=tmp_path, check=True, capture_output=True)
+
+    monkeypatch.setattr(results, "ROOT", tmp_path)
+    commit("first.py")
+    began_at = results.commit()
+    commit("page.md")
+    assert results.commit(began_at) == began_at
+    commit("second.py")
+    assert results.commit(began_at) == began_at + results.CHANGED
+
+
+@pytest.mark.parametrize(
+    ("ours", "goal", "mark"),
+    [
+        ({"per_second": 10_000, "p99_ms": 99, "cpu_s": 2}, "reached", "reached"),
+        ({"per_second": 9_999, "cpu_s": 2.1}, "not reached", "missed"),
+        ({"per_second": 10_000, "p99_ms": 100}, "not reached", "reached"),
+        ({"per_second": 10_000, "failed": 1}, "not reached", "missed"),
+    ],
+)
+def test_the_page_says_what_was_reached(
+    results: ModuleType, ours: dict[str, float], goal: str, mark: str
+) -> None:
+    page = performance_page(results, results.load() | {"etcd": invented(results, **ours)})
+    assert page.count(f"It was {goal} ") == 2
+    assert set(re.findall(r"\| 2, (\w+) \|", page)) == {mark}
+
+
+@pytest.mark.parametrize(
+    ("measured", "bound", "reached"),
+    [
+        (2, "at most", "yes"),
+        (2.001, "at most", "no"),
+        (1, "at least", "no"),
+        (None, "at most", "no"),
+    ],
+)
+def test_a_mark_is_reached_only_within_its_bound(
+    results: ModuleType, measured: float | None, bound: str, reached: str
+) -> None:
+    assert results.Mark("work", measured, bound, 2).row().endswith(f"| {reached} |")
+
+
+def test_every_benchmark_can_be_imported() -> None:
+    """Most run too rarely for anybody to notice that they use a name that is gone."""
+    paths = (path.relative_to(ROOT / "benchmarks") for path in ROOT.glob("benchmarks/**/*.py"))
+    names = [".".join(path.with_suffix("").parts) for path in paths if path.stem[0] != "_"]
+    folders = ["tests", "benchmarks", "benchmarks/load"]
+    code = f"import sys; sys.path += {folders}; import {', '.join(names)}"
+    subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True, timeout=100)

@@ -1,0 +1,38 @@
+"""The README and the site's front page show true commands and output.
+
+kube/guides/test_quickstart.py runs the README's `kubectl` commands.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from support import pages
+from tools.crds import PRINTER_COLUMNS, WIDE
+
+pytestmark = pytest.mark.lint
+
+README = pages.DOCS.parent / "README.md"
+
+
+def test_the_readme_shows_the_columns_of_kubectl_get() -> None:
+    columns = ["NAME", *(name.upper() for name, *_ in PRINTER_COLUMNS if name not in WIDE)]
+    tables = [step.shown for step in pages.steps(README) if step.command == "kubectl get dwcp"]
+    assert len(tables) == 2, "before and after scaling"
+    for table in tables:
+        header, row = (table or "").splitlines()
+        assert header.split() == columns
+        assert len(row.split()) == len(columns)
+
+
+def test_the_first_screen_leads_from_a_clone_to_a_ready_cluster() -> None:
+    screen = README.read_text().splitlines()[:20]
+    commands = [" ".join(line.split()[1:3]) for line in screen if line.startswith("$ ")]
+    assert commands[:3] == ["make deploy", "kubectl apply", "kubectl wait"]
+
+
+def test_the_front_page_has_only_commands_of_the_tutorials() -> None:
+    tested = {
+        step.command for page in pages.DOCS.glob("tutorial/*.md") for step in pages.steps(page)
+    }
+    assert {step.command for step in pages.steps(pages.DOCS / "introduction.md")} <= tested

@@ -1,0 +1,24 @@
+"""The tutorial's commands work as described."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from support import pages
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+@pytest.mark.processes
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("name", ["local.md", pytest.param("sites.md", marks=pytest.mark.e2e)])
+def test_the_commands_of_the_tutorial_print_what_it_shows(tmp_path: Path, name: str) -> None:
+    shutil.copytree(ROOT / "examples", tmp_path / "examples")
+    programs = Path(sys.executable).parent
+    environment = {**os.environ, "PATH": f"{programs}:{os.environ['PATH']}", "DWCP_GATEWAY": "off"}
+    pages.run(ROOT / "docs" / "tutorial" / name, tmp_path, environment)

@@ -1,0 +1,82 @@
+"""The benchmark measures answered requests to within 1%, and reports failures."""
+
+from __future__ import annotations
+
+import random
+import time
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+
+from dwcp import errors
+from dwcp._session.operation_queue import Limits
+from dwcp.client import Client
+from dwcp.wire.envelope import Reply
+from dwcp_operator.diagnostics import bench
+from dwcp_operator.diagnostics.bench import Benchmark, Latencies
+from support.client.loopback import Loopback, LoopbackMember
+
+
+def test_percentiles_are_accurate_to_one_percent() -> None:
+    dice = random.Random(7)
+    exact = sorted(dice.uniform(0.0001, 2.0) for _ in range(5000))
+    latencies = Latencies()
+    for seconds in exact:
+        latencies.add(seconds)
+    for percent in (1, 50, 99, 100):
+        right_ms = exact[-(-len(exact) * percent // 100) - 1] * 1000
+        measured_ms = latencies.percentile_ms(percent)
+        assert measured_ms is not None
+        assert abs(measured_ms - right_ms) <= right_ms * 0.011
+    assert Latencies().percentile_ms(50) is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["write", "read", "mixed"])
+async def test_answers_within_the_measured_time_are_counted(kind: str) -> None:
+    async with Loopback(time.time_ns() // 1_000_000) as loopback:
+        members = loopback.members
+        async with Client.connect(members.genesis, members.client) as client:
+            load = Benchmark(kind, 8, 32, 0.3, 0.0, 50, serializable=False)
+            await load.run(client)
+            report = load.report()
+        assert report["errors"] == 0
+        answered = loopback.operations() + client._driver.reads.get("fast", 0)
+        assert 0 < load.latencies.count <= answered
+        assert report["ops_per_second"] == round(load.latencies.count / 0.3, 1)
+
+
+async def test_errors_after_the_end_of_the_run_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing is answered after the start: expect no operations, and one error per client."""
+
+    def last_reply(node: LoopbackMember, reply: Reply) -> Reply:
+        monkeypatch.setattr(bench, "OPERATION_MS_MAX", 400)  # only now: the first put must succeed
+        node.deaf = True
+        return reply
+
+    async with Loopback(time.time_ns() // 1_000_000) as loopback:
+        members = loopback.members
+        limits = Limits(retry_ms=100)
+        async with Client.connect(members.genesis, members.client, limits=limits) as client:
+            await client.put("warm", "up")
+            load = Benchmark("write", 4, 8, 0.1, 0.0, 5, serializable=False)
+            # The time is up at the first error, however late the clients start.
+            monkeypatch.setattr(bench, "time", SimpleNamespace(perf_counter=load.errors.total))
+            for node in loopback.nodes:
+                node.alter = partial(last_reply, node)
+            await load.run(client)
+        assert load.report()["errors"] == 4
+
+
+async def test_a_cluster_that_is_down_raises_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bench, "OPERATION_MS_MAX", 100)
+
+    async with Loopback(time.time_ns() // 1_000_000) as loopback:
+        members = loopback.members
+        for node in loopback.nodes:
+            node.deaf = True
+        async with Client.connect(members.genesis, members.client) as client:
+            load = Benchmark("write", 1, 1, 0.1, 0.0, 1, serializable=False)
+            with pytest.raises(errors.DWCPError):
+                await load.run(client)

@@ -1,0 +1,64 @@
+"""`dwcp demo`: shows a local cluster that survives a crash and a lying member."""
+
+from __future__ import annotations
+
+import shlex
+import signal
+import tempfile
+import time
+from pathlib import Path
+
+import click
+
+from dwcp_cli.cluster.lifecycle import DEFAULT_MANIFEST
+from dwcp_cli.common.exit_codes import EXIT_REFUSED, fail
+from dwcp_cli.common.interrupt import uninterrupted
+from dwcp_cli.common.options import EXISTING_FILE
+from dwcp_cli.common.output import table
+from dwcp_cli.examples import add_examples
+
+
+@click.command(short_help="Watch a cluster survive a crash and a lying member.")
+@click.option(
+    "--file",
+    "file",
+    type=EXISTING_FILE,
+    default=DEFAULT_MANIFEST,
+    show_default="four members",
+    help="The manifest of the cluster to show.",
+)
+def demo(file: Path) -> None:
+    """Watch a cluster of four members survive a crash and a lying member."""
+    from dwcp_operator.local.errors import LocalError
+    from dwcp_torture.demo import FAILURES, DemoCluster, run_demo
+
+    began_s = time.monotonic()
+    rows: list[tuple[str, str]] = []
+
+    def report(title: str, figures: str) -> None:
+        rows.append((title, figures))
+        click.echo(f"  {title}: {figures}")
+
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up in this case too
+    cluster = DemoCluster(Path(tempfile.mkdtemp(prefix="dwcp-demo-")))
+    click.echo(f"A cluster from {file}, in {cluster.root}:")
+    try:
+        run_demo(cluster, file, report)
+    except FAILURES as error:
+        for name, lines in cluster.log_tails().items():  # first, so that the reason stays visible
+            click.echo("\n".join([f"--- {name}", *lines]), err=True)
+        click.echo(f"\nRepeat it: dwcp demo --file {shlex.quote(str(file))}", err=True)
+        click.echo(f"The demo failed: {type(error).__name__}: {error}".strip(), err=True)
+        raise click.exceptions.Exit(EXIT_REFUSED) from None
+    finally:
+        try:
+            with uninterrupted():
+                cluster.down()
+        except LocalError as error:
+            fail(EXIT_REFUSED, f"cannot stop the cluster, so {cluster.root} is kept: {error}")
+    click.echo(f"\n{table(None, rows)}")
+    click.echo(f"\nAll checks passed in {time.monotonic() - began_s:.0f} s.")
+
+
+EXAMPLES = {"demo": [""]}
+add_examples("demo", demo, EXAMPLES)

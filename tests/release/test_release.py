@@ -1,0 +1,212 @@
+"""The release files, and a cluster and a client that run from their wheels alone."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tomllib
+import urllib.request
+import zipfile
+from collections.abc import Iterator
+from functools import partial
+from importlib.metadata import version
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from support.replica.ports import free_port
+from support.sandbox import binaries
+from support.sandbox.host import packages
+from support.sandbox.layout import default_cache
+from tools import commands, image, release
+
+SHIPPED = {path.parts[-3] for path in release.ROOT.glob("*/dwcp*/__init__.py")}
+CHANGELOG = "# Changelog\n\n## Unreleased\n{}\n## 0.2.0\n\n- A [page](a).\n\n## 0.1.0\n\n- Old.\n"
+
+
+@pytest.mark.lint
+def test_the_client_and_the_charts_have_the_version_of_the_package() -> None:
+    assert release.project_version() == version("dwcp")
+
+
+def test_the_notes_are_the_newest_section() -> None:
+    assert release.release_notes(CHANGELOG.format(""), "0.2.0") == "# DWCP 0.2.0\n\n- A page.\n"
+    preview = release.release_notes(CHANGELOG.format("- New."), "0.2.0")
+    assert preview == "# DWCP 0.2.0 with unreleased changes\n\n- New.\n"
+    with pytest.raises(SystemExit, match="add a section"):
+        release.release_notes(CHANGELOG.format(""), "0.3.0")
+
+
+def test_the_bill_of_materials_lists_what_users_run() -> None:
+    materials = release.bill_of_materials("1", [("tar", "1.35+dfsg")])
+    urls = {c["name"]: c["purl"] for c in materials["components"]}
+    assert urls["tar"] == "pkg:deb/debian/tar@1.35%2Bdfsg"
+    locked = (
+        (release.ROOT / "tools/requirements.txt").read_text().partition("\nclick==")[2].split()[0]
+    )
+    assert urls["click"] == f"pkg:pypi/click@{locked}"
+    assert urls["preact"].startswith("pkg:npm/preact@")
+    assert not {"pytest", "esbuild"} & urls.keys()
+
+
+def test_sha256sum_accepts_the_checksums(tmp_path: Path) -> None:
+    (tmp_path / "a").write_text("content")
+    release.write_checksums(tmp_path)
+    subprocess.run(["sha256sum", "--check", "--strict", "SHA256SUMS"], cwd=tmp_path, check=True)
+
+
+def packaged_files(*folders: str) -> set[str]:
+    """The files of the packages in `folders`, named as in a wheel."""
+    command = ["git", "ls-files", "--", *(f":(glob){folder}/dwcp*/**" for folder in folders)]
+    tracked = subprocess.check_output(command, cwd=release.ROOT, text=True).splitlines()
+    return {path.partition("/")[2] for path in tracked}
+
+
+def files_of(wheel: Path) -> set[str]:
+    with zipfile.ZipFile(wheel) as archive:
+        return {name for name in archive.namelist() if ".dist-info/" not in name}
+
+
+@pytest.mark.lint
+def test_the_wheel_contains_every_package_outside_the_tests(tmp_path: Path) -> None:
+    files = files_of(release.build_wheel(tmp_path))
+    client = {f"dwcp_bundled/{name}" for name in packaged_files("client")}
+    assert files == {*packaged_files(*SHIPPED - {"client"}), *client, "dwcp_bundled.pth"}
+    assert {"dwcp_bundled/dwcp/py.typed", "dwcp_console/static/index.html"} <= files
+
+
+@pytest.mark.lint
+def test_the_wheel_of_the_client_contains_only_the_client(tmp_path: Path) -> None:
+    assert files_of(release.build_wheel(tmp_path, release.CLIENT)) == packaged_files("client")
+    project = tomllib.loads((release.CLIENT / "pyproject.toml").read_text())["project"]
+    assert len(project["dependencies"]) <= 5
+
+
+def run_in(folder: Path, *command: str | Path) -> str:
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    return subprocess.check_output(command, cwd=folder, env=environment, text=True)
+
+
+def pip(venv: Path, *arguments: str | Path) -> None:
+    run_in(venv.parent, sys.executable, "-m", "pip", "--python", venv / "bin/python", *arguments)
+
+
+def install(venv: Path, *requirements: str | Path) -> Path:
+    """Create an empty environment, install into it, and return the folder of its programs."""
+    run_in(venv.parent, sys.executable, "-m", "venv", "--without-pip", venv)
+    pip(venv, "install", "--no-compile", *requirements)
+    return venv / "bin"
+
+
+@pytest.fixture(scope="module")
+def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    build = partial(release.build_wheel, tmp_path_factory.mktemp("wheels"))
+    return {"dwcp": build(), "dwcp-client": build(release.CLIENT)}
+
+
+@pytest.mark.slow
+def test_either_wheel_can_be_uninstalled(wheels: dict[str, Path], tmp_path: Path) -> None:
+    venv = install(tmp_path / "venv", "--no-deps", *wheels.values()).parent
+    for name, wheel in wheels.items():
+        pip(venv, "uninstall", "--yes", name)
+        run_in(tmp_path, venv / "bin/python", "-c", "import dwcp; assert 'Client' in dir(dwcp)")
+        pip(venv, "install", "--no-compile", "--no-deps", wheel)
+
+
+@pytest.mark.slow
+def test_a_client_of_another_version_is_refused(wheels: dict[str, Path], tmp_path: Path) -> None:
+    dwcp = install(tmp_path / "venv", "--no-deps", *wheels.values()) / "dwcp"
+    (metadata,) = tmp_path.glob("venv/lib/*/site-packages/dwcp_client-*/METADATA")
+    metadata.write_text("Metadata-Version: 2.1\nName: dwcp-client\nVersion: 0.0.1\n")
+    done = subprocess.run([dwcp, "status"], capture_output=True, text=True, check=False)
+    assert "dwcp-client 0.0.1. Run `pip uninstall dwcp-client`" in done.stderr
+
+
+class Installed(NamedTuple):
+    """A cluster that runs from the wheel alone."""
+
+    folder: Path
+    dwcp: Path
+    gateway_port: int
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installed]:
+    folder, port = tmp_path_factory.mktemp("wheel"), free_port()
+    dwcp = install(folder / "venv", release.build_wheel(folder)) / "dwcp"
+    try:
+        run_in(folder, dwcp, "up", "--detach", "--gateway", str(port))
+        yield Installed(folder, dwcp, port)
+    finally:
+        run_in(folder, dwcp, "down")
+
+
+@pytest.mark.programs
+@pytest.mark.processes
+@pytest.mark.timeout(900)
+def test_the_wheel_runs_in_an_empty_environment(installed: Installed) -> None:
+    folder, dwcp, port = installed
+    run_in(folder, dwcp, "put", "colour", "blue")
+    assert run_in(folder, dwcp, "get", "colour") == "colour\nblue\n"
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/console/", timeout=30) as page:
+        assert b"<html" in page.read()
+    assert run_in(folder, dwcp, "bench", "write", "--seconds", "1")
+
+
+@pytest.mark.programs
+@pytest.mark.processes
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("versions", ["oldest", "newest"])
+def test_the_client_alone_runs_the_example_of_the_readme(
+    installed: Installed, versions: str, tmp_path: Path
+) -> None:
+    project = tomllib.loads((release.CLIENT / "pyproject.toml").read_text())["project"]
+    oldest = [need.partition(",")[0].replace(">=", "==") for need in project["dependencies"]]
+    wheel = release.build_wheel(tmp_path, release.CLIENT)
+    python = install(tmp_path / "venv", wheel, *(oldest if versions == "oldest" else ())) / "python"
+    example = (release.ROOT / "README.md").read_text().split("```python\n")[1].split("```")[0]
+    assert example in (release.CLIENT / "README.md").read_text()
+    assert run_in(installed.folder, python, "-c", example) == "b'hello'\n"
+    run_in(installed.folder, python, "-c", "from dwcp import *")
+
+
+IN_THE_IMAGE = """
+import platform, sqlite3, ssl, dwcp_operator.__main__, dwcp_replica.__main__
+from dwcp import Ed25519Signer
+from importlib.util import find_spec
+assert not any(map(find_spec, ("dwcp_sim", "dwcp_model", "dwcp_torture")))
+assert ssl.create_default_context().get_ca_certs() and Ed25519Signer.generate().sign(b"")
+print(platform.machine())
+"""
+
+
+@pytest.mark.e2e
+@pytest.mark.programs
+@pytest.mark.timeout(3600)
+def test_the_image_of_a_release_runs_on_both_architectures(tmp_path: Path) -> None:
+    packages.require_root()
+    if not all(map(shutil.which, ("buildah", "mmdebstrap", "qemu-aarch64-static"))):
+        packages.install(["buildah", "mmdebstrap", "qemu-user-static"])
+    path = f"PATH={binaries.ensure(default_cache())}:{os.environ['PATH']}"
+    commands.run("env", path, sys.executable, "-m", "tools.release", "dwcp", "--output", tmp_path)
+    (archive,) = tmp_path.glob("*/*.oci.tar")
+    for architecture in image.MACHINES:
+        check_image(archive, architecture, tmp_path / architecture)
+
+
+def check_image(archive: Path, architecture: str, folder: Path) -> None:
+    store = (f"--root={folder}/store", f"--runroot={folder}/run", "--storage-driver=vfs")
+    buildah, machine = partial(commands.run, "buildah", *store), image.MACHINES[architecture]
+    buildah("from", "--name=dwcp", f"--arch={architecture}", f"oci-archive:{archive}")
+    config = json.loads(buildah("inspect", "dwcp"))["OCIv1"]["config"]
+    assert config["User"] == "65532:65532"
+    root = buildah("mount", "dwcp").strip()
+    shutil.copy(f"/usr/bin/qemu-{machine}-static", f"{root}/qemu")
+    enter = ("env", "-i", *config["Env"], "chroot", f"--userspec={config['User']}", root)
+    python = partial(commands.run, *enter, "/qemu", "/opt/dwcp/bin/python")
+    assert python("-c", IN_THE_IMAGE) == f"{machine}\n"
+    assert "Usage" in python("/opt/dwcp/bin/dwcp", "--help")

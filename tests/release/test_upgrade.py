@@ -1,0 +1,183 @@
+"""A cluster of the previous version is upgraded while clients of both versions write.
+
+The previous version comes from git, so this test needs a checkout with history.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+
+from dwcp.wire.records import CLUSTER_VERSION
+from support.cli.local import QUICKSTART, Local, local_cluster
+from support.replica.next_version import with_new_setting
+from support.replica.ports import free_port
+from tools.commands import ROOT, run
+
+pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
+
+PREVIOUS = "HEAD"
+"""The last release. Until there is one, today's code is updated to a copy with a new setting."""
+NEW_VERSION = CLUSTER_VERSION + (PREVIOUS == "HEAD")
+OLDER_FORMAT = "a8bde43f48d2f1bb0b3a1d4ab760a6461d3e5493"
+FOLDERS = ("cli", "client", "gateway", "operator", "replica", "runtime")
+WRITER = """
+import asyncio, json, sys, time
+from dwcp import Client
+from steady import Steady
+
+async def main(directory, name):
+    async with Client.from_directory(directory) as client:
+        await client.put(name, "connected")
+        load, start = Steady(client, 4, name, rest_s=0.05), time.monotonic()
+        load.begin()
+        print(flush=True)
+        await asyncio.to_thread(sys.stdin.read)
+        await load.end()
+        pause_s = round(load.pause_s(start, time.monotonic()), 1)
+        problems = [*await load.lost_and_repeated(), load.errors, list(client.liars)]
+        print(json.dumps({"writes": load.operations, "pause_s": pause_s, "problems": problems}))
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+def checked_out(commit: str, folder: Path) -> str:
+    """The PYTHONPATH of a commit, which calls itself version 0.0.1."""
+    run("git", "archive", f"--output={folder}/source.tar", commit, *FOLDERS)
+    run("tar", "-C", folder, "-xf", folder / "source.tar")
+    metadata = folder / FOLDERS[0] / "dwcp-0.0.1.dist-info" / "METADATA"
+    metadata.parent.mkdir()
+    metadata.write_text("Metadata-Version: 2.1\nName: dwcp\nVersion: 0.0.1\n")
+    return ":".join(str(folder / name) for name in FOLDERS)
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[Local]:
+    with local_cluster(tmp_path / "d") as local:
+        yield local
+
+
+@pytest.fixture(scope="module")
+def previous(tmp_path_factory: pytest.TempPathFactory) -> str:
+    return checked_out(PREVIOUS, tmp_path_factory.mktemp("previous"))
+
+
+@pytest.fixture(scope="module")
+def newer(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The PYTHONPATH of the version after the update."""
+    if PREVIOUS != "HEAD":
+        return ""
+    folder = tmp_path_factory.mktemp("newer")
+    records = shutil.copytree(ROOT / "client/dwcp", folder / "dwcp") / "wire/records.py"
+    records.write_text(with_new_setting(records.read_text()))
+    return str(folder)
+
+
+@contextmanager
+def writing(root: Path, name: str, python_path: str) -> Iterator[dict[str, Any]]:
+    """Write from another process. The result is complete after the block."""
+    command = ["env", f"PYTHONPATH={python_path}", sys.executable, "-c", WRITER, root, name]
+    result: dict[str, Any] = {}
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=ROOT / "tests" / "support" / "cli", **pipes) as writer:
+        assert writer.stdout.readline(), "the writer did not start"
+        yield result
+        result.update(json.loads(writer.communicate()[0]))
+    assert result["writes"] > 0
+    assert result["problems"] == [0, 0, {}, []], "lost, repeated, errors, liars"
+
+
+def runs_previous(local: Local, previous: str) -> list[bool]:
+    """For the members, the supervisor and the gateway: whether they run the previous version."""
+    files = (local.root / name for name in ("supervisor.json", "gateway.json"))
+    pids = [*local.pids().values(), *(json.loads(file.read_text())["pid"] for file in files)]
+    return [psutil.Process(pid).environ().get("PYTHONPATH") == previous for pid in pids]
+
+
+def cluster_versions(local: Local) -> set[int]:
+    """The cluster versions that the members have noted on their volumes."""
+    markers = (local.root.glob(f"*/{name}/cluster-version-*[0-9]") for name in local.pids())
+    return {max(int(path.name.rpartition("-")[2]) for path in paths) for paths in markers}
+
+
+def test_a_cluster_with_an_older_format_is_refused_and_left_as_it_is(
+    cluster: Local,
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    old, folder = Local(cluster.root), tmp_path_factory.mktemp("older")
+    old.command = ["env", f"PYTHONPATH={checked_out(OLDER_FORMAT, folder)}", *old.command]
+    old.ok("up", "-f", str(QUICKSTART), "--detach")
+    old.ok("put", "colour", "blue")
+    backup = old.ok("backup create", "--to", str(folder), "-o", "json")
+    running = old.pids()
+
+    def refused(command: str, *words: str) -> None:
+        done = cluster.dwcp(command, *words)
+        assert done.returncode != 0, command
+        assert "`dwcp migrate`" in done.stderr, done.stderr
+
+    refused("restart")
+    refused("get", "colour")
+    refused("backup verify", json.loads(backup)["file"], "--genesis", json.loads(backup)["genesis"])
+    assert old.pids() == running
+    old.ok("down")
+    refused("up", "-f", str(QUICKSTART), "--detach")
+    old.ok("up", "-f", str(QUICKSTART), "--detach")
+    assert old.ok("get", "colour") == "colour\nblue\n"
+    old.ok("down")
+    shutil.rmtree(old.root)  # this version could not even stop it
+
+
+@pytest.mark.parametrize("mode", ["Datacenter", "Internet"])
+def test_a_rolling_upgrade_loses_nothing(
+    cluster: Local,
+    previous: str,
+    newer: str,
+    mode: str,
+    tmp_path: Path,
+    tell: Callable[[str], None],
+) -> None:
+    old, port, manifest = Local(cluster.root), free_port(), tmp_path / "cluster.yaml"
+    old.command = ["env", f"PYTHONPATH={previous}", *old.command]
+    cluster.command = ["env", f"PYTHONPATH={newer}", *cluster.command]
+    # At each checkpoint, members of both versions must agree on the digest of the state.
+    manifest.write_text(f"{QUICKSTART.read_text()}  mode: {mode}\n")
+    old.ok("up", "-f", str(manifest), "--detach", "--gateway", str(port))
+    old.ok("put", "colour", "blue")
+    old.ok("doc edit", "notes", "--append", "body=Hello")
+    members = old.pids().keys()
+
+    assert runs_previous(cluster, previous) == [True] * 6
+    assert "dwcp restart" in cluster.dwcp("up", "-f", str(manifest)).stderr
+    with writing(old.root, "old", previous) as before, writing(old.root, "new", newer) as after:
+        cluster.ok("restart")
+        old.ok("restart")
+        assert runs_previous(cluster, previous) == [True] * 6, "the update can be rolled back"
+        assert cluster_versions(cluster) == {NEW_VERSION - 1}
+        cluster.ok("restart")
+        cluster.wait("the version rises", lambda: cluster_versions(cluster) == {NEW_VERSION}, 180)
+        old.ok("put", "older-client", "works")
+    assert f"the cluster version is {NEW_VERSION}" in old.dwcp("restart").stderr
+    assert runs_previous(cluster, previous) == [False] * 6
+
+    assert cluster.pids().keys() == members, "no member was replaced"
+    assert cluster.status()["mode"] == mode
+    cluster.wait("all are healthy", lambda: cluster.condition("Degraded")["status"] == "False")
+    assert cluster.condition("ByzantineFault")["status"] == "False"
+    assert "Hello" in cluster.ok("doc get", "notes")
+    assert cluster.ok("get", "colour") == "colour\nblue\n"
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/health", timeout=30) as response:
+        assert json.load(response)["health"] == "true"
+    for name, load in (("old", before), ("new", after)):
+        tell(f"{mode}, {name} client: {load['writes']} writes, longest pause {load['pause_s']} s")

@@ -1,0 +1,89 @@
+"""`dwcp demo`, as `make demo` runs it, and what it does when its cluster cannot start."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from support.cli.local import left_running
+from support.speed import assert_fast
+
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(330)]
+
+ROOT = Path(__file__).parents[2]
+MAIN = "from dwcp_cli import main; main()"
+SLOW_TO_RECONNECT = """
+import asyncio
+from dwcp._net import connection
+from dwcp_cli import main
+
+run_once = connection.Connection._run_once
+
+async def run_then_pause(self):
+    is_lasting = await run_once(self)
+    if self.up and self.member == 2:
+        self._set_state(up=False)
+        await asyncio.sleep(8)
+    return is_lasting
+
+connection.Connection._run_once = run_then_pause
+main()
+"""
+"""The command, with a client that is late to reconnect to the member that will lie."""
+
+
+def run_demo(
+    temporary: Path, *arguments: str, program: str = MAIN
+) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [sys.executable, "-c", program, "demo", *arguments],
+        capture_output=True,
+        text=True,
+        timeout=300,
+        check=False,
+        cwd=ROOT,
+        env={"TMPDIR": str(temporary), "PATH": "/usr/bin:/bin", "PYTHONUTF8": "1"},
+    )
+
+
+@pytest.mark.slow  # CI runs `make demo` itself
+@pytest.mark.parametrize("program", [MAIN, SLOW_TO_RECONNECT], ids=["plain", "slow client"])
+@pytest.mark.liars
+def test_the_demo_passes_its_checks_and_leaves_nothing_behind(tmp_path: Path, program: str) -> None:
+    began = time.monotonic()
+    done = run_demo(tmp_path, program=program)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert_fast(time.monotonic() - began, 60, "seconds for the demo")
+    for shown in (
+        "leader killed",
+        "leader change",
+        "nothing lost",
+        "catch-up",
+        "liar leads, lies",
+        "liar deposed",
+        "nobody deceived",
+        "All checks passed",
+    ):
+        assert shown in done.stdout, done.stdout
+    assert " 0 wrong" in done.stdout
+    assert list(tmp_path.iterdir()) == []
+    assert left_running(tmp_path) == []
+
+
+def test_a_failing_demo_says_how_to_repeat_it_and_ends_with_the_reason(tmp_path: Path) -> None:
+    manifest = tmp_path / "bad.yaml"
+    manifest.write_text((ROOT / "examples/quickstart.yaml").read_text().replace("4", "14"))
+    temporary = tmp_path / "t"
+    temporary.mkdir()
+    done = run_demo(temporary, "--file", str(manifest))
+    assert done.returncode == 1
+    assert (
+        "spec.replicas=14 is not possible with Byzantine trust: use 4 to 13"
+        in done.stderr.splitlines()[-1]
+    )
+    assert f"Repeat it: dwcp demo --file '{manifest}'" in done.stderr
+    assert list(temporary.iterdir()) == []
