@@ -294,7 +294,7 @@ def cluster(root: Path, gateway_port: int) -> Iterator[Layout]:
         for member in open_layout(layout.root)[1].members:
             stack.enter_context(volume(layout.volume(member.name)))
         request_port(layout, gateway_port)
-        supervisor = control.start_detached(layout, lock, allow_strategies=False)
+        supervisor = control.start_detached(layout, lock)
         lock.release()
         stack.callback(control.down, layout)
         control.wait_available(layout, supervisor, 60)

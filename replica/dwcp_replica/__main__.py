@@ -9,7 +9,7 @@ import os
 import signal
 import ssl
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, get_args
 
@@ -24,9 +24,7 @@ if __name__ == "__main__":
     collect_rarely()  # otherwise, garbage collection takes a tenth of the startup time
 
 from dwcp.wire.records import MachineSetting
-from dwcp_replica.lies import STRATEGIES
 from dwcp_replica.node.config import EXIT_FAULT, EXIT_MACHINE, EXIT_REFUSED, Address, NodeConfig
-from dwcp_replica.node.hooks import HookMaker
 from dwcp_replica.node.process import ReplicaProcess
 from dwcp_replica.node.supervisor import leaves
 from dwcp_replica.store.machine import MachineError, load_machine
@@ -78,21 +76,6 @@ def _require(context: click.Context, _: click.Parameter, machines: list[tuple[st
         configure_logging()
         _log.critical("machine-refused", extra={"detail": str(error)})
         context.exit(EXIT_MACHINE)
-
-
-def _hook_maker(strategy: str | None, strategies: Mapping[str, HookMaker]) -> HookMaker | None:
-    """The hooks of a named way to lie; only tests may ask for one."""
-    if strategy is None:
-        return None
-    if os.environ.get("DWCP_ALLOW_TEST_STRATEGIES") != "1":
-        raise click.UsageError(
-            "--test-strategy makes a replica lie: it is refused unless "
-            "DWCP_ALLOW_TEST_STRATEGIES=1 is set"
-        )
-    if strategy not in strategies:
-        known = ", ".join(sorted(strategies))
-        raise click.UsageError(f"there is no test strategy {strategy!r}: use one of {known}")
-    return strategies[strategy]
 
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -155,7 +138,6 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
     expose_value=False,
     help="Start only if this machine (MODULE:CLASS) has this version.",
 )
-@click.option("--test-strategy", hidden=True)
 def _command(
     data: Path,
     name: str,
@@ -171,7 +153,6 @@ def _command(
     restore_tls: Path | None,
     site_key: bytes | None,
     metrics_listen: Address | None,
-    test_strategy: str | None,
     client_tls_certificate: Path | None,
     client_tls_key: Path | None,
 ) -> int:
@@ -194,46 +175,35 @@ def _command(
         site_key=site_key,
         metrics_listen=metrics_listen,
     )
-    make_hooks = _hook_maker(test_strategy, click.get_current_context().obj)
     configure_logging(log_format, replica=name)
-    if test_strategy is not None:
-        _log.warning("test-strategy", extra={"strategy": test_strategy})
-    return _run(config, make_hooks)
+    return _run(config)
 
 
-def _run(config: NodeConfig, make_hooks: HookMaker | None) -> int:
+def _run(config: NodeConfig) -> int:
     """Run the event loop. Any unhandled error is logged and ends the process."""
-    loop_factory: Callable[[], asyncio.AbstractEventLoop] = EventLoop
-    if os.environ.get("DWCP_NO_UVLOOP") == "1":
-        _log.warning("uvloop-off", extra={"detail": "DWCP_NO_UVLOOP=1: plain asyncio, slower"})
-        loop_factory = asyncio.new_event_loop
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     collect_rarely(GARBAGE_OBJECTS)
     try:
-        with asyncio.Runner(loop_factory=loop_factory) as runner:
-            return runner.run(_run_process(config, make_hooks))
+        with asyncio.Runner(loop_factory=EventLoop) as runner:
+            return runner.run(_run_process(config))
     except BaseExceptionGroup as faults:
         causes = "; ".join(f"{type(e).__name__}: {e}" for e in leaves(faults))
         _log.critical("fault", exc_info=faults, extra={"detail": causes})
         return EXIT_FAULT
 
 
-async def _run_process(config: NodeConfig, make_hooks: HookMaker | None) -> int:
+async def _run_process(config: NodeConfig) -> int:
     asyncio.get_running_loop().set_exception_handler(on_loop_error)
-    return await ReplicaProcess(config, make_hooks).run()
+    return await ReplicaProcess(config).run()
 
 
-def main(
-    arguments: Sequence[str] | None = None, strategies: Mapping[str, HookMaker] = STRATEGIES
-) -> int:
-    """Run the command line and return the exit code. `--test-strategy` picks from `strategies`."""
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the command line and return the exit code."""
     if not __debug__:
         sys.stderr.write("dwcp_replica relies on its assertions: start it without -O\n")
         return EXIT_REFUSED
     try:
-        code = _command.main(
-            arguments, prog_name="python -m dwcp_replica", standalone_mode=False, obj=strategies
-        )
+        code = _command.main(arguments, prog_name="python -m dwcp_replica", standalone_mode=False)
     except click.ClickException as error:
         error.show()
         return EXIT_REFUSED

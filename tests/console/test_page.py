@@ -239,9 +239,7 @@ def test_a_conflict_shows_all_values_until_one_is_chosen(
 def test_the_browser_verifies_the_proof_against_a_liar(
     page: Page, tmp_path: Path, axe: Check, picture: Keep
 ) -> None:
-    with running(
-        tmp_path / "d", "tests/support/cli/pbft.yaml", "--allow-test-strategies"
-    ) as cluster:
+    with running(tmp_path / "d", "tests/support/cli/pbft.yaml", may_lie=True) as cluster:
         page.goto(f"{cluster.console}#/evidence")
         expect(page.get_by_role("heading", name="No member is known to have lied")).to_be_visible()
         cluster.lie()

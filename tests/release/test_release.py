@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -77,6 +78,20 @@ def test_the_wheel_contains_every_package_outside_the_tests(tmp_path: Path) -> N
     client = {f"dwcp_bundled/{name}" for name in packaged_files("client")}
     assert files == {*packaged_files(*SHIPPED - {"client"}), *client, "dwcp_bundled.pth"}
     assert {"dwcp_bundled/dwcp/py.typed", "dwcp_console/static/index.html"} <= files
+
+
+@pytest.mark.lint
+def test_the_wheel_has_no_fault_injection(tmp_path: Path) -> None:
+    signs = re.compile(
+        r"\bdwcp_(sim|model|torture)\b|(from|import) (support|tools|unittest)\b|sitecustomize"
+        r"|test.strateg|(outbound|reply|fault)_?hook|failpoint|inject_|equivocator|\bptrace"
+        r"|prlimit|SIGSTOP|\.suspend\(|DWCP_\w*(TEST|_FAULT|_LIE|CHAOS|CRASH)",
+        re.IGNORECASE,
+    )
+    with zipfile.ZipFile(release.build_wheel(tmp_path)) as wheel:
+        texts = {name: wheel.read(name).decode() for name in wheel.namelist() if name[-3:] == ".py"}
+    assert "dwcp_replica/__main__.py" in texts
+    assert not {name: m[0] for name, text in texts.items() if (m := signs.search(f"{name} {text}"))}
 
 
 @pytest.mark.lint

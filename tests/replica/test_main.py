@@ -38,7 +38,6 @@ def test_a_closed_connection_is_not_logged_as_an_error(
         (["--log-format", "xml"], "'xml' is not one of"),
         (["--token-file", "/nonexistent"], "does not exist"),
         (["--no-such-option"], "No such option"),
-        (["--test-strategy", "lie"], "DWCP_ALLOW_TEST_STRATEGIES=1"),
     ],
 )
 def test_invalid_arguments_end_the_process_with_code_78(
@@ -46,14 +45,6 @@ def test_invalid_arguments_end_the_process_with_code_78(
 ) -> None:
     assert main([*options(tmp_path), *more]) == 78
     assert message in capsys.readouterr().err
-
-
-def test_an_unknown_test_strategy_is_refused(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("DWCP_ALLOW_TEST_STRATEGIES", "1")
-    assert main([*options(tmp_path), "--test-strategy", "no-such"]) == 78
-    assert "there is no test strategy 'no-such'" in capsys.readouterr().err
 
 
 def options(directory: Path) -> list[str]:

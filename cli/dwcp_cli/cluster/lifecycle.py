@@ -86,7 +86,6 @@ WATCH: Final = click.option(
     help="The port on localhost for etcd's clients and the console. You can change it "
     "while the cluster runs. Later starts keep it.",
 )
-@click.option("--allow-test-strategies", is_flag=True, hidden=True)
 @RESULT
 def up(
     file: Path | None,
@@ -97,7 +96,6 @@ def up(
     dry_run: bool,
     timeout_s: float,
     gateway_port: int | None,
-    allow_test_strategies: bool,
 ) -> None:
     """Start a local cluster, or apply a changed manifest to it.
 
@@ -142,7 +140,7 @@ def up(
     if is_default:
         say(f"Creating a cluster with four members in {data_dir}.")
     if detach:
-        _detach(layout, lock, timeout_s, gateway_port, allow_strategies=allow_test_strategies)
+        _detach(layout, lock, timeout_s, gateway_port)
         return
     try:
         asyncio.run(
@@ -151,7 +149,6 @@ def up(
                 emit=_print_event,
                 on_available=lambda status: _print_up(layout, status),
                 timeout_s=timeout_s,
-                allow_strategies=allow_test_strategies,
             )
         )
     except LocalError as error:
@@ -336,18 +333,11 @@ def _load_manifest(file: Path | None, data_dir: Path) -> DWCPCluster:
         return load_manifest(file) if file is not None else open_layout(data_dir)[2]
 
 
-def _detach(
-    layout: Layout,
-    lock: Lock,
-    timeout_s: float,
-    gateway_port: int | None,
-    *,
-    allow_strategies: bool,
-) -> None:
+def _detach(layout: Layout, lock: Lock, timeout_s: float, gateway_port: int | None) -> None:
     from dwcp_operator.local.control import down, start_detached, wait_available, waits_for_sites
     from dwcp_operator.local.errors import LocalError
 
-    supervisor = start_detached(layout, lock, allow_strategies=allow_strategies)
+    supervisor = start_detached(layout, lock)
     lock.release()
     try:
         status = wait_available(layout, supervisor, timeout_s, partial(click.echo, err=True))

@@ -30,19 +30,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m dwcp_operator.local")
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--lock-fd", type=int, required=True)
-    parser.add_argument("--allow-test-strategies", action="store_true")
     options = parser.parse_args()
     collect_rarely(5_000)
     lock = Lock.inherit(options.lock_fd)
     try:
         layout = Layout(options.data)
-        asyncio.run(
-            Supervisor(
-                layout,
-                emit=_log,
-                allow_strategies=options.allow_test_strategies,
-            ).run()
-        )
+        asyncio.run(Supervisor(layout, emit=_log).run())
     except LocalError as error:
         _log(str(error))
         return 1

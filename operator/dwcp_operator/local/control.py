@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -252,12 +251,7 @@ def _is_new(layout: Layout) -> bool:
 
 
 async def run_here(
-    layout: Layout,
-    *,
-    emit: Emit,
-    on_available: Callable[[ClusterStatus], None],
-    timeout_s: float,
-    allow_strategies: bool,
+    layout: Layout, *, emit: Emit, on_available: Callable[[ClusterStatus], None], timeout_s: float
 ) -> None:
     """Supervise in this process until a signal.
 
@@ -278,12 +272,7 @@ async def run_here(
             emit(line)
 
     layout.supervisor_log.touch()
-    supervisor = Supervisor(
-        layout,
-        emit=log,
-        on_status=on_status,
-        allow_strategies=allow_strategies,
-    )
+    supervisor = Supervisor(layout, emit=log, on_status=on_status)
     run = asyncio.create_task(supervisor.run())
     waits = asyncio.create_task(available.wait())
     try:
@@ -308,13 +297,7 @@ async def run_here(
         waits.cancel()
 
 
-def start_detached(
-    layout: Layout,
-    lock: Lock,
-    *,
-    allow_strategies: bool,
-    variables: Mapping[str, str] | None = None,
-) -> subprocess.Popen[bytes]:
+def start_detached(layout: Layout, lock: Lock) -> subprocess.Popen[bytes]:
     """Start a supervisor in the background, in a session of its own; it inherits the lock."""
     forget_health(layout, open_layout(layout.root)[1])  # an earlier supervisor may have been killed
     command = [
@@ -322,15 +305,12 @@ def start_detached(
         *("--data", str(layout.root)),
         *("--lock-fd", str(lock.fileno())),
     ]
-    if allow_strategies:
-        command.append("--allow-test-strategies")
     with layout.supervisor_log.open("ab") as out:
         return subprocess.Popen(  # noqa: S603 - our own interpreter and module
             command,
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=out,
-            env={**os.environ, **(variables or {})},
             start_new_session=True,
             pass_fds=(lock.fileno(),),
         )

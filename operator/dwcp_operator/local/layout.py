@@ -43,16 +43,11 @@ from dwcp_runtime.files import DRAFTS, replace_file, write_once
 
 
 class MemberPorts(Struct, frozen=True, rename="camel"):
-    """A member's name and its two ports. Only the member of a site has another `host`.
-
-    `listen_port` is where the member listens for its peers if a proxy (`dwcp torture`) has the
-    port that the genesis names. Otherwise it is 0.
-    """
+    """A member's name and its two ports. Only the member of a site has another `host`."""
 
     name: str
     client_port: int
     peer_port: int
-    listen_port: int = 0
     host: str = ports.LOOPBACK
 
     @property
@@ -73,7 +68,7 @@ class MemberPorts(Struct, frozen=True, rename="camel"):
     @property
     def own_ports(self) -> tuple[int, int]:
         """The ports on which its process listens, for clients and for peers."""
-        return self.client_port, self.listen_port or self.peer_port
+        return self.client_port, self.peer_port
 
 
 class ClusterFile(Struct, frozen=True, rename="camel"):
@@ -96,7 +91,7 @@ class ClusterFile(Struct, frozen=True, rename="camel"):
     def taken_ports(self) -> set[int]:
         """The ports of all members."""
         every = (*self.members, *self.stopped)
-        return {port for m in every for port in (m.client_port, m.peer_port, m.listen_port)}
+        return {port for m in every for port in m.own_ports}
 
     def member(self, name: str) -> MemberPorts:
         """The ports of a member of this cluster."""
@@ -144,8 +139,6 @@ class Layout:
         """Held by the supervisor while it runs."""
         self.status = root / "status.json"
         """The status that the supervisor wrote last."""
-        self.testing = root / "testing.json"
-        """Strategies of lying members, by name; for tests and the demo only."""
 
     def client_key(self, number: int, name: str) -> Path:
         """A client's private key: the first client's is where `dwcp.Client` looks for it."""

@@ -91,7 +91,6 @@ class MemberProcesses:
         command: list[str],
         *,
         revision: str,
-        lies: bool,
         variables: Mapping[str, str] | None = None,
     ) -> None:
         """Start a member, unless its ports are taken, which counts as a failed attempt."""
@@ -104,9 +103,7 @@ class MemberProcesses:
             self._emit(f"{member.name} cannot start: another process has port {taken[0]}: stop it")
             return
         log = self._layout.log(member.name)
-        run.process = MemberProcess.start(
-            command, log, revision=revision, allow_strategies=lies, variables=variables
-        )
+        run.process = MemberProcess.start(command, log, revision=revision, variables=variables)
         self._emit(f"{member.name} started (pid {run.process.pid})")
 
     def stop(self, name: str) -> bool:

@@ -85,17 +85,11 @@ class LocalPlatform:
     """One data directory and its processes; `emit` gets a line for each event."""
 
     def __init__(
-        self,
-        layout: Layout,
-        processes: MemberProcesses,
-        emit: Callable[[str], None],
-        *,
-        allow_strategies: bool = False,
+        self, layout: Layout, processes: MemberProcesses, emit: Callable[[str], None]
     ) -> None:
         self._layout = layout
         self._processes = processes
         self._emit = emit
-        self._allow_strategies = allow_strategies
         self._manifest = b""
         self._file: ClusterFile
         self._cluster: DWCPCluster
@@ -302,9 +296,8 @@ class LocalPlatform:
         if (site := self._cluster.spec.site) and self._ports(name) is None:
             self._take_slot(name, site.address)
         elif self._ports(name) is None:
-            proxied = any(member.listen_port for member in self._file.members)
-            client, peer, own = ports.choose(3, taken=self._file.taken_ports)
-            new_ports = MemberPorts(name, client, peer, listen_port=own if proxied else 0)
+            client, peer = ports.choose(2, taken=self._file.taken_ports)
+            new_ports = MemberPorts(name, client, peer)
             self._store(members=(*self._file.members, new_ports))
         make_directory(self._layout.volume(name), 0o700)
 
@@ -342,20 +335,8 @@ class LocalPlatform:
             command += ["--token-file", str(self._layout.token(name))]
         if self._layout.origin.exists() and name not in self._joining:
             command += ["--restore", str(self._layout.backup)]
-        strategy = self._strategy(name)
-        command += [] if strategy is None else ["--test-strategy", strategy]
-        lies = strategy is not None
         tracing = tracing_variables(template.tracing, f"{self._file.name}-member")
-        self._processes.start(
-            place, command, revision=template.revision, lies=lies, variables=tracing
-        )
-
-    def _strategy(self, name: str) -> str | None:
-        """The member's lying strategy, for tests and the demo. It must be enabled explicitly."""
-        chosen = _read(self._layout.testing) if self._allow_strategies else None
-        return (
-            None if chosen is None else msgspec.json.decode(chosen, type=dict[str, str]).get(name)
-        )
+        self._processes.start(place, command, revision=template.revision, variables=tracing)
 
     async def restart_member(self, name: str, template: PodTemplate) -> bool:
         """Ask the member to stop. A leader hands over first. A later round starts it again."""

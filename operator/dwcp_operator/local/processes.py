@@ -24,7 +24,6 @@ from dwcp_operator.resource.sites import listen_host
 from dwcp_runtime.addresses import join_address
 
 VERSION: Final = version("dwcp")
-ALLOW_STRATEGIES: Final = "DWCP_ALLOW_TEST_STRATEGIES"
 REVISION: Final = "DWCP_REVISION"
 """The variable that tells a later supervisor which revision the process runs."""
 REPLICA_MODULE: Final = "dwcp_replica"
@@ -148,18 +147,14 @@ class MemberProcess:
         log: Path,
         *,
         revision: str = "",
-        allow_strategies: bool = False,
         variables: Mapping[str, str] | None = None,
     ) -> MemberProcess:
         """Start a member in a session of its own, so that Ctrl-C reaches the supervisor only."""
         log.parent.mkdir(exist_ok=True)
-        # A variable left in the user's shell must not allow a member to lie.
-        environment = {k: v for k, v in os.environ.items() if k != ALLOW_STRATEGIES}
+        environment = dict(os.environ)
         environment.pop("DWCP_TRACING", None)  # the manifest decides
         environment.update(variables or {})
         environment[REVISION] = revision
-        if allow_strategies:
-            environment[ALLOW_STRATEGIES] = "1"
         with log.open("ab") as out:
             child = subprocess.Popen(  # noqa: S603 - our own interpreter and module
                 command,

@@ -52,7 +52,6 @@ class Supervisor:
         *,
         emit: Callable[[str], None],
         on_status: Callable[[ClusterStatus], None] = lambda _: None,
-        allow_strategies: bool = False,
     ) -> None:
         self._layout = layout
         self._emit = emit
@@ -62,9 +61,7 @@ class Supervisor:
         self._gateway = LocalGateway(layout, emit)
         self._processes = MemberProcesses(layout, emit)
         forget_health(layout, open_layout(layout.root)[1])  # before the platform reads the status
-        self._platform = LocalPlatform(
-            layout, self._processes, emit, allow_strategies=allow_strategies
-        )
+        self._platform = LocalPlatform(layout, self._processes, emit)
         self._stop = asyncio.Event()
 
     def stop(self) -> None:

@@ -86,7 +86,7 @@ def _replace_supervisor(layout: Layout, old: psutil.Process, deadline: float) ->
     kill(old)  # on SIGTERM, it would stop all members
     control.wait_gone([old], deadline)
     lock = _take_lock(layout, deadline)  # free once the last of its threads has ended
-    new = control.start_detached(layout, lock, allow_strategies=False)
+    new = control.start_detached(layout, lock)
     lock.release()
     while find_supervisor(read_supervisor(layout)) is None:
         if new.poll() is not None or time.monotonic() > deadline:

@@ -54,7 +54,6 @@ from dwcp_replica.node.config import (
 from dwcp_replica.node.documents.document_thread import DocumentThread
 from dwcp_replica.node.engine.runner import DISK_FULL_RETRY_S
 from dwcp_replica.node.genesis import MemberGenesis
-from dwcp_replica.node.hooks import HookMaker
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
@@ -78,13 +77,12 @@ _log = logging.getLogger(__name__)
 class ReplicaProcess:
     """One replica process (api.host.Host)."""
 
-    def __init__(self, config: NodeConfig, make_hooks: HookMaker | None = None) -> None:
+    def __init__(self, config: NodeConfig) -> None:
         self.config = config
         self.metrics = ReplicaMetrics()
         self.started_at = datetime.now(UTC)
         self.running: RunningReplica | None = None
         self.refusal: str | None = None
-        self._make_hooks = make_hooks
         self._directory: DataDirectory | None = None
         self._genesis: MemberGenesis | None = None
         self._spans = None
@@ -268,7 +266,6 @@ class ReplicaProcess:
             genesis,
             recovered,
             self.metrics,
-            self._make_hooks,
             self.config.log_bytes,
             self.config.log_retention_bytes,
         )

@@ -66,7 +66,6 @@ from dwcp_replica.node.engine.signatures import SignatureGate
 from dwcp_replica.node.engine.volume_keeper import VolumeKeeper
 from dwcp_replica.node.failure_reporter import FailureReporter
 from dwcp_replica.node.health import HealthMonitor
-from dwcp_replica.node.hooks import HookMaker, OutboundHook, ReplyHook
 from dwcp_replica.node.key_requests import key_refusal
 from dwcp_replica.node.mesh import Mesh
 from dwcp_replica.node.mode_agent import ModeAgent
@@ -106,17 +105,12 @@ class RunningReplica:
         genesis: EpochRecord,
         recovered: Recovered,
         metrics: ReplicaMetrics,
-        make_hooks: HookMaker | None,
         log_bytes: int | None = None,
         log_retention_bytes: int = 0,
     ) -> None:
-        self._outbound_hook: OutboundHook | None = None
-        reply: ReplyHook | None = None
         status = recovered.core.status()
         self._keys = recovered.keys
         signer = recovered.keys.of(status.record)[0]
-        if make_hooks is not None and status.me is not None:
-            self._outbound_hook, reply = make_hooks(genesis, status.me, signer)
         store = recovered.store
         store.enter(status.record)
         self.genesis = genesis
@@ -155,7 +149,6 @@ class RunningReplica:
             engine=self.engine,
             store=store,
             metrics=metrics,
-            reply_hook=reply,
             may_read=self._may_read,
             supervisor=self.supervisor,
         )
@@ -484,8 +477,6 @@ class RunningReplica:
 
     def send(self, messages: list[Outbound]) -> None:
         """Send to peers."""
-        if self._outbound_hook is not None:
-            messages = self._outbound_hook(messages)
         self._follow_peers()
         self.mesh.dialer.send_all(
             [(None if out.to == EVERYONE else out.to, out.message) for out in messages]

@@ -297,7 +297,7 @@ def test_a_failed_start_shows_the_logs(cluster: Local, monkeypatch: pytest.Monke
         (cluster.root / "members" / f"quickstart-{i}" / "identity.key").unlink()
     # The steps of `dwcp up --detach`, but the timeout starts after the members have failed.
     layout, lock = prepare(cluster.root, open_layout(cluster.root)[2])
-    supervisor = control.start_detached(layout, lock, allow_strategies=False)
+    supervisor = control.start_detached(layout, lock)
     lock.release()
     cluster.wait("two members fail", lambda: cluster.log().count("(exit code 78)") >= 2)
     monkeypatch.setattr(control, "PROGRESS_S", 0)

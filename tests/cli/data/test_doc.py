@@ -15,8 +15,9 @@ import pytest
 
 from dwcp_operator.local.layout import Layout, prepare
 from dwcp_operator.resource.manifest import load_manifest
-from dwcp_torture.links import CUT, Links, make_room_for_proxies
+from dwcp_torture.links import CUT, Links
 from dwcp_torture.processes import Processes
+from dwcp_torture.supervisor import make_room_for_proxies, with_faults
 from support.cli.local import MANIFEST, Local
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
@@ -74,7 +75,8 @@ def links(cluster: Local) -> Iterator[Links]:
     lock.release()
     links = Links(Processes(layout).owner_of)
     with proxies_in_a_thread(links, layout):
-        cluster.start()
+        with with_faults():
+            cluster.start()
         yield links
         cluster.here("down")
 

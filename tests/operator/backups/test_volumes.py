@@ -27,9 +27,9 @@ from dwcp_operator.kube.objects.backup import reader_pod, restore_pod
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.secrets import data_of
 from dwcp_replica.consensus.effects import Outbound
-from dwcp_replica.lies import honest, honest_reply
 from dwcp_replica.node.stopped_member import volumes_in
 from dwcp_runtime.certificates import pinning_context
+from dwcp_torture.lies import honest, honest_reply
 from support.backups.pods import SETTINGS, as_process, running, served_origin
 from support.kube.backups import mounted
 from support.kube.subjects import subject

@@ -28,10 +28,10 @@ class Stage:
         self.lines: list[str] = []
         self.processes = MemberProcesses(layout, self.lines.append)
 
-    def start(self, number: int, *arguments: str) -> str:
+    def start(self, number: int) -> str:
         member = self.file.members[number]
-        command = [*member_command(self.layout, self.file, member), *arguments]
-        self.processes.start(member, command, revision="1", lies=bool(arguments))
+        command = member_command(self.layout, self.file, member)
+        self.processes.start(member, command, revision="1")
         return member.name
 
     def ended(self, name: str) -> Run:
@@ -57,13 +57,6 @@ def test_a_member_without_a_volume_exits_with_78_and_its_error_is_logged(stage: 
     assert any(line.startswith("demo-0 stopped (exit code 78)") for line in stage.lines)
     assert any(line.startswith("demo-0 said: ") for line in stage.lines)
     assert stage.processes.stop_all() == []
-
-
-@pytest.mark.slow
-def test_an_unknown_test_strategy_is_refused(stage: Stage) -> None:
-    name = stage.start(1, "--test-strategy", "no-such-strategy")
-    assert stage.ended(name).last_exit == 78
-    assert "there is no test strategy" in stage.layout.log("demo-1").read_text()
 
 
 def test_a_taken_port_counts_as_a_failed_start(stage: Stage) -> None:

@@ -51,7 +51,7 @@ def test_a_member_is_found_under_another_name_of_its_volume(tmp_path: Path) -> N
 
 def start(tmp_path: Path, code: str) -> MemberProcess:
     command = [sys.executable, "-c", code]
-    return MemberProcess.start(command, tmp_path / "logs" / "m.log", allow_strategies=False)
+    return MemberProcess.start(command, tmp_path / "logs" / "m.log")
 
 
 def ended(process: MemberProcess) -> int | None:
@@ -102,12 +102,3 @@ def test_the_supervisor_is_recognized_after_the_clock_was_set() -> None:
     assert find_supervisor(msgspec.structs.replace(file, started=file.started - 86_400))
     other_boot = "0/" + file.boot_start.partition("/")[2]
     assert find_supervisor(msgspec.structs.replace(file, boot_start=other_boot)) is None
-
-
-def test_the_permission_to_lie_is_not_inherited(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("DWCP_ALLOW_TEST_STRATEGIES", "1")
-    code = "import os; print(os.environ.get('DWCP_ALLOW_TEST_STRATEGIES'))"
-    assert ended(start(tmp_path, code)) == 0
-    assert (tmp_path / "logs" / "m.log").read_text() == "None\n"

@@ -150,7 +150,7 @@ def _start_from_backup(layout: Layout, folder: Path) -> Layout:
     metadata = manifest.metadata.model_copy(update={"annotations": {}})
     wanted = manifest.model_copy(update={"spec": spec, "metadata": metadata})
     restored, lock = prepare(folder / "cluster", wanted)
-    supervisor = control.start_detached(restored, lock, allow_strategies=False)
+    supervisor = control.start_detached(restored, lock)
     lock.release()
     control.wait_available(restored, supervisor, STEP_S_MAX)
     return restored

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import json
 import os
 import shutil
 import signal
@@ -33,6 +32,7 @@ from dwcp_operator.local.processes import find_members
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.manifest import ManifestError, load_manifest
 from dwcp_replica.diagnostics.evidence import EvidenceError, Proof, fetch_proofs, load_chain
+from dwcp_torture.supervisor import let_lie, with_faults
 
 PREFIX: Final = "demo/"
 WRITERS: Final = 4
@@ -159,7 +159,8 @@ class DemoCluster:
         # Always PBFT: an automatic switch to Raft would end the terms that the demo shows.
         spec = manifest.spec.model_copy(update={"mode": "Internet"})
         layout, lock = prepare(self.root, manifest.model_copy(update={"spec": spec}))
-        self._supervisor = control.start_detached(layout, lock, allow_strategies=True)
+        with with_faults():
+            self._supervisor = control.start_detached(layout, lock)
         lock.release()
         control.wait_available(layout, self._supervisor, START_S_MAX, is_temporary=True)
 
@@ -199,7 +200,7 @@ class DemoCluster:
 
     def lie(self, name: str) -> None:
         """Let the member lie from its next start on."""
-        self._layout.testing.write_text(json.dumps({name: "lie"}), encoding="utf-8")
+        let_lie(self.root, name, "lie")
 
 
 async def wait_for(what: str, poll: Callable[[], Awaitable[T | None]]) -> T:

@@ -1,6 +1,6 @@
 """The network between local members: a proxy for each peer port slows or blocks traffic.
 
-Members listen on a port of their own (`MemberPorts.listen_port`); the port in the genesis belongs
+Members listen on a port of their own (see supervisor.py); the port in the genesis belongs
 to the proxy. Every member dials every other one and sends over the connection that it dialed. So
 the two directions between two members are two connections, and can fail independently.
 """
@@ -14,10 +14,7 @@ from collections.abc import Callable, Iterable
 from contextlib import closing
 from typing import Final, Self
 
-import msgspec
-
-from dwcp_operator.local import ports
-from dwcp_operator.local.layout import Layout, open_layout, store_cluster
+from dwcp_operator.local.layout import Layout, open_layout
 from dwcp_operator.local.ports import LOOPBACK
 
 CHUNK_BYTES: Final = 16_384
@@ -29,17 +26,6 @@ CUT: Final = math.inf
 
 Pair = tuple[str, str]
 """The member that dialed, and the member that it dialed."""
-
-
-def make_room_for_proxies(layout: Layout) -> None:
-    """Let the members of a new cluster listen on other ports than their genesis will name."""
-    cluster = open_layout(layout.root)[1]
-    listen_ports = ports.choose(len(cluster.members), taken=cluster.taken_ports)
-    members = tuple(
-        msgspec.structs.replace(member, listen_port=port)
-        for member, port in zip(cluster.members, listen_ports, strict=True)
-    )
-    store_cluster(layout, msgspec.structs.replace(cluster, members=members))
 
 
 class Links:
@@ -100,7 +86,8 @@ class Links:
             while True:
                 members = {m.name: m for m in open_layout(layout.root)[1].members}
                 for name in members.keys() - self._servers.keys():
-                    await self.add(name, members[name].peer_port, members[name].listen_port)
+                    if (own := layout.root / "proxied" / name).exists():
+                        await self.add(name, members[name].peer_port, int(own.read_bytes()))
                 for name in self._servers.keys() - members.keys():
                     self._servers.pop(name).close()
                 await asyncio.sleep(POLL_S)

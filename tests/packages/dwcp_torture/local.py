@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import math
 import os
 import resource
@@ -32,10 +31,11 @@ from dwcp_operator.local.status_file import read_status
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.status.cluster_status import is_available
 from dwcp_torture import data_faults
-from dwcp_torture.links import CUT, Links, make_room_for_proxies
+from dwcp_torture.links import CUT, Links
 from dwcp_torture.logs import Logs
 from dwcp_torture.processes import Processes
 from dwcp_torture.schedule import Fault, Scope, TortureError
+from dwcp_torture.supervisor import let_lie, make_room_for_proxies, with_faults
 from dwcp_torture.wall_clocks import WallClocks
 from dwcp_torture.wall_clocks.sitecustomize import OTHERS
 
@@ -107,9 +107,8 @@ class LocalCluster:
         """Start the cluster, and wait until it is available."""
         layout, lock = prepare(self._layout.root, self._wanted)
         make_room_for_proxies(layout)
-        control.start_detached(
-            layout, lock, allow_strategies=True, variables=self._clocks.environment()
-        )
+        with with_faults(**self._clocks.environment()):
+            control.start_detached(layout, lock)
         lock.release()
         self._running = asyncio.create_task(self._links.follow(layout))
         until_s = time.monotonic() + START_S_MAX
@@ -282,8 +281,7 @@ class LocalCluster:
     async def _lie(self, name: str, dice: Random) -> None:
         """Restart a member as a liar, then replace it, because its signed lies are permanent."""
         self.liars.add(name)
-        strategy = {name: dice.choice(LIES)}
-        self._layout.testing.write_text(json.dumps(strategy), encoding="utf-8")
+        let_lie(self._layout.root, name, dice.choice(LIES))
         process = self._processes.of([name]).get(name)
         if process is not None:
             process.terminate()

@@ -12,7 +12,6 @@ import asyncio
 import os
 import sys
 import time
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -106,10 +105,7 @@ async def test_a_flooding_member_neither_stops_writes_nor_exhausts_memory(
                 cluster.kill(place)
                 usual = await load.beside_a_busy_loop() if IS_MEASURED else warm
                 before = load.memory()
-                options = ("--test-strategy", strategy)
-                cluster.start(
-                    replace(place, module=FLOODER), *options, DWCP_ALLOW_TEST_STRATEGIES="1"
-                )
+                cluster.start_liar(place, strategy, FLOODER)
                 await http.eventually(lambda: http.is_up(place), what="the liar is up", seconds=90)
                 flooded = await load.measure(FLOOD_S)
                 for writer in writers:

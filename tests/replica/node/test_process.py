@@ -319,17 +319,6 @@ async def test_a_port_in_use_ends_the_process_with_code_70(cluster: Processes) -
         assert "address already in use" in fault["detail"].lower()
 
 
-@pytest.mark.slow
-async def test_the_replica_runs_without_uvloop_if_asked(cluster: Processes) -> None:
-    async with Http() as http:
-        place = cluster.places[0]
-        cluster.start(place, DWCP_NO_UVLOOP="1")
-        await http.eventually(lambda: http.is_up(place), what="up")
-        cluster.signal(place, signal.SIGTERM)
-        assert await asyncio.to_thread(cluster.wait, place) == 0
-        assert _events(cluster, place)[0]["event"] == "uvloop-off"
-
-
 def test_the_replica_refuses_to_run_without_assertions(cluster: Processes) -> None:
     code, stderr = cluster.run(cluster.places[0], options=["-O"])
     assert code == 78
@@ -343,8 +332,7 @@ async def test_one_liar_changes_no_answer(cluster: Processes) -> None:
         liar = cluster.places[3]
         for place in cluster.places[:3]:
             cluster.start(place)
-        allowed = {"DWCP_ALLOW_TEST_STRATEGIES": "1"}
-        cluster.start(liar, "--test-strategy", "wrong-replies", **allowed)
+        cluster.start_liar(liar, "wrong-replies", module=None)  # as in a Pod
         operator = Operator(http, [cluster.client])
         genesis = await operator.bootstrap(cluster.places)
         client = RawClient(genesis.record, cluster.client)

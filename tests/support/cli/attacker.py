@@ -35,7 +35,7 @@ from dwcp.wire.sites import (
     sites_of,
 )
 from dwcp_operator.local.layout import Layout
-from dwcp_operator.local.processes import ALLOW_STRATEGIES
+from dwcp_torture.lies import lying
 from support.cli.sites import Site
 from support.replica.site_keys import clients_of
 
@@ -134,7 +134,7 @@ def lying_member(site: Site) -> Iterator[None]:
         at = command.index("--token-file")
         del command[at : at + 2]
     site.ok("down")
-    with _running(site.root, [*command, "--test-strategy", "lie"], **{ALLOW_STRATEGIES: "1"}):
+    with _running(site.root, lying(command, "lie")):
         yield
 
 

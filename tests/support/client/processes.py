@@ -18,7 +18,6 @@ from dwcp.wire.records import ModePolicy, Protocol, Settings
 from support.replica.harness import Http, Operator, Place, Processes
 
 LENIENT = Settings(checkpoint_interval=10, request_timeout_ms=500)
-LIE = ("--test-strategy", "wrong-replies")
 MAIN = "from dwcp_cli import main; main()"
 
 
@@ -53,7 +52,7 @@ async def process_cluster(
     with Processes(path) as processes:
         for number, place in enumerate(processes.places):
             if number == liar:
-                processes.start(place, *LIE, DWCP_ALLOW_TEST_STRATEGIES="1")
+                processes.start_liar(place, "wrong-replies")
             else:
                 processes.start(place)
         async with Http() as http:

@@ -14,11 +14,18 @@ from pathlib import Path
 
 import pytest
 
+from dwcp_torture.supervisor import let_lie
 from support.replica.ports import free_port
 
 ROOT = Path(__file__).resolve().parents[3]
 SOURCES = ROOT / "operator/console"
 DWCP = [sys.executable, "-c", "from dwcp_cli import main; main()"]
+WITH_FAULTS = """
+from dwcp_cli import main
+from dwcp_torture.supervisor import with_faults
+with with_faults():
+    main()
+"""
 
 
 @dataclass
@@ -28,9 +35,10 @@ class Cluster:
     root: Path
     console: str = ""
 
-    def dwcp(self, command: str, *arguments: str) -> str:
+    def dwcp(self, command: str, *arguments: str, may_lie: bool = False) -> str:
+        program = [sys.executable, "-c", WITH_FAULTS] if may_lie else DWCP
         done = subprocess.run(
-            [*DWCP, *command.split(), "--data", str(self.root), *arguments],
+            [*program, *command.split(), "--data", str(self.root), *arguments],
             capture_output=True,
             text=True,
             timeout=110,
@@ -55,8 +63,8 @@ class Cluster:
         os.kill(int((self.root / "members" / member / "LOCK").read_text()), number)
 
     def lie(self) -> None:
-        """Make quickstart-1 lie and become the leader. Requires a cluster that runs PBFT."""
-        (self.root / "testing.json").write_text('{"quickstart-1": "equivocate"}')
+        """Make quickstart-1 lie and become the leader. Requires PBFT and `may_lie`."""
+        let_lie(self.root, "quickstart-1", "equivocate")
         self.kill("quickstart-1")
         self.dwcp("put", "a", "b")  # the member restarts in the meantime
         self.kill("quickstart-0")
@@ -99,12 +107,16 @@ def start_gateway(cluster: Cluster, *options: str) -> tuple[subprocess.Popen[str
 
 
 @contextmanager
-def running(directory: Path, manifest: str, *options: str) -> Iterator[Cluster]:
+def running(
+    directory: Path, manifest: str, *options: str, may_lie: bool = False
+) -> Iterator[Cluster]:
     """A cluster started by `dwcp up`, with the console address that it prints."""
     cluster = Cluster(directory)
     path = str(ROOT / manifest)
     try:
-        output = cluster.dwcp("up", "-f", path, "--detach", "--gateway", str(free_port()), *options)
+        output = cluster.dwcp(
+            "up", "-f", path, "--detach", "--gateway", str(free_port()), *options, may_lie=may_lie
+        )
         cluster.console = console_in(output) or pytest.fail(f"no address was printed: {output}")
         yield cluster
     finally:

@@ -7,6 +7,7 @@ from typing import Any
 
 import psutil
 
+from dwcp_torture import lies
 from support.sandbox.cluster import Sandbox
 
 
@@ -64,6 +65,5 @@ def lying(pod: dict[str, Any]) -> dict[str, Any]:
     kept = ("name", "namespace", "labels", "annotations", "ownerReferences")
     metadata = {name: pod["metadata"][name] for name in kept}
     (container,) = pod["spec"]["containers"]
-    container["args"] += ["--test-strategy", "lie"]
-    container["env"] += [{"name": "DWCP_ALLOW_TEST_STRATEGIES", "value": "1"}]
+    container["command"] = lies.lying(container["command"], "lie", module=None)
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": pod["spec"]}

@@ -73,11 +73,10 @@ from dwcp.wire.records import (
     start_hash,
 )
 from dwcp.wire.signing import ZERO_HASH
-from dwcp_replica.lies import STRATEGIES
 from dwcp_replica.node.config import Address, NodeConfig
-from dwcp_replica.node.hooks import HookMaker
 from dwcp_replica.node.process import ReplicaProcess
 from dwcp_runtime.certificates import TlsFiles
+from dwcp_torture.lies import STRATEGIES, HookMaker, lying, lying_process
 from dwcp_torture.links import Links
 from support.replica.ports import free_port
 from support.replica.wait import until
@@ -108,7 +107,6 @@ class Place:
     client_tls_files: TlsFiles | None = None
     restore: str | None = None
     restore_tls: Path | None = None
-    module: str = "dwcp_replica"
 
     @classmethod
     def make(cls, directory: Path, number: int) -> Self:
@@ -152,7 +150,7 @@ class Place:
         return [
             sys.executable,
             "-m",
-            self.module,
+            "dwcp_replica",
             "--data",
             str(self.data),
             "--name",
@@ -539,9 +537,19 @@ class Processes:
             process.wait()
 
     def start(self, place: Place, *more: str, **environment: str) -> subprocess.Popen[bytes]:
+        return self._start(place, [*place.arguments(), *more], environment)
+
+    def start_liar(
+        self, place: Place, strategy: str, module: str | None = "dwcp_torture.lies"
+    ) -> None:
+        self._start(place, lying(place.arguments(), strategy, module), {})
+
+    def _start(
+        self, place: Place, command: list[str], environment: dict[str, str]
+    ) -> subprocess.Popen[bytes]:
         with self.log(place).open("ab") as log:
             process = subprocess.Popen(
-                [*place.arguments(), *more],
+                command,
                 stdout=log,
                 stderr=log,
                 env={**os.environ, **environment},
@@ -629,7 +637,7 @@ class Tasks:
         config = place.config(self._log_bytes)
         if not token:
             config = replace(config, token=None)
-        replica = ReplicaProcess(config, make_hooks)
+        replica = lying_process(config, make_hooks) if make_hooks else ReplicaProcess(config)
         if place.name in self._tasks:  # same name: the first one must be stopped too
             self._tasks[f"first {place.name}"] = self._tasks[place.name]
             self.running[f"first {place.name}"] = self.running[place.name]

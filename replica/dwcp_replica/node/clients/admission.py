@@ -51,7 +51,6 @@ from dwcp_replica.node.clients.pending_pulls import OnAnswer, PendingPulls
 from dwcp_replica.node.clients.read_queue import ReadQueue, read_query
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.engine.signatures import SignatureFinder, SignatureGate
-from dwcp_replica.node.hooks import ReplyHook
 from dwcp_replica.node.supervisor import TaskSupervisor
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.kv.watch_events import PulledEvents
@@ -77,7 +76,6 @@ class Admission:
         engine: Engine,
         store: Store,
         metrics: ReplicaMetrics,
-        reply_hook: ReplyHook | None,
         may_read: Callable[[Sequence[Read]], bool],
         supervisor: TaskSupervisor,
     ) -> None:
@@ -93,7 +91,6 @@ class Admission:
         self._engine = engine
         self._store = store
         store.on_limit = metrics.refused
-        self._reply_hook = reply_hook
         self._may_read = may_read
         self._supervisor = supervisor
         self.reads = ReadQueue(store, engine.site_time.charge)
@@ -328,8 +325,6 @@ class Admission:
         reply = QueryReply(
             request, index, revision, results, self._epoch, view, self.me, unsigned, age_s
         )
-        if self._reply_hook is not None:
-            reply = self._reply_hook(reply)
         sig = self._signer.sign(query_reply_signing_bytes(self._scope, reply))
         return msgspec.structs.replace(reply, sig=sig)
 
@@ -356,7 +351,7 @@ class Admission:
         return index > engine.core.chain.after(self._epoch, 1)[0].record.start_index
 
     def _unsigned_reply(self, outcome: Outcome) -> Reply:
-        reply = Reply(
+        return Reply(
             request=outcome.request,
             index=outcome.index,
             revision=outcome.revision,
@@ -366,4 +361,3 @@ class Admission:
             member=self.me,
             sig=bytes(SIGNATURE_BYTES),
         )
-        return reply if self._reply_hook is None else self._reply_hook(reply)

@@ -28,8 +28,8 @@ from dwcp.wire.query import QueryReply
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
 from dwcp_replica.consensus.replica import Replica
-from dwcp_replica.lies import Equivocator, wrong_reply
 from dwcp_sim.world.liar import Context, Liar
+from dwcp_torture.lies import Equivocator, wrong_reply
 
 
 class Equivocate(Liar):

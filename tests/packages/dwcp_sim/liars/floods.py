@@ -1,6 +1,6 @@
 """Starts a real replica that sends as many messages as its connections allow.
 
-    python -m dwcp_sim.liars.floods --test-strategy flood-large [options of python -m dwcp_replica]
+    python -m dwcp_sim.liars.floods flood-large -m dwcp_replica [its options]
 
 All messages are well-formed. Some cannot be checked yet and may have to be stored, some cost the
 receiver a signature check, and the rest are requests and document messages.
@@ -30,10 +30,8 @@ from dwcp.wire.members.peer import (
     PrePrepare,
 )
 from dwcp.wire.records import EpochRecord
-from dwcp_replica.__main__ import main
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
-from dwcp_replica.lies import honest_reply
-from dwcp_replica.node.hooks import HookMaker
+from dwcp_torture.lies import HookMaker, honest_reply, main
 
 LARGE_BYTES: Final = 8 * 1024 * 1024
 LARGE_AT_ONCE: Final = 2
@@ -96,4 +94,4 @@ FLOODS: Final[Mapping[str, HookMaker]] = {
 }
 
 if __name__ == "__main__":
-    sys.exit(main(strategies=FLOODS))
+    sys.exit(main(FLOODS))

@@ -17,7 +17,7 @@ from dwcp.wire.members.peer import (
 from dwcp.wire.records import scope_of
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import MessageRefused, Received
-from dwcp_replica.lies import Equivocator
+from dwcp_torture.lies import Equivocator
 from support.consensus.conversation import Conversation
 
 

@@ -2,27 +2,51 @@
 
 Each strategy is a pair of hooks around an honest engine. One replaces the messages that the engine
 sends, and the other replaces answers to clients before they are signed. No hook can forge the
-signature of another member. A replica accepts `--test-strategy` only if the environment has
-`DWCP_ALLOW_TEST_STRATEGIES=1`.
+signature of another member. The product has no place for hooks: `lying_process` patches them in.
+
+This file must import only the product, because `lying` sends its text into Pods.
 
 Add a strategy here only if one of those commands needs it. All others belong to the simulator.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Final
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from dwcp.wire.envelope import batch_digest, decode_batch, decode_results
+from dwcp.wire.envelope import Reply, batch_digest, decode_batch, decode_results
 from dwcp.wire.members.peer import Entry, PeerMessage, PrePrepare
 from dwcp.wire.members.state import StateChunk
 from dwcp.wire.operations import PageHash, PageResponse, RangeResponse, Result
+from dwcp.wire.query import QueryReply
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
-from dwcp_replica.node.hooks import AnyReply, HookMaker
+
+if TYPE_CHECKING:
+    from dwcp_replica.node.config import NodeConfig
+    from dwcp_replica.node.process import ReplicaProcess
+
+OutboundHook = Callable[[list[Outbound]], list[Outbound]]
+"""Gets the messages for peers, and returns those to send instead."""
+AnyReply = TypeVar("AnyReply", Reply, QueryReply)
+
+
+class ReplyHook(Protocol):
+    """Gets a reply before it is signed, and returns the one to sign and send instead."""
+
+    def __call__(self, reply: AnyReply, /) -> AnyReply:
+        """The reply that the client gets."""
+        ...
+
+
+HookMaker = Callable[[EpochRecord, int, Signer], tuple[OutboundHook, ReplyHook]]
+"""Makes the hooks of one replica from the genesis, its member number and its key."""
 
 
 def honest(outbound: list[Outbound]) -> list[Outbound]:
@@ -118,4 +142,63 @@ STRATEGIES: Final[Mapping[str, HookMaker]] = {
     "silent": lambda *_: (silent, honest_reply),
     "lying-state": lambda *_: (wrong_state, honest_reply),
 }
-"""The values of `--test-strategy`. The demo uses "lie", and `dwcp torture` draws from all five."""
+"""The demo uses "lie", and `dwcp torture` draws from all five."""
+
+
+def _insert_hooks(member: Any, make_hooks: HookMaker) -> None:
+    """Patch a RunningReplica. Each method is read first, so a renamed one raises an error."""
+    falsify_messages, falsify_reply = make_hooks(member.genesis, member.me, member.signer)
+    admission = member.admission
+    send, reply, query_reply = member.send, admission._unsigned_reply, admission._query_reply
+
+    def false_query_reply(*truth: object) -> Any:
+        lie = falsify_reply(query_reply(*truth))
+        return query_reply(lie.request, lie.index, lie.revision, lie.results)  # signs it again
+
+    member.send = lambda messages: send(falsify_messages(messages))
+    admission._unsigned_reply = lambda outcome: falsify_reply(reply(outcome))
+    admission._query_reply = false_query_reply
+
+
+def lying_process(config: NodeConfig, make_hooks: HookMaker) -> ReplicaProcess:
+    """A replica that lies if it starts as a member."""
+    from dwcp_replica.node.process import ReplicaProcess  # the simulator does not need it
+
+    process = ReplicaProcess(config)
+    recover = process._recover
+
+    async def recover_as_liar() -> Any:
+        member = await recover()
+        if member.me is not None:
+            _insert_hooks(member, make_hooks)
+        return member
+
+    vars(process)["_recover"] = recover_as_liar
+    return process
+
+
+def lying(command: Sequence[str], strategy: str, module: str | None = __name__) -> list[str]:
+    """Turn `python -m dwcp_replica ...` into the command of a liar.
+
+    It still has those words, by which supervisors and tests find a member's process. Without a
+    `module`, it carries the text of this file, and so it also runs in the product's image.
+    """
+    at = command.index("-m")
+    program = ("-m", module) if module else ("-c", Path(__file__).read_text(encoding="utf-8"))
+    return [*command[:at], *program, strategy, *command[at:]]
+
+
+def main(strategies: Mapping[str, HookMaker]) -> int:
+    """Run a command of `lying`, and return its exit code."""
+    from unittest.mock import patch
+
+    from dwcp_replica import __main__ as replica
+
+    strategy, _flag, _module, *options = sys.argv[1:]
+    liar = partial(lying_process, make_hooks=strategies[strategy])
+    with patch.object(replica, "ReplicaProcess", liar):
+        return replica.main(options)
+
+
+if __name__ == "__main__":
+    sys.exit(main(STRATEGIES))
