@@ -137,7 +137,9 @@ def source_tag(root: Path, flags: Sequence[str] = ()) -> str:
     allowed = (path for pattern in patterns for path in root.glob(pattern))
     digest = hashlib.sha256(shlex.join(flags).encode())
     for path in sorted(path for top in allowed for path in (top, *top.rglob("*"))):
-        if path.is_file() and "__pycache__" not in path.parts:
+        if path.is_file() and not {"__pycache__", "node_modules"} & set(
+            path.relative_to(root).parts
+        ):
             digest.update(f"{path.relative_to(root)}\0".encode())
             digest.update(hashlib.sha256(path.read_bytes()).digest())
     return digest.hexdigest()[:12]
