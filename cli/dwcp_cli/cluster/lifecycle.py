@@ -480,7 +480,8 @@ def _print_status(tree: Mapping[str, Any]) -> None:
     shown = {k: tree.get(k) for k in ("mode", "epoch", "term", "leader")}
     shown["cluster version"] = tree.get("clusterVersion")
     where = "  ".join(f"{k} {'-' if v is None else v}" for k, v in shown.items())
-    click.echo(f"{tree['namespace']}/{tree['cluster']}  {where}\n")
+    health = cell_text(tree.get("summary") or "")
+    click.echo(f"{tree['namespace']}/{tree['cluster']}  {where}  {health}".rstrip() + "\n")
     click.echo(_members_table(tree["members"]) + "\n")
     _print_sites(tree.get("policy"), tree.get("sites", ()))
     for member in tree["members"]:
@@ -491,7 +492,6 @@ def _print_status(tree: Mapping[str, Any]) -> None:
             way = "ahead of" if skew_s > 0 else "behind"
             click.echo(f"{member['name']}: its clock is {abs(skew_s)} s {way} those of the others")
     for label, text in (
-        ("health", tree.get("summary")),
         ("tolerates", tree.get("tolerates")),
         ("mode", tree.get("modeReason", "").replace(":", ",", 1)),
         ("store", tree.get("store") and _describe_store(tree["store"])),
@@ -504,6 +504,7 @@ def _print_status(tree: Mapping[str, Any]) -> None:
             click.echo(f"{label}: {cell_text(text)}")
     notable = filter(is_notable, tree["conditions"])
     rows = [(c["type"], c["status"], f"{c['reason']}: {c['message']}") for c in notable]
+    rows = [row for row in rows if row[:2] != ("Ready", "True")]  # it only sums up the others
     click.echo(table(None, rows), nl=bool(rows))
     if tree.get("seenByClient"):
         click.echo("\nAs seen by a client. It cannot see processes, or changes that are pending.")

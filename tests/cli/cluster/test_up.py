@@ -72,7 +72,7 @@ def test_status_shows_every_member(shared: Local) -> None:
 
 
 def test_a_healthy_status_is_short(shared: Local) -> None:
-    shared.wait("14 lines", lambda: len(shared.here("status").splitlines()) <= 14)
+    shared.wait("12 lines", lambda: len(shared.here("status").splitlines()) <= 12)
 
 
 def test_used_tokens_are_removed(shared: Local) -> None:
