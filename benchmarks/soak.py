@@ -33,9 +33,9 @@ import msgspec
 import psutil
 
 from dwcp import Client, DWCPError
-from dwcp._net.http import http_session
-from dwcp._net.member_client import MemberError
-from dwcp._net.tls import pinned
+from dwcp.net.http import http_session
+from dwcp.net.member_client import MemberError
+from dwcp.net.tls import pinned
 from dwcp_operator.admin.directory import admin_key_of, load_genesis
 from dwcp_operator.admin.epochs import newest_chain
 from dwcp_operator.cluster.probe import Probe, post_to_all

@@ -16,13 +16,13 @@ from typing import Any, Final
 import yaml
 from pydantic import BaseModel
 
-from dwcp.wire.members.volume import MIB, QUOTA_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_PER_QUOTA
 from dwcp.wire.quorum import SIZES, size_problem
 from dwcp_operator.resource import access, backup_store, backups, rules, sites, store
 from dwcp_operator.resource import cluster as resources
 from dwcp_operator.resource.backups import DWCPBackup
 from dwcp_operator.resource.cluster import DWCPCluster
 from dwcp_operator.resource.services import RANGES_UNUSED
+from dwcp_runtime.wire.volume import MIB, QUOTA_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_PER_QUOTA
 
 Schema = dict[str, Any]
 

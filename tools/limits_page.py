@@ -14,7 +14,6 @@ from dwcp.limits import Limit, channel, transfer
 from dwcp.wire import accounts, envelope, operations
 from dwcp.wire.documents import gossip, strategies
 from dwcp.wire.documents import operations as edits
-from dwcp.wire.members import volume
 from dwcp_console import documents as console_documents
 from dwcp_gateway import backend, json_mapping, watch_quota
 from dwcp_gateway.auth import rights, tokens
@@ -31,6 +30,7 @@ from dwcp_replica.store.kv import access
 from dwcp_replica.store.kv import frontiers as frontier_table
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_runtime import listener, refusals
+from dwcp_runtime.wire import volume
 
 
 class Row(NamedTuple):

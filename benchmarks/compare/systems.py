@@ -16,7 +16,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from dwcp._net.tls import client_context
+from dwcp.net.tls import client_context
 from dwcp.wire.records import Settings, Trust
 from support.peers.build import ensure
 from support.replica.authority import Authority

@@ -34,7 +34,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests"))
 from steady_leader import start
 
 from dwcp import Client, errors
-from dwcp._client.calls import driver_of
+from dwcp.driver import driver_of
 from dwcp.wire.operations import RangeResponse, TxnResponse
 from dwcp_gateway.grpc.framing import framed
 from dwcp_gateway.grpc.http2_headers import header_block

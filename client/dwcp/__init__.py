@@ -11,7 +11,6 @@ from importlib import import_module as _import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from dwcp._client.lease import Lease
     from dwcp._session.operation_queue import Limits
     from dwcp.client import Client
     from dwcp.documents.doc import Change, Doc
@@ -39,6 +38,7 @@ if TYPE_CHECKING:
     )
     from dwcp.identity import Ed25519Signer, KeyFileError
     from dwcp.keys import prefix_end
+    from dwcp.lease import Lease
     from dwcp.receipts import VerifiedReceipt, verify_receipt
     from dwcp.recipes.lock import Election, Lock
     from dwcp.recipes.mirror import Mirror, Snapshot
@@ -162,7 +162,7 @@ _HOMES = (
     "dwcp.txn",
     "dwcp._session.operation_queue",
     "dwcp.client",
-    "dwcp._client.lease",
+    "dwcp.lease",
     "dwcp.recipes.lock",
     "dwcp.recipes.mirror",
     "dwcp.watch",

@@ -26,8 +26,8 @@ from typing import Any, ClassVar, Concatenate, Final, Generic, ParamSpec, Self, 
 from weakref import WeakSet
 
 from dwcp import errors, system
-from dwcp._net.place import CLOSED, ELSEWHERE
 from dwcp.client import DEADLINE_MS
+from dwcp.net.place import CLOSED, ELSEWHERE
 
 THREAD_NAME: Final = "dwcp-client-loop"
 JOIN_S_MAX: Final = 10.0

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Final, Self
 
 from dwcp._arguments import check_created, checked
 from dwcp._client.admin_calls import AdminCalls
-from dwcp._client.directory import CLIENT_KEY_FILE, ClientFiles, read_directory, verified_genesis
-from dwcp._client.driver import Driver
 from dwcp._client.drivers import Drivers
 from dwcp._session.operation_queue import Limits
+from dwcp.directory import CLIENT_KEY_FILE, ClientFiles, read_directory, verified_genesis
+from dwcp.driver import Driver
 from dwcp.identity import Ed25519Signer
 from dwcp.keys import as_bytes, key_range
 from dwcp.recipes.lock import TTL_S, Election, Lock
@@ -23,7 +23,7 @@ from dwcp.results import DocumentList
 from dwcp.txn import Condition
 from dwcp.watch import Watch
 from dwcp.wire.documents.names import DocumentListRequest, DocumentNames
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.records import EpochRecord, SignedGenesis
 from dwcp.wire.watch import Filter
 

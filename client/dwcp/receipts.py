@@ -14,14 +14,13 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from dwcp._client.directory import GENESIS_FILE, stored_records
 from dwcp._session.reply_checker import ReplyChecker
+from dwcp.directory import GENESIS_FILE, stored_records
 from dwcp.errors import BadCluster, BadReceipt
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
 from dwcp.wire.envelope import decode_body, decode_results, envelope_signing_bytes
-from dwcp.wire.epoch_chain import AnchorFile, RecordChain, read_records
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.epoch_chain import AnchorFile, CertifiedRecord, RecordChain, read_records
 from dwcp.wire.operations import Operation, Result, TxnRequest
 from dwcp.wire.quorum import liars
 from dwcp.wire.receipt import FIRST_LINE, MAGIC, ReceiptFile

@@ -239,3 +239,16 @@ class DocumentList(Struct, frozen=True):
     names: tuple[str, ...]
     more: bool
     after: str
+
+
+class Answered(Struct, frozen=True):
+    """Executed at `index`; `revision` is the store's after the ticket's last operation.
+
+    If `ordered` is False, the read bypassed the log. It saw the state at `revision`, after `index`.
+    """
+
+    index: int
+    revision: int
+    results: tuple[Result, ...]
+    ordered: bool = True
+    receipt: bytes = b""

@@ -36,10 +36,10 @@ from dwcp._blocking import (
     returning,
 )
 from dwcp._client.drivers import EVERY
-from dwcp._client.lease import Lease
 from dwcp.client import DEADLINE_MS, Client
 from dwcp.crdt import Document, Transaction
 from dwcp.documents.doc import Change, Doc
+from dwcp.lease import Lease
 from dwcp.recipes.lock import Election, Lock
 from dwcp.recipes.mirror import Mirror, Snapshot
 from dwcp.results import WatchResponse

@@ -38,7 +38,7 @@ def dwcp_cluster(pytestconfig: pytest.Config) -> Path:
 
 
 def _empty_cluster(config: pytest.Config) -> Path:
-    from dwcp._client.directory import read_directory
+    from dwcp.directory import read_directory
     from dwcp.sync import _reset_clients
 
     if _PROCESS not in config.stash:

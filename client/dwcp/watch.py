@@ -7,10 +7,10 @@ from typing import Self
 
 from dwcp import errors
 from dwcp._arguments import checked
-from dwcp._client.driver import Driver
-from dwcp._net import place
-from dwcp._watches.subscription import Subscription
+from dwcp.driver import Driver
+from dwcp.net import place
 from dwcp.results import WatchResponse
+from dwcp.subscription import Subscription
 
 
 @checked

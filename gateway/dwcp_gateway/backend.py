@@ -9,11 +9,10 @@ from functools import lru_cache
 from typing import Any, Final, TypeVar
 
 from dwcp import errors, results
-from dwcp._client.calls import driver_of
-from dwcp._session.outcomes import Answered
-from dwcp._watches.subscription import Subscription
 from dwcp.client import Client
-from dwcp.results import Header
+from dwcp.driver import driver_of
+from dwcp.results import Answered, Header
+from dwcp.subscription import Subscription
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Operation, RangeRequest
 from dwcp.wire.query import may_be_old

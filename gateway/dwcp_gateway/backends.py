@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from dwcp import errors
-from dwcp._client.directory import ClientFiles, read_directory
 from dwcp.client import Client, client_of
+from dwcp.directory import ClientFiles, read_directory
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.codes import Code
 from dwcp.wire.signing import ZERO_HASH, Scope, digest

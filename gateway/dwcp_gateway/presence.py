@@ -21,7 +21,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from dwcp import errors
-from dwcp._client.driver import Driver
+from dwcp.driver import Driver
 from dwcp.wire.hello import GATEWAY_NOTICE_S, GATEWAYS_LISTED_MAX, GatewayNote, GatewayNotice
 from dwcp.wire.quorum import agreed_highest, agreed_values, liars
 from dwcp.wire.signing import digest

@@ -16,8 +16,8 @@ from typing import Final
 
 from aiohttp import web
 
-from dwcp import _tracing, errors
-from dwcp._client.directory import ClientFiles
+from dwcp import errors, tracing
+from dwcp.directory import ClientFiles
 from dwcp_gateway.auth.user_file import BadUsersError
 from dwcp_gateway.backend import PROGRESS_NOTIFY_MS
 from dwcp_gateway.backends import Backends, open_backends
@@ -82,7 +82,7 @@ def stop_on_signal() -> asyncio.Event:
 
 def server_classes() -> tuple[type[RpcServer], type[JsonServer]]:
     """The gRPC and JSON servers. OpenTelemetry is imported only if tracing is enabled."""
-    if not _tracing.is_enabled():
+    if not tracing.is_enabled():
         return RpcServer, JsonServer
     from dwcp_gateway.traced_servers import TracedJsonServer, TracedRpcServer
 

@@ -22,7 +22,6 @@ import msgspec
 from msgspec import Meta, Struct
 
 from dwcp import errors
-from dwcp._client.calls import driver_of
 from dwcp.client import Client
 from dwcp.crdt import (
     BadEdit,
@@ -37,6 +36,7 @@ from dwcp.crdt.graph import Graph
 from dwcp.crdt.objects import MapObject, SequenceObject
 from dwcp.crdt.sequence import ElementSequence
 from dwcp.documents.doc import Doc
+from dwcp.driver import driver_of
 from dwcp.keys import prefix_end
 from dwcp.wire.codes import Code
 from dwcp.wire.documents.operations import NAME_MAX

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from dwcp.wire.chain import DoubleVote, Evidence, Fork, Header, vote_signing_bytes
+from dwcp.wire.chain import Header, vote_signing_bytes
 from dwcp.wire.epoch_chain import signer_name
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp_console.monitor import PATIENCE_S, Epochs
+from dwcp_runtime.wire.log import DoubleVote, Evidence, Fork
 
 
 class Statement(Struct, frozen=True, rename="camel"):

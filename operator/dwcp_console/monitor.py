@@ -11,8 +11,8 @@ import aiohttp
 import msgspec
 from msgspec import Struct
 
-from dwcp._net.http import open_session
-from dwcp._net.member_client import MemberClient, MemberError
+from dwcp.net.http import open_session
+from dwcp.net.member_client import MemberClient, MemberError
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.status import StatusView

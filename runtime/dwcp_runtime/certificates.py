@@ -21,7 +21,7 @@ from prometheus_client import CollectorRegistry, Counter
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from dwcp._net.tls import FileStamp, file_stamp
+from dwcp.net.tls import FileStamp, file_stamp
 from dwcp_runtime.expiry import Validity, validity_of
 
 SERVER: Final = "server"

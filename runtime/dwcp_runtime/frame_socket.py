@@ -22,11 +22,11 @@ from typing import Any, Final, cast
 import aiohttp
 from aiohttp import WSCloseCode, WSMsgType, web
 
-from dwcp._net import frame_rules
-from dwcp._net.frame_rules import FrameError
-from dwcp._net.http import Connector, open_session
-from dwcp._net.tls import client_context
-from dwcp._net.transports import abort_transport
+from dwcp.net import frame_rules
+from dwcp.net.frame_rules import FrameError
+from dwcp.net.http import Connector, open_session
+from dwcp.net.tls import client_context
+from dwcp.system import abort_transport
 
 HELLO_BYTES_MAX: Final = 512
 """The limit for a connection's first frame."""

@@ -387,7 +387,7 @@ async def test_without_opentelemetry_a_traced_client_works_and_names_the_extra(
 ) -> None:
     monkeypatch.setenv("DWCP_TRACING", "1")
     monkeypatch.setitem(sys.modules, "opentelemetry.trace", None)
-    monkeypatch.delitem(sys.modules, "dwcp._tracing.client_spans", raising=False)
+    monkeypatch.delitem(sys.modules, "dwcp.tracing.client_spans", raising=False)
     async with client_of(loopback) as client:
         assert (await client.put("a", "1")).revision == 2
     assert "pip install opentelemetry-exporter-otlp-proto-http" in caplog.text

@@ -25,17 +25,17 @@ from dwcp.wire.chain import VoteSig
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.documents.frontiers import Frontier, FrontierVote
 from dwcp.wire.documents.operations import Operation
-from dwcp.wire.envelope import Batch, Busy, Envelope, Rejected, Reply, signed_refusal
+from dwcp.wire.envelope import Busy, Envelope, Rejected, Reply, signed_refusal
 from dwcp.wire.envelope import reply_signing_bytes as reply_bytes
-from dwcp.wire.epoch_chain import successor
-from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
-from dwcp.wire.members.modes import NetworkReport
+from dwcp.wire.epoch_chain import CertifiedRecord, slot_signing_bytes, successor
 from dwcp.wire.operations import KeyValue, RangeRequest, RangeResponse
 from dwcp.wire.query import QueryReply, query_reply_signing_bytes
 from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.wire.reports import NetworkReport
 from dwcp.wire.shared_replies import SALT_BYTES, sign_together
 from dwcp.wire.watch import LAST, Page, WatchEvent, encode_events, page_signing_bytes
 from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.log import Batch
 from support.client.members import OK, Members, results
 
 replace = msgspec.structs.replace

@@ -15,7 +15,8 @@ import dwcp._session.outcomes
 import dwcp._session.reply_checker
 import dwcp._session.session
 from dwcp._session.operation_queue import Limits
-from dwcp._session.outcomes import Answered, Declined, Unknown
+from dwcp._session.outcomes import Declined, Unknown
+from dwcp.results import Answered
 from dwcp.wire.envelope import decode_body
 from dwcp.wire.operations import OpenSession, PutRequest, PutResponse, RangeRequest
 from dwcp_replica.store.limits import StoreLimits

@@ -11,10 +11,9 @@ import pytest
 
 from dwcp import errors
 from dwcp._session.operation_queue import group_of
-from dwcp._session.outcomes import Answered, Unknown
+from dwcp._session.outcomes import Unknown
 from dwcp.client import Client
-from dwcp.results import PutResult
-from dwcp.wire.members.modes import NetworkReport
+from dwcp.results import Answered, PutResult
 from dwcp.wire.operations import (
     Compare,
     Deferred,
@@ -26,6 +25,7 @@ from dwcp.wire.operations import (
     TxnRequest,
 )
 from dwcp.wire.query import Query, decode_query_body
+from dwcp.wire.reports import NetworkReport
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits

@@ -17,10 +17,10 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp import Client, Limits
-from dwcp._client.calls import driver_of
-from dwcp._client.directory import GENESIS_FILE
 from dwcp._session.pages import PAGE_BYTES_MIN
 from dwcp.crdt.replication import exchanges
+from dwcp.directory import GENESIS_FILE
+from dwcp.driver import driver_of
 from dwcp.wire.records import ModePolicy, Settings, Trust
 from dwcp_cli.cluster.backup import create
 from dwcp_operator.backups.download import make_permit

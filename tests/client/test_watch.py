@@ -9,10 +9,10 @@ import msgspec
 import pytest
 
 from dwcp import errors
-from dwcp._watches.subscription import EVENTS_WAITING_MAX
 from dwcp.client import Client
 from dwcp.keys import prefix_end
 from dwcp.results import WatchResponse
+from dwcp.subscription import EVENTS_WAITING_MAX
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Access, Compare, Grant, PutRequest
 from dwcp.wire.watch import LAST, Page, WatchEvent, decode_events, encode_events
@@ -249,7 +249,7 @@ async def test_watches_end_with_their_client(client: Client) -> None:
 async def test_a_watch_that_ends_with_a_deletion_leaves_no_pull(
     loopback: Loopback, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dwcp._watches.subscription.AFTER_DELETE_S", 0.5)
+    monkeypatch.setattr("dwcp.subscription.AFTER_DELETE_S", 0.5)
     await client.put("ended", "v")
     await client.put("kept", "v")
     async with client.watch("kept") as kept:

@@ -15,12 +15,12 @@ import pytest
 from dwcp.crdt.sequence import ElementSequence
 from dwcp.wire.documents.operations import Edit
 from dwcp.wire.documents.strategies import StrategyName
-from dwcp.wire.members.switch import Switch
 from dwcp.wire.operations import Operation, RangeRequest
 from dwcp_gateway.services.methods import METHODS
 from dwcp_replica.store.kv import ranges
 from dwcp_replica.store.kv.leases import Leases
 from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_runtime.wire.switch import Switch
 from support.fuzzer import differences
 from support.fuzzer.report import Report
 from support.fuzzer.rounds import run_round

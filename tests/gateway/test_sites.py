@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 
 from dwcp import errors
-from dwcp._client.calls import driver_of
+from dwcp.driver import driver_of
 from dwcp.wire.accounts import AccountsResponse, AccountsSetRequest
 from support.gateway.harness import Running, running, serving
 from support.gateway.json_api import b64

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives import serialization
 from msgspec.structs import replace
 
 from dwcp import errors
-from dwcp._net.http import open_session
+from dwcp.net.http import open_session
 from dwcp.wire.operations import Access, Grant
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer

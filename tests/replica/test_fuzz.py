@@ -16,7 +16,7 @@ import pytest
 import dwcp
 import dwcp_operator
 import dwcp_replica
-from dwcp._net.connection import Incoming
+from dwcp.net.connection import Incoming
 from dwcp.wire.decoders import decoder_of
 from support.replica.mutations import Tally, mutated
 from support.replica.strangers import targets

@@ -5,19 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import batch_digest
-from dwcp.wire.members.peer import (
-    Certificate,
-    DoubleVote,
-    Entries,
-    Entry,
-    Header,
-    PeerMessage,
-    ViewChange,
-    VoteSig,
-    decode_message,
-    encode_message,
-)
+from dwcp.wire.chain import Certificate, Header, VoteSig
+from dwcp_runtime.wire.log import DoubleVote, Entry, batch_digest
+from dwcp_runtime.wire.peer import Entries, PeerMessage, ViewChange, decode_message, encode_message
 from support.replica.stalled import GENESIS
 
 HEADER = Header(0, 1, 1, batch_digest(b""), GENESIS.start_hash, bytes(64))

@@ -176,7 +176,7 @@ def test_http_sessions_follow_no_redirects() -> None:
     """A lying member could send a plain session to any address."""
     plain = re.compile(r"\bClientSession\(|\baiohttp\.request\(")
     openers = [str(path.relative_to(ROOT)) for path in MODULES if plain.search(path.read_text())]
-    assert openers == ["client/dwcp/_net/http.py"], "use its `open_session`"
+    assert openers == ["client/dwcp/net/http.py"], "use its `open_session`"
 
 
 def test_optimised_python_is_refused() -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from dwcp._net.websocket import WebSocket
+from dwcp.net.websocket import WebSocket
 from dwcp_gateway.migrate.channel import Channel
 from dwcp_gateway.proto import rpc_pb2
 from dwcp_runtime.event_loop import EventLoop

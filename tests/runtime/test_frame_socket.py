@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from dwcp._net.frame_rules import FrameError
+from dwcp.net.frame_rules import FrameError
 from dwcp_runtime.frame_socket import READ_AHEAD_BYTES_MAX, FrameSocket, dial, serve_websocket
 from dwcp_runtime.http_server import HttpServer, exempt, runner_of
 from dwcp_torture.links import CUT, Links

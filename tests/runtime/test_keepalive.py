@@ -10,7 +10,7 @@ import aiohttp
 import psutil
 import pytest
 
-from dwcp._net.http import open_session
+from dwcp.net.http import open_session
 from dwcp_gateway.migrate.channel import Channel
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_runtime.event_loop import EventLoop

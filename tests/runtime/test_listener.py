@@ -18,7 +18,7 @@ import aiohttp
 import pytest
 from aiohttp import web
 
-from dwcp._net.tls import client_context
+from dwcp.net.tls import client_context
 from dwcp_runtime import listener
 from dwcp_runtime.event_loop import EventLoop
 from dwcp_runtime.http_server import HttpServer, doubt, runner_of, trust

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.records import EpochRecord, ModePolicy, Protocol, scope_of
 from dwcp.wire.signing import Signer
+from dwcp_runtime.wire.switch import AdminSwitch
 
 
 def mode_order(

@@ -145,7 +145,7 @@ def _grants(access: Access) -> tuple[list[Grant], list[Grant]]:
 
 
 def _rights_cells(access: Access | None) -> tuple[object, ...]:
-    from dwcp._rights import keys_text
+    from dwcp.rights import keys_text
 
     if access is None:
         return ("unknown",) * 3

@@ -360,7 +360,7 @@ def _print_event(line: str) -> None:
 
 
 def _print_up(layout: Layout, status: ClusterStatus) -> None:
-    from dwcp._client.directory import data_flag
+    from dwcp.directory import data_flag
     from dwcp_operator.local.control import printable, waits_for_sites
     from dwcp_operator.status.cluster_status import is_available
 

@@ -42,7 +42,7 @@ def recover(
 
     A site needs --backup. It needs --lose-above only if its own volumes have more than the backup.
     """
-    from dwcp._client.directory import data_flag
+    from dwcp.directory import data_flag
     from dwcp_operator.backups.errors import BackupError
     from dwcp_operator.backups.recovery import QuorumAliveError, prepare_recovery
     from dwcp_operator.backups.volumes import Volumes

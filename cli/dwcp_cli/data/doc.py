@@ -14,9 +14,9 @@ import click
 import msgspec
 
 from dwcp import errors
-from dwcp._client.directory import read_directory
 from dwcp.client import Client
 from dwcp.crdt import Transaction
+from dwcp.directory import read_directory
 from dwcp.documents.doc import Doc
 from dwcp.documents.errors import DocumentFileBusy
 from dwcp.results import DocumentList

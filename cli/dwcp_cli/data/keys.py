@@ -15,11 +15,11 @@ from typing import Any, Final, Protocol, TypeVar
 import click
 
 from dwcp import errors
-from dwcp._client.directory import ClientFiles, read_directory
-from dwcp._rights import DENIED, keys_text
 from dwcp.client import Client, client_of
+from dwcp.directory import ClientFiles, read_directory
 from dwcp.keys import prefix_end
 from dwcp.results import DeleteResult, Header, PutResult, TxnResult
+from dwcp.rights import DENIED, keys_text
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Grant, KeyValue
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail

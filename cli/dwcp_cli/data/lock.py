@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from dwcp import errors
-from dwcp._client.lease import SAFE_SHARE
 from dwcp.client import Client
+from dwcp.lease import SAFE_SHARE
 from dwcp.recipes.lock import TTL_S, Lock
 from dwcp_cli.common.exit_codes import print_error
 from dwcp_cli.common.options import Duration

@@ -9,9 +9,9 @@ from typing import Any
 import click
 import msgspec
 
-from dwcp._rights import keys_text
 from dwcp.errors import BadCluster, BadReceipt
 from dwcp.receipts import verify_receipt
+from dwcp.rights import keys_text
 from dwcp.wire import operations
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.common.options import EXISTING_FILE, data_option

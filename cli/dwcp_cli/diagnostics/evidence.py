@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from dwcp._client.directory import GENESIS_FILE
+from dwcp.directory import GENESIS_FILE
 from dwcp.errors import BadCluster
 from dwcp.wire.epoch_chain import STOLEN_KEYS
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, exit_on_admin_errors

@@ -22,7 +22,7 @@ from dwcp_cli.common.output import cell_text, warn
 from dwcp_cli.plugin.kubectl import Kubectl, KubeError, Object
 
 if TYPE_CHECKING:
-    from dwcp._client.directory import ClientFiles
+    from dwcp.directory import ClientFiles
     from dwcp_cli.plugin.port_forward import PortForward
 
 _T = TypeVar("_T")
@@ -122,7 +122,7 @@ class KubeCluster:
 
     def client_files(self) -> ClientFiles:
         """A client's key and genesis from its Secret. Also raises BadCluster."""
-        from dwcp._client.directory import parse_files
+        from dwcp.directory import parse_files
 
         self.require_awake()
         data = self.client_secret().get("data", {})
@@ -187,7 +187,7 @@ class KubeCluster:
         local_address = self.local_address
 
         class Loop(asyncio.SelectorEventLoop):
-            resolves_names = True  # see dwcp._net.resolve
+            resolves_names = True  # see dwcp.net.resolve
 
             async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
                 if isinstance(host, str) and (local := local_address(host, port))[0] != host:

@@ -1,1 +1,1 @@
-"""What `dwcp.Client` is made of: its methods, its driver, and the files that it starts from."""
+"""What `dwcp.Client` is made of: its methods, and a driver for each process and event loop."""

@@ -9,11 +9,11 @@ from collections.abc import Sequence
 from typing import overload
 
 from dwcp._arguments import checked
-from dwcp._client.driver import Driver
 from dwcp._client.drivers import Drivers
-from dwcp._client.lease import Lease
 from dwcp._session.deadlines import countdown
+from dwcp.driver import Driver
 from dwcp.keys import as_bytes, key_range
+from dwcp.lease import Lease
 from dwcp.results import (
     DeleteResult,
     ExecuteResult,
@@ -575,8 +575,3 @@ class Calls:
             LeaseLeasesRequest(), LeaseLeasesResponse, timeout_ms
         )
         return LeasesResult(header, result.leases)
-
-
-def driver_of(client: Calls) -> Driver:
-    """A client's machinery, for DWCP's own programs. Applications must not rely on it."""
-    return client._driver

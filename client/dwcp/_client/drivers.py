@@ -17,10 +17,10 @@ from weakref import WeakSet
 
 import msgspec
 
-from dwcp._client.directory import status_advice, stored_records
-from dwcp._client.driver import Driver
-from dwcp._net.place import Place, here
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.directory import status_advice, stored_records
+from dwcp.driver import Driver
+from dwcp.net.place import Place, here
+from dwcp.wire.epoch_chain import CertifiedRecord
 
 CLOSE_S_MAX: Final = 30.0
 EVERY: Final[WeakSet[Drivers]] = WeakSet()

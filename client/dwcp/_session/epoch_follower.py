@@ -19,8 +19,7 @@ from dwcp import errors
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.limits import Backoff
 from dwcp.wire.codes import Code
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import Member
 from dwcp.wire.sites import sites_of
 

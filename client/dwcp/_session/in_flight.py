@@ -8,20 +8,14 @@ from typing import Final
 from msgspec import Struct, field
 
 from dwcp._session.operation_queue import Group
-from dwcp._session.outcomes import (
-    Answered,
-    Declined,
-    TicketOutcome,
-    TicketProgress,
-    Unknown,
-    writes,
-)
+from dwcp._session.outcomes import Declined, TicketOutcome, TicketProgress, Unknown
 from dwcp._session.reply_checker import Answer, Collector, Lie, Rejection
 from dwcp.limits import transfer_ms
+from dwcp.results import Answered
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.operations import Deferred, Dropped, Result, reads_only
+from dwcp.wire.epoch_chain import CertifiedRecord
+from dwcp.wire.operations import Deferred, Dropped, Result, reads_only, writes
 from dwcp.wire.query import Query
 
 NEVER_EXECUTED: Final = {

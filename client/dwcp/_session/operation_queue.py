@@ -25,7 +25,12 @@ from dwcp.limits import Allowance, FairQueue, Owner
 from dwcp.wire.accounts import AccountsGetRequest
 from dwcp.wire.codes import Code
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, MAX_ENVELOPE_OPERATIONS, USER_BYTES_MAX
+from dwcp.wire.envelope import (
+    MAX_ENVELOPE_BYTES,
+    MAX_ENVELOPE_OPERATIONS,
+    REPLICA_WINDOW,
+    USER_BYTES_MAX,
+)
 from dwcp.wire.operations import (
     MEMBER_KINDS,
     CloseSession,
@@ -46,7 +51,6 @@ from dwcp.wire.operations import (
 ENVELOPE_OVERHEAD_BYTES: Final = 256
 """An upper bound for an envelope without operations: key, signature, counts, one user, framing."""
 GROUP_BYTES_MAX: Final = MAX_ENVELOPE_BYTES - ENVELOPE_OVERHEAD_BYTES
-REPLICA_WINDOW: Final = 64
 WAIT_MS_MAX: Final = 500
 """An overloaded owner's calls are refused while its oldest one has waited this long."""
 OVERLOAD_MS: Final = 2000

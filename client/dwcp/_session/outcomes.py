@@ -7,27 +7,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from dwcp.limits import Owner
-from dwcp.wire.operations import (
-    DeleteRangeResponse,
-    Dropped,
-    LeaseRevokeResponse,
-    PutResponse,
-    Result,
-    TxnResponse,
-)
-
-
-class Answered(Struct, frozen=True):
-    """Executed at `index`; `revision` is the store's after the ticket's last operation.
-
-    If `ordered` is False, the read bypassed the log. It saw the state at `revision`, after `index`.
-    """
-
-    index: int
-    revision: int
-    results: tuple[Result, ...]
-    ordered: bool = True
-    receipt: bytes = b""
+from dwcp.results import Answered
 
 
 class Declined(Struct, frozen=True):
@@ -83,14 +63,3 @@ class TicketProgress(Struct, frozen=True):
     heard: frozenset[int] = frozenset()
     busy: frozenset[int] = frozenset()
     rejected: frozenset[int] = frozenset()
-
-
-def writes(result: Result) -> int:
-    """The number of revisions that the operation with this result created: 0 or 1."""
-    if type(result) is PutResponse:
-        return 1
-    if type(result) is TxnResponse:
-        return int(any(map(writes, result.responses)))
-    if type(result) is DeleteRangeResponse or type(result) is LeaseRevokeResponse:
-        return int(result.deleted > 0)
-    return int(type(result) is Dropped and result.wrote)

@@ -29,7 +29,7 @@ import msgspec
 from msgspec import Struct, field
 
 from dwcp._session.operation_queue import Group, Limits, OperationQueue
-from dwcp._session.outcomes import Answered, TicketOutcome, TicketProgress
+from dwcp._session.outcomes import TicketOutcome, TicketProgress
 from dwcp._session.reply_checker import (
     NOTHING,
     Finding,
@@ -39,6 +39,7 @@ from dwcp._session.reply_checker import (
     results_of,
 )
 from dwcp.limits import transfer_ms
+from dwcp.results import Answered
 from dwcp.wire.operations import (
     MAX_PAGE_BYTES,
     Operation,

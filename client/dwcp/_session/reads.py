@@ -36,7 +36,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dwcp._session.operation_queue import Group, Limits, OperationQueue
-from dwcp._session.outcomes import Answered, TicketProgress
+from dwcp._session.outcomes import TicketProgress
 from dwcp._session.pages import Pages, ReadOutput, is_fixed_page
 from dwcp._session.reply_checker import (
     NOTHING,
@@ -48,6 +48,7 @@ from dwcp._session.reply_checker import (
 )
 from dwcp._session.request_pacer import FULL_QUERY, RequestPacer
 from dwcp.limits.transfer import TLS_RECORD_BYTES, transfer_ms
+from dwcp.results import Answered
 from dwcp.wire.envelope import Busy, Rejected, Reply
 from dwcp.wire.operations import (
     Deferred,

@@ -49,8 +49,7 @@ from dwcp.wire.envelope import (
     refusal_signing_bytes,
     reply_signing_bytes,
 )
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.operations import Dropped, EnvelopeFailure, Failure, Result
 from dwcp.wire.query import QueryReply, query_reply_signing_bytes
 from dwcp.wire.quorum import agreed_highest, faulty_max, liars, quorum

@@ -11,10 +11,8 @@ from __future__ import annotations
 
 from typing import Final
 
-SAMPLE_MS: Final = 250
-"""After waiting this long in total for the leader alone, a client sends one request to all."""
-SAMPLE_EVERY_MIN: Final = 3
-"""Even on slow links, only one request of this many is a sample."""
+from dwcp.wire.envelope import SAMPLE_EVERY_MIN, SAMPLE_MS
+
 SAMPLE_BYTES_MAX: Final = 64 * 1024
 """Larger requests are too expensive as a sample, and their times are not comparable."""
 FACTOR: Final = 1.5

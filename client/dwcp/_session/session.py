@@ -78,7 +78,7 @@ from dwcp.wire.envelope import (
     Reply,
     envelope_signing_bytes,
 )
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.operations import (
     CloseSession,
     EnvelopeFailure,

@@ -25,12 +25,12 @@ from typing import Final, Protocol
 import msgspec
 from msgspec import Struct
 
-from dwcp import _rights, errors
-from dwcp._watches.watch_core import Cancelled, Delivery, Denied, WatchCore, size_bytes_of
+from dwcp import errors, rights
+from dwcp._watches.watch_core import Cancelled, Delivery, Denied, WatchCore
 from dwcp.results import WatchResponse
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import RangeRequest
-from dwcp.wire.watch import Filter, WatchEvent
+from dwcp.wire.watch import Filter, WatchEvent, size_bytes_of
 
 STREAMS_MAX: Final = 32
 RECENT_EVENTS_MAX: Final = 1024
@@ -403,7 +403,7 @@ class Streams:
         """Fail the watches that need all that was denied. The others may still get their part."""
         subscribers = self._dissolve(stream)
         whole = (stream.interest.key, stream.interest.range_end)
-        refused = _rights.refusal(denied.code, f"{denied.message:.500}", RangeRequest(*whole))
+        refused = rights.refusal(denied.code, f"{denied.message:.500}", RangeRequest(*whole))
         if denied.code != Code.PERMISSION_DENIED:
             self._common_from = max(self._common_from, denied.revision)
         elif all((s.interest.key, s.interest.range_end) != whole for s in subscribers):

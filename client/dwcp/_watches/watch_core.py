@@ -61,6 +61,7 @@ from dwcp.wire.watch import (
     WatchEvent,
     decode_events,
     encode_events,
+    size_bytes_of,
 )
 
 AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
@@ -596,9 +597,3 @@ def _agree(one: RevisionEvents | None, other: RevisionEvents | None) -> bool:
     first, second = decode_events(one[1]), decode_events(other[1])
     is_compacted = any(map(_lacks_previous, (*first, *second)))
     return is_compacted and _without_previous(first) == _without_previous(second)
-
-
-def size_bytes_of(event: WatchEvent) -> int:
-    """The approximate size of an event in memory."""
-    before = 0 if event.prev_kv is None else len(event.prev_kv.key) + len(event.prev_kv.value)
-    return 64 + len(event.kv.key) + len(event.kv.value) + before

@@ -10,10 +10,10 @@ from typing import Any, Literal
 
 from dwcp import errors
 from dwcp._arguments import checked
-from dwcp._net import place
 from dwcp.crdt import Conflict, Document, Transaction, conflict_at, conflicts, settle, show
 from dwcp.crdt.values import Value
 from dwcp.documents._sync.synchronizer import FOLLOW_MS, Documents
+from dwcp.net import place
 from dwcp.wire.codes import Code
 from dwcp.wire.documents.gossip import MAY_NOT_READ
 from dwcp.wire.documents.operations import Kind

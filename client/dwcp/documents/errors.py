@@ -1,6 +1,12 @@
-"""The errors of the file in which a client or a member stores its documents."""
+"""The errors of documents, on clients and on members."""
+
+from __future__ import annotations
+
+import logging
 
 from dwcp.errors import DWCPError, NotExecuted
+
+_log = logging.getLogger(__name__)
 
 
 class DocumentFileError(DWCPError):
@@ -13,3 +19,9 @@ class DocumentFileFull(DocumentFileError, NotExecuted):  # noqa: N818 - a tempor
 
 class DocumentFileBusy(DocumentFileError, NotExecuted):  # noqa: N818 - a temporary condition
     """Another process has the file open."""
+
+
+def log_failure(document: str, operation: bytes, error: Exception) -> None:
+    """Log that an operation was left out because of a bug (dwcp.crdt.Rules.on_failure)."""
+    extra = {"document": document, "operation": operation.hex()}
+    _log.error("document-operation-failed", exc_info=error, extra=extra)

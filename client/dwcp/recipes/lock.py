@@ -10,11 +10,12 @@ from collections.abc import AsyncIterator
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
-from dwcp import _rights, errors
+from dwcp import errors, rights
 from dwcp._arguments import checked
-from dwcp._client.calls import Calls, driver_of
-from dwcp._client.lease import LeaseKeeper, LostSignal
+from dwcp._client.calls import Calls
+from dwcp.driver import driver_of
 from dwcp.keys import as_bytes, key_range
+from dwcp.lease import LeaseKeeper, LostSignal
 from dwcp.recipes import lock_queue
 from dwcp.results import Header
 from dwcp.txn import Condition
@@ -116,10 +117,10 @@ class Lock:
             if isinstance(error, TimeoutError):
                 message = f"{self._label} was not acquired within {self._timeout_s:g} s"
                 raise errors.NotAcquired(message) from None
-            if isinstance(error, errors.Refused) and error.message == _rights.DENIED:
-                keys = _rights.keys_text(*key_range(None, b"", self._name + b"/"))
+            if isinstance(error, errors.Refused) and error.message == rights.DENIED:
+                keys = rights.keys_text(*key_range(None, b"", self._name + b"/"))
                 record = driver_of(self._calls).record
-                raise _rights.denied(f"to read and write {keys}", record) from None
+                raise rights.denied(f"to read and write {keys}", record) from None
             raise
         return self
 

@@ -14,9 +14,9 @@ from contextlib import suppress
 from typing import Final, Protocol, TypeVar
 
 from dwcp import errors
-from dwcp._watches.subscription import Subscription
 from dwcp.keys import prefix_end
 from dwcp.results import Header
+from dwcp.subscription import Subscription
 from dwcp.wire.operations import (
     Compare,
     KeyValue,

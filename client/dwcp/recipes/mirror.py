@@ -16,12 +16,13 @@ from typing import Final, Self
 
 from dwcp import errors
 from dwcp._arguments import checked
-from dwcp._client.calls import Calls, driver_of
-from dwcp._net import place
-from dwcp._watches.subscription import Subscription
+from dwcp._client.calls import Calls
+from dwcp.driver import driver_of
 from dwcp.keys import as_bytes, key_range
+from dwcp.net import place
 from dwcp.recipes.lock_queue import NO_ANSWER
 from dwcp.results import WatchResponse
+from dwcp.subscription import Subscription
 from dwcp.wire.codes import Code
 
 MAX_AGE_MS: Final = 30_000

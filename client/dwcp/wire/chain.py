@@ -1,7 +1,7 @@
-"""The building blocks of the log: headers, entries, certificates, and proofs that a member lied.
+"""The headers of the log's entries, and the votes and certificates for them.
 
-The messages between replicas (`peer`, `epochs`) are made of these. A log entry is a header and a
-body. The leader of the entry's term signs the header (epochs.md: APPEND). Votes name an entry by
+A log entry is a header and a body. Clients need only headers, to verify a reply's certificate.
+The leader of the entry's term signs the header (epochs.md: APPEND). Votes name an entry by
 its hash. The hash covers all earlier entries too, so a vote for one entry is a vote for the whole
 log up to there.
 """
@@ -51,13 +51,6 @@ class Header(Struct, frozen=True, array_like=True):
         return scope.signing_bytes("append", self.signed_payload())
 
 
-class Entry(Struct, frozen=True, array_like=True):
-    """A header with its body (the MessagePack of a Batch)."""
-
-    header: Header
-    body: bytes
-
-
 VoteKind = Literal["prepare", "commit", "checkpoint"]
 
 
@@ -93,53 +86,3 @@ class Certificate(Struct, frozen=True, array_like=True):
     header: Header
     state: StateDigest
     votes: Annotated[tuple[VoteSig, ...], Meta(max_length=1024)]
-
-
-class ElectionRef(Struct, frozen=True, array_like=True):
-    """A reference to the election certificate of a term, by its digest."""
-
-    term: View
-    digest: Hash
-
-
-class Equivocation(Struct, frozen=True, array_like=True, tag="equivocation"):
-    """Two headers of the same epoch and term. An honest leader never signs both.
-
-    Either they have the same index and different hashes, or the second has the next index and does
-    not follow the first.
-    """
-
-    first: Header
-    second: Header
-
-
-class DoubleVote(Struct, frozen=True, array_like=True, tag="double-vote"):
-    """Two contradicting votes of one member, of the same kind, for the same epoch, term and index.
-
-    For checkpoint votes, `first_state` and `second_state` are the state digests. Otherwise they are
-    empty.
-    """
-
-    kind: VoteKind
-    member: MemberId
-    first: Header
-    first_state: StateDigest
-    first_sig: Signature
-    second: Header
-    second_state: StateDigest
-    second_sig: Signature
-
-
-class Fork(Struct, frozen=True, array_like=True, tag="fork"):
-    """Proof that a leader signed entries of the same epoch and term on two different chains.
-
-    `other` is a sequence of linked headers. It begins at the index of `first` with a different
-    hash, and its last header is of the same term. `Equivocation` alone would miss a primary that
-    starts one view twice, from logs of different length (epochs.md, Equivocation proof).
-    """
-
-    first: Header
-    other: Annotated[tuple[Header, ...], Meta(min_length=1, max_length=8192)]
-
-
-Evidence = Equivocation | DoubleVote | Fork

@@ -1,4 +1,4 @@
-"""Client requests and their answers: signed envelopes, the batches that carry them, signed replies.
+"""Client requests and their answers: signed envelopes and signed replies.
 
 A client signs an envelope with one or more operations. Replicas order envelopes in batches, one
 batch per log entry, and answer with a signed `Reply`. A replica that does not accept an envelope
@@ -8,14 +8,13 @@ answers `Busy` or `Rejected`.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import Annotated, Final, TypeVar
 
 import msgspec
 from msgspec import Meta, Struct
 
 from dwcp.wire.decoders import canonical_decoder_of, decoder_of
-from dwcp.wire.members.switch import Switch
 from dwcp.wire.operations import Operation, Result, nests_too_deep
 from dwcp.wire.signing import (
     ZERO_HASH,
@@ -32,10 +31,13 @@ MAX_ENVELOPE_BYTES: Final = 1_572_864
 """1.5 MiB, like etcd's default request limit."""
 MAX_ENVELOPE_OPERATIONS: Final = 4096
 USER_BYTES_MAX: Final = 64
-WALL_MS_MAX: Final = 253_402_300_799_000
-"""The end of the year 9999, the last time that can be printed."""
-WallTime = Annotated[int, Meta(ge=0, le=WALL_MS_MAX)]
-"""Unix time in milliseconds."""
+REPLICA_WINDOW: Final = 64
+"""How many envelopes of one session may wait for the client to acknowledge their replies."""
+
+SAMPLE_MS: Final = 250
+"""After waiting this long in total for the leader alone, a client sends one request to all."""
+SAMPLE_EVERY_MIN: Final = 3
+"""Even on slow links, only one request of this many is a sample."""
 
 
 class EnvelopeBody(Struct, frozen=True, array_like=True):
@@ -79,20 +81,6 @@ class Envelope(Struct, frozen=True, array_like=True, tag="envelope", dict=True):
     @cached_property
     def _digest(self) -> bytes:
         return digest("envelope", self.client, self.body)
-
-
-class Batch(Struct, frozen=True, array_like=True):
-    """The body of a log entry: envelopes in order, and the agreed time.
-
-    `stamp_ms` is the time for which the cluster has run since its genesis. An entry with a `switch`
-    ends its epoch and contains no envelopes. `wall_ms` is the leader's wall clock. Nobody checks
-    it, and it can go back, so nothing in the cluster may depend on it.
-    """
-
-    stamp_ms: Count
-    envelopes: tuple[Envelope, ...]
-    switch: Switch | None = None
-    wall_ms: WallTime = 0
 
 
 class ClaimSession(Struct, frozen=True, array_like=True, tag="claim-session"):
@@ -154,8 +142,6 @@ class Rejected(Struct, frozen=True, array_like=True, tag="rejected"):
 
 
 _Refusal = TypeVar("_Refusal", Busy, Rejected)
-_decode_batch: Callable[[bytes], Batch] = canonical_decoder_of(Batch)
-_decode_batch_cached = lru_cache(maxsize=8)(_decode_batch)
 _decode_body: Callable[[bytes], EnvelopeBody] = canonical_decoder_of(EnvelopeBody)
 
 
@@ -220,23 +206,5 @@ def decode_body(body: bytes) -> EnvelopeBody:
     return decoded
 
 
-def decode_batch(body: bytes) -> Batch:
-    """Decode the body of a log entry. Raises msgspec.DecodeError, which names the invalid field.
-
-    The last few results are cached, because a replica decodes each body three times: when it
-    arrives, when it enters the log, and when it is executed. The cached envelopes also keep their
-    digests.
-    """
-    return _decode_batch_cached(body)
-
-
 decode_results: Callable[[bytes], tuple[Result, ...]] = decoder_of(tuple[Result, ...])
 """Decode the results of a reply. Raises msgspec.DecodeError, which names the invalid field."""
-
-
-def batch_digest(body: bytes) -> bytes:
-    """The digest of an entry's body, over its exact bytes (32 bytes).
-
-    The entry's header contains it.
-    """
-    return digest("batch", body)

@@ -21,16 +21,22 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
 from operator import attrgetter
-from typing import Any, Final
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
+from dwcp.wire.chain import VoteSig
 from dwcp.wire.decoders import canonical_decoder_of
-from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Member, SignedGenesis, settings_problem
 from dwcp.wire.signing import Count, Hash, Scope, Signature, Signer, Verifier, digest
+
+VOTES_MAX = 1024
+
+
+SlotPhase = Literal["slot-prepare", "slot-commit"]
+"""The two rounds of votes. The name is also part of the signed bytes."""
 
 RECENT_MAX: Final = 64
 """A chain keeps this many of the newest records, besides those that changed the configuration."""
@@ -42,6 +48,31 @@ STOLEN_KEYS = (
     "verified from genesis alone: stolen keys of former members could have forged this "
     "chain. To rule that out, pass an anchor that is signed with the admin key"
 )
+
+
+def slot_signing_bytes(
+    scope: Scope, kind: SlotPhase | Literal["slot-proposal"], epoch: int, view: int, value: bytes
+) -> bytes:
+    """The bytes signed for a vote or proposal in the slot.
+
+    `value` is the digest of the whole record.
+    """
+    payload = epoch.to_bytes(8, "big") + view.to_bytes(8, "big") + value
+    return scope.signing_bytes(kind, payload)
+
+
+class CertifiedRecord(Struct, frozen=True, array_like=True):
+    """An epoch record, with a quorum of COMMIT votes from one view of the slot."""
+
+    record: EpochRecord
+    view: Count
+    votes: Annotated[tuple[VoteSig, ...], Meta(max_length=VOTES_MAX)]
+
+
+class Records(Struct, frozen=True, array_like=True, tag="records"):
+    """Consecutive epoch records."""
+
+    records: Annotated[tuple[CertifiedRecord, ...], Meta(max_length=256)]
 
 
 class Anchor(Struct, frozen=True):

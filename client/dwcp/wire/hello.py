@@ -50,21 +50,6 @@ class ClientHello(Struct, frozen=True):
     sig: Signature
 
 
-class Challenge(Struct, frozen=True, omit_defaults=True):
-    """A replica's first frame to another member: a random nonce, and its key if there are sites."""
-
-    nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
-    identity: PublicKey | None = None
-
-
-class Hello(Struct, frozen=True):
-    """A member's answer to a Challenge: its key, epoch and signature."""
-
-    identity: PublicKey
-    epoch: Count
-    sig: Signature
-
-
 class TraceNote(Struct, frozen=True, array_like=True, tag="trace"):
     """Names the W3C trace of the envelope with the digest `request`, if ServerHello asked for it.
 

@@ -25,15 +25,18 @@ from dwcp.wire.documents.strategies import (
     StrategiesResponse,
     StrategiesSetRequest,
 )
-from dwcp.wire.members.failed_steps import FailureReport, FailureReported
-from dwcp.wire.members.leases import LeaseVote, LeaseVoted
-from dwcp.wire.members.modes import (
+from dwcp.wire.reports import (
+    DiskReport,
+    DiskReported,
+    FailureReport,
+    FailureReported,
     HandOverRequest,
     HandOverResponse,
+    LeaseVote,
+    LeaseVoted,
     NetworkReport,
     NetworkReported,
 )
-from dwcp.wire.members.volume import DiskReport, DiskReported
 from dwcp.wire.signing import Count, PublicKey
 
 Nonce = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -679,3 +682,14 @@ def nests_too_deep(operations: Iterable[Operation]) -> bool:
             return False
         operations = [item for txn in level for item in (*txn.success, *txn.failure)]
     return True
+
+
+def writes(result: Result) -> int:
+    """The number of revisions that the operation with this result created: 0 or 1."""
+    if type(result) is PutResponse:
+        return 1
+    if type(result) is TxnResponse:
+        return int(any(map(writes, result.responses)))
+    if type(result) is DeleteRangeResponse or type(result) is LeaseRevokeResponse:
+        return int(result.deleted > 0)
+    return int(type(result) is Dropped and result.wrote)

@@ -13,8 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.wire.envelope import Envelope, Reply
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.shared_replies import SharedReply
 from dwcp.wire.signing import Count, Hash, Signature

@@ -113,3 +113,9 @@ decode_events: Callable[[bytes], tuple[WatchEvent, ...]] = decoder_of(tuple[Watc
 def encode_events(events: tuple[WatchEvent, ...]) -> bytes:
     """Encode events in their canonical form."""
     return msgspec.msgpack.encode(events)
+
+
+def size_bytes_of(event: WatchEvent) -> int:
+    """The approximate size of an event in memory."""
+    before = 0 if event.prev_kv is None else len(event.prev_kv.key) + len(event.prev_kv.value)
+    return 64 + len(event.kv.key) + len(event.kv.value) + before

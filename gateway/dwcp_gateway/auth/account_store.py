@@ -22,10 +22,10 @@ from typing import Final
 import msgspec
 
 from dwcp import errors
-from dwcp._client.calls import driver_of
-from dwcp._session.outcomes import Answered
 from dwcp.client import Client
+from dwcp.driver import driver_of
 from dwcp.limits import Owner
+from dwcp.results import Answered
 from dwcp.wire.accounts import (
     ACCOUNTS_BYTES_MAX,
     AccountsGetRequest,

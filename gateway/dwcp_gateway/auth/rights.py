@@ -19,8 +19,8 @@ from itertools import compress
 from typing import Final, NoReturn, TypeVar
 
 from dwcp import errors
-from dwcp._client.calls import driver_of
 from dwcp.client import Client
+from dwcp.driver import driver_of
 from dwcp.limits import Owner
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (

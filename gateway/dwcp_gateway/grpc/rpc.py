@@ -18,7 +18,7 @@ from urllib.parse import quote
 from google.protobuf.message import DecodeError, Message
 
 from dwcp import errors
-from dwcp._session.outcomes import Answered
+from dwcp.results import Answered
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Failure, Operation, RangeRequest
 from dwcp_gateway.auth.tokens import TOO_MANY_REQUESTS, Caller, caller_of

@@ -18,7 +18,7 @@ from urllib.parse import unquote, urlsplit
 from google.protobuf.message import Message
 
 from dwcp import errors, system
-from dwcp._net.transports import abort_transport
+from dwcp.system import abort_transport
 from dwcp.wire.codes import Code
 from dwcp_gateway.auth.tokens import TOO_MANY_REQUESTS
 from dwcp_gateway.grpc.framing import ANSWER_BYTES_MAX, PREFIX, framed, message_end

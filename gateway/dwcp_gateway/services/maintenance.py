@@ -8,7 +8,6 @@ from typing import Final, Literal, NoReturn
 
 from dwcp import errors
 from dwcp.wire.codes import Code
-from dwcp.wire.members.modes import HandOverRequest, HandOverResponse
 from dwcp.wire.operations import (
     AlarmRequest,
     AlarmResponse,
@@ -19,6 +18,7 @@ from dwcp.wire.operations import (
     StatusRequest,
     StatusResponse,
 )
+from dwcp.wire.reports import HandOverRequest, HandOverResponse
 from dwcp_gateway.backend import ETCD_VERSION, Backend, Unsupported, member_id_of
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.etcd_snapshot import snapshot_file

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, Literal, TypeVar, get_args
 
-from dwcp._session.outcomes import writes
 from dwcp.wire.operations import (
     MAX_TXN_OPERATIONS,
     Compare,
@@ -19,6 +18,7 @@ from dwcp.wire.operations import (
     TxnOperation,
     TxnRequest,
     TxnResponse,
+    writes,
 )
 from dwcp.wire.watch import WatchEvent
 from dwcp_gateway.json_mapping import TOO_MANY_OPERATIONS, BadMessageError

@@ -19,12 +19,12 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from dwcp import errors
-from dwcp._watches.subscription import Subscription
-from dwcp._watches.watch_core import size_bytes_of
 from dwcp.limits import Owner
 from dwcp.results import WatchResponse
+from dwcp.subscription import Subscription
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import StatusRequest, StatusResponse
+from dwcp.wire.watch import size_bytes_of
 from dwcp_gateway.auth.tokens import NO_NAME
 from dwcp_gateway.backend import REQUEST_BYTES_MAX, Backend
 from dwcp_gateway.proto import rpc_pb2 as pb

@@ -8,12 +8,11 @@ from pathlib import Path
 
 import msgspec
 
-from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE, no_cluster, stored_records, trust_in
-from dwcp._net.tls import Trust
+from dwcp.directory import EPOCHS_FILE, GENESIS_FILE, no_cluster, stored_records, trust_in
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.net.tls import Trust
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import EpochRecord, SignedGenesis, check_genesis, decode_genesis
 from dwcp_operator.admin.errors import AdminError, NoClusterError
 

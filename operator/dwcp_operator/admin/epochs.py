@@ -14,15 +14,11 @@ from typing import Final
 
 import aiohttp
 
-from dwcp._net.http import http_session
-from dwcp._net.member_client import (
-    clients_of,
-    follow_chain,
-)
-from dwcp._net.tls import Trust, pinned
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.net.http import http_session
+from dwcp.net.member_client import clients_of, follow_chain
+from dwcp.net.tls import Trust, pinned
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.admin.directory import (
     Warn,

@@ -19,11 +19,10 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from dwcp._client.directory import trust_in
-from dwcp._net.http import http_session
+from dwcp.directory import trust_in
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.backup import PART_BYTES_MAX, Permit, framed
+from dwcp.net.http import http_session
 from dwcp.wire.quorum import down_max
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.sites import owner_key, sites_of
@@ -42,6 +41,7 @@ from dwcp_operator.resource.sites import inside_url
 from dwcp_replica.store.backup.documents import LOST
 from dwcp_runtime.expiry import time_text
 from dwcp_runtime.files import pieces_of, replace_file
+from dwcp_runtime.wire.backup import PART_BYTES_MAX, Permit, framed
 
 _USE_VOLUMES: Final = "If the members cannot run, back up their volumes (`backup create --volumes`)"
 OVERHEAD_BYTES_MAX: Final = 2 * PART_BYTES_MAX

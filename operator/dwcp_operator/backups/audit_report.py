@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dwcp.wire.envelope import WALL_MS_MAX
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member
 from dwcp.wire.sites import sites_of
 from dwcp_operator.backups.audit import Audit
@@ -23,6 +22,7 @@ from dwcp_operator.backups.catalog import time_text
 from dwcp_operator.plan.differences import differences, setting_changes
 from dwcp_replica.store.layout import OK, Change
 from dwcp_replica.store.trail import ATTEMPTS, CHANGES, Request
+from dwcp_runtime.wire.log import WALL_MS_MAX
 
 Fields = dict[str, Any]
 COLUMNS: Final = ("revision", "time", "site", "client", "user", "operation", "key", "outcome")

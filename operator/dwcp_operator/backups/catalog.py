@@ -23,13 +23,13 @@ from statistics import median_low
 from typing import Final
 
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.backup import BackupDamagedError, BackupHead, parts_of
 from dwcp.wire.records import EpochRecord, check_genesis
 from dwcp_operator.backups.download import SUFFIX
 from dwcp_operator.backups.encryption import decrypt, encrypt
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.storage import DAY_S, Directory, Storage, StoredFile, open_storage
 from dwcp_runtime.files import pieces_of
+from dwcp_runtime.wire.backup import BackupDamagedError, BackupHead, parts_of
 
 _NAME: Final = re.compile(rf"(.+?)(?:\.(?!0000)([0-9]{{4}}))?{re.escape(SUFFIX)}")
 _TIME: Final = "%Y%m%dT%H%M%S"

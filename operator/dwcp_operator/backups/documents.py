@@ -19,15 +19,6 @@ from typing import Final
 
 from dwcp.crdt import Document, Rules, Store
 from dwcp.crdt.store import DOCUMENTS_MAX
-from dwcp.wire.backup import (
-    BackupDamagedError,
-    BackupEnd,
-    BackupPart,
-    BackupWitnesses,
-    Witness,
-    framed,
-    parts_of,
-)
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp_operator.backups.replay import Replay
 from dwcp_replica.store.backup.documents import (
@@ -44,6 +35,15 @@ from dwcp_replica.store.backup.documents import (
 )
 from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_runtime.files import pieces_of
+from dwcp_runtime.wire.backup import (
+    BackupDamagedError,
+    BackupEnd,
+    BackupPart,
+    BackupWitnesses,
+    Witness,
+    framed,
+    parts_of,
+)
 
 Source = Callable[[], Iterable[Holding]]
 """Reads one member's documents, any number of times."""

@@ -16,15 +16,15 @@ import aiohttp
 import msgspec
 
 from dwcp import system
-from dwcp._net.ask import as_answered
-from dwcp._net.member_client import MemberClient, MemberError, ask_statuses, clients_of, is_quorum
-from dwcp._net.tls import Trust, pinned
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.backup import Permit
+from dwcp.net.ask import as_answered
+from dwcp.net.member_client import MemberClient, MemberError, ask_statuses, clients_of, is_quorum
+from dwcp.net.tls import Trust, pinned
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.members.volume import QUOTA_BYTES_MAX
 from dwcp.wire.quorum import agreed_highest, down_max, liars
 from dwcp.wire.records import EpochRecord, Member
+from dwcp_runtime.wire.backup import Permit
+from dwcp_runtime.wire.volume import QUOTA_BYTES_MAX
 
 PERMIT_HEADER: Final = "DWCP-Permit"
 PERMIT_MS: Final = 900_000

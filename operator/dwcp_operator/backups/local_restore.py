@@ -13,7 +13,7 @@ import yaml
 from msgspec.structs import asdict
 
 from dwcp import system
-from dwcp._client.directory import data_flag
+from dwcp.directory import data_flag
 from dwcp.wire.quorum import SIZES
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.backups.errors import BackupError

@@ -19,9 +19,9 @@ from typing import Any
 
 import yaml
 
-from dwcp._net.http import http_session
-from dwcp._net.member_client import ask_statuses, clients_of, follow_chain
-from dwcp._net.tls import pinned
+from dwcp.net.http import http_session
+from dwcp.net.member_client import ask_statuses, clients_of, follow_chain
+from dwcp.net.tls import pinned
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import quorum
 from dwcp_operator.admin.directory import load_admin_key, load_chain

@@ -20,21 +20,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, Self
 
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.backup import (
-    BackupDamagedError,
-    BackupEnd,
-    BackupEntries,
-    BackupEpochs,
-    BackupHead,
-    BackupLinks,
-    BackupPart,
-    BackupWitnesses,
-    DocumentPart,
-    framed,
-    parts_of,
-)
-from dwcp.wire.chain import Certificate, Entry
-from dwcp.wire.envelope import Batch
+from dwcp.wire.chain import Certificate
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import liars
 from dwcp.wire.records import EpochRecord, Origin
@@ -48,6 +34,20 @@ from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store.backup.documents import holdings_of, time_of
 from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.backup.state import Importer, batch_of
+from dwcp_runtime.wire.backup import (
+    BackupDamagedError,
+    BackupEnd,
+    BackupEntries,
+    BackupEpochs,
+    BackupHead,
+    BackupLinks,
+    BackupPart,
+    BackupWitnesses,
+    DocumentPart,
+    framed,
+    parts_of,
+)
+from dwcp_runtime.wire.log import Batch, Entry
 
 CLOCK_SKEW_S_MAX: Final = 300
 

@@ -16,7 +16,6 @@ from datetime import datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from dwcp.wire.backup import framed
 from dwcp_operator.admin.directory import Warn, load_genesis
 from dwcp_operator.backups import documents
 from dwcp_operator.backups.catalog import Catalog, time_text
@@ -26,6 +25,7 @@ from dwcp_operator.backups.volumes import ENTRY_S_MAX, Volumes
 from dwcp_replica.durable.rekey import MEMBER
 from dwcp_replica.node.restore_backup import read_source
 from dwcp_runtime.files import pieces_of, replacing
+from dwcp_runtime.wire.backup import framed
 
 
 @dataclass(frozen=True, slots=True)

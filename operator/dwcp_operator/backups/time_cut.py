@@ -11,8 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from dwcp.wire.envelope import Batch
-from dwcp.wire.members.peer import Entry
+from dwcp_runtime.wire.log import Batch, Entry
 
 UNDECIDED_BYTES_MAX: Final = 64 * 1024 * 1024
 ENTRY_BYTES: Final = 512

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from dwcp.crdt import Rules
-from dwcp.wire.backup import BackupEntries, BackupLinks, BackupPart
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
 from dwcp_operator.admin.directory import Warn
@@ -27,6 +26,7 @@ from dwcp_replica.store.backup.documents import Holding, document_parts, holding
 from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.machine import MachineError
 from dwcp_runtime.files import replacing
+from dwcp_runtime.wire.backup import BackupEntries, BackupLinks, BackupPart
 
 ENTRY_S_MAX: Final = 60.0
 

@@ -17,8 +17,6 @@ from typing import Final
 import msgspec
 
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.members.admin_orders import admin_key_order
-from dwcp.wire.members.switch import CLIENTS_MAX
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member
 from dwcp_operator.cluster.genesis import Genesis, old_keys
 from dwcp_operator.cluster.observer import Observer
@@ -30,6 +28,8 @@ from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import AdminKeyStatus, ForeignChange
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.event_reasons import EventReason
+from dwcp_runtime.wire.admin_orders import admin_key_order
+from dwcp_runtime.wire.switch import CLIENTS_MAX
 
 FOREIGN_CHANGES_MAX: Final = 8
 HOW_TO: Final = "docs/how-to/members.md#if-the-admin-key-has-leaked"

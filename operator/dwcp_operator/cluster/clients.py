@@ -19,7 +19,6 @@ from dwcp.client import Client
 from dwcp.errors import BadCluster
 from dwcp.identity import KeyFileError
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.members.admin_orders import settings_order
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.observer import Observer
@@ -40,6 +39,7 @@ from dwcp_operator.resource.access import AccessStatus, rotation_annotation, rot
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.event_reasons import EventReason
 from dwcp_operator.status.grouping import listed
+from dwcp_runtime.wire.admin_orders import settings_order
 
 
 def clients_of(record: EpochRecord) -> dict[str, bytes]:

@@ -6,8 +6,8 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Final
 
-from dwcp._net.member_client import MemberError
 from dwcp.identity import KeyFileError
+from dwcp.net.member_client import MemberError
 from dwcp_operator.cluster.admin_key import AdminKey
 from dwcp_operator.cluster.clients import Clients
 from dwcp_operator.cluster.genesis import Genesis

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE
+from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain, read_records, records_file
 from dwcp.wire.records import (

@@ -11,14 +11,14 @@ import hmac
 
 import msgspec
 
-from dwcp._net.member_client import MemberError
+from dwcp.net.member_client import MemberError
 from dwcp.wire.epoch_chain import Invitation, RecordChain
-from dwcp.wire.members import admin_orders as changes
 from dwcp.wire.records import Member
 from dwcp_operator.cluster.genesis import Genesis, member_of
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.probe import next_key, post_to_all
 from dwcp_operator.platform import Platform
+from dwcp_runtime.wire import admin_orders as changes
 
 
 class MemberChanges:

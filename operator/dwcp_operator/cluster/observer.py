@@ -11,10 +11,9 @@ from typing import Final
 
 import aiohttp
 
-from dwcp._net.member_client import MemberError, checked_genesis, follow_chain
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.net.member_client import MemberError, checked_genesis, follow_chain
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import Identity, Member, SignedGenesis, is_complete
 from dwcp.wire.status import StatusView
 from dwcp_operator.cluster.genesis import Genesis

@@ -12,12 +12,10 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from dwcp._net.member_client import MemberError, ask_all, contained
-from dwcp._net.resolve import resolve
 from dwcp.identity import Ed25519Verifier
+from dwcp.net.member_client import MemberError, ask_all, contained
+from dwcp.net.resolve import resolve
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.members.notices import read_notice
-from dwcp.wire.members.site_rules import names_problem
 from dwcp.wire.records import Member, SignedGenesis, is_complete
 from dwcp.wire.sites import Site, SiteList
 from dwcp_operator.cluster.polls import Polls
@@ -26,6 +24,8 @@ from dwcp_operator.plan.notices import Heard
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.resource.sites import slot_urls
 from dwcp_runtime.addresses import split_address
+from dwcp_runtime.wire.notices import read_notice
+from dwcp_runtime.wire.site_rules import names_problem
 
 ASK_EVERY_S: Final = 0.4
 FETCH_S_MAX: Final = 60.0

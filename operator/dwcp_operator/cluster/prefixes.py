@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Iterator
 from typing import Final
 
 from dwcp import errors
-from dwcp._rights import keys_text
 from dwcp.client import Client
 from dwcp.keys import prefix_end
+from dwcp.rights import keys_text
 from dwcp.wire.sites import Policy
 
 _RULE: Final = "data outside spec.policy.prefixes becomes read-only"

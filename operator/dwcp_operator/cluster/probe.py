@@ -15,7 +15,8 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from dwcp._net.member_client import (
+from dwcp.identity import Ed25519Verifier
+from dwcp.net.member_client import (
     BRIEF_BYTES_MAX,
     MemberClient,
     MemberError,
@@ -23,11 +24,8 @@ from dwcp._net.member_client import (
     ask_all,
     checked_genesis,
 )
-from dwcp._net.tls import pinned
-from dwcp.identity import Ed25519Verifier
+from dwcp.net.tls import pinned
 from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
-from dwcp.wire.members.notices import NONCE_HEADER, NOTICE_BYTES_MAX, NOTICE_PATH, put_signing_bytes
-from dwcp.wire.members.rekey import NextKey, next_key_fault, request_key
 from dwcp.wire.records import (
     NO_ADMIN,
     EpochRecord,
@@ -39,6 +37,8 @@ from dwcp.wire.records import (
 from dwcp.wire.signing import Signer
 from dwcp.wire.status import StatusView, plain
 from dwcp_operator.plan.observation import EvidenceSeen, Report
+from dwcp_runtime.wire.notices import NONCE_HEADER, NOTICE_BYTES_MAX, NOTICE_PATH, put_signing_bytes
+from dwcp_runtime.wire.rekey import NextKey, next_key_fault, request_key
 
 NEARBY_S_MAX: Final = 2.0
 """The timeout for the operator's own replicas, for which its rounds wait."""

@@ -18,11 +18,9 @@ import aiohttp
 import msgspec
 from msgspec.structs import replace
 
-from dwcp._net.http import open_session
-from dwcp._net.member_client import MemberError
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.members.notices import Notice, sign_notice
-from dwcp.wire.members.site_rules import approvals_missing, order_problem
+from dwcp.net.http import open_session
+from dwcp.net.member_client import MemberError
 from dwcp.wire.records import NO_ADMIN, AdminChange, Member, SignedGenesis, check_genesis
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH
 from dwcp.wire.sites import (
@@ -57,6 +55,8 @@ from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Reason
 from dwcp_operator.status.event_reasons import EventReason
 from dwcp_operator.status.sites import pending_text
+from dwcp_runtime.wire.notices import Notice, sign_notice
+from dwcp_runtime.wire.site_rules import approvals_missing, order_problem
 
 RENEW_MS: Final = 5000
 """How often a notice is renewed if nothing has changed."""

@@ -19,10 +19,11 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any, Final
 
-from dwcp._client.calls import driver_of
-from dwcp._session.operation_queue import REPLICA_WINDOW, Limits
+from dwcp import Limits
 from dwcp.client import Client
+from dwcp.driver import driver_of
 from dwcp.errors import DWCPError
+from dwcp.wire.envelope import REPLICA_WINDOW
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import EpochRecord
 

@@ -17,11 +17,11 @@ import aiohttp
 import msgspec
 
 from dwcp import errors
-from dwcp._client.directory import read_directory, verified_genesis
-from dwcp._net.http import http_session
-from dwcp._net.member_client import ask_all, ask_statuses, clients_of, follow_chain
 from dwcp.client import client_of
+from dwcp.directory import read_directory, verified_genesis
 from dwcp.identity import Ed25519Verifier
+from dwcp.net.http import http_session
+from dwcp.net.member_client import ask_all, ask_statuses, clients_of, follow_chain
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of

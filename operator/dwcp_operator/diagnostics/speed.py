@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from dwcp._net.http import http_session
-from dwcp._net.member_client import MemberClient, ask_statuses, follow_chain, is_quorum
+from dwcp.net.http import http_session
+from dwcp.net.member_client import MemberClient, ask_statuses, follow_chain, is_quorum
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import agreed_highest, liars
 from dwcp.wire.status import StatusView

@@ -19,7 +19,6 @@ import msgspec
 from pydantic import TypeAdapter, ValidationError
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.backup import Permit
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.errors import RefusedError, StoreError, UnreadableError
@@ -43,6 +42,7 @@ from dwcp_operator.resource.backups import (
     BackupTaken,
     DWCPBackup,
 )
+from dwcp_runtime.wire.backup import Permit
 
 POLL_S: Final = 1.0
 IDLE_S: Final = 30.0

@@ -12,7 +12,7 @@ from typing import Final
 import aiohttp
 from pydantic import ValidationError
 
-from dwcp._client.directory import AUTHORITY_FILE, CLIENT_KEY_FILE, EPOCHS_FILE, GENESIS_FILE
+from dwcp.directory import AUTHORITY_FILE, CLIENT_KEY_FILE, EPOCHS_FILE, GENESIS_FILE
 from dwcp.identity import Ed25519Signer
 from dwcp_operator.cluster.genesis import TOKEN_BYTES
 from dwcp_operator.cluster.metrics import OperatorMetrics

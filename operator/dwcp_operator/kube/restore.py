@@ -9,7 +9,7 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from dwcp._net.member_client import BRIEF_BYTES_MAX, MemberClient, MemberError
+from dwcp.net.member_client import BRIEF_BYTES_MAX, MemberClient, MemberError
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.records import Origin
 from dwcp_operator.cluster.probe import NEARBY_S_MAX

@@ -9,7 +9,6 @@ from collections.abc import Awaitable, Iterator
 from contextlib import suppress
 
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.members.site_rules import is_address
 from dwcp_operator.errors import ActionError, RefusedError, StoreError
 from dwcp_operator.kube import credentials
 from dwcp_operator.kube.api import BUDGET, CONFIG_MAP, POD, SECRET, SERVICE
@@ -23,6 +22,7 @@ from dwcp_operator.plan.site import first_policy_problem
 from dwcp_operator.resource.sites import slot_urls
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Reason
+from dwcp_runtime.wire.site_rules import is_address
 
 
 async def prepared(writer: Writer, snapshot: Snapshot) -> Snapshot:

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from dwcp._net.http import http_session
+from dwcp.net.http import http_session
 from dwcp_console.actions import Action, Offer, Preview
 from dwcp_operator.cluster.actions import (
     APPLIED,

@@ -13,9 +13,9 @@ from typing import Any, Final
 
 import psutil
 
-from dwcp._client.directory import CLIENT_KEY_FILE, GENESIS_FILE, no_cluster, read_directory
-from dwcp._net.http import open_session
+from dwcp.directory import CLIENT_KEY_FILE, GENESIS_FILE, no_cluster, read_directory
 from dwcp.errors import BadCluster
+from dwcp.net.http import open_session
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.cluster.changes import PROGRESS_S, Emit
 from dwcp_operator.cluster.metrics import OperatorMetrics

@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 import psutil
 
-from dwcp._client.directory import CLIENT_KEY_FILE, read_directory
+from dwcp.directory import CLIENT_KEY_FILE, read_directory
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp_operator.local import ports

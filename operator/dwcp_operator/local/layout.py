@@ -17,7 +17,7 @@ from msgspec import Struct
 from pydantic import ValidationError
 
 from dwcp import system
-from dwcp._client.directory import data_flag, no_cluster, stored_records
+from dwcp.directory import data_flag, no_cluster, stored_records
 from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp.wire.records import CLUSTER_ID_BYTES, OLDER_FORMAT, STATE_FORMAT, Origin, decode_genesis
 from dwcp_operator.local import merge, ports

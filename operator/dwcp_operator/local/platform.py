@@ -17,7 +17,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE
+from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.records import Origin

@@ -14,7 +14,7 @@ import aiohttp
 import msgspec
 import psutil
 
-from dwcp._net.http import open_session
+from dwcp.net.http import open_session
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.reconciler import IDLE_S, Reconciler
 from dwcp_operator.local.files import rotate

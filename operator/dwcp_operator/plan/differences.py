@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from dwcp.wire.members.volume import MIB
 from dwcp.wire.records import Settings, decode_settings, settings_problem
 from dwcp.wire.sites import Policy
+from dwcp_runtime.wire.volume import MIB
 
 
 def setting_changes(before: Settings, after: Settings) -> Iterator[str]:

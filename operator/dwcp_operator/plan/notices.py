@@ -11,9 +11,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.members import site_rules
-from dwcp.wire.members.notices import Notice
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.quorum import faults, quorum
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import ZERO_HASH, Verifier
@@ -21,6 +19,8 @@ from dwcp.wire.sites import VALID_MS, Approval, Policy, Site, SiteList, Sites, f
 from dwcp_operator.plan.differences import differences
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.resource.sites import is_founding
+from dwcp_runtime.wire import site_rules
+from dwcp_runtime.wire.notices import Notice
 
 SKEW_MS_MAX: Final = 60_000
 """This includes the age of a notice."""

@@ -12,7 +12,6 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.members.volume import MIB, documents_file_bytes
 from dwcp.wire.records import (
     EpochRecord,
     Origin,
@@ -28,6 +27,7 @@ from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.pods import PodTemplate, machine_setting
 from dwcp_operator.resource.store import quota_bytes as largest_quota
+from dwcp_runtime.wire.volume import MIB, documents_file_bytes
 
 LACKS_CODE: Final = "its members have not started with the machine's new code"
 

@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from dwcp.wire.members.site_rules import lists_needed
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import Policy, Site, SiteClient, SiteList, SiteMember, Sites, sites_of
 from dwcp_operator.plan.observation import Desired, SiteRule
 from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.sites import is_founding, policy_line, slot_urls
+from dwcp_runtime.wire.site_rules import lists_needed
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

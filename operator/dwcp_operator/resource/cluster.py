@@ -20,7 +20,6 @@ from pydantic import (
 )
 from pydantic.json_schema import SkipJsonSchema
 
-from dwcp.wire.members.volume import MIB, VOLUME_PER_QUOTA
 from dwcp.wire.quorum import size_problem
 from dwcp.wire.records import DEFAULTS, Settings
 from dwcp.wire.sites import PREFIXES_MAX
@@ -80,6 +79,7 @@ from dwcp_operator.resource.store import (
     quota_problem,
 )
 from dwcp_operator.resource.template import PodOverrides
+from dwcp_runtime.wire.volume import MIB, VOLUME_PER_QUOTA
 
 GROUP: Final = "dwcp.dev"
 VERSION: Final = "v1alpha1"

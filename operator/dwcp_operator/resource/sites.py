@@ -11,8 +11,6 @@ from typing import Annotated, Final, Literal, Self
 from pydantic import Field, model_validator
 
 from dwcp.wire import sites as wire
-from dwcp.wire.members.site_rules import is_address, policy_problem
-from dwcp.wire.members.volume import QUOTA_BYTES_MAX
 from dwcp.wire.records import DEFAULTS, Origin, Settings
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.fields import DURATION, EMPTY, Label, Model, Size, cel, checked, refuse
@@ -21,6 +19,8 @@ from dwcp_operator.resource.pods import Machine, machine_setting
 from dwcp_operator.resource.services import ADDRESS_PATTERN, SiteService
 from dwcp_operator.resource.store import AppendOnly
 from dwcp_runtime.addresses import join_address, split_address
+from dwcp_runtime.wire.site_rules import is_address, policy_problem
+from dwcp_runtime.wire.volume import QUOTA_BYTES_MAX
 
 SLOTS: Final = 10
 """How many replicas a site can run at once. Each takes two ports, from the site's address on."""

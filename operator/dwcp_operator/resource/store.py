@@ -6,16 +6,16 @@ from typing import Annotated, Final, Self
 
 from pydantic import Field, model_validator
 
-from dwcp.wire.members.volume import (
+from dwcp.wire.records import DEFAULTS
+from dwcp_operator.resource import rules
+from dwcp_operator.resource.fields import Model, checked, refuse
+from dwcp_runtime.wire.volume import (
     MIB,
     QUOTA_BYTES_MAX,
     VOLUME_BYTES_MIN,
     VOLUME_PER_QUOTA,
     largest_quota_bytes,
 )
-from dwcp.wire.records import DEFAULTS
-from dwcp_operator.resource import rules
-from dwcp_operator.resource.fields import Model, checked, refuse
 
 NEARLY_FULL_PERCENT: Final = 75
 """The status and an alert warn when the data takes more of the quota."""

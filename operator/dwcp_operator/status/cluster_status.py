@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import get_args
 
-from dwcp.wire.envelope import WALL_MS_MAX
 from dwcp.wire.records import Mode
 from dwcp.wire.status import CLOCK_SKEW_S, DiskView, StoreView
 from dwcp_operator.plan.observation import MemberObserved
@@ -20,6 +19,7 @@ from dwcp_operator.resource.cluster import (
 from dwcp_operator.resource.store import DiskStatus, StoreStatus
 from dwcp_operator.status.conditions import Reason, Situation, conditions, summary, with_history
 from dwcp_operator.status.mode_reason import mode_reason
+from dwcp_runtime.wire.log import WALL_MS_MAX
 
 SELECTOR_LABEL = "dwcp.dev/cluster"
 _WITH_QUORUM = (

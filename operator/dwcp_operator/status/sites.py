@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from dwcp.wire.members.site_rules import approvals_missing, dominance, veto
 from dwcp.wire.records import Origin
 from dwcp.wire.sites import Policy, Site, Sites
 from dwcp.wire.status import plain
@@ -24,6 +23,7 @@ from dwcp_operator.resource.sites import (
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Reason, Situation, Verdict, condition
 from dwcp_operator.status.grouping import listed
+from dwcp_runtime.wire.site_rules import approvals_missing, dominance, veto
 
 FOLLOWS_AGREED: Final = "this site follows the agreed policy"
 

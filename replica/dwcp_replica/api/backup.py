@@ -23,7 +23,17 @@ from aiohttp import web
 
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits import transfer_ms
-from dwcp.wire.backup import (
+from dwcp.wire.decoders import canonical_decoder_of
+from dwcp.wire.epoch_chain import CertifiedRecord
+from dwcp.wire.records import Identity, SignedGenesis
+from dwcp.wire.sites import owner_key, sites_of
+from dwcp_replica.api.host import DocumentsBusyError, Host
+from dwcp_replica.api.problems import Problems
+from dwcp_replica.consensus.outline import Outline
+from dwcp_replica.store.backup.documents import Holding, document_parts
+from dwcp_replica.store.backup.state import ViewLostError, full_parts, incremental_parts
+from dwcp_runtime.http_server import take_turn, trust
+from dwcp_runtime.wire.backup import (
     FORMAT,
     PERMIT_MS_MAX,
     BackupEnd,
@@ -33,17 +43,7 @@ from dwcp.wire.backup import (
     Permit,
     framed,
 )
-from dwcp.wire.chain import Entry
-from dwcp.wire.decoders import canonical_decoder_of
-from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.records import Identity, SignedGenesis
-from dwcp.wire.sites import owner_key, sites_of
-from dwcp_replica.api.host import DocumentsBusyError, Host
-from dwcp_replica.api.problems import Problems
-from dwcp_replica.consensus.outline import Outline
-from dwcp_replica.store.backup.documents import Holding, document_parts
-from dwcp_replica.store.backup.state import ViewLostError, full_parts, incremental_parts
-from dwcp_runtime.http_server import take_turn, trust
+from dwcp_runtime.wire.log import Entry
 
 PERMIT_HEADER: Final = "DWCP-Permit"
 OCTETS: Final = "application/octet-stream"

@@ -21,9 +21,9 @@ import msgspec
 from aiohttp import WSCloseCode, web
 from sortedcontainers import SortedDict
 
-from dwcp._net.frame_rules import FrameError
 from dwcp.limits import Owner
 from dwcp.limits.channel import QUEUE_FRAMES_MAX, ClientChannel
+from dwcp.net.frame_rules import FrameError
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope
 from dwcp.wire.hello import (

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from dwcp._net.frame_rules import FrameError
 from dwcp.limits import Owner
+from dwcp.net.frame_rules import FrameError
 from dwcp_replica.consensus.log.shares import Shares
 from dwcp_runtime.frame_socket import FrameSocket
 

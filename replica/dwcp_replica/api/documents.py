@@ -24,8 +24,8 @@ from typing import Final
 import msgspec
 from aiohttp import WSCloseCode, web
 
-from dwcp._net.frame_rules import FrameError
 from dwcp.crdt import document_of
+from dwcp.net.frame_rules import FrameError
 from dwcp.wire.documents.gossip import (
     MAY_NOT_READ,
     OPENED_MAX,

@@ -17,15 +17,14 @@ import msgspec
 from aiohttp import web
 
 from dwcp.wire.decoders import canonical_decoder_of
-from dwcp.wire.epoch_chain import first_page
-from dwcp.wire.epochs import Records
-from dwcp.wire.members.rekey import KeyRequest, NextKey
-from dwcp.wire.members.switch import AdminSwitch
+from dwcp.wire.epoch_chain import Records, first_page
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import Host
 from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
 from dwcp_runtime.http_server import take_turn
+from dwcp_runtime.wire.rekey import KeyRequest, NextKey
+from dwcp_runtime.wire.switch import AdminSwitch
 
 ORDER_BYTES_MAX: Final = 262_144
 REQUEST_BYTES_MAX: Final = 4096

@@ -6,14 +6,11 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Protocol
 
 from dwcp.crdt import Operation
-from dwcp.wire.backup import ResultMarks, Witness
-from dwcp.wire.chain import Entry, Header
+from dwcp.wire.chain import Header
 from dwcp.wire.documents.gossip import ClientGossip
 from dwcp.wire.documents.operations import Receipt
 from dwcp.wire.envelope import Envelope, Rejected
-from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.members.rekey import KeyRequest, NextKey
-from dwcp.wire.members.switch import AdminSwitch
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.query import Query
 from dwcp.wire.records import EpochRecord, Identity, SignedGenesis
 from dwcp.wire.signing import Verifier
@@ -25,6 +22,10 @@ from dwcp_replica.consensus.log.shares import Shares
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import Holding
 from dwcp_replica.store.records import View
+from dwcp_runtime.wire.backup import ResultMarks, Witness
+from dwcp_runtime.wire.log import Entry
+from dwcp_runtime.wire.rekey import KeyRequest, NextKey
+from dwcp_runtime.wire.switch import AdminSwitch
 
 STOPPING = "stopping"
 """The readiness of a replica that was asked to stop."""

@@ -9,9 +9,9 @@ from typing import Final
 from aiohttp import web
 
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.members.notices import NONCE_HEADER, NOTICE_BYTES_MAX, put_signing_bytes
 from dwcp.wire.signing import SIGNATURE_BYTES
 from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
+from dwcp_runtime.wire.notices import NONCE_HEADER, NOTICE_BYTES_MAX, put_signing_bytes
 
 KEPT_S: Final = 30.0
 """An operator renews its notice every few seconds. If it stops, the others should see that."""

@@ -8,7 +8,6 @@ from typing import Final
 
 from aiohttp import web
 
-from dwcp.wire.members.notices import NOTICE_PATH
 from dwcp_replica.api.backup import BackupHandler
 from dwcp_replica.api.bootstrap import BootstrapHandler
 from dwcp_replica.api.connect import ConnectHandler, OnTrace
@@ -22,6 +21,7 @@ from dwcp_replica.api.observe import ObserveHandler
 from dwcp_replica.api.problems import Problems
 from dwcp_runtime.addresses import is_same_host
 from dwcp_runtime.http_server import Handler, HttpServer, doubt, runner_of
+from dwcp_runtime.wire.notices import NOTICE_PATH
 
 _SHUTDOWN_TIMEOUT_S: Final = 0.5
 

@@ -13,16 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from dwcp.limits import transfer_ms
-from dwcp.wire.members.peer import (
-    AnyElection,
-    Certificate,
-    CheckpointVote,
-    Commit,
-    Entry,
-    Header,
-    Prepare,
-    vote_signing_bytes,
-)
+from dwcp.wire.chain import Certificate, Header, vote_signing_bytes
 from dwcp.wire.quorum import faulty_max, liars
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer, Verifier
@@ -54,6 +45,8 @@ from dwcp_replica.consensus.state.phase import EpochPhase, Phase, Step
 from dwcp_replica.consensus.state.timers import TRANSFER_MS_MAX, Suspicion, Timers
 from dwcp_replica.consensus.state.view import View
 from dwcp_replica.consensus.state_tree import StateTree
+from dwcp_runtime.wire.log import Entry
+from dwcp_runtime.wire.peer import AnyElection, CheckpointVote, Commit, Prepare
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

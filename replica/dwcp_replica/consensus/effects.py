@@ -15,28 +15,15 @@ from operator import attrgetter
 
 from msgspec import Struct, field
 
+from dwcp.wire.chain import Certificate, View
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.epochs import (
-    CertifiedRecord,
-    Seal,
-    SlotCertificate,
-    SlotChange,
-    SlotProposal,
-    SlotValue,
-)
-from dwcp.wire.members.peer import (
-    AnyElection,
-    Certificate,
-    Entry,
-    Evidence,
-    PeerMessage,
-    View,
-    ViewChange,
-    Vote,
-)
-from dwcp.wire.members.switch import AdminSwitch
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.signing import Count, Hash
 from dwcp.wire.sites import SitesOrder
+from dwcp_runtime.wire.epochs import Seal, SlotCertificate, SlotChange, SlotProposal, SlotValue
+from dwcp_runtime.wire.log import Entry, Evidence
+from dwcp_runtime.wire.peer import AnyElection, PeerMessage, ViewChange, Vote
+from dwcp_runtime.wire.switch import AdminSwitch
 
 EVERYONE = -1
 """The address of a message to all other members."""

@@ -12,22 +12,9 @@ from typing import Any, Final
 
 from msgspec import structs
 
+from dwcp.wire.chain import Certificate, Header
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import CertifiedRecord, EpochBound, Records
-from dwcp.wire.members.peer import (
-    Append,
-    Certificate,
-    CheckpointVote,
-    Commit,
-    Header,
-    PeerMessage,
-    Prepare,
-    PrePrepare,
-    Status,
-)
-from dwcp.wire.members.state import StableCheckpoint
-from dwcp.wire.members.switch import AdminSwitch, SwitchRequest
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, Records
 from dwcp.wire.records import CLUSTER_VERSION, EpochRecord, Member, version_problem
 from dwcp.wire.signing import Signer, Verifier
 from dwcp.wire.sites import SitesOrder
@@ -84,6 +71,18 @@ from dwcp_replica.consensus.tables import (
     WAITING,
 )
 from dwcp_replica.consensus.transfer import catchup, checkpoints, state_transfer
+from dwcp_runtime.wire.epochs import EpochBound
+from dwcp_runtime.wire.peer import (
+    Append,
+    CheckpointVote,
+    Commit,
+    PeerMessage,
+    Prepare,
+    PrePrepare,
+    Status,
+)
+from dwcp_runtime.wire.state import StableCheckpoint
+from dwcp_runtime.wire.switch import AdminSwitch, SwitchRequest
 
 DRIVERS: Final[dict[str, Callable[[], Driver[Any]]]] = {"pbft": pbft.driver, "raft": raft.driver}
 """The drivers by the protocol of the epoch record."""

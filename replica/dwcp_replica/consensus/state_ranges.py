@@ -21,8 +21,8 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.members.state import StateRange
 from dwcp.wire.signing import HASH_BYTES, digest
+from dwcp_runtime.wire.state import StateRange
 
 RANGE_SIZE_MAX: Final = 1024 * 1024
 """At a checkpoint, only a range with a single record is larger (see `record_size`)."""

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from dwcp.wire.members.peer import Status
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.effects import EvidenceFound
+from dwcp_runtime.wire.peer import Status
 
 
 class EngineStatus(Struct, frozen=True, kw_only=True):

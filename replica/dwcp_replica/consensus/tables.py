@@ -5,38 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from dwcp.wire.epochs import (
-    EpochReady,
-    FetchEpoch,
-    FetchHistory,
-    FetchValue,
-    History,
-    Panic,
-    Panics,
-    Records,
-    Seal,
-    SlotChange,
-    SlotProposal,
-    SlotValue,
-    SlotVote,
-    SwitchProof,
-)
-from dwcp.wire.members.peer import (
-    DoubleVote,
-    Entries,
-    Equivocation,
-    Fetch,
-    FetchBodies,
-    FetchElections,
-    FetchRequests,
-    Fork,
-    Forward,
-    Offer,
-    Status,
-    ViewChange,
-)
-from dwcp.wire.members.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
-from dwcp.wire.members.switch import VersionOffer
+from dwcp.wire.epoch_chain import Records
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.driver import Handler
@@ -44,6 +13,35 @@ from dwcp_replica.consensus.epochs import epoch_switch, idle, slot, version
 from dwcp_replica.consensus.epochs.manager import EpochManager
 from dwcp_replica.consensus.rules import election_store, evidence, peers
 from dwcp_replica.consensus.transfer import catchup, checkpoints, state_transfer
+from dwcp_runtime.wire.epochs import (
+    EpochReady,
+    FetchEpoch,
+    FetchHistory,
+    FetchValue,
+    History,
+    Panic,
+    Panics,
+    Seal,
+    SlotChange,
+    SlotProposal,
+    SlotValue,
+    SlotVote,
+    SwitchProof,
+)
+from dwcp_runtime.wire.log import DoubleVote, Equivocation, Fork
+from dwcp_runtime.wire.peer import (
+    Entries,
+    Fetch,
+    FetchBodies,
+    FetchElections,
+    FetchRequests,
+    Forward,
+    Offer,
+    Status,
+    ViewChange,
+)
+from dwcp_runtime.wire.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
+from dwcp_runtime.wire.switch import VersionOffer
 
 SHARED: Final[dict[type[Any], Handler]] = {
     Equivocation: evidence.on_evidence,

@@ -15,18 +15,23 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from dwcp._client.directory import EPOCHS_FILE, no_cluster, stored_records
-from dwcp._net.http import open_session
-from dwcp._net.member_client import MemberClient, ask_all, clients_of, follow_chain, is_quorum
+from dwcp.directory import EPOCHS_FILE, no_cluster, stored_records
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Verifier
+from dwcp.net.http import open_session
+from dwcp.net.member_client import MemberClient, ask_all, clients_of, follow_chain, is_quorum
 from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
-from dwcp.wire.epoch_chain import RecordChain, read_records, records_file, signer_name
-from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.members.peer import Evidence
+from dwcp.wire.epoch_chain import (
+    CertifiedRecord,
+    RecordChain,
+    read_records,
+    records_file,
+    signer_name,
+)
 from dwcp.wire.records import EpochRecord, Member, SignedGenesis, decode_genesis, scope_of
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.evidence import kind_of, proven_liar
+from dwcp_runtime.wire.log import Evidence
 
 PATIENCE_S: Final = 5.0
 """For the last members, after a quorum has answered. One of them may have the only proof."""

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 import msgspec
 
-from dwcp._net.http import open_session
-from dwcp._net.member_client import ask_statuses, clients_of
+from dwcp.net.http import open_session
+from dwcp.net.member_client import ask_statuses, clients_of
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import agreed_values, faults
 from dwcp.wire.records import EpochRecord, Protocol

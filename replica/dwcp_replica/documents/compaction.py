@@ -13,7 +13,7 @@ from typing import Final
 
 from dwcp.crdt import Document, Refused
 from dwcp.wire.documents.frontiers import FRONTIER_HEADS_MAX
-from dwcp.wire.members.volume import MIB
+from dwcp_runtime.wire.volume import MIB
 
 RETENTION_S: Final = 7 * 86_400
 """The default age at which operations are due."""

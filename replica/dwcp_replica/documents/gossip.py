@@ -22,18 +22,14 @@ from dwcp.crdt.replication.image_transfer import Images
 from dwcp.wire.documents.gossip import (
     Claim,
     Denied,
-    Digests,
-    GossipMessage,
     ImagePart,
     ImageRequest,
     Processed,
-    Receipts,
-    Versions,
     encode_gossip,
-    part_of,
 )
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp_replica.documents.parts import Parts
+from dwcp_runtime.wire.gossip import Digests, GossipMessage, Receipts, Versions, part_of
 
 ROUND_MS: Final = 5_000
 FANOUT: Final = 3

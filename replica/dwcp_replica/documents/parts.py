@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from dwcp.crdt import Document
-from dwcp.wire.documents.gossip import PARTS, VERSIONS_MAX, Version, Versions, part_of
 from dwcp.wire.signing import digest
+from dwcp_runtime.wire.gossip import PARTS, VERSIONS_MAX, Version, Versions, part_of
 
 _EMPTY: Final = digest("document-versions")
 

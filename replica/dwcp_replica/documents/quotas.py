@@ -20,8 +20,8 @@ from dwcp.crdt import BadValue, Document, Operation, Store, document_of
 from dwcp.crdt.document import OPERATION_BYTES
 from dwcp.crdt.meter import OverBudget, decode_metered
 from dwcp.wire.documents.operations import Add, Delete, Discard, Edit, Make, Remove
-from dwcp.wire.members.volume import MIB, documents_file_bytes
 from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_runtime.wire.volume import MIB, documents_file_bytes
 
 SHARE_BYTES_MAX: Final = 256 * MIB
 """Members hold all documents in memory."""

@@ -13,9 +13,10 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from dwcp.crdt.replication.exchanges import Link
-from dwcp.wire.documents.gossip import CLAIMS_MAX, Claim, Receipts
+from dwcp.wire.documents.gossip import CLAIMS_MAX, Claim
 from dwcp.wire.documents.operations import Receipt
 from dwcp_replica.documents import Gossip
+from dwcp_runtime.wire.gossip import Receipts
 
 WAITING_MAX: Final = 65_536
 WAITING_RESERVED: Final = 64

@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dwcp.wire.members.peer import AnyElection, Header
+from dwcp.wire.chain import Header
 from dwcp_replica.consensus.effects import BranchRecord, ElectionRecord, EntryRecord, Record
 from dwcp_replica.durable.faults import DiskFailure, ForeignDirectory
 from dwcp_replica.durable.files import NO_SPACE
@@ -32,6 +32,7 @@ from dwcp_replica.durable.segment import (
     read_payloads,
 )
 from dwcp_runtime.files import make_directory, replace_file
+from dwcp_runtime.wire.peer import AnyElection
 
 _SUFFIX: Final = ".kept"
 

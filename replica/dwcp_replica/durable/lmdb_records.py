@@ -21,7 +21,6 @@ from typing import Final, NoReturn, Protocol, Self
 import lmdb
 import msgspec
 
-from dwcp.wire.members.state import StateRange
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
 from dwcp_replica.durable.lmdb_table import LmdbTable, Walk
@@ -30,6 +29,7 @@ from dwcp_replica.durable.overlay import Overlay
 from dwcp_replica.store.digest import LISTING, RANGE, RangeDigest, load_table
 from dwcp_replica.store.layout import EVENT, after
 from dwcp_replica.store.records import Target, check_record, check_records
+from dwcp_runtime.wire.state import StateRange
 
 MAP_BYTES: Final = 32 * 1024**3
 """The initial address space. It needs no memory or disk space, and doubles when it is full."""

@@ -14,10 +14,11 @@ from pathlib import Path
 
 import msgspec
 
-from dwcp.wire.chain import Entry, Header
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.chain import Header
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp_replica.consensus.effects import EntryRecord, EpochBegun, Record
 from dwcp_replica.durable.segment import SegmentError, read_payloads
+from dwcp_runtime.wire.log import Entry
 
 _decoder = msgspec.msgpack.Decoder(Record)
 

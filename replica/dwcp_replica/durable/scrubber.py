@@ -10,9 +10,9 @@ import time
 from bisect import bisect_right
 from contextlib import closing
 
-from dwcp.wire.members.state import StateRange
 from dwcp_replica.consensus.state_ranges import listing_hash, listing_of
 from dwcp_replica.durable.lmdb_records import LmdbRecords
+from dwcp_runtime.wire.state import StateRange
 
 
 class Scrubber:

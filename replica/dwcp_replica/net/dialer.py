@@ -12,10 +12,10 @@ from typing import Any, Final, Protocol
 import aiohttp
 import msgspec
 
-from dwcp._net.frame_rules import FrameError
 from dwcp.limits import Backoff
 from dwcp.limits.channel import QUEUE_BYTES_MAX, Channel
-from dwcp.wire.members.peer import MAX_FRAME_BYTES, PeerMessage, encode_message, is_proposal
+from dwcp.net.frame_rules import FrameError
+from dwcp.wire.decoders import MAX_FRAME_BYTES
 from dwcp.wire.records import Member
 from dwcp_replica.consensus.modes.meter import TcpSample
 from dwcp_replica.net.counters import PeerCounters
@@ -23,6 +23,7 @@ from dwcp_replica.net.hello import HEARTBEAT_S, HELLO_TIMEOUT_S, PEER_PATH, answ
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.tcp_info import sample
 from dwcp_runtime.frame_socket import HELLO_BYTES_MAX, FrameSocket, dial
+from dwcp_runtime.wire.peer import PeerMessage, encode_message, is_proposal
 
 REDIAL: Final = Backoff(50, 2000)
 FRESH_S: Final = 5.0

@@ -8,18 +8,34 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
+from msgspec import Meta, Struct
 
-from dwcp._net.frame_rules import FrameError
+from dwcp.net.frame_rules import FrameError
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.hello import Challenge, Hello
-from dwcp.wire.signing import Scope, Signer, Verifier
+from dwcp.wire.hello import NONCE_BYTES
+from dwcp.wire.signing import Count, PublicKey, Scope, Signature, Signer, Verifier
 
 PEER_PATH: Final = "/dwcp/v1/peer"
 HELLO_TIMEOUT_S: Final = 5.0
 HEARTBEAT_S: Final = 2.5
+
+
+class Challenge(Struct, frozen=True, omit_defaults=True):
+    """A replica's first frame to another member: a random nonce, and its key if there are sites."""
+
+    nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
+    identity: PublicKey | None = None
+
+
+class Hello(Struct, frozen=True):
+    """A member's answer to a Challenge: its key, epoch and signature."""
+
+    identity: PublicKey
+    epoch: Count
+    sig: Signature
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from dwcp.wire.members.links import (
+from dwcp.wire.records import Member, ModePolicy
+from dwcp.wire.signing import Signer, Verifier
+from dwcp_replica.consensus.modes.meter import Meter, TcpSample
+from dwcp_replica.consensus.modes.reach import Link
+from dwcp_replica.net.counters import PeerCounters
+from dwcp_runtime.wire.links import (
     NONCE_BYTES,
     ROW_MAX,
     RTT_US_MAX,
@@ -30,11 +35,6 @@ from dwcp.wire.members.links import (
     encode_link_message,
     pong_signing_bytes,
 )
-from dwcp.wire.records import Member, ModePolicy
-from dwcp.wire.signing import Signer, Verifier
-from dwcp_replica.consensus.modes.meter import Meter, TcpSample
-from dwcp_replica.consensus.modes.reach import Link
-from dwcp_replica.net.counters import PeerCounters
 
 PINGS_PER_ROUND: Final = 5
 FIRST_ROUND_S: Final = 1.0

@@ -14,12 +14,13 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
 
-from dwcp.wire.documents.gossip import PeerFrame
-from dwcp.wire.epochs import History, Records
-from dwcp.wire.members.peer import Status
-from dwcp.wire.members.state import StableCheckpoint, StateChunk
+from dwcp.wire.epoch_chain import Records
 from dwcp.wire.records import EpochRecord, Member
 from dwcp_replica.net.hello import LocalMember
+from dwcp_runtime.wire.epochs import History
+from dwcp_runtime.wire.gossip import PeerFrame
+from dwcp_runtime.wire.peer import Status
+from dwcp_runtime.wire.state import StableCheckpoint, StateChunk
 
 
 class Roster:

@@ -14,12 +14,10 @@ from typing import Final, get_args
 import msgspec
 from aiohttp import WSCloseCode, web
 
-from dwcp._net.frame_rules import CLOSE_S_MAX, FrameError
 from dwcp.limits.channel import PART_BYTES, Assembler
-from dwcp.wire.documents.gossip import GossipMessage, PeerFrame, decode_frame
+from dwcp.net.frame_rules import CLOSE_S_MAX, FrameError
+from dwcp.wire.decoders import MAX_FRAME_BYTES
 from dwcp.wire.hello import NONCE_BYTES
-from dwcp.wire.members.links import LinkMessage
-from dwcp.wire.members.peer import MAX_FRAME_BYTES
 from dwcp.wire.signing import Verifier
 from dwcp_replica.net.counters import PeerCounters
 from dwcp_replica.net.hello import HEARTBEAT_S, HELLO_TIMEOUT_S, PEER_PATH, check
@@ -27,6 +25,8 @@ from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.throttle import Throttle
 from dwcp_runtime.frame_socket import FrameSocket, serve_websocket
 from dwcp_runtime.http_server import HttpServer, doubt, exempt, runner_of
+from dwcp_runtime.wire.gossip import GossipMessage, PeerFrame, decode_frame
+from dwcp_runtime.wire.links import LinkMessage
 
 REPORT_EVERY_S: Final = 60.0
 _PAUSE_MS_MIN: Final = 10

@@ -16,9 +16,9 @@ from typing import Final
 
 import msgspec
 
-from dwcp._net.http import open_session
-from dwcp._net.member_client import MemberClient, ask_all, clients_of
 from dwcp.identity import Ed25519Verifier
+from dwcp.net.http import open_session
+from dwcp.net.member_client import MemberClient, ask_all, clients_of
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.epoch_chain import Invitation, RecordChain
 from dwcp.wire.records import (

@@ -11,11 +11,11 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
-from dwcp.wire.members.peer import Status
 from dwcp.wire.status import Suspicion
 from dwcp_replica.consensus.status import EngineStatus
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_runtime.waiting import monotonic_ms
+from dwcp_runtime.wire.peer import Status
 
 PATIENCE_TIMEOUTS: Final = 3
 """A member is unhealthy after this many request timeouts without progress."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.members.rekey import KeyRequest, request_fault
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp_replica.node.orders import Refusal
+from dwcp_runtime.wire.rekey import KeyRequest, request_fault
 
 _MESSAGES: Final = {
     "key-epoch": "the request is for epoch {asked}, and this replica is in epoch {epoch}: sign it "

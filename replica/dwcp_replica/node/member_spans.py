@@ -12,7 +12,7 @@ from typing import Final
 
 from opentelemetry.trace import SpanKind, get_current_span, set_span_in_context
 
-from dwcp._tracing.export import W3C, get_tracer
+from dwcp.tracing.export import W3C, get_tracer
 from dwcp.wire.hello import TraceNote
 from dwcp_replica.consensus.effects import CertificateRecord, EntryRecord, Ready
 from dwcp_replica.store.store import Outcome

@@ -11,9 +11,6 @@ import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, Protocol
 
-from dwcp.wire.documents.gossip import GossipMessage, PeerFrame
-from dwcp.wire.members.links import LinkMessage, Ping, Pong
-from dwcp.wire.members.peer import PeerMessage
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.signing import Signer, Verifier
 from dwcp_replica.net.counters import PeerCounters
@@ -22,6 +19,9 @@ from dwcp_replica.net.hello import LocalMember
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.server import PeerServer
 from dwcp_replica.node.config import Address
+from dwcp_runtime.wire.gossip import GossipMessage, PeerFrame
+from dwcp_runtime.wire.links import LinkMessage, Ping, Pong
+from dwcp_runtime.wire.peer import PeerMessage
 
 _LINK_MESSAGES: Final = (Ping, Pong)
 Deliver = Callable[[int, PeerMessage | GossipMessage, int], Awaitable[None] | None]

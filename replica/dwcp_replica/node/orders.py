@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from typing import Final
 
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.members.site_rules import order_problem
-from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.records import EpochRecord, Member, scope_of
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.triggers import admin_order_fault
+from dwcp_runtime.wire.site_rules import order_problem
+from dwcp_runtime.wire.switch import AdminSwitch
 
 Refusal = tuple[str, str]
 """A reason code and a message."""

@@ -16,12 +16,9 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from dwcp import _tracing
-from dwcp.wire.backup import ResultMarks
-from dwcp.wire.chain import Entry, Header
-from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.members.rekey import KeyRequest, NextKey
-from dwcp.wire.members.switch import AdminSwitch
+from dwcp import tracing
+from dwcp.wire.chain import Header
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.records import EpochRecord, Identity, SignedGenesis, scope_of
 from dwcp.wire.sites import SitesOrder
 from dwcp.wire.status import EvidenceView, Phase, StatusView
@@ -63,6 +60,10 @@ from dwcp_replica.store.machine import MachineError
 from dwcp_replica.store.records import View
 from dwcp_runtime.certificates import renewing_context
 from dwcp_runtime.waiting import wait_at_most
+from dwcp_runtime.wire.backup import ResultMarks
+from dwcp_runtime.wire.log import Entry
+from dwcp_runtime.wire.rekey import KeyRequest, NextKey
+from dwcp_runtime.wire.switch import AdminSwitch
 
 _REASONS: Final[dict[type[DataFault], str]] = {
     MissingDirectory: "missing",
@@ -86,7 +87,7 @@ class ReplicaProcess:
         self._directory: DataDirectory | None = None
         self._genesis: MemberGenesis | None = None
         self._spans = None
-        if _tracing.is_enabled():
+        if tracing.is_enabled():
             from dwcp_replica.node.member_spans import MemberSpans
 
             self._spans = MemberSpans(config.name)

@@ -20,10 +20,9 @@ from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 import msgspec
 
 from dwcp.crdt.document import Dump
-from dwcp.documents._sync.file import DocumentFile
 from dwcp.documents.errors import DocumentFileError
+from dwcp.documents.file import DocumentFile
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.backup import BackupDamagedError, parts_of
 from dwcp.wire.records import Origin, SignedGenesis
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.faults import DiskFull
@@ -33,6 +32,7 @@ from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.backup.state import Importer
 from dwcp_runtime.certificates import TlsFiles, pinning_context
 from dwcp_runtime.files import PIECE_BYTES, pieces_of, replace_file
+from dwcp_runtime.wire.backup import BackupDamagedError, parts_of
 
 DONE: Final = "restored.json"
 AGAIN_S: Final = 2.0

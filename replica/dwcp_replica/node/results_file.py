@@ -14,9 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from dwcp.wire.backup import RESULT_MARKS_MAX, RESULTS_HASH_BYTES, ResultMark
 from dwcp_replica.store.machine import Results
 from dwcp_runtime.files import PRIVATE
+from dwcp_runtime.wire.backup import RESULT_MARKS_MAX, RESULTS_HASH_BYTES, ResultMark
 
 _MARK: Final = struct.Struct(f">QL{RESULTS_HASH_BYTES}s")
 _SLOT: Final = struct.Struct(f">{_MARK.size}sL")

@@ -10,12 +10,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from dwcp.wire.documents.gossip import GossipMessage
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.epochs import CertifiedRecord, Records
-from dwcp.wire.members.peer import Forward, PeerMessage
-from dwcp.wire.members.rekey import KeyRequest, NextKey, sign_next_key
-from dwcp.wire.members.switch import AdminSwitch
+from dwcp.wire.epoch_chain import CertifiedRecord, Records
 from dwcp.wire.query import Read, may_be_old
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, scope_of
@@ -77,6 +73,10 @@ from dwcp_replica.store.lease_voter import LeaseVoter
 from dwcp_replica.store.machine import load_machine
 from dwcp_replica.store.store import Outcome
 from dwcp_runtime.waiting import monotonic_ms, wait_at_most
+from dwcp_runtime.wire.gossip import GossipMessage
+from dwcp_runtime.wire.peer import Forward, PeerMessage
+from dwcp_runtime.wire.rekey import KeyRequest, NextKey, sign_next_key
+from dwcp_runtime.wire.switch import AdminSwitch
 
 if TYPE_CHECKING:
     from dwcp_replica.node.member_spans import MemberSpans

@@ -16,9 +16,8 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from dwcp.crdt import Rules
-from dwcp.documents._sync.file import DocumentFile
+from dwcp.documents.file import DocumentFile
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.backup import FORMAT, BackupHead, BackupPart
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
 from dwcp_replica.durable.datadir import DataDirectory
@@ -29,6 +28,7 @@ from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.node.startup import recover
 from dwcp_replica.store.backup.documents import Holding, holdings_of
 from dwcp_replica.store.backup.state import full_parts
+from dwcp_runtime.wire.backup import FORMAT, BackupHead, BackupPart
 
 _DOCUMENTS = "documents.db"
 _NOT_NEEDED = shutil.ignore_patterns("archive", SPARE, f"{_DOCUMENTS}*", "lost+found", "*.tmp")

@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from dwcp.wire.members.state import StateRange
-from dwcp.wire.members.volume import checkpoint_bytes
 from dwcp_replica.consensus.state_tree import RangeReader
 from dwcp_replica.store.records import Target, View
 from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.state import StateRange
+from dwcp_runtime.wire.volume import checkpoint_bytes
 
 VIEWS_MAX: Final = 4
 REPLACED_PER_LOG_BYTE: Final = 4

@@ -28,7 +28,6 @@ from typing import Final, NoReturn, Protocol
 
 import msgspec
 
-from dwcp.wire.members.state import StateRange
 from dwcp.wire.signing import HASH_BYTES
 from dwcp_replica.consensus import state_ranges
 from dwcp_replica.consensus.state_ranges import (
@@ -39,6 +38,7 @@ from dwcp_replica.consensus.state_ranges import (
     record_hash,
     record_size,
 )
+from dwcp_runtime.wire.state import StateRange
 
 HASH_EVERY: Final = 8192
 """After this many changes, they are hashed, so that the next checkpoint has less to do.

@@ -19,13 +19,14 @@ import msgspec
 from msgspec import Struct, structs
 
 from dwcp.wire.codes import Code
-from dwcp.wire.envelope import Batch, decode_body
-from dwcp.wire.members.failed_steps import REPORTED_STEPS_MAX, FailureReport, FailureReported, Step
+from dwcp.wire.envelope import decode_body
 from dwcp.wire.operations import Failure
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.reports import REPORTED_STEPS_MAX, FailureReport, FailureReported, Step
 from dwcp_replica.store.layout import decoder, encode
 from dwcp_replica.store.records import Records
+from dwcp_runtime.wire.log import Batch
 
 FAILED: Final = b"\x06"
 REQUESTS_MAX: Final = 1024

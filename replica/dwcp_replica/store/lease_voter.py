@@ -27,8 +27,8 @@ from typing import Final
 import msgspec
 
 from dwcp.wire.envelope import Envelope, decode_body
-from dwcp.wire.members.leases import RENEWALS_PER_VOTE, LeaseVote, Renewal, Renewals
 from dwcp.wire.operations import LeaseKeepAliveRequest
+from dwcp.wire.reports import RENEWALS_PER_VOTE, LeaseVote, Renewal, Renewals
 from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS

@@ -15,7 +15,6 @@ from itertools import islice
 from typing import Final
 
 from dwcp import machine as public
-from dwcp.wire.backup import RESULTS_HASH_BYTES, ResultMark
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Failure
 from dwcp.wire.records import MachineSetting
@@ -25,6 +24,7 @@ from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.layout import after, decoder, encode
 from dwcp_replica.store.records import BulkRecords, Records, check_record
 from dwcp_replica.store.undo import UndoRecords
+from dwcp_runtime.wire.backup import RESULTS_HASH_BYTES, ResultMark
 
 __all__ = ["Embedded", "MachineError", "Results", "load_machine"]
 

@@ -10,12 +10,17 @@ import msgspec
 
 from dwcp.wire.documents.frontiers import FrontierVote, FrontierVoted
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.members.failed_steps import FailureReport, FailureReported
-from dwcp.wire.members.leases import LeaseVote, LeaseVoted
-from dwcp.wire.members.modes import NetworkReported
-from dwcp.wire.members.volume import DiskReport, DiskReported
 from dwcp.wire.operations import Failure, MemberOperation
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.reports import (
+    DiskReport,
+    DiskReported,
+    FailureReport,
+    FailureReported,
+    LeaseVote,
+    LeaseVoted,
+    NetworkReported,
+)
 from dwcp.wire.signing import Signer
 from dwcp_replica.store.failed_steps import FailedSteps
 from dwcp_replica.store.kv.keystore import KeyStore

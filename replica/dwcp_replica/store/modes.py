@@ -1,6 +1,6 @@
 """The cluster's mode as replicated state: network reports of the members, and the decision.
 
-Members report their network through the log (dwcp.wire.members.modes). Every replica thus sees the
+Members report their network through the log (dwcp.wire.reports). Every replica thus sees the
 same reports at the same position and makes the same decision. A report counts until the member's
 next one, or until REPORTS_LIVE measuring intervals of agreed time have passed. Only reports of the
 current epoch's members count.
@@ -24,14 +24,9 @@ from msgspec import Struct
 
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.members.modes import (
-    HandOverRequest,
-    HandOverResponse,
-    NetworkReport,
-    NetworkReported,
-)
 from dwcp.wire.operations import Failure, MemberOperation
 from dwcp.wire.records import EpochRecord, ModePolicy, protocol_of
+from dwcp.wire.reports import HandOverRequest, HandOverResponse, NetworkReport, NetworkReported
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.consensus.modes.decide import (
     Decision,

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.members.modes import NetworkReport
+from dwcp.wire.reports import NetworkReport
 from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.modes.reach import Reach
 from dwcp_replica.store.member_operations import member_envelope

@@ -23,11 +23,11 @@ from typing import Any, Final, NoReturn, Protocol
 
 from sortedcontainers import SortedDict
 
-from dwcp.wire.members.state import StateRange
 from dwcp.wire.operations import MAX_KEY_BYTES
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.consensus.state_tree import RangeReader
 from dwcp_replica.store.digest import EMPTY, LISTING, RangeDigest
+from dwcp_runtime.wire.state import StateRange
 
 KEY_BYTES_MAX: Final = MAX_KEY_BYTES + 16
 """The maximum size of a record's key: a client's key and a prefix."""

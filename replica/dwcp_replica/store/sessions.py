@@ -49,11 +49,9 @@ from typing import Final
 import msgspec
 from msgspec import Struct, field, structs
 
-from dwcp._session.operation_queue import REPLICA_WINDOW
-from dwcp._session.outcomes import writes
 from dwcp.wire.codes import SESSION_EVICTED, Code
-from dwcp.wire.envelope import EnvelopeBody, decode_results
-from dwcp.wire.operations import CloseSession, Dropped, Failure, OpenSession
+from dwcp.wire.envelope import REPLICA_WINDOW, EnvelopeBody, decode_results
+from dwcp.wire.operations import CloseSession, Dropped, Failure, OpenSession, writes
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import SITE_CLIENTS_MAX, sites_of
 from dwcp_replica.store.failures import TOO_MANY_SESSIONS

@@ -32,17 +32,7 @@ from msgspec import Struct
 
 from dwcp.limits import Limit
 from dwcp.machine import Moment
-from dwcp.wire.backup import ResultMark
-from dwcp.wire.chain import Entry
-from dwcp.wire.envelope import (
-    Batch,
-    Envelope,
-    EnvelopeBody,
-    decode_batch,
-    decode_body,
-)
-from dwcp.wire.members.modes import HandOverRequest
-from dwcp.wire.members.switch import AdminSwitch, SitesSwitch
+from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body
 from dwcp.wire.operations import (
     CloseSession,
     Command,
@@ -60,6 +50,7 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.query import Read
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.reports import HandOverRequest
 from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import FATAL, FailedSteps
 from dwcp_replica.store.kv.keystore import KeyStore
@@ -88,6 +79,9 @@ from dwcp_replica.store.sessions import (
     Verdict,
 )
 from dwcp_replica.store.trail import Listener, Request, Trail
+from dwcp_runtime.wire.backup import ResultMark
+from dwcp_runtime.wire.log import Batch, Entry, decode_batch
+from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch
 
 ROOT: Final = b"\x00"
 REFUSED_REMEMBERED_MAX: Final = 1024

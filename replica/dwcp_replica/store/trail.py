@@ -25,7 +25,6 @@ from dwcp.wire import operations as wire
 from dwcp.wire.accounts import AccountsSetRequest
 from dwcp.wire.codes import Code
 from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest, DocumentNames
-from dwcp.wire.members.volume import trail_bytes
 from dwcp.wire.operations import MEMBER_KINDS, reads_only
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
@@ -33,6 +32,7 @@ from dwcp_replica.store.kv.access import DOCUMENT_PREFIX
 from dwcp_replica.store.kv.mvcc import PUT_DONE, Mvcc
 from dwcp_replica.store.layout import OK, TRAIL, Change, clamped, decoder, encode, number
 from dwcp_replica.store.refusals import EXECUTED
+from dwcp_runtime.wire.volume import trail_bytes
 
 CHANGES: Final = 0
 ATTEMPTS: Final = 1

@@ -12,8 +12,6 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.backup import BackupEnd, BackupEntries, BackupPart, BackupRecords, framed
-from dwcp.wire.members.leases import LeaseVote
 from dwcp.wire.operations import (
     Access,
     AccessSetRequest,
@@ -23,10 +21,12 @@ from dwcp.wire.operations import (
     PutRequest,
 )
 from dwcp.wire.records import Settings
+from dwcp.wire.reports import LeaseVote
 from dwcp.wire.sites import Approval, SiteClient, SiteMember, Sites
 from dwcp_cli import DWCP
 from dwcp_console.maintenance import LAST_BACKUP_FILE
 from dwcp_operator.backups import download
+from dwcp_runtime.wire.backup import BackupEnd, BackupEntries, BackupPart, BackupRecords, framed
 from support.backups.history import History
 from support.backups.ledger import Ledger, audit, audited, save
 from support.client.members import signer

@@ -17,12 +17,12 @@ import psutil
 import pytest
 
 from dwcp import Client
-from dwcp._net.http import http_session
-from dwcp._net.tls import pinned
-from dwcp.wire.members.switch import AdminSwitch
+from dwcp.net.http import http_session
+from dwcp.net.tls import pinned
 from dwcp.wire.records import ClientIdentity, scope_of
 from dwcp_operator.admin.directory import load_admin_key, load_genesis
 from dwcp_operator.cluster.probe import Probe, post_to_all
+from dwcp_runtime.wire.switch import AdminSwitch
 from support.cli.local import MANIFEST, Local
 from support.cli.steady import REST_S
 

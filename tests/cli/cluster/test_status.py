@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from dwcp import Client
-from dwcp._net.http import open_session
+from dwcp.net.http import open_session
 from dwcp.wire.operations import AlarmRequest
 from dwcp_cli.diagnostics.top import ClientSource
 from dwcp_operator.cluster import observer, request_check

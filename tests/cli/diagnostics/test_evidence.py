@@ -12,9 +12,8 @@ from click.testing import CliRunner, Result
 
 from dwcp.identity import Ed25519Signer
 from dwcp.wire import epoch_chain
-from dwcp.wire.epoch_chain import records_file, sign_anchor
-from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
-from dwcp.wire.members.peer import Equivocation, Header, VoteSig
+from dwcp.wire.chain import Header, VoteSig
+from dwcp.wire.epoch_chain import CertifiedRecord, records_file, sign_anchor, slot_signing_bytes
 from dwcp.wire.records import (
     EpochRecord,
     Member,
@@ -25,6 +24,7 @@ from dwcp.wire.records import (
 )
 from dwcp.wire.signing import digest
 from dwcp_cli.diagnostics.evidence import evidence
+from dwcp_runtime.wire.log import Equivocation
 from support.cli.local import Local
 
 ADMIN = Ed25519Signer(bytes([9]) * 32)

@@ -8,14 +8,13 @@ from typing import Any
 
 import pytest
 
-from dwcp._net.ask import as_answered
 from dwcp._session import epoch_follower
 from dwcp._session.epoch_follower import EpochFollower
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits import Backoff
+from dwcp.net.ask import as_answered
 from dwcp.wire.envelope import Reply
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import Member
 from support.client.members import Members
 from support.client.watching import Watching

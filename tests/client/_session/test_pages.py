@@ -9,9 +9,9 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp._session.operation_queue import Limits
-from dwcp._session.outcomes import Answered
 from dwcp._session.pages import PAGE_BYTES_MIN, SLOW_MS_MIN
 from dwcp.limits.channel import QUEUE_BYTES_MAX
+from dwcp.results import Answered
 from dwcp.wire.operations import (
     MAX_PAGE_BYTES,
     PageHash,

@@ -10,12 +10,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dwcp._session.operation_queue import Limits
-from dwcp._session.outcomes import Answered, Declined
+from dwcp._session.outcomes import Declined
 from dwcp._session.reads import COPIES_BYTES_MAX, ROUNDS_MAX, SEED_BYTES
 from dwcp._session.session import SessionCore
+from dwcp.results import Answered
 from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse
 from dwcp.wire.codes import Code
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.operations import (
     Compare,
     Failure,

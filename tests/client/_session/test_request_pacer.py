@@ -7,9 +7,9 @@ from collections import Counter
 import pytest
 
 from dwcp._session.operation_queue import Limits
-from dwcp._session.outcomes import Answered
 from dwcp._session.request_pacer import FULL_ENVELOPE, READING_MS_MAX, RequestPacer
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.results import Answered
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.operations import PutResponse
 from support.client.sessions import answer, body_of, opened, put

@@ -9,7 +9,8 @@ import msgspec
 import pytest
 
 from dwcp._session.operation_queue import GROUP_BYTES_MAX, Limits
-from dwcp._session.outcomes import Answered, Broken, Declined, Unknown
+from dwcp._session.outcomes import Broken, Declined, Unknown
+from dwcp.results import Answered
 from dwcp.wire.codes import ANSWER_DROPPED, Code
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.operations import (

@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from dwcp import errors
 from dwcp._watches import broadcast, watch_core
 from dwcp._watches.broadcast import Interest, SubscriberIndex
-from dwcp._watches.subscription import EVENTS_WAITING_MAX
 from dwcp._watches.watch_core import Delivery
 from dwcp.client import Client
 from dwcp.keys import prefix_end
 from dwcp.results import WatchResponse
+from dwcp.subscription import EVENTS_WAITING_MAX
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Access, Grant, KeyValue, PutRequest
 from dwcp.wire.watch import Page, WatchEvent

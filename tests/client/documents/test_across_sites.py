@@ -9,8 +9,8 @@ import pytest
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.crdt import Operation, Refused
-from dwcp.documents._sync.strategies import choose
 from dwcp.documents._sync.synchronizer import Documents
+from dwcp.documents.strategies import choose
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp.wire.documents.strategies import Ranked, StrategyRule
 from dwcp.wire.records import EpochRecord

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from dwcp import Client, DocumentDeleted
-from dwcp._client.directory import GENESIS_FILE
+from dwcp.directory import GENESIS_FILE
 from dwcp.documents._sync import synchronizer
 from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp_operator.backups.sources import Sources

@@ -13,9 +13,9 @@ from dwcp import errors
 from dwcp.documents._sync import log_route
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.documents.strategies import DocumentSettings
-from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.operations import Access
 from dwcp.wire.records import Protocol, scope_of
+from dwcp_runtime.wire.switch import AdminSwitch
 from support.client.documents import cluster, shows, typed
 from support.replica.wait import until
 

@@ -17,8 +17,8 @@ import psutil
 import pytest
 
 from dwcp.crdt.document import Dump
-from dwcp.documents._sync.file import DocumentFile
 from dwcp.documents.errors import DocumentFileBusy, DocumentFileError, DocumentFileFull
+from dwcp.documents.file import DocumentFile
 from support.client.documents import write
 from support.crdt.people import document, rules, signers
 
@@ -162,7 +162,7 @@ WRITER = """
 import sys
 from pathlib import Path
 from support.crdt.people import document, signers
-from dwcp.documents._sync.file import DocumentFile
+from dwcp.documents.file import DocumentFile
 notes, file = document("notes"), DocumentFile(Path(sys.argv[1]))
 for number in range(100_000):
     with notes.edit(signers(1)[0], epoch=0) as edit:

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 
 from dwcp import Client
-from dwcp._client.directory import GENESIS_FILE
 from dwcp.crdt import Document
+from dwcp.directory import GENESIS_FILE
 from dwcp_operator.backups.sources import Sources
 from support.backups.history import rows
 from support.client.documents import Cluster, cluster, typed

@@ -7,7 +7,7 @@ import pytest
 from dwcp.crdt import LastWriteWins, Manual, MultiValue, Priority, ThreeWayMerge
 from dwcp.crdt.conflicts import Candidate, Conflict
 from dwcp.crdt.history import Resolutions
-from dwcp.documents._sync.strategies import choose
+from dwcp.documents.strategies import choose
 from dwcp.wire.documents.strategies import Ranked, StrategyName, StrategyRule
 from support.client.members import Members
 

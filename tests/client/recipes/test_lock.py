@@ -11,8 +11,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from dwcp import Client, Put, errors
-from dwcp._client.calls import driver_of
-from dwcp._client.lease import LostSignal
+from dwcp.driver import driver_of
+from dwcp.lease import LostSignal
 from dwcp.recipes import lock_queue
 from support.client.loopback import Loopback
 from support.replica.wait import until

@@ -8,21 +8,15 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.documents.gossip import decode_frame
-from dwcp.wire.envelope import (
-    Batch,
-    Envelope,
-    EnvelopeBody,
-    decode_batch,
-    decode_body,
-    decode_results,
-)
-from dwcp.wire.epochs import Records
-from dwcp.wire.members.peer import decode_message
+from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body, decode_results
+from dwcp.wire.epoch_chain import Records
 from dwcp.wire.operations import MAX_TXN_DEPTH, TxnRequest
 from dwcp.wire.query import QueryBody, decode_query_body
 from dwcp.wire.records import CLUSTER_VERSION, decode_genesis
 from dwcp.wire.sites import Policy, Site, Sites, sites_of
+from dwcp_runtime.wire.gossip import decode_frame
+from dwcp_runtime.wire.log import Batch, decode_batch
+from dwcp_runtime.wire.peer import decode_message
 from support.replica.strangers.common import MEMBERS
 
 

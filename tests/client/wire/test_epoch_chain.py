@@ -11,13 +11,14 @@ import pytest
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.wire.epoch_chain import (
     RECENT_MAX,
+    CertifiedRecord,
     RecordChain,
+    Records,
     read_records,
     records_file,
     sign_anchor,
     successor_fault,
 )
-from dwcp.wire.epochs import CertifiedRecord, Records
 from dwcp.wire.records import EpochRecord, Settings
 from dwcp_operator.kube.platform import EPOCHS_BYTES_MAX
 from support.client.epochs import Epochs
@@ -185,7 +186,7 @@ def signed_by_old_keys(
     talk: Conversation, previous: EpochRecord, record: EpochRecord
 ) -> CertifiedRecord:
     from dwcp.wire.chain import VoteSig
-    from dwcp.wire.epochs import slot_signing_bytes
+    from dwcp.wire.epoch_chain import slot_signing_bytes
     from dwcp.wire.records import scope_of
 
     signed = slot_signing_bytes(

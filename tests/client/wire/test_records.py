@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.backup import FORMAT, BackupDamagedError, parts_of
 from dwcp.wire.records import STATE_FORMAT, OlderFormatError, decode_genesis, start_hash
+from dwcp_runtime.wire.backup import FORMAT, BackupDamagedError, parts_of
 
 CLUSTER_ID = bytes(range(16))
 

@@ -13,7 +13,7 @@ import aiohttp
 import grpc
 import pytest
 
-from dwcp._watches import subscription
+from dwcp import subscription
 from dwcp.wire.codes import Code
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import keys, watches

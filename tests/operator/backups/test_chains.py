@@ -16,18 +16,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.backup import (
-    BackupEnd,
-    BackupEntries,
-    BackupLinks,
-    BackupPart,
-    BackupWitnesses,
-    framed,
-    parts_of,
-)
-from dwcp.wire.chain import Entry
-from dwcp.wire.envelope import Batch
-from dwcp.wire.epochs import Records
+from dwcp.wire.epoch_chain import Records
 from dwcp.wire.records import scope_of
 from dwcp_operator.backups.catalog import Catalog, time_text
 from dwcp_operator.backups.encryption import encrypt, read_key
@@ -36,6 +25,16 @@ from dwcp_operator.backups.replay import Replay
 from dwcp_operator.backups.storage import Directory
 from dwcp_replica.consensus.epochs import past_epochs
 from dwcp_replica.store.store import ROOT, Root, Store
+from dwcp_runtime.wire.backup import (
+    BackupEnd,
+    BackupEntries,
+    BackupLinks,
+    BackupPart,
+    BackupWitnesses,
+    framed,
+    parts_of,
+)
+from dwcp_runtime.wire.log import Batch, Entry
 from support.backups.history import History, rows, run, times_of_writes
 from support.replica.backups import imported
 from support.replica.membership import reach

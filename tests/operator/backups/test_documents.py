@@ -14,24 +14,8 @@ from dwcp.crdt import Document, Operation, Rules
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.columns import Column
 from dwcp.crdt.image import Image, ObjectImage
-from dwcp.wire.backup import (
-    FORMAT,
-    BackupDamagedError,
-    BackupDocument,
-    BackupEnd,
-    BackupHead,
-    BackupImage,
-    BackupOperations,
-    BackupPart,
-    BackupRecords,
-    BackupWitnesses,
-    DocumentPart,
-    framed,
-    parts_of,
-)
 from dwcp.wire.chain import Certificate, Header, VoteSig, vote_signing_bytes
 from dwcp.wire.documents.frontiers import Frontier, compress_image, decompress_image, image_digest
-from dwcp.wire.envelope import Batch, batch_digest
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.operations import DocumentRequest
 from dwcp_operator.backups.documents import joined_parts
@@ -46,6 +30,22 @@ from dwcp_replica.store.backup.documents import (
     witness_of,
 )
 from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.backup import (
+    FORMAT,
+    BackupDamagedError,
+    BackupDocument,
+    BackupEnd,
+    BackupHead,
+    BackupImage,
+    BackupOperations,
+    BackupPart,
+    BackupRecords,
+    BackupWitnesses,
+    DocumentPart,
+    framed,
+    parts_of,
+)
+from dwcp_runtime.wire.log import Batch, batch_digest
 from support.client.members import Members
 
 KEYS = Members()

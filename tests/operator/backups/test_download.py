@@ -11,8 +11,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from dwcp._net.http import http_session
-from dwcp._net.tls import pinned
+from dwcp.net.http import http_session
+from dwcp.net.tls import pinned
 from dwcp_operator.backups import download
 from support.client.members import Members, server_tls
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from dwcp._net.http import open_session
+from dwcp.net.http import open_session
 from dwcp.wire.records import Origin
 from dwcp_operator.backups.server import serve_backup
 from dwcp_operator.kube import restore

@@ -18,8 +18,8 @@ import pytest
 
 import dwcp_replica.store
 from dwcp import Client, errors
-from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.crdt import Document
+from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
 from dwcp.wire.documents.strategies import DocumentSettings, StrategyRule

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.envelope import Batch
-from dwcp.wire.members.peer import Entry, Header
+from dwcp.wire.chain import Header
 from dwcp_operator.backups.time_cut import TimeCut
+from dwcp_runtime.wire.log import Batch, Entry
 
 DAY = 86_400
 

@@ -12,9 +12,6 @@ import pytest_asyncio
 from msgspec.structs import replace
 
 from dwcp import Client
-from dwcp.wire.chain import Entry
-from dwcp.wire.envelope import batch_digest
-from dwcp.wire.members.peer import PrePrepare
 from dwcp.wire.records import EpochRecord, Origin, scope_of
 from dwcp.wire.signing import Signer
 from dwcp_operator.admin.directory import Warn
@@ -29,6 +26,8 @@ from dwcp_operator.kube.objects.secrets import data_of
 from dwcp_replica.consensus.effects import Outbound
 from dwcp_replica.node.stopped_member import volumes_in
 from dwcp_runtime.certificates import pinning_context
+from dwcp_runtime.wire.log import Entry, batch_digest
+from dwcp_runtime.wire.peer import PrePrepare
 from dwcp_torture.lies import honest, honest_reply
 from support.backups.pods import SETTINGS, as_process, running, served_origin
 from support.kube.backups import mounted

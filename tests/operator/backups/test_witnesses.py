@@ -10,12 +10,9 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE
-from dwcp.wire.backup import FORMAT, BackupEnd, BackupHead, BackupPart, BackupRecords, framed
+from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.wire.chain import Certificate, Header, VoteSig, vote_signing_bytes
-from dwcp.wire.envelope import Batch, batch_digest
-from dwcp.wire.epoch_chain import records_file
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord, records_file
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import Policy, Site, SiteList, Sites
 from dwcp_cli.cluster.backup import create
@@ -26,6 +23,15 @@ from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.witnesses import Witnesses
 from dwcp_replica.store.backup.documents import document_parts, witness_of
 from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.backup import (
+    FORMAT,
+    BackupEnd,
+    BackupHead,
+    BackupPart,
+    BackupRecords,
+    framed,
+)
+from dwcp_runtime.wire.log import Batch, batch_digest
 from support.client.watching import Watching
 from support.replica.harness import Tasks
 from support.replica.membership import catch_up, reach

@@ -5,8 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import ClientIdentity
 from dwcp_operator.cluster.clients import changes, is_revoked, roster_of
 from support.store.driver import ALICE, BOB, GENESIS

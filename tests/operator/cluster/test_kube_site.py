@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from dwcp._net.http import open_session
+from dwcp.net.http import open_session
 from dwcp_operator.cluster.reconciler import IDLE_S, Reconciler
 from dwcp_operator.kube import sites
 from dwcp_operator.kube.objects.site import Exposure, service

@@ -13,9 +13,9 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from dwcp._net.http import open_session
-from dwcp._net.member_client import MemberError
 from dwcp.identity import Ed25519Signer
+from dwcp.net.http import open_session
+from dwcp.net.member_client import MemberError
 from dwcp.wire.records import (
     EpochRecord,
     Identity,

@@ -10,10 +10,9 @@ import aiohttp
 import msgspec
 import pytest
 
-from dwcp._net.member_client import MemberError
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.members.admin_orders import admin_change
+from dwcp.net.member_client import MemberError
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.records import ClientIdentity, EpochRecord
 from dwcp_operator.cluster.admin_key import FOREIGN_CHANGES_MAX, AdminKey
 from dwcp_operator.cluster.genesis import Genesis
@@ -27,6 +26,7 @@ from dwcp_operator.resource.cluster import (
     KeyRotationStatus,
     MembershipStatus,
 )
+from dwcp_runtime.wire.admin_orders import admin_change
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import platform_of, published, refreshed
 from support.kube.subjects import UID

@@ -12,7 +12,6 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.backup import Permit
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube.api import ApiError
 from dwcp_operator.kube.backup_reconciler import BackupReconciler
@@ -21,6 +20,7 @@ from dwcp_operator.kube.objects import storage
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import Settings
 from dwcp_operator.kube.writer import Writer
+from dwcp_runtime.wire.backup import Permit
 from support.kube.apiserver import ApiServer, now, serving
 from support.kube.subjects import resource, subject
 

@@ -8,10 +8,9 @@ import aiohttp
 import msgspec
 import pytest
 
-from dwcp._net.member_client import MemberError
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.epoch_chain import read_records, successor
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.net.member_client import MemberError
+from dwcp.wire.epoch_chain import CertifiedRecord, read_records, successor
 from dwcp.wire.records import ClientIdentity
 from dwcp_operator.cluster.clients import Clients
 from dwcp_operator.cluster.genesis import Genesis

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.members.volume import MIB
 from dwcp.wire.records import Origin
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.resource.cluster import ClusterSpec
+from dwcp_runtime.wire.volume import MIB
 
 SPEC = ClusterSpec.model_validate({"storage": {"size": "1Gi"}, "quota": "100Mi"})
 

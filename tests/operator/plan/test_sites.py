@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.members.notices import Notice
 from dwcp.wire.records import Settings
 from dwcp.wire.sites import Policy, SiteList, SitesOrder, sites_of
 from dwcp_operator.plan.agreement import has_settled
@@ -29,6 +28,7 @@ from dwcp_operator.plan.roll import DRAIN_RETRY_MS, may_drain
 from dwcp_operator.plan.site import ListContent, Standing, own_changes
 from dwcp_operator.plan.steps import RollMember
 from dwcp_operator.status.sites import pending_text
+from dwcp_runtime.wire.notices import Notice
 from support.consensus.sites import HONEST, SITES, SitesConversation
 from support.kube.reports import healthy_report
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, Final
 
-from dwcp.wire.epochs import Records
+from dwcp.wire.epoch_chain import Records
 from dwcp.wire.records import (
     ClientIdentity,
     EpochRecord,

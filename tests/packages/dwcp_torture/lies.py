@@ -19,14 +19,15 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from dwcp.wire.envelope import Reply, batch_digest, decode_batch, decode_results
-from dwcp.wire.members.peer import Entry, PeerMessage, PrePrepare
-from dwcp.wire.members.state import StateChunk
+from dwcp.wire.envelope import Reply, decode_results
 from dwcp.wire.operations import PageHash, PageResponse, RangeResponse, Result
 from dwcp.wire.query import QueryReply
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
+from dwcp_runtime.wire.log import Entry, batch_digest, decode_batch
+from dwcp_runtime.wire.peer import PeerMessage, PrePrepare
+from dwcp_runtime.wire.state import StateChunk
 
 if TYPE_CHECKING:
     from dwcp_replica.node.config import NodeConfig

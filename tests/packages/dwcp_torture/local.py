@@ -19,8 +19,8 @@ from typing import Final
 
 import psutil
 
-from dwcp._net.http import open_session
-from dwcp._net.member_client import MemberClient, ask_all
+from dwcp.net.http import open_session
+from dwcp.net.member_client import MemberClient, ask_all
 from dwcp.wire.quorum import liars, quorum
 from dwcp_operator.cluster.changes import Replace, SetMode
 from dwcp_operator.local import changes, control

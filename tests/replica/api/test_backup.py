@@ -11,7 +11,14 @@ import pytest_asyncio
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
-from dwcp.wire.backup import (
+from dwcp.wire.operations import PutRequest
+from dwcp.wire.records import SignedGenesis
+from dwcp_replica.store.backup.errors import BackupFaultError
+from dwcp_replica.store.backup.state import Importer
+from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_replica.store.layout import TRAIL, after
+from dwcp_replica.store.records import MemoryRecords
+from dwcp_runtime.wire.backup import (
     BackupDamagedError,
     BackupEnd,
     BackupEntries,
@@ -21,13 +28,6 @@ from dwcp.wire.backup import (
     framed,
     parts_of,
 )
-from dwcp.wire.operations import PutRequest
-from dwcp.wire.records import SignedGenesis
-from dwcp_replica.store.backup.errors import BackupFaultError
-from dwcp_replica.store.backup.state import Importer
-from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_replica.store.layout import TRAIL, after
-from dwcp_replica.store.records import MemoryRecords
 from support.replica.backups import from_backup, imported, keys, permit, take, write
 from support.replica.harness import Tasks
 

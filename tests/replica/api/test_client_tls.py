@@ -13,12 +13,12 @@ import pytest
 from aiohttp import web
 
 from dwcp import errors
-from dwcp._client.directory import trust_in
-from dwcp._net.http import open_session
-from dwcp._net.member_client import MemberClient, MemberError
-from dwcp._net.tls import fingerprint, pinned
-from dwcp._net.websocket import WebSocket
 from dwcp.client import Client
+from dwcp.directory import trust_in
+from dwcp.net.http import open_session
+from dwcp.net.member_client import MemberClient, MemberError
+from dwcp.net.tls import fingerprint, pinned
+from dwcp.net.websocket import WebSocket
 from dwcp.wire.records import SignedGenesis
 from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_operator.admin.errors import NoAnswerError

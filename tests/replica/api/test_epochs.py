@@ -8,10 +8,9 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import Records
-from dwcp.wire.members.switch import AdminSwitch
+from dwcp.wire.epoch_chain import RecordChain, Records
 from dwcp.wire.records import EpochRecord, scope_of
+from dwcp_runtime.wire.switch import AdminSwitch
 from support.replica.harness import Tasks
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -12,7 +12,7 @@ import aiohttp
 import msgspec
 import pytest
 
-from dwcp._net.tls import client_context
+from dwcp.net.tls import client_context
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp_replica.net.hello import PEER_PATH, answer
 from support.replica.harness import Tasks

@@ -12,8 +12,8 @@ from prometheus_client import CollectorRegistry
 from websockets.frames import Frame, Opcode
 
 from dwcp import Client, Code, Limits, errors
-from dwcp._client.calls import driver_of
 from dwcp.documents._sync import synchronizer
+from dwcp.driver import driver_of
 from dwcp.wire.hello import RefusalNote, ServerHello, client_hello
 from dwcp.wire.operations import Failure, RangeRequest
 from dwcp_gateway.backend import Backend

@@ -11,9 +11,9 @@ import pytest
 
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.envelope import Rejected
-from dwcp.wire.members.peer import Equivocation
 from dwcp.wire.records import scope_of
 from dwcp_replica.durable.proofs import ProofArchive
+from dwcp_runtime.wire.log import Equivocation
 from support.replica.harness import PATIENT, Place, RawClient, Tasks
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

@@ -12,11 +12,11 @@ import pytest
 from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.chain import Entry
 from dwcp.wire.envelope import Busy, Rejected, Reply, decode_results
 from dwcp.wire.operations import AlarmRequest, Failure, PutRequest, RangeRequest, RangeResponse
 from dwcp.wire.query import MAX_QUERY_BYTES, QueryBody, QueryReply
 from dwcp_replica.node.clients import read_queue
+from dwcp_runtime.wire.log import Entry
 from support.replica.harness import PATIENT, RawClient, Tasks, refusal_metric
 from support.replica.wait import until
 

@@ -15,13 +15,12 @@ from msgspec.structs import replace
 from websockets.frames import Frame, Opcode
 
 from dwcp import Client
-from dwcp._client.calls import driver_of
-from dwcp._net.http import Connector
-from dwcp._net.tls import pinned
 from dwcp.crdt import Document, Rules
 from dwcp.crdt.authors import EpochAuthors
+from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.backup import Permit
+from dwcp.net.http import Connector
+from dwcp.net.tls import pinned
 from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp.wire.envelope import Rejected
 from dwcp.wire.hello import ServerHello, client_hello
@@ -35,6 +34,7 @@ from dwcp_operator.backups.download import NotTakenError, download, download_wit
 from dwcp_operator.backups.storage import Directory
 from dwcp_replica.api import backup, connect, connection_limit
 from dwcp_replica.net.tls import server_context
+from dwcp_runtime.wire.backup import Permit
 from support.backups.ledger import audited
 from support.client.members import signer
 from support.replica.harness import RawClient, Tasks

@@ -8,8 +8,8 @@ from pathlib import Path
 import aiohttp
 import msgspec
 
-from dwcp._net.http import Connector
-from dwcp._net.tls import client_context
+from dwcp.net.http import Connector
+from dwcp.net.tls import client_context
 from dwcp.wire.hello import ServerHello, client_hello
 from support.replica.harness import Tasks
 from support.replica.wait import until

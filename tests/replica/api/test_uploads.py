@@ -13,9 +13,9 @@ import aiohttp
 import msgspec
 import pytest
 
-from dwcp._net.http import Connector
-from dwcp._net.tls import client_context
 from dwcp.identity import Ed25519Signer
+from dwcp.net.http import Connector
+from dwcp.net.tls import client_context
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp_replica.api import connect, connection_limit, documents

@@ -6,11 +6,11 @@ import cProfile
 
 import pytest
 
-from dwcp.wire.members.peer import Append, Appended
-from dwcp.wire.members.state import FetchState, WantedRange
-from dwcp.wire.members.switch import AdminSwitch
 from dwcp_replica.consensus.state.epoch_end import ORDERS_MAX
 from dwcp_replica.consensus.state.peers import ANSWER_BURST_BYTES, ANSWER_BYTES_PER_MS
+from dwcp_runtime.wire.peer import Append, Appended
+from dwcp_runtime.wire.state import FetchState, WantedRange
+from dwcp_runtime.wire.switch import AdminSwitch
 from support.consensus.conversation import Conversation
 from support.consensus.stateful import Stateful
 

@@ -7,8 +7,7 @@ import cProfile
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import batch_digest
-from dwcp.wire.members.peer import Bodies, Entry, Header, Prepare, PrePrepare
+from dwcp.wire.chain import Header
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.budget import (
     SHARE_BYTES_MAX,
@@ -17,6 +16,8 @@ from dwcp_replica.consensus.budget import (
     BudgetedDict,
     size_of,
 )
+from dwcp_runtime.wire.log import Entry, batch_digest
+from dwcp_runtime.wire.peer import Bodies, Prepare, PrePrepare
 from dwcp_sim.checks.memory import kept_bytes
 from support.consensus.conversation import Conversation
 

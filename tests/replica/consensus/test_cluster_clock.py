@@ -6,8 +6,6 @@ from collections.abc import Callable
 
 import pytest
 
-from dwcp.wire.envelope import Batch
-from dwcp.wire.members.peer import PrePrepare
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.state.cluster_clock import (
     AHEAD_MS,
@@ -15,6 +13,8 @@ from dwcp_replica.consensus.state.cluster_clock import (
     INHERITED_MS,
     ClusterClock,
 )
+from dwcp_runtime.wire.log import Batch
+from dwcp_runtime.wire.peer import PrePrepare
 from support.consensus.conversation import WALL_MS, Conversation
 from support.consensus.scripted_liar import ScriptedLiar
 

@@ -6,11 +6,12 @@ from itertools import combinations
 
 import msgspec
 
-from dwcp.wire.envelope import Batch
-from dwcp.wire.members.peer import (
-    MAX_FRAME_BYTES,
+from dwcp.wire.decoders import MAX_FRAME_BYTES
+from dwcp.wire.signing import digest
+from dwcp_replica.consensus.effects import ElectionRecord, Tick
+from dwcp_runtime.wire.log import Batch, ElectionRef
+from dwcp_runtime.wire.peer import (
     Election,
-    ElectionRef,
     Entries,
     Fetch,
     FetchRequests,
@@ -20,8 +21,6 @@ from dwcp.wire.members.peer import (
     Status,
     encode_message,
 )
-from dwcp.wire.signing import digest
-from dwcp_replica.consensus.effects import ElectionRecord, Tick
 from support.consensus.conversation import WALL_MS, Conversation
 from support.consensus.delayed import DelayedConversation
 from support.consensus.scripted_liar import ScriptedLiar

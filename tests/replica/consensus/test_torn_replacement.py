@@ -7,21 +7,20 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Batch, Envelope, batch_digest
-from dwcp.wire.members.peer import (
-    Append,
-    Entries,
-    Entry,
-    Header,
-    Prepare,
-    PrePrepare,
-    VoteCertificate,
-    VoteSig,
-    elect_signing_bytes,
-)
+from dwcp.wire.chain import Header, VoteSig
+from dwcp.wire.envelope import Envelope
 from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.consensus.effects import EntryRecord
 from dwcp_replica.consensus.log.elections import refs_for
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest
+from dwcp_runtime.wire.peer import (
+    Append,
+    Entries,
+    Prepare,
+    PrePrepare,
+    VoteCertificate,
+    elect_signing_bytes,
+)
 from support.consensus.conversation import Conversation
 from support.consensus.messages import signed_again
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from dwcp.crdt import Store
-from dwcp.wire.documents.gossip import Digests, Version, Versions, decode_frame
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp_replica.documents import Gossip
 from dwcp_replica.documents.catch_up import ASK_MS, CatchUp
+from dwcp_runtime.wire.gossip import Digests, Version, Versions, decode_frame
 from support.client.documents import write
 from support.crdt.people import document, rules
 

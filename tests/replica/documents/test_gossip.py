@@ -6,9 +6,10 @@ import msgspec
 import pytest
 
 from dwcp.crdt import Document, Operation
-from dwcp.wire.documents.gossip import decode_frame, encode_gossip
+from dwcp.wire.documents.gossip import encode_gossip
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp_replica.documents import ROUND_MS
+from dwcp_runtime.wire.gossip import decode_frame
 from support.crdt.people import document, rules, signers
 from support.gossip.world import World
 from support.replica.mutations import mutated

@@ -11,9 +11,10 @@ import pytest
 from dwcp.crdt import Store
 from dwcp.crdt.replication.image_transfer import ImageDownload
 from dwcp.wire.documents.frontiers import image_digest
-from dwcp.wire.documents.gossip import GossipMessage, decode_frame, encode_gossip
+from dwcp.wire.documents.gossip import encode_gossip
 from dwcp.wire.documents.operations import decode_sync_message
 from dwcp_replica.documents import Gossip
+from dwcp_runtime.wire.gossip import GossipMessage, decode_frame
 from support.crdt.people import document, rules, signers
 from support.gossip.world import World
 from support.replica.mutations import mutated

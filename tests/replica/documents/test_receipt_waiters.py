@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from dwcp.crdt import Store
-from dwcp.wire.documents.gossip import CLAIMS_MAX, Claim, Receipts, decode_frame
+from dwcp.wire.documents.gossip import CLAIMS_MAX, Claim
 from dwcp.wire.documents.operations import Receipt
 from dwcp_replica.documents import Gossip
 from dwcp_replica.documents.gossip import CLIENTS
 from dwcp_replica.documents.receipt_waiters import WAITING_MAX, ReceiptWaiters
+from dwcp_runtime.wire.gossip import Receipts, decode_frame
 from support.crdt.people import rules
 
 CLIENT = CLIENTS + 1

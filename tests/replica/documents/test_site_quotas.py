@@ -11,13 +11,13 @@ import pytest
 from dwcp.crdt import Operation, Store, document_of
 from dwcp.crdt.image import bytes_by_payer
 from dwcp.wire.documents.frontiers import Frontier
-from dwcp.wire.documents.gossip import decode_frame
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.gossip import CLIENTS
 from dwcp_replica.documents.site_quotas import SiteQuotas
 from dwcp_replica.node.documents.member_documents import MemberDocuments
+from dwcp_runtime.wire.gossip import decode_frame
 from support.client.members import Members
 from support.crdt.histories import history, merged
 from support.crdt.sites import SITES, edits, key, unchecked, with_sites

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dwcp.limits.channel import PART, PART_BYTES, QUEUE_MS_MAX, Assembler, Channel, ClientChannel
-from dwcp.wire.members.peer import MAX_FRAME_BYTES
+from dwcp.wire.decoders import MAX_FRAME_BYTES
 from dwcp.wire.records import Protocol
 from support.replica.slow_links import measure
 

@@ -12,8 +12,13 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.documents.gossip import decode_frame
-from dwcp.wire.members.links import (
+from dwcp.wire.records import Member, ModePolicy, Settings
+from dwcp_replica.consensus.modes.meter import TcpSample
+from dwcp_replica.consensus.modes.reach import Link
+from dwcp_replica.net import links
+from dwcp_replica.net.links import LinkMonitor
+from dwcp_runtime.wire.gossip import decode_frame
+from dwcp_runtime.wire.links import (
     NONCE_BYTES,
     PROBE_BYTES_MAX,
     Ping,
@@ -21,11 +26,6 @@ from dwcp.wire.members.links import (
     encode_link_message,
     pong_signing_bytes,
 )
-from dwcp.wire.records import Member, ModePolicy, Settings
-from dwcp_replica.consensus.modes.meter import TcpSample
-from dwcp_replica.consensus.modes.reach import Link
-from dwcp_replica.net import links
-from dwcp_replica.net.links import LinkMonitor
 from support.net.cluster import TransportCounts
 from support.replica.harness import QUICK, Tasks
 

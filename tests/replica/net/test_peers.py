@@ -12,19 +12,21 @@ import aiohttp
 import msgspec
 import pytest
 
-from dwcp._net.http import open_session
-from dwcp._net.tls import client_context
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.limits.channel import PART, PART_BYTES
+from dwcp.net.http import open_session
+from dwcp.net.tls import client_context
+from dwcp.wire.decoders import MAX_FRAME_BYTES
 from dwcp.wire.documents.operations import SyncMessage
-from dwcp.wire.hello import Challenge, Hello
-from dwcp.wire.members.links import Ping
-from dwcp.wire.members.peer import MAX_FRAME_BYTES, Bodies, Status, encode_message
 from dwcp_replica.net import dialer as dialing
 from dwcp_replica.net.hello import (
     PEER_PATH,
+    Challenge,
+    Hello,
     check,
 )
+from dwcp_runtime.wire.links import Ping
+from dwcp_runtime.wire.peer import Bodies, Status, encode_message
 from support.net.cluster import Dialing, Listener, Pair, make_keys
 from support.replica.wait import until
 

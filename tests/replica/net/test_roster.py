@@ -6,9 +6,10 @@ import dataclasses
 
 import msgspec
 
-from dwcp.wire.epochs import FetchHistory, Records
+from dwcp.wire.epoch_chain import Records
 from dwcp_replica.net.hello import LocalMember
 from dwcp_replica.net.roster import Roster
+from dwcp_runtime.wire.epochs import FetchHistory
 from support.client.members import Members, signer
 
 replace = msgspec.structs.replace

@@ -10,8 +10,8 @@ import aiohttp
 import pytest
 from websockets.frames import Frame, Opcode
 
-from dwcp._net.http import Connector, open_session
-from dwcp._net.tls import client_context
+from dwcp.net.http import Connector, open_session
+from dwcp.net.tls import client_context
 from dwcp_replica.net.hello import PEER_PATH
 from dwcp_runtime import listener as ports
 from dwcp_runtime.frame_socket import HELLO_BYTES_MAX

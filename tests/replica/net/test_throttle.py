@@ -7,11 +7,11 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.members.peer import Fetch, Forward, PeerMessage, Prepare, PrePrepare, encode_message
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.effects import Input, MessageRefused, Ready, Received, Submit
 from dwcp_replica.net import throttle
 from dwcp_replica.net.throttle import BURST_S, FORGERY_FACTOR, SHARE, Throttle
+from dwcp_runtime.wire.peer import Fetch, Forward, PeerMessage, Prepare, PrePrepare, encode_message
 from support.consensus.conversation import Conversation
 
 

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from dwcp import system
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.records import Member
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import Retired

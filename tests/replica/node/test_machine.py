@@ -11,13 +11,13 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp import Client, Refused
-from dwcp.wire.members.admin_orders import signed_order
 from dwcp.wire.operations import Command
 from dwcp.wire.records import MachineSetting, Settings
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_replica.node.config import EXIT_MACHINE
+from dwcp_runtime.wire.admin_orders import signed_order
 from support.replica.backups import from_backup, take
 from support.replica.harness import PATIENT, Http, Operator, Place, Processes, RawClient, Tasks
 from support.replica.membership import catch_up, reach

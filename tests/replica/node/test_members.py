@@ -14,13 +14,13 @@ from dwcp import Client
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import Busy
 from dwcp.wire.epoch_chain import Invitation, RecordChain, sign_anchor
-from dwcp.wire.epochs import EpochReady, FetchHistory
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.records import Member
 from dwcp.wire.watch import LAST, Pull
 from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_replica.consensus.effects import Outbound
 from dwcp_replica.consensus.epochs import manager
+from dwcp_runtime.wire.epochs import EpochReady, FetchHistory
 from support.replica.harness import Answer, Http, Place, RawClient, Tasks
 from support.replica.membership import catch_up, reach, swap
 from support.replica.wait import until

@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 
 from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.members.modes import NetworkReport
 from dwcp.wire.operations import LeaseKeepAliveRequest, Operation, PutRequest
 from dwcp.wire.records import ClientIdentity
+from dwcp.wire.reports import NetworkReport
 from dwcp_replica.consensus.log.request_pool import PENDING_MAX, RequestPool
 from dwcp_replica.store.admission_rules import SPARE_PLACES, AdmissionRules, Verdict
 from dwcp_replica.store.refusals import Refusal

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody, decode_results
+from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_results
 from dwcp.wire.operations import (
     MAX_KEY_BYTES,
     Access,
@@ -42,6 +42,7 @@ from dwcp_replica.store.kv.txn import check
 from dwcp_replica.store.kv.watch_events import read_page, trimmed
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.store import Store, StoreLimits
+from dwcp_runtime.wire.log import Batch
 from support.consensus.conversation import Conversation
 from support.store.driver import ALICE, BOB, GENESIS, Driver, results_of
 from support.store.driver import envelope as signed

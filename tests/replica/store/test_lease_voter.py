@@ -9,9 +9,7 @@ import pytest
 from msgspec import structs
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.envelope import Batch, Envelope
-from dwcp.wire.members.leases import RENEWALS_PER_VOTE
-from dwcp.wire.members.peer import Forward
+from dwcp.wire.envelope import Envelope
 from dwcp.wire.operations import (
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
@@ -21,9 +19,12 @@ from dwcp.wire.operations import (
     PutRequest,
 )
 from dwcp.wire.records import Protocol
+from dwcp.wire.reports import RENEWALS_PER_VOTE
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.store.lease_voter import GIVE_UP_MS, IDLE_MS, POLL_MS, LeaseVoter
 from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.log import Batch
+from dwcp_runtime.wire.peer import Forward
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.clients.leases import IDS, TTL_S, VOTE_CENSOR
 from dwcp_sim.run import Simulation

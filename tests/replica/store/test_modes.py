@@ -8,13 +8,7 @@ from random import Random
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody
-from dwcp.wire.members.modes import (
-    HandOverRequest,
-    HandOverResponse,
-    NetworkReport,
-    NetworkReported,
-)
+from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.operations import (
     Access,
     AccessSetRequest,
@@ -24,6 +18,7 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.quorum import faults
 from dwcp.wire.records import Member, ModePolicy, Settings
+from dwcp.wire.reports import HandOverRequest, HandOverResponse, NetworkReport, NetworkReported
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.store import failures
@@ -31,6 +26,7 @@ from dwcp_replica.store.modes import HAND_OVER_GAP_MS_MIN, REPORTS_LIVE, WantedL
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.sessions import RefusalReason
 from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.log import Batch
 from support.store.driver import ALICE, BOB, NOW_MS
 from support.store.member_log import AUTO, GBPS, MemberLog, genesis_of, unsigned_envelope
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.codes import Code
-from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody
+from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.operations import (
     CloseSession,
     CompactionRequest,
@@ -26,6 +26,7 @@ from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.sessions import RefusalReason
 from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.log import Batch
 from support.store.driver import (
     ALICE,
     BOB,

@@ -11,8 +11,6 @@ import pytest
 
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Envelope, decode_results
-from dwcp.wire.members.failed_steps import FailureReport
-from dwcp.wire.members.modes import NetworkReport
 from dwcp.wire.operations import (
     Access,
     AccessSetRequest,
@@ -31,6 +29,7 @@ from dwcp.wire.operations import (
     RangeResponse,
     TxnRequest,
 )
+from dwcp.wire.reports import FailureReport, NetworkReport
 from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import PAUSE_MS, OverruledError
 from dwcp_replica.store.kv import ranges

@@ -9,13 +9,14 @@ import pytest
 from dwcp.wire import operations as op
 from dwcp.wire.accounts import AccountsSetRequest
 from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
-from dwcp.wire.envelope import Batch, EnvelopeBody
-from dwcp.wire.members.leases import LeaseVote
-from dwcp.wire.members.volume import trail_bytes
+from dwcp.wire.envelope import EnvelopeBody
+from dwcp.wire.reports import LeaseVote
 from dwcp_replica.store.layout import TRAIL, Change
 from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Store
 from dwcp_replica.store.trail import ATTEMPTS, BLOCK_BYTES, CHANGES
+from dwcp_runtime.wire.log import Batch
+from dwcp_runtime.wire.volume import trail_bytes
 from support.store.driver import ALICE, BOB, NOW_MS, seal
 from support.store.failing import Log, fail_to_put, of_member
 from support.store.machines import TALLY

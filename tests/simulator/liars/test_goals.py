@@ -9,11 +9,11 @@ import msgspec
 import pytest
 
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.members.peer import Forward
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.state.judge import DEBT_MS_MIN
 from dwcp_replica.store.limits import StoreLimits
+from dwcp_runtime.wire.peer import Forward
 from dwcp_sim.bugs.goal_bugs import pursuing
 from dwcp_sim.liars.goals import GOALS, Dawdle
 from dwcp_sim.run import Simulation

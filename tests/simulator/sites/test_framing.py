@@ -9,11 +9,11 @@ import msgspec
 import pytest
 
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.members.peer import Forward
 from dwcp.wire.operations import PutRequest
 from dwcp_replica.consensus.log import request_pool
 from dwcp_replica.consensus.rules.peers import FORWARD_AGAIN_MAX
 from dwcp_replica.store import store
+from dwcp_runtime.wire.peer import Forward
 from dwcp_sim.bugs.site_bugs import contest
 from dwcp_sim.sites.contest import Contest
 from dwcp_sim.sites.hostile import ORDERS_ONLY

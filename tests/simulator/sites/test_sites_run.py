@@ -11,9 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.members.peer import Forward
 from dwcp.wire.records import Protocol
 from dwcp.wire.sites import SitesOrder
+from dwcp_runtime.wire.peer import Forward
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.bugs.site_bugs import contest
 from dwcp_sim.campaign import campaign, replay

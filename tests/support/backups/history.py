@@ -13,14 +13,15 @@ import msgspec
 from click.testing import CliRunner
 
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.backup import BackupEntries, parts_of
-from dwcp.wire.envelope import decode_batch, decode_body
-from dwcp.wire.members.switch import AdminSwitch
+from dwcp.wire.envelope import decode_body
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import ClientIdentity, scope_of
 from dwcp_cli.cluster.backup import backup
 from dwcp_operator.backups.catalog import Catalog
 from dwcp_replica.node.config import NodeConfig
+from dwcp_runtime.wire.backup import BackupEntries, parts_of
+from dwcp_runtime.wire.log import decode_batch
+from dwcp_runtime.wire.switch import AdminSwitch
 from support.replica.backups import write
 from support.replica.harness import Place, RawClient, Tasks
 from support.replica.membership import reach

@@ -12,13 +12,10 @@ import msgspec
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
-from dwcp._client.directory import EPOCHS_FILE, GENESIS_FILE
-from dwcp.wire.backup import FORMAT, BackupEpochs, BackupHead, BackupPart, framed
-from dwcp.wire.chain import Certificate, Entry, Header, VoteKind, VoteSig, vote_signing_bytes
-from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody, batch_digest, envelope_signing_bytes
-from dwcp.wire.epoch_chain import records_file, successor
-from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
-from dwcp.wire.members.switch import AdminSwitch
+from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
+from dwcp.wire.chain import Certificate, Header, VoteKind, VoteSig, vote_signing_bytes
+from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp.wire.epoch_chain import CertifiedRecord, records_file, slot_signing_bytes, successor
 from dwcp.wire.operations import MemberOperation, OpenSession, Operation
 from dwcp.wire.records import Member, scope_of
 from dwcp_cli.group import dwcp
@@ -27,6 +24,9 @@ from dwcp_replica.store.backup.documents import document_parts, witness_of
 from dwcp_replica.store.backup.state import full_parts, incremental_parts
 from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.backup import FORMAT, BackupEpochs, BackupHead, BackupPart, framed
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest
+from dwcp_runtime.wire.switch import AdminSwitch
 from dwcp_sim.world.process import reraise
 from support.client.members import Members, signer
 

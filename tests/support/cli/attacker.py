@@ -19,10 +19,10 @@ import psutil
 from msgspec.structs import replace
 
 from dwcp import Client, errors
-from dwcp._client.directory import read_directory
-from dwcp._net.http import Connector
-from dwcp._net.member_client import MemberClient, MemberError
+from dwcp.directory import read_directory
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.net.http import Connector
+from dwcp.net.member_client import MemberClient, MemberError
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.sites import (

@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp import Client, errors
-from dwcp._net.http import open_session
+from dwcp.net.http import open_session
 from dwcp.wire.operations import Failure, LeaseGrantRequest
 from dwcp.wire.sites import Prefix, SiteMember, SitesOrder
 from support.cli.attacker import HOSTILE, KEYS, Attacker, flooding

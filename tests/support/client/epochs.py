@@ -8,8 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dwcp.wire.chain import VoteSig
-from dwcp.wire.epoch_chain import RecordChain, successor
-from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, slot_signing_bytes, successor
 from dwcp.wire.records import ClientIdentity, Settings, scope_of
 from dwcp.wire.signing import digest
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of, member_of

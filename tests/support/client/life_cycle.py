@@ -18,8 +18,8 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import dwcp
-from dwcp._client.calls import driver_of
 from dwcp.documents.errors import DocumentFileBusy
+from dwcp.driver import driver_of
 
 _, NAME, DIRECTORY = sys.argv
 client = dwcp.SyncClient.from_directory(DIRECTORY, short_lived=True)

@@ -16,10 +16,10 @@ from typing import Self
 import msgspec
 from aiohttp import web
 
-from dwcp.wire.envelope import Batch, Envelope, Rejected, Reply, decode_body, signed_refusal
-from dwcp.wire.members.volume import DiskReport
+from dwcp.wire.envelope import Envelope, Rejected, Reply, decode_body, signed_refusal
 from dwcp.wire.operations import Failure
 from dwcp.wire.query import Query, decode_query_body
+from dwcp.wire.reports import DiskReport
 from dwcp.wire.watch import Page, Pull
 from dwcp_replica.api.connect import ConnectHandler
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -31,6 +31,7 @@ from dwcp_replica.store.kv.watch_events import PulledEvents
 from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
+from dwcp_runtime.wire.log import Batch
 from support.client.members import Members, server_tls
 from support.replica.ports import free_port
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dwcp._session.operation_queue import Limits
-from dwcp._session.outcomes import Answered
+from dwcp.results import Answered
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body
 from dwcp.wire.operations import (
     PutRequest,

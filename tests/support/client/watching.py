@@ -11,9 +11,8 @@ from dwcp._watches.watch_core import Delivery, WatchCore
 from dwcp.identity import Ed25519Signer
 from dwcp.results import WatchResponse
 from dwcp.watch import Watch
-from dwcp.wire.epoch_chain import successor
-from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
-from dwcp.wire.members.peer import VoteSig
+from dwcp.wire.chain import VoteSig
+from dwcp.wire.epoch_chain import CertifiedRecord, slot_signing_bytes, successor
 from dwcp.wire.operations import KeyValue
 from dwcp.wire.records import Member, scope_of
 from dwcp.wire.signing import digest

@@ -20,14 +20,7 @@ from dwcp._session.operation_queue import Limits
 from dwcp._session.outcomes import TicketOutcome
 from dwcp._session.reply_checker import ReplicaMessage
 from dwcp._session.session import SessionCore
-from dwcp.wire.envelope import (
-    Batch,
-    Envelope,
-    EnvelopeBody,
-    Reply,
-    decode_body,
-    decode_results,
-)
+from dwcp.wire.envelope import Envelope, EnvelopeBody, Reply, decode_body, decode_results
 from dwcp.wire.operations import (
     KeyValue,
     OpenSession,
@@ -41,6 +34,7 @@ from dwcp.wire.operations import (
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
+from dwcp_runtime.wire.log import Batch
 from support.client.members import Members, results
 
 _T = TypeVar("_T")

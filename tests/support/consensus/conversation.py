@@ -13,41 +13,9 @@ from random import Random
 
 import msgspec
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_batch, envelope_signing_bytes
-from dwcp.wire.epochs import (
-    CertifiedRecord,
-    EpochReady,
-    Panic,
-    Records,
-    Seal,
-    SlotCertificate,
-    SlotChange,
-    SlotProposal,
-    SlotVote,
-)
-from dwcp.wire.members.peer import (
-    Append,
-    Appended,
-    CheckpointVote,
-    Commit,
-    Entries,
-    Entry,
-    Equivocation,
-    Fetch,
-    Forward,
-    Header,
-    NewView,
-    PeerMessage,
-    Prepare,
-    PrePrepare,
-    PreVote,
-    Transfer,
-    ViewChange,
-    Vote,
-    VoteRequest,
-)
-from dwcp.wire.members.switch import AdminSwitch, SwitchRequest
-from dwcp.wire.members.volume import checkpoint_bytes
+from dwcp.wire.chain import Header
+from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp.wire.epoch_chain import CertifiedRecord, Records
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import (
     CLUSTER_VERSION,
@@ -81,6 +49,36 @@ from dwcp_replica.consensus.epochs.keyring import Keys
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.status import EngineStatus
+from dwcp_runtime.wire.epochs import (
+    EpochReady,
+    Panic,
+    Seal,
+    SlotCertificate,
+    SlotChange,
+    SlotProposal,
+    SlotVote,
+)
+from dwcp_runtime.wire.log import Entry, Equivocation, decode_batch
+from dwcp_runtime.wire.peer import (
+    Append,
+    Appended,
+    CheckpointVote,
+    Commit,
+    Entries,
+    Fetch,
+    Forward,
+    NewView,
+    PeerMessage,
+    Prepare,
+    PrePrepare,
+    PreVote,
+    Transfer,
+    ViewChange,
+    Vote,
+    VoteRequest,
+)
+from dwcp_runtime.wire.switch import AdminSwitch, SwitchRequest
+from dwcp_runtime.wire.volume import checkpoint_bytes
 from dwcp_sim.measurements.costs import is_heartbeat
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of, member_of
 from support.mode_order import mode_order

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp.wire.members.peer import (
-    PeerMessage,
-)
+from dwcp_runtime.wire.peer import PeerMessage
 from support.consensus.conversation import Conversation
 
 

@@ -12,40 +12,35 @@ from typing import get_args
 
 import msgspec
 
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import (
+from dwcp.wire.chain import Certificate, Header, vote_signing_bytes
+from dwcp.wire.epoch_chain import RecordChain, Records
+from dwcp.wire.records import CLUSTER_VERSION, Protocol, scope_of
+from dwcp.wire.sites import SitesOrder
+from dwcp_replica.consensus.effects import Alarm, MessageRefused, Order, Ready, Received
+from dwcp_replica.consensus.replica import EngineStatus, Replica
+from dwcp_runtime.wire.admin_orders import settings_order
+from dwcp_runtime.wire.epochs import (
     EpochBound,
     History,
     Panics,
-    Records,
     SlotProposal,
     SlotVote,
     SwitchProof,
 )
-from dwcp.wire.members.admin_orders import settings_order
-from dwcp.wire.members.peer import (
+from dwcp_runtime.wire.log import DoubleVote, Equivocation, Fork
+from dwcp_runtime.wire.peer import (
     Bodies,
-    Certificate,
     Commit,
-    DoubleVote,
     Elections,
     Entries,
-    Equivocation,
-    Fork,
     Forward,
-    Header,
     PeerMessage,
     Prepare,
     Status,
     decode_message,
     encode_message,
-    vote_signing_bytes,
 )
-from dwcp.wire.members.state import FetchCheckpoint, StableCheckpoint, StateChunk
-from dwcp.wire.records import CLUSTER_VERSION, Protocol, scope_of
-from dwcp.wire.sites import SitesOrder
-from dwcp_replica.consensus.effects import Alarm, MessageRefused, Order, Ready, Received
-from dwcp_replica.consensus.replica import EngineStatus, Replica
+from dwcp_runtime.wire.state import FetchCheckpoint, StableCheckpoint, StateChunk
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.liars.mutation import mutated as field_mutated
 from dwcp_sim.run import Simulation

@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.members.peer import (
-    Certificate,
-    Entries,
-    Entry,
-    Equivocation,
-    Header,
-)
+from dwcp.wire.chain import Certificate, Header
 from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.effects import (
     CertificateRecord,
     EntryRecord,
 )
+from dwcp_runtime.wire.log import Entry, Equivocation
+from dwcp_runtime.wire.peer import Entries
 from support.consensus.conversation import Conversation
 
 

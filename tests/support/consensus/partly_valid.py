@@ -12,9 +12,10 @@ from itertools import product
 
 import msgspec
 
-from dwcp.wire.members.peer import Append, Certificate, PeerMessage, PreVote, VoteRequest
+from dwcp.wire.chain import Certificate
 from dwcp_replica.consensus.effects import Ready, Received, TermRecord
 from dwcp_replica.consensus.replica import Replica
+from dwcp_runtime.wire.peer import Append, PeerMessage, PreVote, VoteRequest
 from dwcp_sim.explore.fingerprint import Fingerprints
 
 

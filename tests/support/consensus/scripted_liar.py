@@ -6,23 +6,22 @@ from collections.abc import Callable
 
 import msgspec
 
-from dwcp.wire.envelope import Batch, Envelope, batch_digest
-from dwcp.wire.members.peer import (
+from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.envelope import Envelope
+from dwcp.wire.records import scope_of
+from dwcp_replica.consensus.effects import Submit
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest
+from dwcp_runtime.wire.peer import (
     Bodies,
     Commit,
     Election,
-    Entry,
     FetchBodies,
-    Header,
     NewView,
     PeerMessage,
     Prepare,
     PrePrepare,
     ViewChange,
-    vote_signing_bytes,
 )
-from dwcp.wire.records import scope_of
-from dwcp_replica.consensus.effects import Submit
 from support.consensus.conversation import Conversation
 
 

@@ -7,7 +7,6 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dwcp.wire.members.site_rules import order_problem
 from dwcp.wire.records import NO_ADMIN, AdminChange, EpochRecord, Member, ModePolicy
 from dwcp.wire.signing import ZERO_HASH, digest
 from dwcp.wire.sites import (
@@ -24,6 +23,7 @@ from dwcp.wire.sites import (
     sites_of,
 )
 from dwcp_replica.consensus.effects import Order
+from dwcp_runtime.wire.site_rules import order_problem
 from dwcp_sim.world.crypto import HashSigner
 from support.consensus.conversation import Conversation
 

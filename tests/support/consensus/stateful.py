@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_batch, envelope_signing_bytes
-from dwcp.wire.members.peer import Entry, PeerMessage
+from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.operations import OpenSession, Operation, PutRequest
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.effects import (
@@ -23,6 +22,8 @@ from dwcp_replica.consensus.restore import OwnState
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.records import MemoryRecords, MemoryView
 from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.log import Entry, decode_batch
+from dwcp_runtime.wire.peer import PeerMessage
 from support.consensus.conversation import Conversation
 
 

@@ -6,12 +6,13 @@ from pathlib import Path
 
 import msgspec
 
-from dwcp.wire.members.peer import Entry, Header
+from dwcp.wire.chain import Header
 from dwcp_replica.consensus.effects import EnteredRecord, EntryRecord, Record
 from dwcp_replica.durable.archive import Archived
 from dwcp_replica.durable.recovery import Damage, segment_path
 from dwcp_replica.durable.segment import read_payloads
 from dwcp_replica.durable.wal import Wal
+from dwcp_runtime.wire.log import Entry
 
 BINDING = b"m" * 32
 ENTERED = EnteredRecord(1, bytes(32))

@@ -26,7 +26,7 @@ import msgspec
 import pytest
 
 from dwcp.crdt.document import Dump
-from dwcp.documents._sync.file import DocumentFile
+from dwcp.documents.file import DocumentFile
 from dwcp.wire.records import SignedGenesis
 from dwcp.wire.status import EvidenceView
 from dwcp_replica.durable.archive import Archive

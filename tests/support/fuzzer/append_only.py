@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from dwcp.keys import key_range
 from dwcp.wire import operations as wire
 from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.members.leases import LeaseVote
+from dwcp.wire.reports import LeaseVote
 from dwcp_replica.store.kv.mvcc import AT_ONCE_KEYS_MAX
 from support.fuzzer import store
 from support.fuzzer.report import Report, brief

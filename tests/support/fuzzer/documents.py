@@ -17,8 +17,8 @@ import msgspec
 from dwcp.crdt import Document, Resolutions, Rules, show
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.image import decode_image
-from dwcp.documents._sync.strategies import choose
 from dwcp.documents.resolvers import cel_resolver
+from dwcp.documents.strategies import choose
 from dwcp.wire.documents.operations import (
     MAX_EDITS,
     MAX_HEADS,

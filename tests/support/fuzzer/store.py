@@ -24,26 +24,15 @@ from dwcp.wire.codes import Code
 from dwcp.wire.envelope import (
     MAX_ENVELOPE_BYTES,
     MAX_ENVELOPE_OPERATIONS,
-    Batch,
     Envelope,
     EnvelopeBody,
     decode_body,
     decode_results,
 )
-from dwcp.wire.members.failed_steps import FailureReport
-from dwcp.wire.members.switch import (
-    AdminSwitch,
-    RequestedSwitch,
-    SitesSwitch,
-    Switch,
-    SwitchRequest,
-    VersionOffer,
-    VersionSwitch,
-)
-from dwcp.wire.members.volume import DiskReport
 from dwcp.wire.operations import reads_only
 from dwcp.wire.query import Query, QueryBody
 from dwcp.wire.records import NO_ADMIN, AdminChange, scope_of
+from dwcp.wire.reports import DiskReport, FailureReport
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.consensus.epochs.records import next_record
 from dwcp_replica.consensus.log.certificates import Membership
@@ -55,6 +44,16 @@ from dwcp_replica.node.clients.read_queue import read_query
 from dwcp_replica.node.orders import order_fault
 from dwcp_replica.store.kv.watch_events import read_page, trimmed
 from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.log import Batch
+from dwcp_runtime.wire.switch import (
+    AdminSwitch,
+    RequestedSwitch,
+    SitesSwitch,
+    Switch,
+    SwitchRequest,
+    VersionOffer,
+    VersionSwitch,
+)
 from support.client.members import Members, signer
 from support.fuzzer.report import Report, always, brief
 from support.fuzzer.values import WIDTHS, Values, dealt

@@ -14,8 +14,8 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from dwcp._net.http import Connector
 from dwcp.client import Client
+from dwcp.net.http import Connector
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Access, Grant
 from dwcp_console.server import PREFIX, Console

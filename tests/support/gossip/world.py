@@ -14,8 +14,8 @@ from random import Random
 import msgspec
 
 from dwcp.crdt import Document, Operation, Store
-from dwcp.wire.documents.gossip import GossipMessage, decode_frame
 from dwcp_replica.documents import Gossip
+from dwcp_runtime.wire.gossip import GossipMessage, decode_frame
 from support.crdt.people import rules
 
 RESEND_MS = 250

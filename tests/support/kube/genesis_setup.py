@@ -9,8 +9,7 @@ import aiohttp
 import msgspec
 
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.epoch_chain import RecordChain, successor
-from dwcp.wire.epochs import CertifiedRecord, VoteSig, slot_signing_bytes
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, slot_signing_bytes, successor
 from dwcp.wire.records import (
     EpochRecord,
     Identity,
@@ -27,6 +26,7 @@ from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import KubePlatform, Settings
 from dwcp_operator.kube.writer import Writer
+from dwcp_runtime.wire.epochs import VoteSig
 from support.kube.apiserver import ApiServer
 from support.kube.subjects import resource
 

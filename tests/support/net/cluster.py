@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Self
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.members.links import Frame
 from dwcp.wire.records import EpochRecord, Member, Settings, start_hash
 from dwcp_replica.net.dialer import PeerDialer
 from dwcp_replica.net.hello import (
@@ -25,6 +24,7 @@ from dwcp_runtime.self_signed import (
     make_certificate_pem,
     make_key_pem,
 )
+from dwcp_runtime.wire.links import Frame
 from support.replica.ports import free_port
 
 

@@ -10,14 +10,11 @@ from pathlib import Path
 import msgspec
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.backup import (
-    Permit,
-    parts_of,
-)
 from dwcp.wire.operations import RangeRequest, RangeResponse
 from dwcp.wire.records import Origin, SignedGenesis
 from dwcp_replica.store.backup.state import Importer
 from dwcp_replica.store.records import MemoryRecords
+from dwcp_runtime.wire.backup import Permit, parts_of
 from support.replica.harness import Place, RawClient, Tasks
 
 

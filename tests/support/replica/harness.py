@@ -28,10 +28,10 @@ from typing import Any, Self, get_args
 import aiohttp
 import msgspec
 
-from dwcp._net.http import Connector
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.limits import Limit
+from dwcp.net.http import Connector
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
     Busy,
@@ -43,10 +43,7 @@ from dwcp.wire.envelope import (
     envelope_signing_bytes,
     reply_signing_bytes,
 )
-from dwcp.wire.epoch_chain import Invitation, RecordChain, sign_anchor
-from dwcp.wire.epochs import Records
-from dwcp.wire.members.rekey import NextKey, request_key
-from dwcp.wire.members.switch import AdminSwitch
+from dwcp.wire.epoch_chain import Invitation, RecordChain, Records, sign_anchor
 from dwcp.wire.operations import (
     OpenSession,
     Operation,
@@ -76,6 +73,8 @@ from dwcp.wire.signing import ZERO_HASH
 from dwcp_replica.node.config import Address, NodeConfig
 from dwcp_replica.node.process import ReplicaProcess
 from dwcp_runtime.certificates import TlsFiles
+from dwcp_runtime.wire.rekey import NextKey, request_key
+from dwcp_runtime.wire.switch import AdminSwitch
 from dwcp_torture.lies import STRATEGIES, HookMaker, lying, lying_process
 from dwcp_torture.links import Links
 from support.replica.ports import free_port

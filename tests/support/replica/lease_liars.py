@@ -15,13 +15,13 @@ from typing import Any, Final
 
 from dwcp import Client
 from dwcp.wire.envelope import Envelope, decode_body
-from dwcp.wire.members.leases import LeaseVote
-from dwcp.wire.members.peer import Forward
 from dwcp.wire.operations import LeaseGrantRequest, PutRequest
 from dwcp.wire.records import Protocol, Settings
+from dwcp.wire.reports import LeaseVote
 from dwcp_replica.consensus.effects import Ready, Received, Submit
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.store.member_operations import member_envelope
+from dwcp_runtime.wire.peer import Forward
 from support.replica.harness import Tasks
 
 LIES: Final = {

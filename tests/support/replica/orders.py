@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.members.admin_orders import signed_order
-from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.records import ClientIdentity
 from dwcp.wire.signing import Signer
+from dwcp_runtime.wire.admin_orders import signed_order
+from dwcp_runtime.wire.switch import AdminSwitch
 
 
 def clients_order(chain: RecordChain, clients: Mapping[str, bytes], admin: Signer) -> AdminSwitch:

@@ -8,15 +8,12 @@ from pathlib import Path
 import msgspec
 
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.members.peer import (
-    PeerMessage,
-    encode_message,
-)
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Settings, start_hash
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
+from dwcp_runtime.wire.peer import PeerMessage, encode_message
 
 SIGNERS = [Ed25519Signer(bytes([n + 1]) * 32) for n in range(4)]
 CLIENT = Ed25519Signer(b"c" * 32)

@@ -24,10 +24,9 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.wire import operations as ops
-from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody
-from dwcp.wire.members.leases import LeaseVote
-from dwcp.wire.members.volume import DiskReport
+from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.records import EpochRecord, Settings
+from dwcp.wire.reports import DiskReport, LeaseVote
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.consensus.transfer.state_transfer import remove_deleted
 from dwcp_replica.durable.state_files import StateDirectory
@@ -36,6 +35,7 @@ from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.kv.watch_events import read_page
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.store import Outcome, Store
+from dwcp_runtime.wire.log import Batch
 from dwcp_sim.world.process import reraise
 from support.store.driver import GENESIS, NOW_MS
 

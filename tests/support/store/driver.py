@@ -5,11 +5,12 @@ from __future__ import annotations
 import msgspec
 
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody, decode_results, envelope_signing_bytes
+from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_results, envelope_signing_bytes
 from dwcp.wire.operations import OpenSession, Operation, Result, SessionOpened
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Settings, start_hash
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.store import Outcome, Store
+from dwcp_runtime.wire.log import Batch
 from dwcp_sim.world.process import reraise
 
 ALICE = Ed25519Signer(b"a" * 32)

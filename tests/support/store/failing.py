@@ -8,14 +8,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Entry, Header
-from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody
+from dwcp.wire.chain import Header
+from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.operations import (
     Operation,
 )
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.store import Outcome, Store
+from dwcp_runtime.wire.log import Batch, Entry
 from support.store.driver import GENESIS, NOW_MS, envelope, open_envelope, results_of
 from support.store.machines import with_machine
 

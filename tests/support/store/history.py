@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 
 from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.members.leases import LeaseVote
 from dwcp.wire.operations import (
     CloseSession,
     CompactionRequest,
@@ -16,6 +15,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
+from dwcp.wire.reports import LeaseVote
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")

@@ -6,15 +6,16 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody, decode_results
-from dwcp.wire.members.modes import NetworkReport
+from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_results
 from dwcp.wire.operations import (
     OpenSession,
     Operation,
     Result,
 )
 from dwcp.wire.records import EpochRecord, Member, ModePolicy, Settings
+from dwcp.wire.reports import NetworkReport
 from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.log import Batch
 from support.store.driver import ALICE, BOB, GENESIS, NOW_MS
 
 AUTO = ModePolicy(detect=True, rtt_low_us=10_000, rtt_high_us=50_000, rate_bps=10**9)

@@ -1,1 +1,1 @@
-"""Keeps documents in sync with the members, and in a local file. Members use parts of it, too."""
+"""Keeps a client's documents in sync with the members."""

@@ -8,9 +8,9 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from dwcp import errors
-from dwcp._net.http import http_session
-from dwcp._net.member_client import ask_all, clients_of
 from dwcp.documents._sync.hooks import Hooks
+from dwcp.net.http import http_session
+from dwcp.net.member_client import ask_all, clients_of
 from dwcp.wire.decoders import json_decoder_of
 from dwcp.wire.documents.gossip import sign_read_token
 

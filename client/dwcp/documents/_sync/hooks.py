@@ -8,9 +8,9 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar
 
-from dwcp._net.place import Place
-from dwcp._net.tls import Trust
 from dwcp._session.reply_checker import ReplyChecker
+from dwcp.net.place import Place
+from dwcp.net.tls import Trust
 from dwcp.results import Header
 from dwcp.wire.hello import ClientHello, ServerHello
 from dwcp.wire.operations import Operation

@@ -21,18 +21,18 @@ from typing import Any, Final
 import msgspec
 
 from dwcp import errors
-from dwcp._net.connection import Connection
 from dwcp.crdt import Operation, Outbox, Resolutions, Rules, Store, Voters
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.replication import sync
 from dwcp.crdt.replication.exchanges import Exchanges
 from dwcp.crdt.resign import resign
-from dwcp.documents._sync.failures import log_failure
-from dwcp.documents._sync.fetch_image import ImageFetcher
-from dwcp.documents._sync.file import DocumentFile
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents._sync.log_route import LogRoute
-from dwcp.documents._sync.strategies import StrategyFollower
+from dwcp.documents.errors import log_failure
+from dwcp.documents.fetch_image import ImageFetcher
+from dwcp.documents.file import DocumentFile
+from dwcp.documents.strategies import choose
+from dwcp.net.connection import Connection
 from dwcp.wire.codes import Code
 from dwcp.wire.documents.frontiers import (
     Frontier,
@@ -62,9 +62,10 @@ from dwcp.wire.documents.operations import (
     decode_operation_header,
     encode_document,
 )
+from dwcp.wire.documents.strategies import StrategiesGetRequest, StrategiesResponse, StrategyRule
 from dwcp.wire.operations import DocumentRequest, DocumentResponse
 from dwcp.wire.quorum import agreed_values
-from dwcp.wire.records import Member, scope_of
+from dwcp.wire.records import ClientIdentity, Member, scope_of
 
 PATH: Final = "/dwcp/v1/docs/connect"
 TICK_S: Final = 0.1
@@ -692,3 +693,30 @@ class Documents:
 def _unix_ms() -> int:
     """The stamp for a new edit. A wrong clock matters only as dwcp.crdt.coverage says."""
     return min(time.time_ns() // 1_000_000, STAMP_MAX // 2)
+
+
+class StrategyFollower:
+    """Keeps a client's conflict strategies equal to those that the members agreed on."""
+
+    def __init__(self, resolutions: Resolutions, hooks: Hooks) -> None:
+        self._resolutions = resolutions
+        self._hooks = hooks
+        self._rules: tuple[StrategyRule, ...] = ()
+        self._clients: tuple[ClientIdentity, ...] = hooks.checker.records.current.clients
+
+    async def follow(self, timeout_ms: int) -> bool:
+        """Fetch and apply the agreed strategies. On a timeout, keep the old ones; return False."""
+        try:
+            _, agreed = await self._hooks.ask(
+                StrategiesGetRequest(), StrategiesResponse, timeout_ms
+            )
+        except errors.DWCPError:
+            return False
+        rules, record = agreed.settings.rules, self._hooks.checker.records.current
+        if (rules, record.clients) != (self._rules, self._clients):
+            self._rules, self._clients = rules, record.clients
+            chosen = choose(rules, record)
+            for problem in chosen.problems:
+                _log.warning("a conflict strategy cannot be used here: %s", problem)
+            self._resolutions.follow(chosen.strategies)
+        return True

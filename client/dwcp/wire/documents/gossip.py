@@ -1,12 +1,6 @@
 """Messages that synchronize documents. They bypass the log and need no consensus.
 
-    member A                         member B
-    Digests (one for each part) -->
-                                 <-- Versions (of the parts that differ)
-    Sync (a summary)            -->
-                                 <-- Sync (what A lacks, and a summary) ...
-
-Clients use `Sync` too, for the documents that they opened, and ask for receipts with `Claim`. No
+Clients use `Sync` for the documents that they opened, and ask for receipts with `Claim`. No
 message is trusted by itself: authors sign their operations, and members sign their receipts.
 """
 
@@ -19,10 +13,9 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.decoders import canonical_decoder_of, decoder_of
+from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.frontiers import IMAGE_BYTES_MAX
 from dwcp.wire.documents.operations import DocumentName, Receipt, SyncMessage
-from dwcp.wire.members.links import Frame
 from dwcp.wire.signing import (
     SIGNATURE_BYTES,
     ZERO_HASH,
@@ -32,42 +25,15 @@ from dwcp.wire.signing import (
     Scope,
     Signature,
     Signer,
-    digest,
 )
 
-PARTS: Final = 64
-"""The number of groups into which documents are divided, by the hash of their names."""
 OPENED_MAX: Final = 4096
 """The documents that one connection may open."""
-VERSIONS_MAX: Final = 2048
 CLAIMS_MAX: Final = 1024
 IMAGE_PART_BYTES: Final = 262_144
 MAY_NOT_READ: Final = "this client may not read the document"
 
 AnyName = Annotated[str, Meta(max_length=256)]
-Part = Annotated[int, Meta(ge=0, lt=PARTS)]
-
-
-class Digests(Struct, frozen=True, array_like=True, tag="doc-digests"):
-    """One digest per part, in order, of all documents that a member has."""
-
-    parts: Annotated[tuple[Hash, ...], Meta(min_length=PARTS, max_length=PARTS)]
-
-
-class Version(Struct, frozen=True, array_like=True):
-    """A document, and a digest of its heads."""
-
-    document: DocumentName
-    state: Hash
-
-
-class Versions(Struct, frozen=True, array_like=True, tag="doc-versions"):
-    """The documents of one part that a member has, with names in [low, high). "" means no limit."""
-
-    part: Part
-    low: AnyName
-    high: AnyName
-    versions: Annotated[tuple[Version, ...], Meta(max_length=VERSIONS_MAX)]
 
 
 class Processed(Struct, frozen=True, array_like=True, tag="doc-taken"):
@@ -105,12 +71,6 @@ class Claim(Struct, frozen=True, array_like=True, tag="doc-claim"):
     others: bool = False
 
 
-class Receipts(Struct, frozen=True, array_like=True, tag="doc-receipts"):
-    """A member's receipts, for the client that asked for them."""
-
-    receipts: Annotated[tuple[Receipt, ...], Meta(max_length=CLAIMS_MAX)]
-
-
 class ImageRequest(Struct, frozen=True, array_like=True, tag="doc-image-ask"):
     """Ask for a part of an agreed image, because the operations behind it have been deleted."""
 
@@ -143,33 +103,18 @@ class Denied(Struct, frozen=True, array_like=True, tag="doc-denied"):
     message: Annotated[str, Meta(max_length=1024)]
 
 
-GossipMessage = (
-    Digests | Versions | Processed | SyncMessage | ImageRequest | ImagePart | Claim | Receipts
-)
-"""Sent between members."""
 ClientGossip = Open | Close | SyncMessage | Processed | Claim | ImageRequest
 """Sent by a client to a replica."""
 ReplicaGossip = SyncMessage | Processed | Receipt | Denied | ImagePart
 """Sent by a replica to a client."""
-PeerFrame = Frame | GossipMessage
-"""Everything that can arrive on a connection between members."""
 
 _TOKEN: Final = re.compile(r"DWCP ([0-9a-f]{64}) ([0-9]{1,16}) ([0-9a-f]{128})")
 _encoder = msgspec.msgpack.Encoder()
 
 
-def part_of(document: str) -> int:
-    """The number of the part that contains a document."""
-    return digest("document-part", document.encode())[0] % PARTS
-
-
-def encode_gossip(message: GossipMessage | ClientGossip | ReplicaGossip) -> bytes:
+def encode_gossip(message: Struct) -> bytes:
     """Encode a message as a frame."""
     return _encoder.encode(message)
-
-
-decode_frame: Callable[[bytes], PeerFrame] = canonical_decoder_of(PeerFrame)
-"""Decode a member's frame. Raises msgspec.DecodeError, which names the invalid field."""
 
 
 decode_client_gossip: Callable[[bytes], ClientGossip] = decoder_of(ClientGossip)

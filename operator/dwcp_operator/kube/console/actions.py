@@ -12,7 +12,7 @@ import msgspec
 import yaml
 
 from dwcp import errors
-from dwcp._net.http import http_session
+from dwcp.net.http import http_session
 from dwcp.wire.codes import Code
 from dwcp_console.actions import Action, Offer, Preview
 from dwcp_operator.cluster.actions import (

@@ -22,10 +22,10 @@ import msgspec
 from aiohttp import web
 
 from dwcp import errors
-from dwcp._client.directory import parse_files
-from dwcp._net.http import http_session
-from dwcp._net.member_client import clients_of, follow_chain
 from dwcp.client import client_of
+from dwcp.directory import parse_files
+from dwcp.net.http import http_session
+from dwcp.net.member_client import clients_of, follow_chain
 from dwcp.wire.codes import Code
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord

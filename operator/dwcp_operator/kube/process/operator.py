@@ -14,7 +14,7 @@ from typing import Any, Final, NoReturn, Self
 
 from aiohttp import web
 
-from dwcp._net.http import open_session
+from dwcp.net.http import open_session
 from dwcp_operator.cluster.metrics import CONTENT_TYPE, OperatorMetrics
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.kube.api import BACKUP, ApiError, KubeApi

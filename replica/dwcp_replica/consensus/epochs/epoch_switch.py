@@ -7,12 +7,12 @@ that changes the members waits until the new members have caught up.
 
 from __future__ import annotations
 
-from dwcp.wire.epochs import Panic, Panics, Seal, SwitchProof, Trigger
-from dwcp.wire.members.peer import Equivocation, Fork
-from dwcp.wire.members.switch import AdminSwitch, RequestedSwitch, SwitchRequest
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs import seals, slot
 from dwcp_replica.consensus.rules import evidence, triggers
+from dwcp_runtime.wire.epochs import Panic, Panics, Seal, SwitchProof, Trigger
+from dwcp_runtime.wire.log import Equivocation, Fork
+from dwcp_runtime.wire.switch import AdminSwitch, RequestedSwitch, SwitchRequest
 
 # --- triggers ------------------------------------------------------------------------------------
 

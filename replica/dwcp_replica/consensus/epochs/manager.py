@@ -13,20 +13,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.envelope import batch_digest, decode_batch
-from dwcp.wire.epoch_chain import first_page
-from dwcp.wire.epochs import (
-    CertifiedRecord,
-    EpochBound,
-    EpochReady,
-    FetchEpoch,
-    FetchHistory,
-    History,
-    Records,
-)
-from dwcp.wire.members.peer import PeerMessage, Status
-from dwcp.wire.members.state import FetchCheckpoint, FetchState, StableCheckpoint
-from dwcp.wire.members.switch import AdminSwitch, SitesSwitch, Switch, SwitchRequest
+from dwcp.wire.epoch_chain import CertifiedRecord, Records, first_page
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.signing import Verifier, digest
@@ -53,6 +40,11 @@ from dwcp_replica.consensus.rules import evidence, peers
 from dwcp_replica.consensus.rules.triggers import admin_order_fault
 from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS
 from dwcp_replica.consensus.transfer import state_source
+from dwcp_runtime.wire.epochs import EpochBound, EpochReady, FetchEpoch, FetchHistory, History
+from dwcp_runtime.wire.log import batch_digest, decode_batch
+from dwcp_runtime.wire.peer import PeerMessage, Status
+from dwcp_runtime.wire.state import FetchCheckpoint, FetchState, StableCheckpoint
+from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch, Switch, SwitchRequest
 
 FETCH_AGAIN_MS: Final = 500
 READY_AGAIN_BEATS: Final = 10

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, Final
 
-from dwcp.wire.epochs import (
+from dwcp_runtime.wire.epochs import (
     EpochReady,
     FetchValue,
     Panic,
@@ -22,16 +22,14 @@ from dwcp.wire.epochs import (
     SlotVote,
     SwitchProof,
 )
-from dwcp.wire.members.peer import (
+from dwcp_runtime.wire.log import DoubleVote, Equivocation, Fork
+from dwcp_runtime.wire.peer import (
     Append,
     Appended,
     CheckpointVote,
     Commit,
-    DoubleVote,
     Entries,
-    Equivocation,
     Fetch,
-    Fork,
     NewView,
     PeerMessage,
     Prepare,
@@ -43,12 +41,8 @@ from dwcp.wire.members.peer import (
     Vote,
     VoteRequest,
 )
-from dwcp.wire.members.state import FetchCheckpoint, StableCheckpoint
-from dwcp.wire.members.switch import (
-    AdminSwitch,
-    SwitchRequest,
-    VersionOffer,
-)
+from dwcp_runtime.wire.state import FetchCheckpoint, StableCheckpoint
+from dwcp_runtime.wire.switch import AdminSwitch, SwitchRequest, VersionOffer
 
 _EPOCHS: Final[dict[type[Any], Callable[[Any], int]]] = {
     **dict.fromkeys(

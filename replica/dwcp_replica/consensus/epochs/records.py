@@ -11,22 +11,18 @@ from typing import Final
 
 import msgspec
 
+from dwcp.wire.chain import Header
 from dwcp.wire.epoch_chain import successor
-from dwcp.wire.epochs import Panics, Seal, seals_digest
-from dwcp.wire.members import site_rules
-from dwcp.wire.members.peer import Equivocation, Fork, Header
-from dwcp.wire.members.switch import (
-    AdminSwitch,
-    SitesSwitch,
-    Switch,
-    VersionSwitch,
-)
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.sites import sites_of
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.log.chain import Branch
 from dwcp_replica.consensus.log.recover_rule import Statement
 from dwcp_replica.consensus.rules import evidence
+from dwcp_runtime.wire import site_rules
+from dwcp_runtime.wire.epochs import Panics, Seal, seals_digest
+from dwcp_runtime.wire.log import Equivocation, Fork
+from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch, Switch, VersionSwitch
 
 FALLBACK: Final = "pbft"
 """The protocol after a PANIC or an equivocation, and if no SWITCH names another."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from dwcp.wire.members.peer import Certificate
+from dwcp.wire.chain import Certificate
 from dwcp_replica.consensus import restore
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import (

@@ -10,9 +10,6 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.envelope import decode_batch
-from dwcp.wire.epochs import Panics, Seal, SwitchProof, Trigger
-from dwcp.wire.members.switch import RequestedSwitch
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import EpochSealed, SealedRecord
 from dwcp_replica.consensus.log.certificates import Membership
@@ -28,6 +25,9 @@ from dwcp_replica.consensus.log.recover_rule import Statement
 from dwcp_replica.consensus.rules import election_store, triggers
 from dwcp_replica.consensus.rules.statements import shown_certificate
 from dwcp_replica.consensus.state.phase import Step
+from dwcp_runtime.wire.epochs import Panics, Seal, SwitchProof, Trigger
+from dwcp_runtime.wire.log import decode_batch
+from dwcp_runtime.wire.switch import RequestedSwitch
 
 ANY_TERM: Final = 2**63
 """Higher than every term. A SEAL may show entries of any term."""

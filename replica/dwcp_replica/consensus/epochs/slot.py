@@ -24,19 +24,8 @@ from typing import Final
 import msgspec
 
 from dwcp.limits import Backoff
-from dwcp.wire.epochs import (
-    CertifiedRecord,
-    FetchValue,
-    SlotCertificate,
-    SlotChange,
-    SlotPhase,
-    SlotProposal,
-    SlotValue,
-    SlotVote,
-    seals_digest,
-    slot_signing_bytes,
-)
-from dwcp.wire.members.peer import VoteSig
+from dwcp.wire.chain import VoteSig
+from dwcp.wire.epoch_chain import CertifiedRecord, SlotPhase, slot_signing_bytes
 from dwcp_replica.consensus.budget import size_of
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
@@ -44,6 +33,15 @@ from dwcp_replica.consensus.effects import SlotChangeRecord, SlotPreparedRecord,
 from dwcp_replica.consensus.epochs import values
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.state.timers import TIMEOUT_MS_MAX
+from dwcp_runtime.wire.epochs import (
+    FetchValue,
+    SlotCertificate,
+    SlotChange,
+    SlotProposal,
+    SlotValue,
+    SlotVote,
+    seals_digest,
+)
 
 SLOT_PHASES: Final[tuple[SlotPhase, ...]] = ("slot-prepare", "slot-commit")
 VIEWS_MAX: Final = 10_000

@@ -13,8 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from dwcp.wire.epoch_chain import successor_fault
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord, successor_fault
 from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.core import Core, Setup
 from dwcp_replica.consensus.coverage import sometimes

@@ -6,9 +6,9 @@ from typing import Final
 
 from msgspec import structs
 
-from dwcp.wire.members.switch import VersionOffer, VersionSwitch
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.rules import triggers
+from dwcp_runtime.wire.switch import VersionOffer, VersionSwitch
 
 TRIAL_MS: Final = 60_000
 """New code runs this long before it offers its version, so a failed update can be rolled back."""

@@ -12,17 +12,11 @@ from dataclasses import dataclass, field
 
 from msgspec import Struct
 
-from dwcp.wire.members.peer import (
-    Certificate,
-    DoubleVote,
-    Header,
-    VoteKind,
-    VoteSig,
-    vote_signing_bytes,
-)
+from dwcp.wire.chain import Certificate, Header, VoteKind, VoteSig, vote_signing_bytes
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Scope, Verifier
+from dwcp_runtime.wire.log import DoubleVote
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,9 +12,10 @@ from dataclasses import dataclass
 
 from msgspec import Struct
 
-from dwcp.wire.envelope import Batch, Envelope, decode_batch
-from dwcp.wire.members.peer import Entry, Header
-from dwcp.wire.members.switch import Switch
+from dwcp.wire.chain import Header
+from dwcp.wire.envelope import Envelope
+from dwcp_runtime.wire.log import Batch, Entry, decode_batch
+from dwcp_runtime.wire.switch import Switch
 
 
 class Point(Struct, frozen=True):

@@ -14,22 +14,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Protocol
 
-from dwcp.wire.members.peer import (
-    AnyElection,
-    Certificate,
-    ElectionRef,
-    Header,
-    TermStart,
-    ViewChange,
-    VoteCertificate,
-    VoteRequest,
-)
+from dwcp.wire.chain import Certificate, Header
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Scope
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.log.chain import Branch, Point
 from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX, window
 from dwcp_replica.consensus.log.recover_rule import Statement, recover
+from dwcp_runtime.wire.log import ElectionRef
+from dwcp_runtime.wire.peer import AnyElection, TermStart, ViewChange, VoteCertificate, VoteRequest
 
 HEADERS_MAX = 8192
 """The maximum number of headers in a VIEW-CHANGE. A quorum of them must fit into one message."""

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from dwcp.wire.members.peer import (
+from dwcp_replica.consensus.coverage import sometimes
+from dwcp_replica.consensus.driver import Driver
+from dwcp_replica.consensus.effects import ViewChangeReason
+from dwcp_replica.consensus.pbft import normal, restart, timers, view_change
+from dwcp_replica.consensus.pbft.state import PbftCore
+from dwcp_replica.consensus.rules import adoption
+from dwcp_runtime.wire.peer import (
     Bodies,
     Commit,
     Elections,
@@ -13,12 +19,6 @@ from dwcp.wire.members.peer import (
     Status,
     ViewChange,
 )
-from dwcp_replica.consensus.coverage import sometimes
-from dwcp_replica.consensus.driver import Driver
-from dwcp_replica.consensus.effects import ViewChangeReason
-from dwcp_replica.consensus.pbft import normal, restart, timers, view_change
-from dwcp_replica.consensus.pbft.state import PbftCore
-from dwcp_replica.consensus.rules import adoption
 
 
 def driver() -> Driver[PbftCore]:

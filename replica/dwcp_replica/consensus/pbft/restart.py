@@ -6,10 +6,10 @@ for. It never leads a view again in which it has proposed entries (epochs.md, Re
 
 from __future__ import annotations
 
-from dwcp.wire.members.peer import Election
 from dwcp_replica.consensus.effects import ViewChangeReason
 from dwcp_replica.consensus.pbft import view_change
 from dwcp_replica.consensus.pbft.state import PbftCore
+from dwcp_runtime.wire.peer import Election
 
 
 def resume(core: PbftCore, entered: int) -> None:

@@ -4,18 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dwcp.wire.members.peer import (
-    Certificate,
-    Election,
-    Entry,
-    NewView,
-    PeerMessage,
-    ViewChange,
-)
+from dwcp.wire.chain import Certificate
 from dwcp_replica.consensus.budget import OBJECT_BYTES, Budget, BudgetedDict, FutureMessages
 from dwcp_replica.consensus.core import Core, Setup
 from dwcp_replica.consensus.effects import Record, ViewChangeRecord
 from dwcp_replica.consensus.state.timers import Readmission
+from dwcp_runtime.wire.log import Entry
+from dwcp_runtime.wire.peer import Election, NewView, PeerMessage, ViewChange
 
 
 class ViewChanges:

@@ -8,7 +8,7 @@ for as long as the replica waits.
 
 from __future__ import annotations
 
-from dwcp.wire.members.peer import Header, PrePrepare, Status
+from dwcp.wire.chain import Header
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import ViewChangeReason
 from dwcp_replica.consensus.log.elections import size_bytes
@@ -16,6 +16,7 @@ from dwcp_replica.consensus.pbft import view_change
 from dwcp_replica.consensus.pbft.state import PbftCore
 from dwcp_replica.consensus.rules import empty_entries, peers, suspicion
 from dwcp_replica.consensus.transfer import catchup
+from dwcp_runtime.wire.peer import PrePrepare, Status
 
 READMIT_TIMEOUTS = 4
 """The number of timeouts after which a primary joins a member that asks alone for a new view.

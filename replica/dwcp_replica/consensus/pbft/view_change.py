@@ -17,15 +17,7 @@ from enum import Enum
 
 import msgspec
 
-from dwcp.wire.members.peer import (
-    Bodies,
-    Election,
-    Elections,
-    Entry,
-    Header,
-    NewView,
-    ViewChange,
-)
+from dwcp.wire.chain import Header
 from dwcp_replica.consensus.budget import size_of
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import (
@@ -48,6 +40,8 @@ from dwcp_replica.consensus.pbft import normal
 from dwcp_replica.consensus.pbft.state import PbftCore
 from dwcp_replica.consensus.rules import adoption, election_store, evidence, peers, proposals
 from dwcp_replica.consensus.rules.statements import shown_certificate
+from dwcp_runtime.wire.log import Entry
+from dwcp_runtime.wire.peer import Bodies, Election, Elections, NewView, ViewChange
 
 
 class NoStart(Enum):

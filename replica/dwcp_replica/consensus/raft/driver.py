@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from dwcp.wire.members.peer import (
+from dwcp_replica.consensus.driver import Driver
+from dwcp_replica.consensus.raft import election, follower_role, leader_role, reads, role, timers
+from dwcp_replica.consensus.raft.state import RaftCore
+from dwcp_replica.consensus.restore import STARTING_TIMEOUTS
+from dwcp_runtime.wire.peer import (
     Append,
     Appended,
     Commit,
@@ -15,10 +19,6 @@ from dwcp.wire.members.peer import (
     Vote,
     VoteRequest,
 )
-from dwcp_replica.consensus.driver import Driver
-from dwcp_replica.consensus.raft import election, follower_role, leader_role, reads, role, timers
-from dwcp_replica.consensus.raft.state import RaftCore
-from dwcp_replica.consensus.restore import STARTING_TIMEOUTS
 
 
 def driver() -> Driver[RaftCore]:

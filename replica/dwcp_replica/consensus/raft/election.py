@@ -9,17 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.members.peer import (
-    Elections,
-    Header,
-    PreVote,
-    Transfer,
-    Vote,
-    VoteCertificate,
-    VoteRequest,
-    VoteSig,
-    elect_signing_bytes,
-)
+from dwcp.wire.chain import Header, VoteSig
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import ViewChangeReason, ViewChangeStarted
 from dwcp_replica.consensus.log.chain import Branch, LogEntry, Point
@@ -32,6 +22,15 @@ from dwcp_replica.consensus.log.elections import (
 from dwcp_replica.consensus.raft import leader_failure, leader_role, role
 from dwcp_replica.consensus.raft.state import Campaign, RaftCore
 from dwcp_replica.consensus.rules import election_store, proposals, suspicion
+from dwcp_runtime.wire.peer import (
+    Elections,
+    PreVote,
+    Transfer,
+    Vote,
+    VoteCertificate,
+    VoteRequest,
+    elect_signing_bytes,
+)
 
 TERM_JUMP_MAX: Final = 2**20
 """How far above its own term a member votes, so that a liar cannot use up the term numbers."""

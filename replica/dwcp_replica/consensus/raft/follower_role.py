@@ -10,8 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.envelope import batch_digest
-from dwcp.wire.members.peer import Append, Appended, Certificate, Entries, Entry, Header, TermStart
+from dwcp.wire.chain import Certificate, Header
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.log.elections import MissingElectionsError
@@ -19,6 +18,8 @@ from dwcp_replica.consensus.raft import leader_role, role
 from dwcp_replica.consensus.raft.state import RaftCore, StagedEntries
 from dwcp_replica.consensus.rules import election_store, evidence, proposals, suspicion
 from dwcp_replica.consensus.transfer import catchup
+from dwcp_runtime.wire.log import Entry, batch_digest
+from dwcp_runtime.wire.peer import Append, Appended, Entries, TermStart
 
 STAGED_MAX: Final = 2 * leader_role.BEHIND_MAX
 STAGED_BYTES_MAX: Final = 64 * 1024 * 1024

@@ -24,16 +24,7 @@ import math
 from operator import attrgetter
 from typing import Final
 
-from dwcp.wire.members.peer import (
-    AnyElection,
-    Append,
-    Appended,
-    Certificate,
-    Commit,
-    Entry,
-    Prepare,
-    Transfer,
-)
+from dwcp.wire.chain import Certificate
 from dwcp_replica.consensus.budget import SMALL_BYTES
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import SteppedDown, ViewChangeReason
@@ -42,6 +33,8 @@ from dwcp_replica.consensus.raft import reads, role
 from dwcp_replica.consensus.raft.progress import Progress
 from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.rules import peers, proposals, suspicion, tally
+from dwcp_runtime.wire.log import Entry
+from dwcp_runtime.wire.peer import AnyElection, Append, Appended, Commit, Prepare, Transfer
 
 ENTRIES_MAX: Final = 64
 ENTRIES_BYTES_MAX: Final = 4 * 1024 * 1024

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Final
 
 from dwcp.limits import Backoff
-from dwcp.wire.members.peer import AnyElection
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import (
     EnteredRecord,
@@ -17,6 +16,7 @@ from dwcp_replica.consensus.epochs import epoch_switch
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.rules import election_store, peers
+from dwcp_runtime.wire.peer import AnyElection
 
 ELECTIONS_PER_TIMEOUT: Final = 8
 ELECTION_MS_MIN: Final = 100

@@ -6,13 +6,14 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from dwcp.wire.members.peer import Certificate, Transfer, Vote, VoteRequest
+from dwcp.wire.chain import Certificate
 from dwcp_replica.consensus.core import Core, Setup
 from dwcp_replica.consensus.draw import Draw, draw_below
 from dwcp_replica.consensus.effects import PanicReason, Record, TermRecord, ViewChangeReason
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.raft.progress import Progress
 from dwcp_replica.consensus.state.timers import Readmission
+from dwcp_runtime.wire.peer import Transfer, Vote, VoteRequest
 
 CAUTIOUS_MS: Final = 10_000
 """After a quorum of cert-acks was late, every follower gets every certificate for this time."""

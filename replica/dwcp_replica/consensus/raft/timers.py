@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.members.peer import Status
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import ViewChangeReason
 from dwcp_replica.consensus.raft import election, leader_failure, leader_role, role
 from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.rules import peers, suspicion
 from dwcp_replica.consensus.transfer import catchup
+from dwcp_runtime.wire.peer import Status
 
 READMIT_ELECTIONS: Final = 2
 """The number of election timeouts after which a leader brings back a member in a higher term.

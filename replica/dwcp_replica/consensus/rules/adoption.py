@@ -11,13 +11,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dwcp.wire.members.peer import Bodies, Entry, FetchBodies, Header
+from dwcp.wire.chain import Header
 from dwcp_replica.consensus.budget import EARLY_MAX
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.chain import Branch, LogEntry
 from dwcp_replica.consensus.rules import proposals
 from dwcp_replica.consensus.state.timers import TRANSFER_MS_MAX
+from dwcp_runtime.wire.log import Entry
+from dwcp_runtime.wire.peer import Bodies, FetchBodies
 
 BODIES_BYTES_MAX = 8 * 1024 * 1024
 

@@ -9,17 +9,11 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import Final
 
-from dwcp.wire.members.peer import (
-    DoubleVote,
-    Equivocation,
-    Evidence,
-    Fork,
-    Header,
-    vote_signing_bytes,
-)
+from dwcp.wire.chain import Header, vote_signing_bytes
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import EvidenceFound, EvidenceRecord
 from dwcp_replica.consensus.log.certificates import Membership
+from dwcp_runtime.wire.log import DoubleVote, Equivocation, Evidence, Fork
 
 PROOF_BYTES: Final = 4096
 """The approximate size of a proof in a message."""

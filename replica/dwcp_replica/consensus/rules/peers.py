@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Envelope, envelope_signing_bytes
-from dwcp.wire.members.peer import FetchRequests, Forward, Offer, Status
 from dwcp.wire.quorum import quorum
 from dwcp_replica.consensus.budget import SMALL_BYTES
 from dwcp_replica.consensus.core import Core
+from dwcp_runtime.wire.peer import FetchRequests, Forward, Offer, Status
 
 FORWARD_BYTES_MAX: Final = 4 * 1024 * 1024
 FORWARD_MAX: Final = 256

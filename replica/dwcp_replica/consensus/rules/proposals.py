@@ -9,16 +9,8 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.envelope import (
-    MAX_ENVELOPE_BYTES,
-    Batch,
-    Envelope,
-    batch_digest,
-    decode_batch,
-    envelope_signing_bytes,
-)
-from dwcp.wire.members.peer import Entry, Header
-from dwcp.wire.members.switch import Switch, TimedSwitch
+from dwcp.wire.chain import Header
+from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Envelope, envelope_signing_bytes
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.log.limits import (
@@ -32,6 +24,8 @@ from dwcp_replica.consensus.log.request_pool import MEMBER_REQUEST_BYTES_MAX
 from dwcp_replica.consensus.rules import empty_entries
 from dwcp_replica.consensus.rules.triggers import switch_fault
 from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS, BEHIND_MS, INHERITED_MS
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest, decode_batch
+from dwcp_runtime.wire.switch import Switch, TimedSwitch
 
 
 def may_have_batch(core: Core) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp.wire.members.peer import Certificate, Header
+from dwcp.wire.chain import Certificate, Header
 from dwcp_replica.consensus.core import Core
 
 

@@ -10,10 +10,14 @@ from itertools import pairwise
 
 import msgspec
 
-from dwcp.wire.envelope import batch_digest, decode_batch
-from dwcp.wire.epochs import Panics, SwitchProof, Trigger
-from dwcp.wire.members import site_rules
-from dwcp.wire.members.switch import (
+from dwcp.wire.quorum import faulty_max, size_problem
+from dwcp.wire.records import NO_ADMIN, EpochRecord, Member, Trust, settings_change_problem
+from dwcp_replica.consensus.log.certificates import Membership
+from dwcp_replica.consensus.rules import evidence
+from dwcp_runtime.wire import site_rules
+from dwcp_runtime.wire.epochs import Panics, SwitchProof, Trigger
+from dwcp_runtime.wire.log import batch_digest, decode_batch
+from dwcp_runtime.wire.switch import (
     AdminSwitch,
     RequestedSwitch,
     SitesSwitch,
@@ -21,10 +25,6 @@ from dwcp.wire.members.switch import (
     VersionOffer,
     VersionSwitch,
 )
-from dwcp.wire.quorum import faulty_max, size_problem
-from dwcp.wire.records import NO_ADMIN, EpochRecord, Member, Trust, settings_change_problem
-from dwcp_replica.consensus.log.certificates import Membership
-from dwcp_replica.consensus.rules import evidence
 
 
 def needed_to_end(membership: Membership) -> int:

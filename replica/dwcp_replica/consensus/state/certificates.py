@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp.wire.members.peer import Certificate
+from dwcp.wire.chain import Certificate
 from dwcp_replica.consensus.log.certificates import VoteSet
 from dwcp_replica.consensus.log.chain import LogEntry
 

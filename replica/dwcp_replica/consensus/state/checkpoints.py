@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from dwcp.wire.members.peer import Certificate, CheckpointVote, Header
-from dwcp.wire.members.volume import checkpoint_bytes
+from dwcp.wire.chain import Certificate, Header
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.log.certificates import Vote, VoteSet
 from dwcp_replica.consensus.log.chain import Point
 from dwcp_replica.consensus.log.limits import window
+from dwcp_runtime.wire.peer import CheckpointVote
+from dwcp_runtime.wire.volume import checkpoint_bytes
 
 
 class Checkpoints:

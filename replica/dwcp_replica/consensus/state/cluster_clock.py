@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.envelope import WALL_MS_MAX
+from dwcp_runtime.wire.log import WALL_MS_MAX
 
 AHEAD_MS: Final = 40_000
 """How far a proposal may be ahead of a backup's clock, and a clock of the last final entry."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dwcp.wire.members.peer import Header
+from dwcp.wire.chain import Header
 from dwcp_replica.consensus.effects import EvidenceFound
 
 

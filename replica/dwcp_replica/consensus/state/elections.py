@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.members.peer import AnyElection, FetchElections
 from dwcp_replica.consensus.log.chain import Point
 from dwcp_replica.consensus.log.elections import size_bytes
+from dwcp_runtime.wire.peer import AnyElection, FetchElections
 
 UNSAVED_BYTES_MAX: Final = 16 * 1024 * 1024
 """The limit for certificates that this replica's own log doesn't need.

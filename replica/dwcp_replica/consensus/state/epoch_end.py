@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.epochs import (
+from dwcp.wire.epoch_chain import SlotPhase
+from dwcp_replica.consensus.log.chain import LogEntry
+from dwcp_replica.consensus.log.recover_rule import Statement
+from dwcp_runtime.wire.epochs import (
     Panic,
     Seal,
     SlotCertificate,
     SlotChange,
-    SlotPhase,
     SlotProposal,
     SlotValue,
     SlotVote,
 )
-from dwcp.wire.members.switch import AdminSwitch, Switch, SwitchRequest, VersionOffer
-from dwcp_replica.consensus.log.chain import LogEntry
-from dwcp_replica.consensus.log.recover_rule import Statement
+from dwcp_runtime.wire.switch import AdminSwitch, Switch, SwitchRequest, VersionOffer
 
 ORDERS_MAX: Final = 4
 """The latest orders of the admin that are kept for one epoch."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp.wire.members.peer import Certificate
+from dwcp.wire.chain import Certificate
 from dwcp_replica.consensus.state.transfer import StateTransfer
 from dwcp_replica.consensus.state_tree import StateTree
 

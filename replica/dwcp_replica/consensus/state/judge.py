@@ -24,9 +24,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from dwcp._session.request_sampler import SAMPLE_EVERY_MIN, SAMPLE_MS
 from dwcp.limits import Owner, transfer_ms
-from dwcp.wire.envelope import Envelope
+from dwcp.wire.envelope import SAMPLE_EVERY_MIN, SAMPLE_MS, Envelope
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.budget import SMALL_BYTES

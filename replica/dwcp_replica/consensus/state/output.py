@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from dwcp.wire.members.peer import Certificate, Entry, PeerMessage
+from dwcp.wire.chain import Certificate
 from dwcp_replica.consensus.effects import (
     EVERYONE,
     Event,
@@ -14,6 +14,8 @@ from dwcp_replica.consensus.effects import (
     Ready,
     Record,
 )
+from dwcp_runtime.wire.log import Entry
+from dwcp_runtime.wire.peer import PeerMessage
 
 
 class Output:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dwcp.wire.members.peer import AnyElection, Entry
 from dwcp.wire.records import EpochRecord
+from dwcp_runtime.wire.log import Entry
+from dwcp_runtime.wire.peer import AnyElection
 
 
 class View:

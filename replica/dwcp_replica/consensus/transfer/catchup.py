@@ -12,16 +12,15 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.envelope import (
-    batch_digest,
-)
-from dwcp.wire.members.peer import AnyElection, Certificate, Entries, Entry, Fetch, Header, Status
+from dwcp.wire.chain import Certificate, Header
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.chain import LogEntry
 from dwcp_replica.consensus.log.elections import size_bytes
 from dwcp_replica.consensus.rules import election_store, evidence
 from dwcp_replica.consensus.transfer import checkpoints, state_source, state_transfer
+from dwcp_runtime.wire.log import Entry, batch_digest
+from dwcp_runtime.wire.peer import AnyElection, Entries, Fetch, Status
 
 ENTRIES_MAX: Final = 512
 ENTRIES_BYTES_MAX: Final = 4 * 1024 * 1024

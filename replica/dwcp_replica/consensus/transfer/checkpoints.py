@@ -11,14 +11,15 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.envelope import batch_digest, decode_batch
-from dwcp.wire.members.peer import Certificate, CheckpointVote, vote_signing_bytes
-from dwcp.wire.members.state import StableCheckpoint
+from dwcp.wire.chain import Certificate, vote_signing_bytes
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import CheckpointStable, StateDiverged
 from dwcp_replica.consensus.log.certificates import Vote
 from dwcp_replica.consensus.rules import collection, evidence
 from dwcp_replica.consensus.transfer import state_transfer
+from dwcp_runtime.wire.log import batch_digest, decode_batch
+from dwcp_runtime.wire.peer import CheckpointVote
+from dwcp_runtime.wire.state import StableCheckpoint
 
 
 def on_applied(core: Core, index: int, state: bytes | None, saved: int = 0) -> None:

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.members.state import (
+from dwcp.wire.signing import HASH_BYTES
+from dwcp_replica.consensus.core import Core
+from dwcp_replica.consensus.state_ranges import hashes_in, listing_hash, page_span, record_hash
+from dwcp_replica.consensus.state_tree import RangeReader
+from dwcp_runtime.wire.state import (
     FetchState,
     RangeRecords,
     StableCheckpoint,
@@ -12,10 +16,6 @@ from dwcp.wire.members.state import (
     StatePage,
     WantedRange,
 )
-from dwcp.wire.signing import HASH_BYTES
-from dwcp_replica.consensus.core import Core
-from dwcp_replica.consensus.state_ranges import hashes_in, listing_hash, page_span, record_hash
-from dwcp_replica.consensus.state_tree import RangeReader
 
 PARTS_AT_ONCE: Final = 32
 """The maximum number of pages and ranges in one request."""

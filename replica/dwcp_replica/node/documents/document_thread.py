@@ -28,8 +28,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from dwcp.crdt import Operation
 from dwcp.crdt.replication.exchanges import WINDOW_BYTES, Link
-from dwcp.wire.backup import Witness
-from dwcp.wire.documents.gossip import ClientGossip, GossipMessage, encode_gossip
+from dwcp.wire.documents.gossip import ClientGossip, encode_gossip
 from dwcp.wire.documents.operations import Receipt
 from dwcp.wire.documents.strategies import StrategyRule
 from dwcp.wire.envelope import Envelope
@@ -47,6 +46,8 @@ from dwcp_replica.store.backup.documents import Holding, holdings_of, witness_of
 from dwcp_replica.store.kv.access import DOCUMENT_PREFIX
 from dwcp_replica.store.kv.keystore import DocumentChange, KeyStore
 from dwcp_replica.store.layout import encode
+from dwcp_runtime.wire.backup import Witness
+from dwcp_runtime.wire.gossip import GossipMessage
 
 SHARE_BYTES: Final = 4 * WINDOW_BYTES
 """The queue limit of one member, one client, or the log. An honest sender stays in its window.

@@ -21,8 +21,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dwcp.crdt import Document, Refused
-from dwcp.documents._sync.fetch_image import ImageFetcher
-from dwcp.documents._sync.file import Marks
+from dwcp.documents.fetch_image import ImageFetcher
+from dwcp.documents.file import Marks
 from dwcp.wire.documents.frontiers import Frontier, FrontierVote, image_digest
 from dwcp.wire.envelope import Envelope
 from dwcp_replica.api.metrics import ReplicaMetrics

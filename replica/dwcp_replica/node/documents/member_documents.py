@@ -37,23 +37,12 @@ from dwcp.crdt import (
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.history import answer_of, describe
 from dwcp.crdt.replication.exchanges import RETRY_MS, DocumentUpdate, Link
-from dwcp.documents._sync.failures import log_failure
-from dwcp.documents._sync.file import DocumentFile, Marks
-from dwcp.documents._sync.strategies import choose
-from dwcp.documents.errors import DocumentFileError, DocumentFileFull
+from dwcp.documents.errors import DocumentFileError, DocumentFileFull, log_failure
+from dwcp.documents.file import DocumentFile, Marks
+from dwcp.documents.strategies import choose
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.documents.frontiers import Frontier
-from dwcp.wire.documents.gossip import (
-    Claim,
-    ClientGossip,
-    Close,
-    Denied,
-    Digests,
-    GossipMessage,
-    Open,
-    Receipts,
-    Versions,
-)
+from dwcp.wire.documents.gossip import Claim, ClientGossip, Close, Denied, Open
 from dwcp.wire.documents.operations import Receipt, SyncMessage, decode_operation
 from dwcp.wire.documents.strategies import StrategyRule
 from dwcp.wire.operations import DocumentRequest
@@ -70,6 +59,7 @@ from dwcp_replica.documents.site_quotas import SiteQuotas
 from dwcp_replica.durable.faults import DiskFailure, ForeignDirectory
 from dwcp_replica.net.throttle import BYTE_S, CHECK_S, peer_allowance
 from dwcp_runtime.waiting import monotonic_ms
+from dwcp_runtime.wire.gossip import Digests, GossipMessage, Receipts, Versions
 
 TICK_S: Final = 0.1
 SAVED_AT_ONCE_MAX: Final = 4096

@@ -9,12 +9,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from dwcp.wire.members.peer import Append, PeerMessage, PrePrepare
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.effects import Ready, Received
 from dwcp_replica.net.throttle import CHECK_S, Throttle
 from dwcp_replica.node.engine.inbox import Inbox
 from dwcp_replica.node.engine.signatures import SignatureFinder, SignatureGate, is_quick
+from dwcp_runtime.wire.peer import Append, PeerMessage, PrePrepare
 
 HELD_MAX: Final = 256
 HELD_BYTES_MAX: Final = 8 * 1024 * 1024

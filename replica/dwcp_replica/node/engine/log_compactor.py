@@ -16,13 +16,13 @@ import random
 from concurrent.futures import Executor
 from typing import Final
 
-from dwcp.wire.members.volume import Shares
 from dwcp_replica.consensus.effects import Record
 from dwcp_replica.durable.archive import Archive
 from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.durable.wal import Wal
 from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.volume import Shares
 
 ENTRIES_MAX: Final = 4096
 """A start reads every entry of the log, so many small entries also make a compaction due."""

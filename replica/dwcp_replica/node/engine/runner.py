@@ -24,8 +24,6 @@ from functools import partial
 from typing import Final, Protocol
 
 from dwcp.system import thread_ms
-from dwcp.wire.envelope import decode_batch
-from dwcp.wire.members.peer import Entry
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.clock import ListeningClock
@@ -56,6 +54,7 @@ from dwcp_replica.node.engine.site_time import SiteTime
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.records import View
 from dwcp_replica.store.store import Outcome, Store
+from dwcp_runtime.wire.log import Entry, decode_batch
 
 TICK_S_MIN: Final = 0.005
 TICK_S_MAX: Final = 0.1

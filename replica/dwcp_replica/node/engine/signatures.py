@@ -19,27 +19,25 @@ import msgspec
 
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits import FairQueue
-from dwcp.wire.envelope import Envelope, decode_batch, envelope_signing_bytes
-from dwcp.wire.members.peer import (
+from dwcp.wire.chain import Certificate, Header, vote_signing_bytes
+from dwcp.wire.envelope import Envelope, envelope_signing_bytes
+from dwcp.wire.query import Query, query_signing_bytes
+from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.wire.signing import SIGNATURE_BYTES
+from dwcp_runtime.wire.log import Entry, decode_batch
+from dwcp_runtime.wire.peer import (
     AnyElection,
     Append,
-    Certificate,
     Elections,
     Entries,
-    Entry,
     Forward,
-    Header,
     NewView,
     PeerMessage,
     PrePrepare,
     ViewChange,
     VoteCertificate,
     VoteRequest,
-    vote_signing_bytes,
 )
-from dwcp.wire.query import Query, query_signing_bytes
-from dwcp.wire.records import EpochRecord, scope_of
-from dwcp.wire.signing import SIGNATURE_BYTES
 
 Check = tuple[bytes, bytes, bytes]
 """A signature to check: public key, message, signature."""

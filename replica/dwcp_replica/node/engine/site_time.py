@@ -17,9 +17,9 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from dwcp.limits import Allowance, Owner
-from dwcp.wire.members.peer import Forward
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.log.shares import shares_of
+from dwcp_runtime.wire.peer import Forward
 
 ACTIVE_MS: Final = 1000
 """A site counts as active for this long after it has used up its time."""

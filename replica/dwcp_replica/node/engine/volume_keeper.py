@@ -1,4 +1,4 @@
-"""Keeps a member's files within their shares of the volume (wire/members/volume.py).
+"""Keeps a member's files within their shares of the volume (dwcp_runtime/wire/volume.py).
 
 It syncs the state, reports low space through the log, defragments when it is this member's turn
 (store/kv/disks.py), and deletes evidence that is no longer needed. Long work runs on threads.
@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from dwcp.wire.members.volume import MIB, DiskReport, Shares
+from dwcp.wire.reports import DiskReport
 from dwcp.wire.signing import Signer
 from dwcp.wire.status import DiskView
 from dwcp_replica.consensus.effects import Refresh, Submit
@@ -28,6 +28,7 @@ from dwcp_replica.node.startup import Recovered
 from dwcp_replica.store.kv.disks import NO_REPORT, is_news
 from dwcp_replica.store.member_operations import member_envelope
 from dwcp_runtime.waiting import until_next_s, wait_at_most
+from dwcp_runtime.wire.volume import MIB, Shares
 
 POLL_S: Final = 1.0
 BUSY_POLL_S: Final = 0.05

@@ -24,7 +24,15 @@ import msgspec
 
 from dwcp.crdt import Document, Operation, Rules, Store, document_of
 from dwcp.crdt.authors import EpochAuthors
-from dwcp.wire.backup import (
+from dwcp.wire.documents.frontiers import Frontier, image_digest
+from dwcp.wire.documents.operations import MAX_HEADS, decode_operation
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.operations import DocumentRequest
+from dwcp.wire.quorum import liars, quorum
+from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH, Signer, Verifier, digest
+from dwcp_replica.store.backup.errors import BackupFaultError
+from dwcp_replica.store.kv.keystore import DocumentChange
+from dwcp_runtime.wire.backup import (
     BackupDocument,
     BackupEnd,
     BackupImage,
@@ -34,14 +42,6 @@ from dwcp.wire.backup import (
     HeldVersion,
     Witness,
 )
-from dwcp.wire.documents.frontiers import Frontier, image_digest
-from dwcp.wire.documents.operations import MAX_HEADS, decode_operation
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.operations import DocumentRequest
-from dwcp.wire.quorum import liars, quorum
-from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH, Signer, Verifier, digest
-from dwcp_replica.store.backup.errors import BackupFaultError
-from dwcp_replica.store.kv.keystore import DocumentChange
 
 PART_BYTES: Final = 1024 * 1024
 OPERATION_OVERHEAD_BYTES: Final = 120

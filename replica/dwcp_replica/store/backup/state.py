@@ -1,6 +1,6 @@
 """Writes and restores backups of the replicated state. Every part is verified when it is restored.
 
-dwcp/wire/backup.py describes the format, and why a backup need not be trusted. To write one, the
+dwcp_runtime/wire/backup.py has the format, and why a backup need not be trusted. To write one, the
 state is read from a view of the last saved checkpoint, range by range, so that only one part is in
 memory at a time.
 
@@ -23,21 +23,8 @@ from typing import Final
 import msgspec
 
 from dwcp.crdt import Refused
-from dwcp.wire.backup import (
-    FORMAT,
-    BackupEnd,
-    BackupEntries,
-    BackupEpochs,
-    BackupHead,
-    BackupLinks,
-    BackupPart,
-    BackupRecords,
-    BackupWitnesses,
-    DocumentPart,
-)
-from dwcp.wire.chain import Certificate, Entry, Header
+from dwcp.wire.chain import Certificate, Header
 from dwcp.wire.documents.frontiers import Frontier, image_digest
-from dwcp.wire.envelope import Batch, batch_digest, decode_batch
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import (
     EpochRecord,
@@ -58,6 +45,19 @@ from dwcp_replica.store.machine import MachineError, Results
 from dwcp_replica.store.modes import MODES
 from dwcp_replica.store.records import KEY_BYTES_MAX, VALUE_BYTES_MAX, StateRecords, Target, View
 from dwcp_replica.store.store import ROOT, Root, Store
+from dwcp_runtime.wire.backup import (
+    FORMAT,
+    BackupEnd,
+    BackupEntries,
+    BackupEpochs,
+    BackupHead,
+    BackupLinks,
+    BackupPart,
+    BackupRecords,
+    BackupWitnesses,
+    DocumentPart,
+)
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest, decode_batch
 
 HEADER_BYTES: Final = 170
 SAVE_BYTES: Final = 4 * 1024 * 1024

@@ -15,13 +15,14 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.wire.codes import Code
-from dwcp.wire.members.volume import MIB, DiskReport, DiskReported
 from dwcp.wire.operations import Failure
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.reports import DiskReport, DiskReported
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.layout import DISKS, encode
 from dwcp_replica.store.records import Records
+from dwcp_runtime.wire.volume import MIB
 
 TURN_MS_MIN: Final = 30_000
 COPIED_BYTES_PER_MS: Final = 20_000

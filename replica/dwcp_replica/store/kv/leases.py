@@ -1,7 +1,7 @@
 """Leases: when a lease ends, the keys attached to it are deleted.
 
 *The end.* A lease ends when f+1 members have voted that its time has passed since its latest
-renewal (dwcp.wire.members.leases; lease_voter.py decides when). At least one of them is honest, so
+renewal (dwcp.wire.reports; lease_voter.py decides when). At least one of them is honest, so
 a liar cannot end a lease early. The honest members are enough, so it cannot keep one either. Under
 Crash trust, one vote is enough. Votes are stored in the lease, one for each member, and a renewal
 deletes them.
@@ -31,7 +31,6 @@ from typing import Final
 
 from msgspec import structs
 
-from dwcp.wire.members.leases import RENEWALS_PER_VOTE, LeaseVote, LeaseVoted
 from dwcp.wire.operations import (
     Failure,
     LeaseGrantRequest,
@@ -46,6 +45,7 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.quorum import liars
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.reports import RENEWALS_PER_VOTE, LeaseVote, LeaseVoted
 from dwcp.wire.sites import sites_of
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc

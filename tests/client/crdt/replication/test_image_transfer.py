@@ -9,7 +9,7 @@ import pytest
 
 from dwcp.crdt import Store
 from dwcp.crdt.replication.image_transfer import ImageDownload, Images, WrongImage
-from dwcp.documents._sync import fetch_image
+from dwcp.documents import fetch_image
 from dwcp.wire.documents.frontiers import image_digest
 from dwcp.wire.documents.gossip import IMAGE_PART_BYTES, ImagePart, ImageRequest
 from support.crdt.histories import history, merged

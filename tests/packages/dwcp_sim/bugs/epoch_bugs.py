@@ -10,10 +10,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from dwcp.wire import epoch_chain
-from dwcp.wire.chain import Header
-from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.epochs import EpochReady, SlotVote, slot_signing_bytes
-from dwcp.wire.members.peer import Prepare, vote_signing_bytes
+from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.epoch_chain import RecordChain, slot_signing_bytes
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import SealedRecord, SlotPreparedRecord, SlotVoteRecord
 from dwcp_replica.consensus.epochs import idle, seals, slot, succession, values
@@ -27,6 +25,8 @@ from dwcp_replica.consensus.state.certificates import Certificates
 from dwcp_replica.consensus.state.checkpoints import Checkpoints
 from dwcp_replica.consensus.state.epoch_end import EpochEnd
 from dwcp_replica.consensus.state.phase import EpochPhase, Phase
+from dwcp_runtime.wire.epochs import EpochReady, SlotVote
+from dwcp_runtime.wire.peer import Prepare
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
 from dwcp_sim.scenario import (
     FAULTS_MS,

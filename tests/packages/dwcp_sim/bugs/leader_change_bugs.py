@@ -10,16 +10,8 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from dwcp.wire import epoch_chain
-from dwcp.wire.epochs import (
-    Panic,
-    Seal,
-    SlotCertificate,
-    SlotChange,
-    SlotValue,
-    SlotVote,
-    slot_signing_bytes,
-)
-from dwcp.wire.members.peer import Commit, vote_signing_bytes
+from dwcp.wire.chain import vote_signing_bytes
+from dwcp.wire.epoch_chain import slot_signing_bytes
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Scope
 from dwcp_replica.consensus.core import Core
@@ -35,6 +27,8 @@ from dwcp_replica.consensus.pbft.state import PbftCore
 from dwcp_replica.consensus.raft import election
 from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.state.epoch_end import SlotVotes
+from dwcp_runtime.wire.epochs import Panic, Seal, SlotCertificate, SlotChange, SlotValue, SlotVote
+from dwcp_runtime.wire.peer import Commit
 from dwcp_sim.bugs.bug_hunt import Exploration, Patches, SearchSpace, Setting
 from dwcp_sim.bugs.epoch_bugs import JOINING
 from dwcp_sim.explore import invariants, scene_builder

@@ -12,19 +12,7 @@ from msgspec import structs
 from dwcp._session import reads
 from dwcp._session.reads import Reads
 from dwcp._session.reply_checker import ReplyChecker
-from dwcp.wire.envelope import decode_batch
-from dwcp.wire.members.peer import (
-    Certificate,
-    CheckpointVote,
-    Commit,
-    DoubleVote,
-    Entry,
-    Evidence,
-    Header,
-    Prepare,
-    VoteSig,
-    vote_signing_bytes,
-)
+from dwcp.wire.chain import Certificate, Header, VoteSig, vote_signing_bytes
 from dwcp.wire.operations import PutRequest, PutResponse, RangeRequest
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus import budget
@@ -39,6 +27,8 @@ from dwcp_replica.consensus.state.certificates import Certificates
 from dwcp_replica.consensus.status import EngineStatus
 from dwcp_replica.consensus.transfer import catchup, checkpoints
 from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_runtime.wire.log import DoubleVote, Entry, Evidence, decode_batch
+from dwcp_runtime.wire.peer import CheckpointVote, Commit, Prepare
 from dwcp_sim.bugs.bug_hunt import Patches
 from dwcp_sim.world.host import Host
 

@@ -8,8 +8,6 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dwcp.wire.members import site_rules
-from dwcp.wire.members.switch import SitesSwitch, VersionOffer
 from dwcp.wire.records import CLUSTER_VERSION
 from dwcp.wire.signing import ZERO_HASH
 from dwcp.wire.sites import Approval, Sites, SitesOrder
@@ -19,6 +17,8 @@ from dwcp_replica.consensus.epochs.site_orders import SiteOrders
 from dwcp_replica.consensus.epochs.version import VersionOffers
 from dwcp_replica.consensus.rules import proposals, triggers
 from dwcp_replica.consensus.state.judge import Judge
+from dwcp_runtime.wire import site_rules
+from dwcp_runtime.wire.switch import SitesSwitch, VersionOffer
 from dwcp_sim.bugs.bug_hunt import Patches, Setting
 from dwcp_sim.scenario import Fault, Install, SendPanics, SiteAction, SiteChange, SitePlan
 from dwcp_sim.sites.hostile import ORDERS_ONLY

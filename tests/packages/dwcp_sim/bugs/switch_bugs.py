@@ -10,9 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final
 
-from dwcp.wire.epochs import SwitchProof
-from dwcp.wire.members.peer import Commit, Header, vote_signing_bytes
-from dwcp.wire.members.switch import AdminSwitch
+from dwcp.wire.chain import Header, vote_signing_bytes
 from dwcp.wire.records import AdminChange
 from dwcp.wire.signing import Verifier
 from dwcp_replica.consensus.core import Core
@@ -26,6 +24,9 @@ from dwcp_replica.consensus.log.recover_rule import Statement, recover
 from dwcp_replica.consensus.raft import leader_role, reads, role
 from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.rules import triggers
+from dwcp_runtime.wire.epochs import SwitchProof
+from dwcp_runtime.wire.peer import Commit
+from dwcp_runtime.wire.switch import AdminSwitch
 from dwcp_sim.bugs.bug_hunt import Exploration, Patches, SearchSpace, Setting
 from dwcp_sim.bugs.epoch_bugs import DAMAGED_TAIL, JOINING, REFRESHED, acks_after_seal
 from dwcp_sim.explore import invariants

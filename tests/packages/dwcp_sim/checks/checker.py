@@ -13,13 +13,11 @@ from collections.abc import Sequence
 
 from msgspec import structs
 
-from dwcp._session.outcomes import Answered, Declined
+from dwcp._session.outcomes import Declined
 from dwcp._session.reply_checker import Lie
-from dwcp.wire.envelope import decode_batch, decode_results
-from dwcp.wire.epochs import EpochReady
-from dwcp.wire.members.peer import Append, Appended, Commit, Entry, Header, PeerMessage, Prepare
-from dwcp.wire.members.switch import SwitchRequest
-from dwcp.wire.members.volume import checkpoint_bytes
+from dwcp.results import Answered
+from dwcp.wire.chain import Header
+from dwcp.wire.envelope import decode_results
 from dwcp.wire.operations import (
     DeleteRangeResponse,
     EnvelopeFailure,
@@ -57,6 +55,11 @@ from dwcp_replica.consensus.state.peers import MEMBER_REQUEST_EVERY_MS
 from dwcp_replica.net.throttle import FORGERY_REASONS
 from dwcp_replica.store.kv.watch_events import read_page
 from dwcp_replica.store.store import Outcome, Store
+from dwcp_runtime.wire.epochs import EpochReady
+from dwcp_runtime.wire.log import Entry, decode_batch
+from dwcp_runtime.wire.peer import Append, Appended, Commit, PeerMessage, Prepare
+from dwcp_runtime.wire.switch import SwitchRequest
+from dwcp_runtime.wire.volume import checkpoint_bytes
 from dwcp_sim.checks.agreed_time import too_fast
 from dwcp_sim.checks.key_histories import key_histories
 from dwcp_sim.checks.ledger import BrokenPromiseError

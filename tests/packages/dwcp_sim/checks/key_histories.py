@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
 
-from dwcp._session.outcomes import Answered
+from dwcp.results import Answered
 from dwcp.wire.operations import (
     DeleteRangeRequest,
     DeleteRangeResponse,

@@ -9,25 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.epochs import Seal
-from dwcp.wire.members.peer import (
-    Append,
-    Certificate,
-    CheckpointVote,
-    Commit,
-    DoubleVote,
-    Entry,
-    Equivocation,
-    Fork,
-    Header,
-    NewView,
-    PeerMessage,
-    Prepare,
-    PrePrepare,
-    ViewChange,
-    Vote,
-    VoteRequest,
-)
+from dwcp.wire.chain import Certificate, Header
 from dwcp_replica.consensus.effects import (
     BaseRecord,
     CertificateRecord,
@@ -40,6 +22,20 @@ from dwcp_replica.consensus.effects import (
     ViewChangeRecord,
 )
 from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX
+from dwcp_runtime.wire.epochs import Seal
+from dwcp_runtime.wire.log import DoubleVote, Entry, Equivocation, Fork
+from dwcp_runtime.wire.peer import (
+    Append,
+    CheckpointVote,
+    Commit,
+    NewView,
+    PeerMessage,
+    Prepare,
+    PrePrepare,
+    ViewChange,
+    Vote,
+    VoteRequest,
+)
 
 Place = tuple[int, bytes]
 """An index of the log, and the hash of the entry there."""

@@ -10,20 +10,6 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.epochs import EpochReady, Seal, SlotChange, SlotProposal, SlotVote
-from dwcp.wire.members.peer import (
-    Append,
-    CheckpointVote,
-    Commit,
-    Equivocation,
-    Fork,
-    NewView,
-    PeerMessage,
-    Prepare,
-    Transfer,
-    ViewChange,
-    Vote,
-)
 from dwcp_replica.consensus.effects import (
     CertificateRecord,
     ElectionRecord,
@@ -37,6 +23,19 @@ from dwcp_replica.consensus.effects import (
     ViewChangeRecord,
 )
 from dwcp_replica.consensus.epochs.messages import epoch_of
+from dwcp_runtime.wire.epochs import EpochReady, Seal, SlotChange, SlotProposal, SlotVote
+from dwcp_runtime.wire.log import Equivocation, Fork
+from dwcp_runtime.wire.peer import (
+    Append,
+    CheckpointVote,
+    Commit,
+    NewView,
+    PeerMessage,
+    Prepare,
+    Transfer,
+    ViewChange,
+    Vote,
+)
 from dwcp_sim.checks.ledger import BrokenPromiseError, Ledger, Place
 
 LOG_VOTES = Prepare | Commit | CheckpointVote | ViewChange | NewView | Vote | Append | Transfer

@@ -9,10 +9,10 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.members.admin_orders import admin_change
-from dwcp.wire.members.switch import AdminSwitch
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Protocol, scope_of
 from dwcp.wire.signing import Signer
+from dwcp_runtime.wire.admin_orders import admin_change
+from dwcp_runtime.wire.switch import AdminSwitch
 from dwcp_sim.world.host import Host
 from dwcp_sim.world.network import World
 

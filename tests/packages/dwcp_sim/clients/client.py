@@ -8,13 +8,14 @@ from random import Random
 
 from dwcp._session.epoch_follower import ASK_S_MAX, RecordRequests
 from dwcp._session.operation_queue import Limits
-from dwcp._session.outcomes import Answered, Declined, TicketOutcome, Unknown
+from dwcp._session.outcomes import Declined, TicketOutcome, Unknown
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.reply_checker import Lie, ReplicaMessage
 from dwcp._session.session import SessionCore
 from dwcp.client import DEADLINE_MS
+from dwcp.results import Answered
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.epochs import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.operations import OpenSession, Operation, reads_only
 from dwcp.wire.query import Query
 from dwcp.wire.records import EpochRecord

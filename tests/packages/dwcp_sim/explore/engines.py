@@ -14,7 +14,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from dwcp.wire.members.peer import PeerMessage
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, Verifier, digest
 from dwcp_replica.consensus.effects import (
@@ -30,6 +29,7 @@ from dwcp_replica.consensus.effects import (
 )
 from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp_replica.consensus.replica import Replica
+from dwcp_runtime.wire.peer import PeerMessage
 from dwcp_sim.checks.ledger import BrokenPromiseError
 from dwcp_sim.checks.promises import Promises
 from dwcp_sim.explore.fingerprint import Fingerprints

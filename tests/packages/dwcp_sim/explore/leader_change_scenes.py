@@ -7,7 +7,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.epochs import (
+from dwcp.wire.chain import Certificate, VoteSig
+from dwcp.wire.records import scope_of
+from dwcp_replica.consensus.effects import Received
+from dwcp_runtime.wire.epochs import (
     Panic,
     Panics,
     Seal,
@@ -17,21 +20,17 @@ from dwcp.wire.epochs import (
     SlotValue,
     SlotVote,
 )
-from dwcp.wire.members.peer import (
+from dwcp_runtime.wire.peer import (
     Append,
     Appended,
     Bodies,
-    Certificate,
     FetchBodies,
     NewView,
     Prepare,
     PrePrepare,
     ViewChange,
     VoteRequest,
-    VoteSig,
 )
-from dwcp.wire.records import scope_of
-from dwcp_replica.consensus.effects import Received
 from dwcp_sim.explore.engines import InputGroup
 from dwcp_sim.explore.scene_builder import SceneBuilder
 from dwcp_sim.explore.search import SearchCluster

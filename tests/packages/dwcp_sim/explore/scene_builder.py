@@ -6,35 +6,9 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.envelope import (
-    Batch,
-    Envelope,
-    EnvelopeBody,
-    batch_digest,
-    envelope_signing_bytes,
-)
-from dwcp.wire.epochs import (
-    Panic,
-    Panics,
-    Seal,
-    SlotCertificate,
-    SlotChange,
-    SlotProposal,
-    SlotValue,
-    SlotVote,
-    slot_signing_bytes,
-)
-from dwcp.wire.members.peer import (
-    Commit,
-    Entry,
-    Header,
-    PeerMessage,
-    Prepare,
-    PrePrepare,
-    ViewChange,
-    vote_signing_bytes,
-)
-from dwcp.wire.members.switch import AdminSwitch, RequestedSwitch, Switch, SwitchRequest
+from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
+from dwcp.wire.epoch_chain import slot_signing_bytes
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import (
     Protocol,
@@ -44,6 +18,19 @@ from dwcp.wire.records import (
 from dwcp.wire.signing import Scope, digest
 from dwcp_replica.consensus.effects import Alarm, Received, Submit, Tick
 from dwcp_replica.consensus.epochs import values
+from dwcp_runtime.wire.epochs import (
+    Panic,
+    Panics,
+    Seal,
+    SlotCertificate,
+    SlotChange,
+    SlotProposal,
+    SlotValue,
+    SlotVote,
+)
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest
+from dwcp_runtime.wire.peer import Commit, PeerMessage, Prepare, PrePrepare, ViewChange
+from dwcp_runtime.wire.switch import AdminSwitch, RequestedSwitch, Switch, SwitchRequest
 from dwcp_sim.explore.engines import START_MS, Cause, Engines
 from dwcp_sim.explore.search import SearchCluster, bits, deliver_input
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of

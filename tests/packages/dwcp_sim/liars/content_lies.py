@@ -4,30 +4,26 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.envelope import Batch, Envelope, Reply, batch_digest, decode_batch
-from dwcp.wire.members.peer import (
+from dwcp.wire.chain import Certificate, Header, VoteSig
+from dwcp.wire.envelope import Envelope, Reply
+from dwcp.wire.query import QueryReply
+from dwcp.wire.records import EpochRecord
+from dwcp_replica.consensus.effects import EVERYONE, Outbound
+from dwcp_replica.consensus.replica import Replica
+from dwcp_runtime.wire.log import Batch, DoubleVote, Entry, Equivocation, batch_digest, decode_batch
+from dwcp_runtime.wire.peer import (
     Bodies,
-    Certificate,
     CheckpointVote,
     Commit,
-    DoubleVote,
     Election,
     Entries,
-    Entry,
-    Equivocation,
     FetchBodies,
-    Header,
     NewView,
     PeerMessage,
     Prepare,
     PrePrepare,
     ViewChange,
-    VoteSig,
 )
-from dwcp.wire.query import QueryReply
-from dwcp.wire.records import EpochRecord
-from dwcp_replica.consensus.effects import EVERYONE, Outbound
-from dwcp_replica.consensus.replica import Replica
 from dwcp_sim.world.liar import Context, Liar
 from dwcp_torture.lies import Equivocator, wrong_reply
 

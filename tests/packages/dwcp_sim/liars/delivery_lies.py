@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.envelope import Envelope, batch_digest
-from dwcp.wire.members.peer import (
+from dwcp.wire.chain import Header
+from dwcp.wire.envelope import Envelope
+from dwcp.wire.sites import SitesOrder
+from dwcp_replica.consensus.effects import EVERYONE, Outbound
+from dwcp_runtime.wire.log import Entry, batch_digest
+from dwcp_runtime.wire.peer import (
     Append,
     CheckpointVote,
     Commit,
-    Entry,
     Fetch,
     FetchBodies,
     FetchElections,
     Forward,
-    Header,
     NewView,
     PeerMessage,
     Prepare,
@@ -23,9 +25,7 @@ from dwcp.wire.members.peer import (
     ViewChange,
     Vote,
 )
-from dwcp.wire.members.switch import AdminSwitch, SwitchRequest
-from dwcp.wire.sites import SitesOrder
-from dwcp_replica.consensus.effects import EVERYONE, Outbound
+from dwcp_runtime.wire.switch import AdminSwitch, SwitchRequest
 from dwcp_sim.liars.mutation import mutated
 from dwcp_sim.world.liar import Context, Liar
 from dwcp_sim.world.limits import MESSAGE_BYTES_MAX

@@ -15,22 +15,14 @@ from typing import Any, Final
 
 import msgspec
 
+from dwcp.wire.chain import Header
 from dwcp.wire.documents.operations import Operation, SyncMessage
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.members.links import Ping
-from dwcp.wire.members.peer import (
-    Append,
-    Bodies,
-    Commit,
-    Entry,
-    FetchBodies,
-    Forward,
-    Header,
-    Prepare,
-    PrePrepare,
-)
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
+from dwcp_runtime.wire.links import Ping
+from dwcp_runtime.wire.log import Entry
+from dwcp_runtime.wire.peer import Append, Bodies, Commit, FetchBodies, Forward, Prepare, PrePrepare
 from dwcp_torture.lies import HookMaker, honest_reply, main
 
 LARGE_BYTES: Final = 8 * 1024 * 1024

@@ -4,20 +4,12 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.envelope import decode_batch
-from dwcp.wire.members.peer import (
-    Append,
-    Certificate,
-    Commit,
-    Entry,
-    Fetch,
-    PeerMessage,
-    Prepare,
-    Status,
-)
-from dwcp.wire.members.state import StableCheckpoint
+from dwcp.wire.chain import Certificate
 from dwcp_replica.consensus.effects import Outbound
 from dwcp_replica.consensus.replica import Replica
+from dwcp_runtime.wire.log import Entry, decode_batch
+from dwcp_runtime.wire.peer import Append, Commit, Fetch, PeerMessage, Prepare, Status
+from dwcp_runtime.wire.state import StableCheckpoint
 from dwcp_sim.world.liar import Context, Liar
 
 

@@ -13,7 +13,12 @@ import msgspec
 
 from dwcp.wire.documents.frontiers import Frontier, FrontierVote
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.members.peer import (
+from dwcp_replica.consensus.effects import Outbound, Received, Submit, ViewChangeReason
+from dwcp_replica.consensus.raft import election
+from dwcp_replica.consensus.raft.state import RaftCore
+from dwcp_replica.consensus.replica import Replica
+from dwcp_replica.store.member_operations import member_envelope
+from dwcp_runtime.wire.peer import (
     Append,
     Commit,
     Forward,
@@ -22,11 +27,6 @@ from dwcp.wire.members.peer import (
     Status,
     Transfer,
 )
-from dwcp_replica.consensus.effects import Outbound, Received, Submit, ViewChangeReason
-from dwcp_replica.consensus.raft import election
-from dwcp_replica.consensus.raft.state import RaftCore
-from dwcp_replica.consensus.replica import Replica
-from dwcp_replica.store.member_operations import member_envelope
 from dwcp_sim.world.liar import Context, Liar
 
 

@@ -14,26 +14,33 @@ from typing import Any, Final
 
 import msgspec
 
-from dwcp.wire.epochs import EpochBound, FetchEpoch, FetchHistory, FetchValue, History, SlotValue
-from dwcp.wire.members.peer import (
+from dwcp.wire.chain import Header
+from dwcp.wire.records import EpochRecord
+from dwcp_replica.consensus.effects import EVERYONE, Outbound
+from dwcp_runtime.wire.epochs import (
+    EpochBound,
+    FetchEpoch,
+    FetchHistory,
+    FetchValue,
+    History,
+    SlotValue,
+)
+from dwcp_runtime.wire.log import Entry
+from dwcp_runtime.wire.peer import (
     Append,
     Bodies,
     Commit,
     Elections,
     Entries,
-    Entry,
     Fetch,
     FetchBodies,
     FetchElections,
-    Header,
     NewView,
     PeerMessage,
     Prepare,
     PrePrepare,
 )
-from dwcp.wire.members.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
-from dwcp.wire.records import EpochRecord
-from dwcp_replica.consensus.effects import EVERYONE, Outbound
+from dwcp_runtime.wire.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
 from dwcp_sim.liars.mutation import invented, mutated
 from dwcp_sim.world.liar import Context, Liar
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.envelope import Batch, decode_batch
-from dwcp.wire.members.peer import (
+from dwcp.wire.chain import Certificate, Header, VoteSig
+from dwcp.wire.quorum import quorum
+from dwcp.wire.records import EpochRecord
+from dwcp_replica.consensus.effects import EVERYONE, Outbound
+from dwcp_runtime.wire.log import Batch, Entry, decode_batch
+from dwcp_runtime.wire.peer import (
     Append,
     Appended,
-    Certificate,
     Commit,
-    Entry,
-    Header,
     PeerMessage,
     Prepare,
     PreVote,
@@ -20,11 +21,7 @@ from dwcp.wire.members.peer import (
     Vote,
     VoteCertificate,
     VoteRequest,
-    VoteSig,
 )
-from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord
-from dwcp_replica.consensus.effects import EVERYONE, Outbound
 from dwcp_sim.world.liar import VOTE_KINDS, Context, Liar
 
 

@@ -14,8 +14,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_batch, envelope_signing_bytes
-from dwcp.wire.members.peer import Append, Appended, Entry, PeerMessage, Status
+from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import (
     Protocol,
@@ -24,6 +23,8 @@ from dwcp.wire.records import (
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import EVERYONE, Applied, Input, Ready, Received, Submit, Tick
 from dwcp_replica.consensus.replica import Replica
+from dwcp_runtime.wire.log import Entry, decode_batch
+from dwcp_runtime.wire.peer import Append, Appended, PeerMessage, Status
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of
 from dwcp_sim.world.host import WALL_START_MS
 

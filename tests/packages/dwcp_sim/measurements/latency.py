@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import Final
 
-from dwcp._session.outcomes import Answered
+from dwcp.results import Answered
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.quorum import faults
 from dwcp_sim.clients.client import Call

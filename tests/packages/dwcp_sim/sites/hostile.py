@@ -13,19 +13,19 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dwcp.wire.envelope import Batch
-from dwcp.wire.members.peer import PrePrepare
-from dwcp.wire.members.switch import (
+from dwcp.wire.records import CLUSTER_VERSION, EpochRecord, scope_of
+from dwcp.wire.signing import ZERO_HASH, Signer
+from dwcp.wire.sites import Approval, Policy, SiteList, SiteMember, SitesOrder, sites_of
+from dwcp_replica.consensus.rules import proposals
+from dwcp_runtime.wire.log import Batch
+from dwcp_runtime.wire.peer import PrePrepare
+from dwcp_runtime.wire.switch import (
     AdminSwitch,
     SitesSwitch,
     TimedSwitch,
     VersionOffer,
     VersionSwitch,
 )
-from dwcp.wire.records import CLUSTER_VERSION, EpochRecord, scope_of
-from dwcp.wire.signing import ZERO_HASH, Signer
-from dwcp.wire.sites import Approval, Policy, SiteList, SiteMember, SitesOrder, sites_of
-from dwcp_replica.consensus.rules import proposals
 from dwcp_sim.sites.operators import Operators, site_client, site_member
 from dwcp_sim.sites.wishes import Wishes
 from dwcp_sim.world.host import Host

@@ -7,9 +7,9 @@ from typing import Final
 
 from dwcp.limits import Owner
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.members.peer import Forward, PeerMessage
 from dwcp_replica.consensus.effects import Submit
 from dwcp_replica.consensus.log.shares import shares_of
+from dwcp_runtime.wire.peer import Forward, PeerMessage
 from dwcp_sim.liars.goals import GoalLiar
 from dwcp_sim.world.liar import Context
 

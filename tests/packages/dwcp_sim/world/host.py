@@ -19,13 +19,9 @@ from dwcp.wire.envelope import (
     EnvelopeBody,
     Rejected,
     Reply,
-    decode_batch,
     reply_signing_bytes,
     signed_refusal,
 )
-from dwcp.wire.members.peer import Entry, PeerMessage, decode_message, encode_message, is_proposal
-from dwcp.wire.members.switch import AdminSwitch
-from dwcp.wire.members.volume import VOLUME_BYTES_MIN
 from dwcp.wire.query import (
     Query,
     QueryReply,
@@ -74,6 +70,10 @@ from dwcp_replica.store.lease_voter import POLL_MS, LeaseVoter
 from dwcp_replica.store.records import MemoryRecords, MemoryView
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
+from dwcp_runtime.wire.log import Entry, decode_batch
+from dwcp_runtime.wire.peer import PeerMessage, decode_message, encode_message, is_proposal
+from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.volume import VOLUME_BYTES_MIN
 from dwcp_sim.world import limits
 from dwcp_sim.world.connection import Connection
 from dwcp_sim.world.crypto import member_of

@@ -13,37 +13,26 @@ from random import Random
 
 import msgspec
 
-from dwcp.wire.envelope import Batch, Envelope, Reply, batch_digest
-from dwcp.wire.epochs import (
-    EpochReady,
-    Panic,
-    Seal,
-    SlotChange,
-    SlotProposal,
-    SlotVote,
-    slot_signing_bytes,
-)
-from dwcp.wire.members.peer import (
-    CheckpointVote,
-    Commit,
-    DoubleVote,
-    Entry,
-    Equivocation,
-    Header,
-    PeerMessage,
-    Prepare,
-    Transfer,
-    ViewChange,
-    Vote,
-    VoteKind,
-    vote_signing_bytes,
-)
-from dwcp.wire.members.switch import SwitchRequest, VersionOffer
+from dwcp.wire.chain import Header, VoteKind, vote_signing_bytes
+from dwcp.wire.envelope import Envelope, Reply
+from dwcp.wire.epoch_chain import slot_signing_bytes
 from dwcp.wire.query import QueryReply
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.effects import EVERYONE, Input, Outbound
 from dwcp_replica.consensus.replica import Replica
+from dwcp_runtime.wire.epochs import EpochReady, Panic, Seal, SlotChange, SlotProposal, SlotVote
+from dwcp_runtime.wire.log import Batch, DoubleVote, Entry, Equivocation, batch_digest
+from dwcp_runtime.wire.peer import (
+    CheckpointVote,
+    Commit,
+    PeerMessage,
+    Prepare,
+    Transfer,
+    ViewChange,
+    Vote,
+)
+from dwcp_runtime.wire.switch import SwitchRequest, VersionOffer
 from dwcp_sim.world.network import World
 
 VOTE_KINDS: dict[type[Prepare | Commit], VoteKind] = {Prepare: "prepare", Commit: "commit"}

@@ -6,17 +6,22 @@ import msgspec
 import pytest
 
 from dwcp.wire.chain import VoteSig
-from dwcp.wire.epoch_chain import RecordChain, sign_anchor, successor
-from dwcp.wire.epochs import CertifiedRecord, slot_signing_bytes
-from dwcp.wire.members.admin_orders import admin_change, admin_key_order, order
-from dwcp.wire.members.rekey import request_fault, request_key
-from dwcp.wire.members.switch import AdminSwitch
+from dwcp.wire.epoch_chain import (
+    CertifiedRecord,
+    RecordChain,
+    sign_anchor,
+    slot_signing_bytes,
+    successor,
+)
 from dwcp.wire.records import EpochRecord, Protocol, scope_of
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import Order
 from dwcp_replica.consensus.epochs.directory import ORDERED_MAX
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.triggers import switch_fault
+from dwcp_runtime.wire.admin_orders import admin_change, admin_key_order, order
+from dwcp_runtime.wire.rekey import request_fault, request_key
+from dwcp_runtime.wire.switch import AdminSwitch
 from dwcp_sim.world.crypto import HashSigner
 from support.consensus.conversation import Conversation
 

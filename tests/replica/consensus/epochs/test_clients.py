@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.members.admin_orders import settings_order, signed_order
-from dwcp.wire.members.peer import Forward
 from dwcp.wire.records import ModePolicy, Protocol
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import Order, Submit
 from dwcp_replica.consensus.rules.triggers import switch_fault
+from dwcp_runtime.wire.admin_orders import settings_order, signed_order
+from dwcp_runtime.wire.peer import Forward
 from dwcp_sim.world.crypto import HashSigner
 from support.consensus.conversation import Conversation
 from support.replica.orders import clients_order

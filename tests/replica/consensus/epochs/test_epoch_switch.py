@@ -7,12 +7,12 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Batch, batch_digest
-from dwcp.wire.epochs import Panic, Panics, Seal, SlotProposal, SlotVote, SwitchProof
-from dwcp.wire.members.peer import Fork, PeerMessage, PrePrepare
-from dwcp.wire.members.switch import AdminSwitch, RequestedSwitch, SwitchRequest
 from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.consensus.effects import MessageRefused, Received, Refresh, SealedRecord
+from dwcp_runtime.wire.epochs import Panic, Panics, Seal, SlotProposal, SlotVote, SwitchProof
+from dwcp_runtime.wire.log import Batch, Fork, batch_digest
+from dwcp_runtime.wire.peer import PeerMessage, PrePrepare
+from dwcp_runtime.wire.switch import AdminSwitch, RequestedSwitch, SwitchRequest
 from support.consensus.conversation import WALL_MS, Conversation
 from support.consensus.messages import equivocation, signed_again
 
@@ -350,7 +350,7 @@ def proposal(talk: Conversation, batch: Batch) -> PrePrepare:
     header = signed_again(
         talk, last, 0, index=last.index + 1, prev=last.hash(), batch=batch_digest(body)
     )
-    from dwcp.wire.members.peer import Entry
+    from dwcp_runtime.wire.log import Entry
 
     return PrePrepare(Entry(header, body))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.epochs import Records
+from dwcp.wire.epoch_chain import Records
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.epochs import past_epochs
 from support.consensus.conversation import Conversation

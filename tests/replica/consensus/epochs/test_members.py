@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.epochs import FetchHistory, Records
-from dwcp.wire.members.peer import Entries, Fetch
+from dwcp.wire.epoch_chain import Records
 from dwcp_replica.consensus.effects import Received, Retired, Tick
 from dwcp_replica.consensus.epochs.cooldown import Cooldown
+from dwcp_runtime.wire.epochs import FetchHistory
+from dwcp_runtime.wire.peer import Entries, Fetch
 from support.consensus.conversation import WALL_MS, Conversation
 
 FOUR = [0, 1, 2, 3]

@@ -8,11 +8,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.epochs import Records
-from dwcp.wire.members.peer import Commit, Prepare
-from dwcp.wire.members.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
+from dwcp.wire.epoch_chain import Records
 from dwcp_replica.consensus.effects import MessageRefused, Received, TransferStarted
 from dwcp_replica.consensus.state.phase import EpochPhase, Phase
+from dwcp_runtime.wire.peer import Commit, Prepare
+from dwcp_runtime.wire.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
 from support.consensus.conversation import Conversation
 from support.consensus.stateful import Stateful
 

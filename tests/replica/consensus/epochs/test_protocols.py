@@ -5,8 +5,6 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.epochs import Seal
-from dwcp.wire.members.switch import SwitchRequest
 from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.consensus.effects import (
     EpochSealed,
@@ -16,6 +14,8 @@ from dwcp_replica.consensus.effects import (
     Received,
     Submit,
 )
+from dwcp_runtime.wire.epochs import Seal
+from dwcp_runtime.wire.switch import SwitchRequest
 from support.consensus.conversation import Conversation
 from support.consensus.messages import equivocation
 

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterable
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.envelope import Batch
-from dwcp.wire.members.switch import VersionOffer, VersionSwitch
 from dwcp.wire.records import CLUSTER_VERSION, Protocol, scope_of
 from dwcp_replica.consensus.epochs import version
 from dwcp_replica.consensus.rules.proposals import check_envelopes
+from dwcp_runtime.wire.log import Batch
+from dwcp_runtime.wire.switch import VersionOffer, VersionSwitch
 from support.consensus.conversation import Conversation
 
 OLD, NEW = CLUSTER_VERSION, CLUSTER_VERSION + 1

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from dwcp.wire.members.peer import Header
+from dwcp.wire.chain import Header
 from dwcp.wire.quorum import quorum
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.log.chain import Branch, Point

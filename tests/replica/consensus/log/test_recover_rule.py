@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.members.peer import Header
+from dwcp.wire.chain import Header
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.log.chain import Branch, Point
 from dwcp_replica.consensus.log.recover_rule import Statement, UnsafeStartError, recover

@@ -15,7 +15,7 @@ import pytest
 from hypothesis import Phase, find, given, settings
 from hypothesis import strategies as st
 
-from dwcp.wire.members.peer import Header
+from dwcp.wire.chain import Header
 from dwcp.wire.quorum import quorum
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.log import recover_rule

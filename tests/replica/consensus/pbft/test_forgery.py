@@ -7,20 +7,13 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Batch, Envelope, batch_digest
-from dwcp.wire.members.peer import (
-    Commit,
-    Entry,
-    Forward,
-    Header,
-    PeerMessage,
-    Prepare,
-    PrePrepare,
-    vote_signing_bytes,
-)
+from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.envelope import Envelope
 from dwcp.wire.records import scope_of
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import MessageRefused, Received
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest
+from dwcp_runtime.wire.peer import Commit, Forward, PeerMessage, Prepare, PrePrepare
 from dwcp_sim.world.crypto import HashSigner
 from support.consensus.conversation import Conversation
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from dwcp.wire.envelope import Batch
-from dwcp.wire.members.peer import PrePrepare
+from dwcp_runtime.wire.log import Batch
+from dwcp_runtime.wire.peer import PrePrepare
 from support.consensus.scripted_liar import ScriptedLiar
 
 

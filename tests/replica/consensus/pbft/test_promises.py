@@ -8,8 +8,14 @@ from random import Random
 
 import pytest
 
-from dwcp.wire.envelope import Envelope, decode_batch
-from dwcp.wire.members.peer import (
+from dwcp.wire.envelope import Envelope
+from dwcp.wire.quorum import faults, quorum
+from dwcp.wire.records import Settings
+from dwcp.wire.signing import digest
+from dwcp_replica.consensus.effects import Submit, ViewChangeReason, ViewChangeStarted
+from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX, WINDOW_INTERVALS
+from dwcp_runtime.wire.log import decode_batch
+from dwcp_runtime.wire.peer import (
     CheckpointVote,
     Commit,
     Forward,
@@ -18,11 +24,6 @@ from dwcp.wire.members.peer import (
     Prepare,
     PrePrepare,
 )
-from dwcp.wire.quorum import faults, quorum
-from dwcp.wire.records import Settings
-from dwcp.wire.signing import digest
-from dwcp_replica.consensus.effects import Submit, ViewChangeReason, ViewChangeStarted
-from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.run import Simulation
 from dwcp_sim.world.crypto import HashSigner

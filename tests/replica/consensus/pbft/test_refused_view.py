@@ -4,22 +4,20 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.envelope import Batch, batch_digest
-from dwcp.wire.members.peer import (
+from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.records import scope_of
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest
+from dwcp_runtime.wire.peer import (
     CheckpointVote,
     Election,
     Entries,
-    Entry,
     Fetch,
-    Header,
     NewView,
     Prepare,
     PrePrepare,
     Status,
     ViewChange,
-    vote_signing_bytes,
 )
-from dwcp.wire.records import scope_of
 from support.consensus.conversation import Conversation
 from support.consensus.scripted_liar import ScriptedLiar
 

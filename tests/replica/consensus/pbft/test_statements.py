@@ -4,18 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.envelope import Batch
-from dwcp.wire.members.peer import (
-    Commit,
-    Entries,
-    Header,
-    NewView,
-    Prepare,
-    PrePrepare,
-    ViewChange,
-    vote_signing_bytes,
-)
+from dwcp.wire.chain import Header, vote_signing_bytes
 from dwcp_replica.consensus.effects import Submit, Tick
+from dwcp_runtime.wire.log import Batch
+from dwcp_runtime.wire.peer import Commit, Entries, NewView, Prepare, PrePrepare, ViewChange
 from support.consensus.conversation import WALL_MS, Conversation
 from support.consensus.scripted_liar import ScriptedLiar
 

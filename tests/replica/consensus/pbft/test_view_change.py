@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.members.peer import NewView, PrePrepare, ViewChange
 from dwcp_replica.consensus.effects import MessageRefused, Received, Tick
+from dwcp_runtime.wire.peer import NewView, PrePrepare, ViewChange
 from support.consensus.conversation import WALL_MS, Conversation
 
 

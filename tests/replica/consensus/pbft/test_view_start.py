@@ -4,22 +4,21 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.envelope import Batch, batch_digest
-from dwcp.wire.members.peer import (
+from dwcp.wire.chain import Header
+from dwcp_replica.consensus.effects import Tick
+from dwcp_replica.consensus.log.chain import LogEntry, Point
+from dwcp_replica.consensus.rules.proposals import first_entry
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest
+from dwcp_runtime.wire.peer import (
     Bodies,
     Election,
     Entries,
-    Entry,
     Fetch,
     FetchBodies,
-    Header,
     NewView,
     PrePrepare,
     Status,
 )
-from dwcp_replica.consensus.effects import Tick
-from dwcp_replica.consensus.log.chain import LogEntry, Point
-from dwcp_replica.consensus.rules.proposals import first_entry
 from support.consensus.conversation import WALL_MS
 from support.consensus.scripted_liar import (
     ScriptedLiar,

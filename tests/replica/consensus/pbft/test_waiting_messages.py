@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.members.peer import Bodies, Entry, NewView, PrePrepare
+from dwcp_runtime.wire.log import Entry
+from dwcp_runtime.wire.peer import Bodies, NewView, PrePrepare
 from support.consensus.conversation import Conversation
 
 LIAR = 2

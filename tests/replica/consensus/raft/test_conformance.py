@@ -11,20 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Batch, batch_digest
-from dwcp.wire.members.peer import (
-    Append,
-    Appended,
-    Certificate,
-    Entry,
-    Header,
-    Vote,
-    VoteCertificate,
-    VoteRequest,
-    VoteSig,
-    elect_signing_bytes,
-    vote_signing_bytes,
-)
+from dwcp.wire.chain import Certificate, Header, VoteSig, vote_signing_bytes
 from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.effects import (
     CertificateRecord,
@@ -43,6 +30,15 @@ from dwcp_replica.consensus.raft import election, role
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.rules import tally
 from dwcp_replica.consensus.state.phase import EpochPhase, Phase
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest
+from dwcp_runtime.wire.peer import (
+    Append,
+    Appended,
+    Vote,
+    VoteCertificate,
+    VoteRequest,
+    elect_signing_bytes,
+)
 from support.consensus.conversation import WALL_MS, Conversation
 
 Case = dict[str, Any]

@@ -5,15 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.members.peer import (
-    DoubleVote,
-    Header,
-    PreVote,
-    Transfer,
-    Vote,
-    VoteRequest,
-    vote_signing_bytes,
-)
+from dwcp.wire.chain import Header, vote_signing_bytes
 from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.effects import (
     MessageRefused,
@@ -25,6 +17,8 @@ from dwcp_replica.consensus.effects import (
 )
 from dwcp_replica.consensus.raft import election, role
 from dwcp_replica.consensus.replica import Replica
+from dwcp_runtime.wire.log import DoubleVote
+from dwcp_runtime.wire.peer import PreVote, Transfer, Vote, VoteRequest
 from support.consensus.conversation import WALL_MS, Conversation
 
 

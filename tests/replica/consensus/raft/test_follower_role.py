@@ -7,28 +7,24 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Batch, batch_digest
-from dwcp.wire.epochs import Seal
-from dwcp.wire.members.peer import (
-    Append,
-    Appended,
-    Certificate,
-    Commit,
-    Entry,
-    Equivocation,
-    Header,
-    PeerMessage,
-    Prepare,
-    PrePrepare,
-    VoteCertificate,
-    VoteSig,
-)
+from dwcp.wire.chain import Certificate, Header, VoteSig
 from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.effects import (
     EpochSealed,
     EvidenceFound,
     MessageRefused,
     Received,
+)
+from dwcp_runtime.wire.epochs import Seal
+from dwcp_runtime.wire.log import Batch, Entry, Equivocation, batch_digest
+from dwcp_runtime.wire.peer import (
+    Append,
+    Appended,
+    Commit,
+    PeerMessage,
+    Prepare,
+    PrePrepare,
+    VoteCertificate,
 )
 from support.consensus.conversation import Conversation
 

@@ -7,11 +7,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Batch, batch_digest
-from dwcp.wire.members.peer import Entry, Header, PrePrepare
+from dwcp.wire.chain import Header
 from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.consensus.rules.empty_entries import GAP_MS
 from dwcp_replica.consensus.state.cluster_clock import BEHIND_MS
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest
+from dwcp_runtime.wire.peer import PrePrepare
 from support.consensus.conversation import Conversation
 
 

@@ -7,21 +7,20 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from dwcp.wire.envelope import Batch, batch_digest
-from dwcp.wire.members.peer import (
+from dwcp.wire.chain import Header
+from dwcp.wire.records import Protocol, scope_of
+from dwcp_replica.consensus.effects import Received, TransferDone
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest
+from dwcp_runtime.wire.peer import (
     Append,
     CheckpointVote,
     Commit,
     Entries,
-    Entry,
-    Header,
     PeerMessage,
     Prepare,
     PrePrepare,
 )
-from dwcp.wire.members.state import StableCheckpoint
-from dwcp.wire.records import Protocol, scope_of
-from dwcp_replica.consensus.effects import Received, TransferDone
+from dwcp_runtime.wire.state import StableCheckpoint
 from support.consensus.stateful import Stateful
 
 VICTIM = 3

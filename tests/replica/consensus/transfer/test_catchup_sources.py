@@ -5,11 +5,13 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.epochs import FetchHistory, History, Records
-from dwcp.wire.members.peer import Entries, Header
+from dwcp.wire.chain import Header
+from dwcp.wire.epoch_chain import Records
 from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.rules import peers
 from dwcp_replica.consensus.transfer import catchup
+from dwcp_runtime.wire.epochs import FetchHistory, History
+from dwcp_runtime.wire.peer import Entries
 from dwcp_sim.world.crypto import HashVerifier
 from support.consensus.conversation import Conversation
 from support.consensus.messages import final_run

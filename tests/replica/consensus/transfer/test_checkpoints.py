@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.members.peer import CheckpointVote, vote_signing_bytes
+from dwcp.wire.chain import vote_signing_bytes
 from dwcp.wire.records import scope_of
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import CheckpointStable, Halted, Received, StateDiverged
+from dwcp_runtime.wire.peer import CheckpointVote
 from support.consensus.conversation import Conversation
 
 

@@ -9,15 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.members.peer import Entries, PeerMessage, VoteSig
-from dwcp.wire.members.state import (
-    FetchState,
-    RangeRecords,
-    StableCheckpoint,
-    StateChunk,
-    StatePage,
-    WantedRange,
-)
+from dwcp.wire.chain import VoteSig
 from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest
 from dwcp_replica.consensus.effects import (
     MessageRefused,
@@ -29,6 +21,15 @@ from dwcp_replica.consensus.effects import (
 from dwcp_replica.consensus.state_ranges import listing_of
 from dwcp_replica.consensus.transfer import state_transfer
 from dwcp_replica.store.records import MemoryRecords
+from dwcp_runtime.wire.peer import Entries, PeerMessage
+from dwcp_runtime.wire.state import (
+    FetchState,
+    RangeRecords,
+    StableCheckpoint,
+    StateChunk,
+    StatePage,
+    WantedRange,
+)
 from support.consensus.stateful import Stateful, left_behind
 
 Change = Callable[[PeerMessage], PeerMessage]

@@ -10,12 +10,12 @@ import aiohttp
 import msgspec
 import pytest
 
-from dwcp._net.connection import Incoming
 from dwcp._session.operation_queue import Limits
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.client import Client
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits.channel import Assembler
+from dwcp.net.connection import Incoming
 from dwcp.wire.envelope import ClaimSession, Envelope, Rejected, Reply
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest

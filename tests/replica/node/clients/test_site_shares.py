@@ -10,9 +10,7 @@ import msgspec
 import pytest
 
 from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.epoch_chain import first_page
-from dwcp.wire.epochs import CertifiedRecord
-from dwcp.wire.members.peer import Forward
+from dwcp.wire.epoch_chain import CertifiedRecord, first_page
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.query import Query
 from dwcp.wire.records import ClientIdentity
@@ -25,6 +23,7 @@ from dwcp_replica.node.clients.read_queue import QUERIES_MAX, ReadQueue
 from dwcp_replica.node.engine.site_time import SiteTime
 from dwcp_replica.store.admission_rules import SPARE_PLACES, AdmissionRules, Verdict
 from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.peer import Forward
 from support.replica.site_keys import clients_of, sites_genesis
 
 RECORD = sites_genesis()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from dwcp.crdt import Document
-from dwcp.documents._sync.file import DocumentFile
+from dwcp.documents.file import DocumentFile
 from dwcp_replica.node.documents.frontier_voter import MARKS_MAX, Ages
 from support.client.documents import write
 from support.crdt.people import document, rules, signers

@@ -31,9 +31,7 @@ from dwcp.wire.documents.gossip import (
     ImageRequest,
     Open,
     Processed,
-    Receipts,
     decode_client_gossip,
-    decode_frame,
     decode_replica_gossip,
     encode_gossip,
 )
@@ -42,6 +40,7 @@ from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.gossip import CLIENTS
 from dwcp_replica.net import throttle
 from dwcp_replica.node.documents.member_documents import MemberDocuments
+from dwcp_runtime.wire.gossip import Receipts, decode_frame
 from support.client.members import Members
 from support.replica.mutations import mutated
 from support.replica.wait import until

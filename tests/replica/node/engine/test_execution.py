@@ -9,13 +9,14 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.envelope import Batch, Envelope, EnvelopeBody
-from dwcp.wire.members.peer import Entry, Header
+from dwcp.wire.chain import Header
+from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.operations import OpenSession, Operation, RangeRequest
 from dwcp.wire.records import Settings
 from dwcp_replica.consensus.effects import Applied
 from dwcp_replica.node.engine import runner
 from dwcp_replica.node.running_replica import RunningReplica
+from dwcp_runtime.wire.log import Batch, Entry
 from support.replica.stalled import stalled_replica
 
 READS = 50

@@ -8,16 +8,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dwcp.wire.members.peer import (
-    Bodies,
-    Certificate,
-    Entries,
-    Entry,
-    Header,
-    Status,
-)
+from dwcp.wire.chain import Certificate, Header
 from dwcp_replica.consensus.effects import Received, Saved
 from dwcp_replica.node.engine.inbox import Inbox
+from dwcp_runtime.wire.log import Entry
+from dwcp_runtime.wire.peer import Bodies, Entries, Status
 from support.replica.stalled import count_accepted, stalled_replica
 
 STATUS = Status(0, 1, active=True, last=0, prepared=0, final=0, stable=0)

@@ -12,18 +12,8 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.envelope import Batch, Envelope, batch_digest, envelope_signing_bytes
-from dwcp.wire.members.peer import (
-    Certificate,
-    Commit,
-    Entry,
-    Forward,
-    Header,
-    Prepare,
-    PrePrepare,
-    Status,
-    VoteSig,
-)
+from dwcp.wire.chain import Certificate, Header, VoteSig
+from dwcp.wire.envelope import Envelope, envelope_signing_bytes
 from dwcp_replica.consensus.effects import Ready, Received, Tick
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.net import throttle
@@ -35,6 +25,8 @@ from dwcp_replica.node.engine.signatures import (
     SignatureFinder,
     SignatureGate,
 )
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest
+from dwcp_runtime.wire.peer import Commit, Forward, Prepare, PrePrepare, Status
 from support.replica.stalled import CLIENT, GENESIS, SIGNERS
 from support.replica.wait import until
 

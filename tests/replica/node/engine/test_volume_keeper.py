@@ -14,12 +14,12 @@ import pytest
 
 from dwcp.wire import operations as wire
 from dwcp.wire.envelope import Busy, Reply
-from dwcp.wire.members.volume import MIB, Shares
 from dwcp.wire.records import Settings
 from dwcp_replica.durable import space
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.node.engine import log_compactor, volume_keeper
 from dwcp_replica.node.running_replica import RunningReplica
+from dwcp_runtime.wire.volume import MIB, Shares
 from support.replica.harness import Place, RawClient, Tasks
 from support.replica.wait import until
 

@@ -8,18 +8,17 @@ import msgspec
 import pytest
 
 from dwcp.wire import operations as wire
-from dwcp.wire.members.volume import (
+from dwcp.wire.records import Settings
+from dwcp.wire.reports import DiskReport, DiskReported
+from dwcp_replica.consensus.log.limits import ACCEPTED_INTERVALS
+from dwcp_replica.store.checkpoint_store import REPLACED_PER_LOG_BYTE, CheckpointStore
+from dwcp_runtime.wire.volume import (
     MIB,
-    DiskReport,
-    DiskReported,
     Shares,
     checkpoint_bytes,
     documents_file_bytes,
     largest_quota_bytes,
 )
-from dwcp.wire.records import Settings
-from dwcp_replica.consensus.log.limits import ACCEPTED_INTERVALS
-from dwcp_replica.store.checkpoint_store import REPLACED_PER_LOG_BYTE, CheckpointStore
 from support.store.member_log import MemberLog, unsigned_envelope
 
 HOUR_MS = 3_600_000

@@ -6,7 +6,6 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.wire.codes import Code
-from dwcp.wire.members.leases import LeaseVote, LeaseVoted
 from dwcp.wire.operations import (
     Access,
     AccessSetRequest,
@@ -23,6 +22,7 @@ from dwcp.wire.operations import (
     Result,
     TxnRequest,
 )
+from dwcp.wire.reports import LeaseVote, LeaseVoted
 from dwcp_replica.store import layout
 from dwcp_replica.store.kv.keystore import KeyLimits, KeyStore
 from dwcp_replica.store.kv.leases import CREDITS_PER_RENEWAL, CREDITS_PER_VOTE

@@ -10,7 +10,6 @@ import pytest
 from hypothesis import given
 
 from dwcp.wire.accounts import AccountsResponse, AccountsSetRequest
-from dwcp.wire.members.leases import LeaseVote
 from dwcp.wire.operations import (
     Access,
     AccessSetRequest,
@@ -30,6 +29,7 @@ from dwcp.wire.operations import (
     StatusRequest,
     TxnRequest,
 )
+from dwcp.wire.reports import LeaseVote
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.quota import REQUEST_BYTES
 from dwcp_replica.store.layout import HISTORY, record_bytes

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from dwcp.wire import operations as op
-from dwcp.wire.envelope import Batch
-from dwcp.wire.members.volume import DiskReport
+from dwcp.wire.reports import DiskReport
 from dwcp.wire.sites import Prefix
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv import mvcc, pending_deletes
 from dwcp_replica.store.layout import ATTACHED, LIVE, USAGE, after, record_bytes
 from dwcp_replica.store.sites import prefix_usage
 from dwcp_replica.store.sites.site_quota import WINDOW_MS
+from dwcp_runtime.wire.log import Batch
 from support.store.driver import results_of
 from support.store.failing import of_member
 from support.store.machines import TALLY

@@ -11,7 +11,7 @@ from dwcp.wire.accounts import AccountsSetRequest
 from dwcp.wire.documents.frontiers import FrontierGetRequest
 from dwcp.wire.documents.strategies import DocumentSettings, StrategiesSetRequest
 from dwcp.wire.envelope import decode_results
-from dwcp.wire.members.modes import HandOverRequest
+from dwcp.wire.reports import HandOverRequest
 from dwcp.wire.sites import Prefix
 from dwcp_replica.store.failures import PERMISSION_DENIED as DENIED
 from dwcp_replica.store.kv.keystore import KeyLimits

@@ -18,9 +18,13 @@ from msgspec.structs import replace
 
 from dwcp.errors import DWCPError
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.epoch_chain import RecordChain, successor
-from dwcp.wire.epochs import CertifiedRecord, Records, VoteSig, slot_signing_bytes
-from dwcp.wire.members.switch import AdminSwitch, Switch
+from dwcp.wire.epoch_chain import (
+    CertifiedRecord,
+    RecordChain,
+    Records,
+    slot_signing_bytes,
+    successor,
+)
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import (
     Identity,
@@ -33,6 +37,8 @@ from dwcp.wire.records import (
 )
 from dwcp.wire.status import StatusView
 from dwcp_operator.kube.objects.secrets import data_of
+from dwcp_runtime.wire.epochs import VoteSig
+from dwcp_runtime.wire.switch import AdminSwitch, Switch
 from support.kube.apiserver import Object
 from support.kube.simulated.platform import Kubernetes
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp._net.connection import Incoming
 from dwcp._session.epoch_follower import Confirmations
 from dwcp._session.reply_checker import ReplicaMessage, ReplyChecker, content_of
 from dwcp._watches.watch_core import WatchCore, WatchOutput
+from dwcp.net.connection import Incoming
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import (

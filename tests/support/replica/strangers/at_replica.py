@@ -11,19 +11,12 @@ from typing import Any
 
 import msgspec
 
-from dwcp._net.frame_rules import FrameError
 from dwcp.identity import Ed25519Verifier
+from dwcp.net.frame_rules import FrameError
+from dwcp.wire.chain import Header
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import (
-    Batch,
-    Envelope,
-    EnvelopeBody,
-    Rejected,
-    batch_digest,
-    envelope_signing_bytes,
-)
-from dwcp.wire.hello import Challenge, ClientHello, Hello, ServerHello, client_hello
-from dwcp.wire.members.peer import Entry, Header, PrePrepare
+from dwcp.wire.envelope import Envelope, EnvelopeBody, Rejected, envelope_signing_bytes
+from dwcp.wire.hello import ClientHello, ServerHello, client_hello
 from dwcp.wire.operations import (
     CompactionRequest,
     Compare,
@@ -47,6 +40,7 @@ from dwcp_replica.api.host import GenesisRefusedError
 from dwcp_replica.consensus.effects import MessageRefused, Received
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.net import hello as peer_hello
+from dwcp_replica.net.hello import Challenge, Hello
 from dwcp_replica.node.clients.read_queue import read_query
 from dwcp_replica.node.config import Address, NodeConfig
 from dwcp_replica.node.genesis import MemberGenesis
@@ -56,6 +50,8 @@ from dwcp_replica.store.kv.watch_events import read_page
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.sessions import RefusalReason
 from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.log import Batch, Entry, batch_digest
+from dwcp_runtime.wire.peer import PrePrepare
 from dwcp_sim.world.process import reraise
 from support.consensus.conversation import Conversation
 from support.replica.mutations import Target

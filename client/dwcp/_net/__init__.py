@@ -1,1 +1,0 @@
-"""A client's connections to the members."""

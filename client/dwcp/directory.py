@@ -1,0 +1,134 @@
+"""Reads a client's directory: genesis, client key, certificate authority and epoch records."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import ssl
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from dwcp import errors
+from dwcp.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
+from dwcp.net.tls import ReloadingAuthority, Trust, pinned
+from dwcp.wire.epoch_chain import CertifiedRecord, read_records
+from dwcp.wire.records import EpochRecord, SignedGenesis, check_genesis, decode_genesis, is_complete
+
+CLIENT_KEY_FILE: Final = "client.key"
+GENESIS_FILE: Final = "genesis.msgpack"
+AUTHORITY_FILE: Final = "ca.crt"
+EPOCHS_FILE: Final = "epochs.msgpack"
+
+
+class ClientFiles(Struct, frozen=True):
+    """The files that a client needs from a directory.
+
+    `records` are the unverified records of later epochs: members may have changed since genesis.
+    """
+
+    genesis: SignedGenesis
+    key: Ed25519Signer
+    authority: ssl.SSLContext | None
+    records: tuple[CertifiedRecord, ...]
+
+
+def data_flag(directory: Path) -> str:
+    """The option that names this directory in a suggested command."""
+    return f"--data {shlex.quote(str(directory))}"
+
+
+def no_cluster(directory: Path) -> str:
+    """The error message for a directory that lacks a cluster's files, with advice that fits it."""
+    names = {path.name for path in directory.iterdir()} if directory.is_dir() else set()
+    if "site.key" in names:
+        advice = (
+            "this site has not founded or joined one yet. All sites must apply the same "
+            f"spec.policy, here with `dwcp up -f FILE {data_flag(directory)}`"
+        )
+    elif "cluster.json" in names:
+        advice = f"it has never started. Start it with `dwcp up {data_flag(directory)}`"
+    elif GENESIS_FILE in names:
+        advice = "these are a client's files. This command needs the cluster's own directory"
+    elif names or directory.is_file():
+        advice = "name the right directory"
+    elif directory == Path(".dwcp") and Path(GENESIS_FILE).exists():
+        advice = "the cluster's files are in the current directory. Name it with `--data .`"
+    else:
+        options = "" if directory == Path(".dwcp") else f" --create {data_flag(directory)}"
+        advice = f"create one with `dwcp up{options}`, or name the right directory"
+    return f"no cluster in {directory}: {advice}"
+
+
+def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFiles:
+    """Read the directory, with the client's key in `key_file`. Raises BadCluster."""
+    try:
+        data = (directory / GENESIS_FILE).read_bytes()
+        key = Ed25519Signer.load(directory / key_file)
+        genesis = decode_genesis(data)
+        authority = _authority(directory / AUTHORITY_FILE)
+        records = stored_records(directory)
+    except (FileNotFoundError, NotADirectoryError):
+        raise errors.BadCluster(no_cluster(directory)) from None
+    except (msgspec.DecodeError, KeyFileError, OSError) as error:
+        raise errors.BadCluster(f"the cluster in {directory} cannot be read: {error}") from None
+    return ClientFiles(genesis, key, authority, records)
+
+
+def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
+    """The same from the data of a client's Secret, which stays in memory. Raises BadCluster."""
+    try:
+        authority = None
+        if AUTHORITY_FILE in files:
+            authority = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            authority.minimum_version = ssl.TLSVersion.TLSv1_3
+            authority.load_verify_locations(cadata=files[AUTHORITY_FILE].decode())
+        key = Ed25519Signer(bytes.fromhex(files[CLIENT_KEY_FILE].decode()))
+        records = read_records(files[EPOCHS_FILE]) if EPOCHS_FILE in files else ()
+        return ClientFiles(decode_genesis(files[GENESIS_FILE]), key, authority, records)
+    except (KeyError, ValueError, msgspec.DecodeError, ssl.SSLError):
+        raise errors.BadCluster("the client's Secret is damaged: restore it") from None
+
+
+def status_advice(directory: Path) -> str:
+    """How a client's user can check the cluster. `dwcp status` needs the cluster's directory."""
+    if os.access(directory / "cluster.json", os.R_OK):
+        return f"Check `dwcp status {data_flag(directory)}`"
+    return "Check the cluster's status, and the network between here and its members"
+
+
+def stored_records(directory: Path) -> tuple[CertifiedRecord, ...]:
+    """The directory's records of later epochs, not yet verified.
+
+    Raises msgspec.DecodeError, OSError.
+    """
+    file = directory / EPOCHS_FILE
+    return read_records(file.read_bytes()) if file.exists() else ()
+
+
+def _authority(path: Path) -> ssl.SSLContext | None:
+    """A TLS context that trusts the file's certificates, if it exists. Raises ssl.SSLError."""
+    return ReloadingAuthority.from_file(path) if path.exists() else None
+
+
+def trust_in(directory: Path) -> Trust:
+    """The authority in the directory, or else the members' records. Raises BadCluster."""
+    try:
+        authority = _authority(directory / AUTHORITY_FILE)
+    except OSError as error:
+        raise errors.BadCluster(f"ca.crt in {directory} cannot be used: {error}") from None
+    return pinned if authority is None else lambda _member: authority
+
+
+def verified_genesis(signed: SignedGenesis) -> EpochRecord:
+    """Verify a complete genesis and return its record. Raises BadCluster."""
+    # The genesis decides whose signatures the client trusts from now on.
+    problem = check_genesis(signed, Ed25519Verifier())
+    if problem is None and not is_complete(signed):
+        problem = "not every member has signed the genesis yet: wait until the cluster has started"
+    if problem is not None:
+        raise errors.BadCluster(problem)
+    return signed.record

@@ -1,0 +1,93 @@
+"""Downloads an agreed image in parts, from any source (dwcp.crdt.replication.image_transfer).
+
+All sources are asked for the first part at once. The download continues with the one that answers
+first, so a source that hangs delays nothing. A liar could answer first, and then send a huge false
+image slowly. So each other source waits only as long as it would need for the whole image, judging
+by its first part. It then continues at the same time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Final
+
+from dwcp.crdt import Document, Refused
+from dwcp.crdt.replication.image_transfer import ImageDownload, WrongImage
+from dwcp.limits import transfer_ms
+from dwcp.net.ask import as_answered
+from dwcp.wire.documents.frontiers import Frontier, image_digest
+from dwcp.wire.documents.gossip import IMAGE_PART_BYTES, ImagePart, ImageRequest
+
+PART_S: Final = 5.0
+"""The time for a source to answer, in addition to the time for the bytes."""
+
+
+class ImageFetcher:
+    """Downloads images. `send` sends a message to a source."""
+
+    def __init__(self, send: Callable[[int, ImageRequest], None]) -> None:
+        self._send = send
+        self._asked: dict[tuple[int, ImageRequest], asyncio.Future[ImagePart]] = {}
+
+    async def obtain(
+        self, sources: Iterable[int], document: Document, frontier: Frontier
+    ) -> bytes | None:
+        """An agreed image: computed from the document's operations if possible, or else fetched."""
+        if frontier.number == document.compactions + 1:
+            with suppress(Refused):
+                compute = document.image_input(frontier.heads).image
+                image = await asyncio.to_thread(compute, forgets=frontier.forgets)
+                if image_digest(image) == frontier.image:
+                    return image
+        return await self.fetch(sources, document.name, frontier.image)
+
+    async def fetch(self, sources: Iterable[int], document: str, image: bytes) -> bytes | None:
+        """The image from the first source that has it; None when none does."""
+        turn = asyncio.Lock()
+        downloads = (self._download(one, ImageDownload(document, image), turn) for one in sources)
+        async with as_answered(downloads) as answers:
+            for answer in answers:
+                if (whole := await answer) is not None:
+                    return whole
+        return None
+
+    def take(self, source: int, part: ImagePart) -> None:
+        """Handle a received part. Unexpected parts are dropped."""
+        answer = self._asked.get((source, ImageRequest(part.document, part.image, part.offset)))
+        if answer is not None and not answer.done():
+            answer.set_result(part)
+
+    async def _download(
+        self, source: int, download: ImageDownload, turn: asyncio.Lock
+    ) -> bytes | None:
+        """The image from one source, or None. Faster sources go first."""
+        began_s = time.monotonic()
+        part = await self._ask(source, download.ask())
+        if part is None:
+            return None
+        own_s = (time.monotonic() - began_s) * part.total / IMAGE_PART_BYTES
+        has_turn = False
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PART_S + own_s):
+                has_turn = await turn.acquire()
+        with suppress(WrongImage):
+            while part is not None:
+                if (whole := download.take(part)) is not None:
+                    return whole
+                part = await self._ask(source, download.ask())
+        if has_turn:
+            turn.release()
+        return None
+
+    async def _ask(self, source: int, ask: ImageRequest) -> ImagePart | None:
+        """The source's answer, or None if it takes too long."""
+        answer = self._asked[source, ask] = asyncio.get_running_loop().create_future()
+        try:
+            self._send(source, ask)
+            await asyncio.wait((answer,), timeout=PART_S + transfer_ms(IMAGE_PART_BYTES) / 1000)
+        finally:
+            self._asked.pop((source, ask), None)
+        return answer.result() if answer.done() else None

@@ -1,0 +1,714 @@
+"""The shell of a client: runs the sans-IO session and watches on an event loop.
+
+`Driver` combines `SessionCore` (what to send, and which answers to accept), one `Connection` per
+member, and the event loop's clock. `dwcp.Client` offers the part of it that applications need.
+DWCP's own programs, such as the gateway, get the rest through `driver_of`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import secrets
+import ssl
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+
+import msgspec
+
+from dwcp import errors, rights, tracing
+from dwcp._session.deadlines import Deadlines
+from dwcp._session.epoch_follower import Confirmations, EpochFollower, revoked
+from dwcp._session.in_flight import Output
+from dwcp._session.operation_queue import GROUP_BYTES_MAX, Limits, checked_value
+from dwcp._session.outcomes import Broken, Declined, Shed, TicketOutcome, Unknown, Waiter
+from dwcp._session.reads import SEED_BYTES
+from dwcp._session.session import SessionCore
+from dwcp._session.timeout_message import describe_timeout
+from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.limits import Owner
+from dwcp.net import place
+from dwcp.net.connection import Connection, Incoming
+from dwcp.net.tls import pinned
+from dwcp.results import Answered, Header
+from dwcp.subscription import Subscription, Subscriptions
+from dwcp.wire.codes import Code
+from dwcp.wire.decoders import decoder_of
+from dwcp.wire.documents.names import DocumentDeleteRequest, DocumentNames
+from dwcp.wire.envelope import Busy, ClaimSession, Envelope, Rejected
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
+from dwcp.wire.hello import EpochNotice, GatewayNotice, client_hello
+from dwcp.wire.operations import Failure, Operation, StatusRequest, StatusResponse
+from dwcp.wire.query import Query
+from dwcp.wire.records import EpochRecord, Member
+from dwcp.wire.shared_replies import SharedReplies
+from dwcp.wire.watch import Filter, Page, Pull, watched
+
+if TYPE_CHECKING:  # loaded when a program uses them: most never do
+    import aiohttp
+
+    from dwcp.documents._sync.hooks import Hooks
+    from dwcp.documents._sync.synchronizer import Documents
+    from dwcp.documents.doc import Doc
+    from dwcp.tracing.client_spans import ClientSpans
+
+_Response = TypeVar("_Response")
+_REFUSALS: Final = (Busy, Rejected)
+_decode_pull: Final = decoder_of(Pull)
+_log = logging.getLogger("dwcp")
+
+
+class _HasDriver(Protocol):
+    @property
+    def _driver(self) -> Driver: ...
+
+
+class Driver:
+    """The session, connections, watches and documents of one client. See Client.connect."""
+
+    def __init__(
+        self,
+        genesis: EpochRecord,
+        key: Ed25519Signer,
+        *,
+        deadline_ms: int,
+        limits: Limits | None,
+        authority: ssl.SSLContext | None,
+        document_file: Path | None,
+        via: Collection[str] | None,
+        records: tuple[CertifiedRecord, ...],
+        short_lived: bool,
+    ) -> None:
+        if not short_lived:  # aiohttp is slow to import, and would stall the first epoch change
+            import_module("dwcp.net.http")
+        self.on_busy: Callable[[Owner | None], None] = lambda _owner: None
+        """Called for each call that fails with errors.Busy."""
+        self.on_members: Callable[[], None] = lambda: None
+        """Called when further members can be used."""
+        self.on_notice: Callable[[bytes, GatewayNotice], None] = lambda _member, _notice: None
+        self.place: place.Place = (os.getpid(), None)
+        """Where it may run. `Drivers` adds the loop."""
+        self.releases: set[Callable[[], asyncio.Future[Answered]]] = set()
+        """`close` calls each, and waits for the answer to the request that it has submitted."""
+        self.advice = "Check `dwcp status`"
+        self._genesis = genesis
+        self._deadline_ms = deadline_ms
+        verifier, seed = Ed25519Verifier(), secrets.token_bytes(SEED_BYTES)
+        self._core = SessionCore(genesis, key, verifier, limits, seed)
+        if (fault := self._core.learn(records, 0)) is not None:
+            raise errors.BadCluster(
+                f"the stored epoch records of this cluster are not valid: {fault}"
+            )
+        self._key = key
+        self._revoked = revoked(self._core.checker.records, key.public_key)
+        if self._revoked is not None:
+            raise errors.BadCluster(str(self._revoked))
+        genesis_hash = genesis.hash()
+        self._authority = authority
+        self._sign_hello = lambda hello: client_hello(genesis_hash, key, hello)
+        checker = self._core.checker
+        self._follower = EpochFollower(checker, self._records_of, self._learn)
+        self._confirmations = Confirmations(checker)
+        self._usable = frozenset[int]()
+        self._connections = [self._connection(n) for n in range(checker.n)]
+        assert self._core.reads is not None, "created with a seed"
+        self._core.reads.is_sending = lambda member: self._connections[member].is_receiving
+        self._connection_tasks: dict[int, asyncio.Task[None]] = {}
+        self._watches = Subscriptions(checker, self._send_pull, self._history, self._on_lie)
+        self.has_waiter = self._watches.has_waiter
+        self._document_file, self._via = document_file, None if via is None else frozenset(via)
+        self._documents: Documents | None = None
+        self._claimed_session: int | None = None
+        self._reported_liars: set[str] = set()
+        self._waiters: dict[int, Waiter] = {}
+        self._deadlines = Deadlines(self._on_timeout)
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._running = self._is_closed = False
+        self._failure: BaseException | None = None
+        self._loop: asyncio.AbstractEventLoop
+        self._is_step_scheduled = False
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_ms = math.inf
+        self._spans = self._start_tracing() if tracing.is_enabled() else None
+
+    def _start_tracing(self) -> ClientSpans | None:
+        try:
+            from dwcp.tracing.client_spans import ClientSpans
+        except ImportError as error:  # the program can run without traces
+            _log.warning(
+                "tracing is off (%s): pip install opentelemetry-exporter-otlp-proto-http", error
+            )
+            return None
+        return ClientSpans(self._core, self._connections)
+
+    # --- lifecycle -------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Connect at the first use. Raises ClientClosed or ClientFailed if it cannot work here."""
+        place.check(self.place)
+        if self._is_closed:
+            raise errors.ClientClosed(place.CLOSED)
+        if self._failure is not None:
+            raise self._failed()
+        if not self._running:
+            if (loop := self.place[1]) is None:
+                raise errors.ClientClosed("use an open client: in a coroutine, or a `SyncClient`")
+            self._loop, self._running = loop, True
+            self._start(place.until_cancelled(self._stop), "dwcp-loop")
+            self._start(self._follower.run(), "dwcp-epochs")
+            self._connect()
+
+    def _connect(self) -> None:
+        """Connect to exactly the members of the newest record."""
+        current = self._core.checker.members
+        for number in sorted(current):
+            self._connections[number].url = self._core.checker.peers[number].client
+            if number not in self._connection_tasks:
+                task = self._start(self._connections[number].run(), f"dwcp-member-{number}")
+                self._connection_tasks[number] = task
+        for number in self._connection_tasks.keys() - current:
+            self._connection_tasks.pop(number).cancel()
+            self._connections[number].mark_removed()
+
+    async def close(self) -> None:
+        """Close the session and all connections. See Client.close."""
+        try:
+            if self._running and self._documents is not None:
+                await self._documents.flush()
+            if self._running and (answers := [release() for release in self.releases]):
+                self._is_closed = True  # or a waiter would join its queue again
+                await asyncio.wait(answers)
+        finally:
+            self._stop()
+        if self._tasks:
+            await asyncio.wait(self._tasks)  # each connection sends what is left, and closes
+
+    def close_soon(self) -> None:
+        """Close in the background."""
+        self._closing = asyncio.create_task(self.close())
+
+    def _stop(self) -> None:
+        self._is_closed = True
+        if not self._running or self.place[0] != os.getpid():
+            return
+        for ticket in list(self._waiters):
+            self._fail(
+                ticket, errors.ClientClosed("the client was closed while this call was in progress")
+            )
+        self._watches.fail(
+            errors.ClientClosed("the client was closed while this watch was running")
+        )
+        try:
+            if self._failure is None:
+                self._core.close()
+                self._carry_out(self._core.poll(self._now_ms()))
+        finally:
+            self._running = False
+            self._deadlines.close()
+            if self._timer is not None:
+                self._timer.cancel()
+            for task in self._tasks:
+                task.cancel()
+            self.close_documents()
+
+    def doc(self, name: str) -> Doc:
+        """Open a document. See Client.doc."""
+        from dwcp.documents._sync.synchronizer import Documents
+        from dwcp.documents.doc import Doc
+
+        self.start()
+        if not 1 <= len(name) <= 256 or name.encode(errors="replace").decode() != name:
+            problem = "a document's name must be valid Unicode of 1 to 256 characters"
+            raise errors.Refused(Code.INVALID_ARGUMENT, problem)
+        if self._documents is None:
+            self._documents = Documents(self._hooks(), self._document_file, self._via)
+        self._documents.open(name)
+        return Doc(self._documents, name)
+
+    def close_documents(self) -> None:
+        """Drop all documents from memory. `doc` then starts again, as after a restart.
+
+        One cannot be closed alone: a new copy needs a new session, or its edits could repeat the
+        counters of the old one.
+        """
+        documents, self._documents = self._documents, None
+        if documents is not None:
+            documents.stop()
+
+    async def delete_document(self, name: str, timeout_ms: int | None) -> bool:
+        """See Client.delete_document."""
+        _, deleted = await self.ask(DocumentDeleteRequest(name), DocumentNames, timeout_ms)
+        if self._documents is not None:
+            self._documents.discard(name)
+        return bool(deleted.names)
+
+    def _hooks(self) -> Hooks:
+        """What documents need of this client."""
+        from dwcp.documents._sync.hooks import Hooks
+
+        return Hooks(
+            genesis=self._genesis,
+            signer=self._key,
+            verifier=Ed25519Verifier(),
+            checker=self._core.checker,
+            start=self._start,
+            trust=self._trust,
+            authority=self._authority,
+            answer=self._sign_hello,
+            heard_of=self._follower.heard_of,
+            ask=self.ask,
+            check_running=self.start,
+            place=self.place,
+        )
+
+    def watch(
+        self,
+        key: bytes,
+        range_end: bytes = b"",
+        *,
+        start_revision: int = 0,
+        filters: Sequence[Filter] = (),
+        prev_kv: bool = False,
+        progress: bool = False,
+    ) -> Subscription:
+        """Create a watch that has not started yet. See Client.watch."""
+        interval = watched(key, range_end)
+        if interval is None:
+            raise errors.Refused(Code.INVALID_ARGUMENT, "no key lies in this interval")
+        # Watches share streams and connections, which a malformed or oversized pull would break.
+        if (size_bytes := sum(map(len, interval))) > GROUP_BYTES_MAX:
+            raise errors.TooLarge(size_bytes, GROUP_BYTES_MAX)
+        pull = Pull(0, *interval, (max(start_revision, 0), 0), tuple(filters), prev_kv)
+        checked_value(pull, _decode_pull)
+        return Subscription(
+            self._watches,
+            interval,
+            start_revision,
+            tuple(filters),
+            prev_kv=prev_kv,
+            progress=progress,
+        )
+
+    async def ask(
+        self,
+        operation: Operation,
+        kind: type[_Response],
+        timeout_ms: int | None = None,
+        owner: Owner | None = None,
+        wait_ms: int = 0,
+        *,
+        receipt: bool = False,
+    ) -> tuple[Header, _Response]:
+        """Execute one operation. Raises BrokenAnswer if its result is not of this kind."""
+        answered = await self.execute((operation,), timeout_ms, owner, wait_ms, receipt=receipt)
+        (result,) = answered.results
+        if isinstance(result, Failure):
+            raise rights.refusal(result.code, result.message, operation, self.record)
+        if not isinstance(result, kind):
+            raise errors.BrokenAnswer(f"{operation!r:.100} was answered by {result!r:.100}")
+        return self.header_of(answered), result
+
+    async def execute(
+        self,
+        operations: tuple[Operation, ...],
+        timeout_ms: int | None,
+        owner: Owner | None = None,
+        wait_ms: int = 0,
+        *,
+        receipt: bool = False,
+    ) -> Answered:
+        """Send operations in one envelope, and get the answer. They wait `wait_ms` for others."""
+        future: asyncio.Future[Answered] = asyncio.Future()
+        ticket = self.submit(operations, future, timeout_ms, owner, wait_ms, receipt=receipt)
+        if self._spans is not None:
+            self._spans.start(ticket, operations, future)
+        try:
+            return await future
+        except BaseException:
+            self.withdraw(ticket)
+            raise
+
+    def header_of(self, answered: Answered) -> Header:
+        """The header of an answer."""
+        return Header(self._genesis.cluster_id, answered.revision, answered.index, answered.receipt)
+
+    def submit(
+        self,
+        operations: tuple[Operation, ...],
+        waiter: Waiter,
+        timeout_ms: int | None = None,
+        owner: Owner | None = None,
+        wait_ms: int = 0,
+        *,
+        receipt: bool = False,
+    ) -> int:
+        """Like `execute`, but pass the outcome to `waiter`, so that the caller needs no task.
+
+        Returns a ticket for `withdraw`. Raises errors.DWCPError or TypeError if nothing started.
+        """
+        self.start()
+        if self._revoked is not None:
+            raise self._revoked
+        deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms
+        if math.isnan(deadline_ms):  # also raises TypeError, before anything is queued
+            raise ValueError("timeout_ms is not a number")
+        try:
+            ticket = self._core.submit(
+                operations, deadline_ms, self._now_ms(), owner, wait_ms, receipt=receipt
+            )
+        except errors.Busy:
+            self.on_busy(owner)
+            raise
+        self._waiters[ticket] = waiter
+        self._deadlines.add(self._loop, ticket, deadline_ms)
+        self._wake()
+        return ticket
+
+    def check_room(self, owner: Owner | None) -> None:
+        """Raise errors.Busy if a write would be refused, so that the caller need not prepare it."""
+        try:
+            self._core.check_room(owner, self._now_ms())
+        except errors.Busy:
+            self.on_busy(owner)
+            raise
+
+    def withdraw(self, ticket: int) -> None:
+        """Stop waiting for submitted operations. If they were sent, they may still be executed."""
+        if self._waiters.pop(ticket, None) is not None:
+            self._deadlines.remove(ticket)
+            self._core.cancel(ticket)
+
+    # --- status ----------------------------------------------------------------------------
+
+    @property
+    def liars(self) -> Mapping[str, str]:
+        """The members proven to have lied to this client, and how, by name."""
+        names = self._core.checker.peers
+        lies = {m: f"{what} (a watch)" for m, what in self._watches.core.lies.items()}
+        lies |= {m: lie.describe() for m, lie in self._core.lies.items()}
+        return {names[m].name: lie for m, lie in sorted(lies.items())}
+
+    @property
+    def genesis(self) -> EpochRecord:
+        """The genesis record, which names the first members."""
+        return self._genesis
+
+    @property
+    def public_key(self) -> bytes:
+        """This client's public key."""
+        return self._key.public_key
+
+    @property
+    def record(self) -> EpochRecord:
+        """The newest verified epoch record. It names the current members and clients."""
+        return self._core.checker.records.current
+
+    @property
+    def view(self) -> int:
+        """The view or term in `record`'s epoch that f+1 members have reached, by their replies."""
+        return self._core.view
+
+    @property
+    def chain(self) -> RecordChain:
+        """The verified epoch records."""
+        return self._core.checker.records
+
+    def heard_of(self, epoch: int) -> None:
+        """Fetch the records up to an epoch that f+1 members have reported."""
+        self._follower.heard_of(epoch)
+
+    @property
+    def stamp_ms(self) -> int | None:
+        """The agreed time, up to a minute old. None until enough members have named it."""
+        return self._core.stamp_ms if self._usable or self._core.stamp_ms else None
+
+    @property
+    def needed(self) -> int:
+        """The number of equal replies needed for a request that goes through the log."""
+        return self._core.checker.needed
+
+    @property
+    def reads(self) -> Mapping[str, int]:
+        """Read counts by outcome: "fast", "serializable", or why they fell back to the log."""
+        assert self._core.reads is not None, "created with a seed"
+        return dict(sorted(self._core.reads.counts.items()))
+
+    @property
+    def envelopes(self) -> int:
+        """The number of envelopes that this client has signed."""
+        return self._core.envelopes
+
+    @property
+    def connected(self) -> Mapping[str, bool]:
+        """Which members this client is connected to, by name."""
+        names = self._core.checker.peers
+        numbers = self._core.checker.current
+        return {names[n].name: self._connections[n].up for n in numbers}
+
+    @property
+    def refused(self) -> Mapping[str, int]:
+        """The number of dropped messages from replicas, by reason."""
+        total = self._core.refused + self._watches.core.refused
+        for connection in self._connections:
+            total.update(connection.faults)
+        return dict(sorted(total.items()))
+
+    # --- inside ----------------------------------------------------------------------------
+
+    def _on_timeout(self, ticket: int, deadline_ms: int) -> None:
+        """Fail a call with an error that says what is missing and what to check."""
+        connections = [c for c in self._connections if c.member in self._connection_tasks]
+        progress = describe_timeout(
+            self._core.checker.peers, self._core.progress(ticket), connections, deadline_ms
+        )
+        if missing := self._confirmations.missing:
+            progress += (
+                f"; no quorum has confirmed epoch {self._core.checker.epoch} ({missing} missing)"
+            )
+        # Only a call that never left this client is safe to repeat. One that was sent can still be
+        # executed, however late.
+        if self._core.cancel(ticket):
+            self._fail(ticket, errors.TimedOut(f"{progress}. Nothing was sent. {self.advice}"))
+        else:
+            progress += ". It was sent and may be executed: read before you repeat it"
+            self._fail(ticket, errors.NotEnoughReplies(f"{progress}. {self.advice}"))
+
+    def _start(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        task = asyncio.create_task(coroutine, name=name)
+        task.add_done_callback(self._on_end)
+        self._tasks.add(task)
+        return task
+
+    def _on_end(self, task: asyncio.Task[None]) -> None:
+        """Background tasks should never end. If one does, fail all waiting callers."""
+        if not task.cancelled():
+            self._fail_client(task.get_name(), task.exception() or RuntimeError("it stopped"))
+        elif self._running:
+            self._tasks.remove(task)  # the connection to a former member
+
+    def _fail_client(self, part: str, failure: BaseException) -> None:
+        self._failure = failure
+        _log.critical("the client failed in %s", part, exc_info=failure)
+        for ticket in list(self._waiters):
+            self._fail(ticket, self._failed())
+        self._watches.fail(self._failed())
+
+    def _fail_revoked(self, refusal: errors.Refused) -> None:
+        """Fail all waiting calls, because this client was revoked."""
+        for ticket in list(self._waiters):
+            sent = not self._core.cancel(ticket)
+            self._fail(
+                ticket, errors.Indeterminate(f"{refusal}; this was sent") if sent else refusal
+            )
+        self._watches.fail(refusal)
+
+    def _failed(self) -> errors.ClientFailed:
+        error = errors.ClientFailed(
+            f"this client cannot continue: {self._failure!r}; create a new one"
+        )
+        error.__cause__ = self._failure
+        return error
+
+    def _fail(self, ticket: int, error: errors.DWCPError) -> None:
+        self._deadlines.remove(ticket)
+        waiter = self._waiters.pop(ticket, None)
+        if waiter is not None and not waiter.done():
+            waiter.set_exception(error)
+
+    def _now_ms(self) -> int:
+        return int(self._loop.time() * 1000)
+
+    def _wake(self) -> None:
+        """Step the session after everything else that happens in this turn of the loop."""
+        if not self._is_step_scheduled:
+            self._is_step_scheduled = True
+            self._loop.call_soon(self._step_or_fail)
+
+    def _on_timer(self) -> None:
+        self._timer, self._timer_ms = None, math.inf
+        self._wake()
+
+    def _step_or_fail(self) -> None:
+        self._is_step_scheduled = False
+        if self._running and self._failure is None:
+            try:
+                self._step()
+            except Exception as error:  # noqa: BLE001 - passed on to all callers
+                self._fail_client("dwcp-session", error)
+
+    def _step(self) -> None:
+        now_ms = self._now_ms()
+        self._core.tick(now_ms)
+        if self._core.wants_session(now_ms):
+            self._core.open(secrets.token_bytes(16), now_ms)
+        self._claim_session()
+        self._carry_out(self._core.poll(now_ms))
+        deadline_ms = self._core.deadline_ms()
+        # a timer that rings too early costs less than moving it at every step
+        if deadline_ms is not None and deadline_ms < self._timer_ms:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = self._loop.call_at(deadline_ms / 1000, self._on_timer)
+            self._timer_ms = deadline_ms
+
+    def _claim_session(self) -> None:
+        """Tell the members which session this connection uses, so that it gets the replies."""
+        session = self._core.session
+        if session is not None and session != self._claimed_session:
+            self._claimed_session = session
+            self.tell_members(ClaimSession(session, shared=True))
+
+    def tell_members(self, message: msgspec.Struct, only: bytes | None = None) -> None:
+        """Send a message that is not signed to each connected member, or to the one with a key."""
+        for connection in self._connections:
+            if only in (None, self._core.checker.peers[connection.member].identity):
+                connection.send(msgspec.msgpack.encode(message))
+
+    def _carry_out(self, out: Output) -> None:
+        encoded: tuple[Envelope | Query, bytes] | None = None
+        for member, request in out.send:
+            if encoded is None or encoded[0] is not request:
+                encoded = (request, msgspec.msgpack.encode(request))
+                if self._spans is not None:
+                    self._spans.announce(request.digest())
+            self._connections[member].send(encoded[1])
+        for ticket, outcome in out.outcomes:
+            self._finish(ticket, outcome)
+        for lie in out.lies:
+            self._on_lie(lie.member, lie.describe())
+
+    def _on_lie(self, member: int, description: str) -> None:
+        name = self._core.checker.peers[member].name
+        if (
+            name not in self._reported_liars
+        ):  # one line per member, so that a liar cannot flood the log
+            self._reported_liars.add(name)
+            _log.warning("member %s lied: it %s", name, description)
+
+    def _send_pull(self, member: int, pull: Pull) -> None:
+        self._connections[member].send(msgspec.msgpack.encode(pull))
+
+    async def _history(self) -> tuple[int, int]:
+        """The store's current revision and compaction revision."""
+        header, status = await self.ask(StatusRequest(), StatusResponse)
+        return header.revision, status.compact_revision
+
+    def _finish(self, ticket: int, outcome: TicketOutcome) -> None:
+        if type(outcome) is Answered:
+            self._deadlines.remove(ticket)
+            waiter = self._waiters.pop(ticket, None)
+            if waiter is not None and not waiter.done():
+                waiter.set_result(outcome)
+            return
+        match outcome:
+            case Shed(_, message, owner):
+                self.on_busy(owner)
+                self._fail(ticket, errors.Busy(message))
+            case Declined(code, message):
+                self._fail(ticket, errors.Refused(code, message))
+            case Unknown(message):
+                self._fail(ticket, errors.Indeterminate(f"{message}: read before you repeat it"))
+            case Broken(message):
+                self._fail(ticket, errors.BrokenAnswer(message))
+
+    def _connection(self, number: int) -> Connection[Incoming]:
+        member = self._core.checker.peers[number]
+        return Connection(
+            member=number,
+            identity=member.identity,
+            url=member.client,
+            certificate=member.certificate,
+            authority=self._authority,
+            answer=self._sign_hello,
+            on_change=self._on_change,
+            on_message=self._on_message,
+            on_refusal=self._follower.check_now,
+        )
+
+    def _trust(self, member: Member) -> aiohttp.Fingerprint | ssl.SSLContext:
+        return self._authority or pinned(member)
+
+    async def _records_of(self, member: Member, epoch: int) -> tuple[CertifiedRecord, ...]:
+        from dwcp.net.http import http_session
+        from dwcp.net.member_client import MemberClient, MemberError
+
+        with suppress(MemberError):
+            async with http_session() as http:
+                return await MemberClient.of(http, member, self._trust).records(epoch)
+        return ()
+
+    def _learn(self, records: tuple[CertifiedRecord, ...]) -> None:
+        """Add the valid records, and connect to the members that they name."""
+        before = self._core.checker.epoch
+        fault = self._core.learn(records, self._now_ms())
+        if fault is not None:
+            _log.warning("epoch records were refused: %s", fault)
+        for number in range(len(self._connections), self._core.checker.n):
+            self._connections.append(self._connection(number))
+        self._connect()
+        if self._core.checker.epoch > before:
+            self._watches.epoch_changed()
+        self._revoked = revoked(self._core.checker.records, self._key.public_key)
+        if self._revoked is not None:
+            self._fail_revoked(self._revoked)
+        if self._documents is not None:
+            self._documents.update_members()
+        self._use_members()
+
+    def _on_change(self, member: int, up: bool) -> None:
+        if up:
+            connection = self._connections[member]
+            return self._on_epoch(member, connection.epoch, connection.stamp_ms)
+        self._confirmations.disconnected(member)
+        if sum(self.connected.values()) < self.needed:
+            self._follower.check_later()
+        return self._use_members()
+
+    def _on_epoch(self, member: int, epoch: int, stamp_ms: int) -> None:
+        self._core.heard_time(member, stamp_ms)
+        self._confirmations.named_epoch(member, epoch)
+        self._follower.heard_of(epoch, member)
+        self._use_members()
+
+    def _use_members(self) -> None:
+        """Tell the session and the watches which members they may use."""
+        before, self._usable = self._usable, self._confirmations.usable
+        for member in sorted(before - self._usable):
+            self._watches.changed(member, up=False)
+            self._core.disconnected(member, self._now_ms())
+        for member in sorted(self._usable - before):
+            self._watches.changed(member, up=True)
+            self._claimed_session = None
+            self._core.connected(member)
+            self.on_members()
+        self._wake()
+
+    def _on_message(self, member: int, message: Incoming) -> None:
+        if isinstance(message, EpochNotice):
+            self._on_epoch(member, message.epoch, message.stamp_ms)
+        # Until a quorum has confirmed our record, it may be outdated, and more than f of its
+        # members may be liars. See Confirmations.
+        elif member not in self._usable:
+            return
+        elif isinstance(message, GatewayNotice):
+            self.on_notice(self._core.checker.peers[member].identity, message)
+        elif isinstance(message, SharedReplies):
+            for reply in message.replies:
+                self._on_message(member, reply)
+        elif isinstance(message, Page) or (
+            isinstance(message, _REFUSALS) and self._watches.core.is_mine(member, message.request)
+        ):
+            self._watches.received(member, message)
+        elif self._core.received(member, message, self._now_ms()):
+            self._wake()
+        self._follower.fetch_if_behind()
+
+
+def driver_of(client: _HasDriver) -> Driver:
+    """A client's machinery, for DWCP's own programs. Applications must not rely on it."""
+    return client._driver

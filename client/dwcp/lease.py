@@ -1,0 +1,218 @@
+"""A lease that is renewed while a block of code runs."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from typing import Final, Self
+
+from dwcp import errors
+from dwcp.driver import Driver
+from dwcp.results import Answered
+from dwcp.wire.codes import Code
+from dwcp.wire.operations import (
+    Failure,
+    LeaseGrantRequest,
+    LeaseGrantResponse,
+    LeaseKeepAliveRequest,
+    LeaseKeepAliveResponse,
+    LeaseRevokeRequest,
+    LeaseRevokeResponse,
+)
+
+RENEWALS_PER_TTL: Final = 3
+SAFE_SHARE: Final = 0.9
+"""The part of the time to live that a holder relies on. The rest allows for late timers."""
+REVOKE_S_MAX: Final = 10
+RETRY_S: Final = 0.1
+
+_UNCONFIRMED: Final = "the cluster has not confirmed it in time"
+_log = logging.getLogger("dwcp")
+
+
+class LostSignal(asyncio.Event):
+    """An event with a deadline. `is_set` reads the clock, because a blocked loop runs no timers."""
+
+    _deadline: tuple[asyncio.AbstractEventLoop, asyncio.Handle, float] | None = None
+    """With its time, because uvloop's handle has no `when` if that time has passed."""
+
+    def is_set(self) -> bool:
+        """True if it was set, or its deadline has passed."""
+        is_late = self._deadline is not None and self._deadline[0].time() >= self._deadline[2]
+        return is_late or super().is_set()
+
+    def set_at(self, when_s: float | None) -> None:
+        """Move the deadline to this time of the loop's clock. None removes it."""
+        if self.is_set():
+            self.set()
+        if self._deadline is not None:
+            self._deadline[1].cancel()
+        loop = asyncio.get_running_loop()
+        self._deadline = None if when_s is None else (loop, loop.call_at(when_s, self.set), when_s)
+
+
+class LeaseKeeper:
+    """Renews a lease, and sets `lost` as soon as it has ended or may be about to.
+
+    Members start a lease's timer after the client has sent the renewal. So the lease lasts at least
+    one time to live from then, which the client can measure without hearing from anybody.
+    """
+
+    def __init__(self, driver: Driver, ttl_s: int, lost: LostSignal, lock: str = "") -> None:
+        self.id = 0
+        self.ttl_s = ttl_s
+        self._driver, self._lost = driver, lost
+        self._lock = lock
+        """The name of the lock or election whose key it has, if any."""
+        self._loop = asyncio.get_running_loop()
+        self._renewed_s = -math.inf
+        self._task: asyncio.Task[None] | None = None
+        self._revoked: asyncio.Future[Answered] = self._loop.create_future()
+        self._why_lost = ""
+
+    @property
+    def is_fresh(self) -> bool:
+        """True if the lease is certain to last long enough for another renewal."""
+        until_s = self._renewed_s + self.ttl_s * (1 - 1 / RENEWALS_PER_TTL)
+        return self._task is not None and self._loop.time() < until_s
+
+    async def start(self) -> None:
+        """Grant the lease, and renew it until it is revoked or the client is closed."""
+        sent_s = self._loop.time()
+        _, granted = await self._driver.ask(LeaseGrantRequest(self.ttl_s), LeaseGrantResponse)
+        self._driver.start()  # raises if the client began to close meanwhile
+        self.id, self.ttl_s = granted.id, granted.ttl
+        self._lost.clear()
+        self._extend(sent_s)
+        self._task = asyncio.create_task(self._keep_alive(), name=f"dwcp-lease-{self.id}")
+        self._driver.releases.add(self._on_close)
+
+    def revoke(self) -> None:
+        """Stop renewing the lease, if there is one, and revoke it in the background."""
+        task, self._task = self._task, None
+        if task is None:
+            return
+        task.cancel()
+        if self._lost.is_set():
+            self._why_lost = self._why_lost or _UNCONFIRMED
+        self._lost.set_at(None)
+        self._revoked.add_done_callback(self._on_revoked)
+        timeout_ms = min(self.ttl_s, REVOKE_S_MAX) * 1000
+        try:
+            self._driver.submit((LeaseRevokeRequest(self.id),), self._revoked, timeout_ms)
+        except errors.DWCPError as failed:
+            self._revoked.set_exception(failed)
+
+    async def stop(self) -> None:
+        """Revoke the lease, and wait for that. It continues if the caller is cancelled."""
+        if self._task is not None:
+            self.revoke()
+            await asyncio.wait([self._revoked])
+
+    def report_loss(self, error: BaseException | None) -> None:
+        """After `stop`: raise LockLost if it was lost, or add a note to the block's own `error`."""
+        if self._why_lost:
+            self._lost.set()
+            name = self._lock or f"lease {self.id}"
+            message = f"{name} was lost during its block: {self._why_lost}"
+            if error is None:
+                raise errors.LockLost(f"{message}. Check the block's work before you repeat it")
+            error.add_note(message)
+
+    async def renew(self) -> bool:
+        """Try to renew the lease now. Returns False if it has ended."""
+        sent_s, request = self._loop.time(), LeaseKeepAliveRequest(self.id)
+        try:
+            _, renewed = await self._driver.ask(request, LeaseKeepAliveResponse, self.ttl_s * 1000)
+        except errors.DWCPError as failed:
+            _log.warning("lease %d was not renewed, trying again: %s", self.id, failed)
+            await asyncio.sleep(RETRY_S)
+            return True
+        if not renewed.ttl:
+            _log.warning("lease %d has ended", self.id)
+            self._lost.set()
+        elif sent_s > self._renewed_s:
+            self._extend(sent_s)
+        return bool(renewed.ttl)
+
+    def _extend(self, sent_s: float) -> None:
+        self._renewed_s = sent_s
+        self._lost.set_at(sent_s + self.ttl_s * SAFE_SHARE)
+
+    async def _keep_alive(self) -> None:
+        # This goes on after `lost`: an outage of the cluster does not end a lease.
+        sent_s = self._renewed_s
+        while True:
+            await asyncio.sleep(sent_s + self.ttl_s / RENEWALS_PER_TTL - self._loop.time())
+            sent_s = self._loop.time()
+            if not await self.renew():
+                return
+
+    def _on_close(self) -> asyncio.Future[Answered]:
+        if self._task is not None:
+            self._why_lost = "the client was closed"
+            self._lost.set()
+            self.revoke()
+        return self._revoked
+
+    def _on_revoked(self, revoked: asyncio.Future[Answered]) -> None:
+        self._driver.releases.discard(self._on_close)
+        match revoked.exception() or revoked.result().results[0]:
+            case LeaseRevokeResponse(deleted=0) if self._lock:
+                self._why_lost = "its key was deleted"
+            case LeaseRevokeResponse():
+                if self._why_lost == _UNCONFIRMED:  # it has lasted, so `lost` was only a warning
+                    self._why_lost = ""
+            case Failure(code=Code.NOT_FOUND):
+                self._why_lost = "the lease has expired or was revoked"
+            case failed:
+                _log.warning("lease %d was not revoked and will expire: %s", self.id, failed)
+
+
+class Lease:
+    """A lease that lives as long as an `async with` block. Get one from `Client.lease`.
+
+    It is renewed three times per time to live. A failed renewal is logged and retried. If the
+    revocation at the end fails, that is logged, too, and the lease expires by itself.
+
+    The end of the block raises `LockLost` if the lease was lost, as for a `Lock`.
+
+    Attributes:
+        id: The lease's ID, for `put`. It is 0 before the block begins.
+        ttl_s: The granted time to live, in seconds.
+        lost: An `asyncio.Event` that is set when a renewal finds that the lease has ended. If
+            no renewal succeeds, it is set before the lease can have expired. Renewals continue.
+
+    Example:
+        >>> async with client.lease(10) as lease:
+        ...     await client.put("workers/me", "here", lease=lease.id)
+        ...     print(lease.ttl_s, lease.lost.is_set())
+        10 False
+    """
+
+    def __init__(self, driver: Callable[[], Driver], ttl_s: int) -> None:
+        self.id = 0
+        self.ttl_s = ttl_s
+        self.lost = LostSignal()
+        self._driver = driver
+        self._keeper: LeaseKeeper | None = None
+
+    async def __aenter__(self) -> Self:
+        if self._keeper is not None:
+            raise RuntimeError("this lease is in use: get a new object for each block")
+        self._keeper = LeaseKeeper(self._driver(), self.ttl_s, self.lost)
+        try:
+            await self._keeper.start()
+        except BaseException:
+            self._keeper = None
+            raise
+        self.id, self.ttl_s = self._keeper.id, self._keeper.ttl_s
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        keeper, self._keeper = self._keeper, None
+        if keeper is not None:
+            await keeper.stop()
+            keeper.report_loss(error)

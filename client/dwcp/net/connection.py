@@ -1,0 +1,191 @@
+"""A WebSocket to one replica, with handshake, keep-alive and reconnection.
+
+The replica speaks first (a nonce); the client signs the nonce and the replica's public key with
+its own. After that, envelopes go out and replies come in, as binary MessagePack frames.
+This module only decodes frames and passes them on. After an invalid frame, it closes the connection
+and counts the reason.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import ssl
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, Generic, TypeVar
+
+import msgspec
+
+from dwcp._session.reply_checker import ReplicaMessage
+from dwcp.limits import Backoff
+from dwcp.limits.channel import PART_BYTES, Assembler
+from dwcp.net.frame_rules import FrameError
+from dwcp.net.websocket import WebSocket, WrongCertificateError
+from dwcp.wire.decoders import decoder_of
+from dwcp.wire.hello import ClientHello, EpochNotice, GatewayNotice, ServerHello
+from dwcp.wire.shared_replies import SharedReplies
+from dwcp.wire.watch import Page
+
+RECONNECT: Final = Backoff(50, 5000)
+CONNECT_S_MAX: Final = 10.0
+REFUSALS: Final = ("hello-unknown-client", "revoked")
+"""The close reasons that a replica sends to an unknown or revoked client."""
+
+_random: Final = random.SystemRandom()
+
+
+_decode_hello: Callable[[bytes], ServerHello] = decoder_of(ServerHello)
+Incoming = ReplicaMessage | SharedReplies | Page | EpochNotice | GatewayNotice
+"""What a replica sends over a connection."""
+_decode_message: Callable[[bytes], Any] = decoder_of(Incoming)
+MessageT = TypeVar("MessageT")
+"""The type of the messages that replicas send over a connection."""
+
+
+class Connection(Generic[MessageT]):
+    """Keeps a connection to one replica open. While it is down, `problem` says why.
+
+    `on_refusal` is called if the replica does not know this client's key, or if its own key differs
+    from its record. Either side may then know a later epoch.
+
+    Over HTTPS, the replica's certificate must be signed by `authority`, or else have the SHA-256
+    `certificate`.
+    """
+
+    def __init__(
+        self,
+        *,
+        member: int,
+        identity: bytes,
+        url: str,
+        certificate: bytes,
+        authority: ssl.SSLContext | None = None,
+        answer: Callable[[ServerHello], ClientHello],
+        on_change: Callable[[int, bool], None],
+        on_message: Callable[[int, MessageT], None],
+        on_refusal: Callable[[], None] = lambda: None,
+        path: str = "/dwcp/v1/connect",
+        decode: Callable[[bytes], MessageT] | None = None,
+        until_ready: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        self.member = member
+        self.up = False
+        self.traces = False
+        self.epoch = self.stamp_ms = 0
+        """The epoch and the agreed time that the replica named when it greeted this client."""
+        self.problem = "not tried yet"
+        self.faults: Counter[str] = Counter()
+        self._identity = identity
+        self.url = url
+        """The member's base URL. A new one is used for the next attempt."""
+        self._path = path
+        self._trust = authority or certificate
+        self._answer = answer
+        self._on_change = on_change
+        self._on_message, self._until_ready = on_message, until_ready
+        self._on_refusal = on_refusal
+        self._decode: Callable[[bytes], MessageT] = decode or _decode_message
+        self._socket: WebSocket | None = None
+        self._assembler, self._receipts = Assembler(self._confirm), 0
+
+    @property
+    def is_receiving(self) -> bool:
+        """True if a part of the next frame has arrived."""
+        is_between_parts = time.monotonic() * 1000 < self._assembler.busy_until_ms
+        return self._socket is not None and (is_between_parts or self._socket.held_bytes > 0)
+
+    def send(self, frame: bytes) -> None:
+        """Send a frame, if connected. Dropped frames are counted, and the session resends them."""
+        if self._socket is not None and not self._socket.send(frame):
+            self.faults["queue-full"] += 1
+
+    async def run(self) -> None:
+        """Connect, exchange frames, and reconnect after failures, until cancelled."""
+        failures = 0
+        while True:
+            is_lasting = await self._run_once()
+            failures = 0 if self.up else failures + 1
+            if self.up:
+                self._set_state(up=False)
+            wait_ms = RECONNECT.longest_ms if is_lasting else RECONNECT.wait_ms(failures)
+            await asyncio.sleep(wait_ms * _random.uniform(0.5, 1.0) / 1000)
+
+    def mark_removed(self) -> None:
+        """Mark the connection as unused, because the replica is no longer a member."""
+        self.problem = "no longer a member"
+        if self.up:
+            self._set_state(up=False)
+
+    async def _run_once(self) -> bool:
+        """Serve one connection. True if the next attempt would probably end in the same way."""
+        socket = WebSocket()
+        try:
+            async with asyncio.timeout(CONNECT_S_MAX):
+                await socket.connect(f"{self.url.rstrip('/')}{self._path}", self._trust)
+            async with asyncio.timeout(CONNECT_S_MAX):
+                self._greet(socket, await socket.receive())
+            self._socket = socket
+            self._set_state(up=True)
+            while True:
+                part = await socket.receive()
+                if self._until_ready is not None:
+                    await self._until_ready()
+                self._received(part)
+        except WrongCertificateError:
+            self.problem = "its TLS certificate differs from the one in its record"
+            self.faults["certificate"] += 1
+        except FrameError as fault:
+            self.problem = f"the member did not speak the protocol ({fault.reason})"
+            self.faults[fault.reason] += 1
+        except OSError as error:  # also TimeoutError and ssl.SSLError
+            if socket.close_reason == "too-many-connections":
+                self.problem = "it has too many connections: close some clients, or use a gateway"
+                return True
+            if socket.close_reason not in REFUSALS:
+                is_refused = isinstance(error, ConnectionRefusedError)
+                self.problem = "connection refused" if is_refused else str(error) or "no answer"
+                return False
+            self.problem = "it does not know this client's key"
+            self._on_refusal()
+        finally:
+            self._socket = None
+            self._assembler, self._receipts = Assembler(self._confirm), 0
+            await socket.close()
+        return True
+
+    def _greet(self, socket: WebSocket, frame: bytes) -> None:
+        try:
+            hello = _decode_hello(frame)
+        except msgspec.DecodeError:
+            raise FrameError("bad-hello") from None
+        # The client signs the nonce together with this key. If it signed for any key, a liar could
+        # pass on another member's greeting, and log in there with our answer.
+        if hello.identity != self._identity:
+            self._on_refusal()  # it may have changed its key
+            raise FrameError("another-member")
+        self.traces, self.epoch, self.stamp_ms = hello.traces, hello.epoch, hello.stamp_ms
+        socket.send(msgspec.msgpack.encode(self._answer(hello)))
+
+    def _confirm(self) -> None:
+        self._receipts += 1
+        # A liar that sends tiny parts and reads nothing would make millions of receipts pile up.
+        if self._socket and self._receipts * PART_BYTES > 2 * self._socket.received_bytes:
+            raise FrameError("malformed-frame")
+        self.send(b"")
+
+    def _received(self, part: bytes) -> None:
+        if (frame := self._assembler.take(part, time.monotonic() * 1000)) is None:
+            return
+        try:
+            message = self._decode(frame)
+        except msgspec.DecodeError:
+            raise FrameError("undecodable") from None
+        self._on_message(self.member, message)
+
+    def _set_state(self, *, up: bool) -> None:
+        self.up = up
+        if up:
+            self.problem = ""
+        self._on_change(self.member, up)

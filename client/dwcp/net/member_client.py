@@ -1,0 +1,304 @@
+"""The one client for asking members over HTTP (docs/design/limits.md, Asking members).
+
+A member may lie, and its site also controls its DNS name and its TLS. Whatever it does can only
+fail that exchange: callers see a MemberError, and no other exception.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import secrets
+import ssl
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple, Self, TypeVar
+
+import aiohttp
+import msgspec
+
+from dwcp._session.epoch_follower import ASK_S_MAX
+from dwcp.identity import Ed25519Verifier
+from dwcp.limits.transfer import TLS_RECORD_BYTES, transfer_ms
+from dwcp.net.ask import as_answered
+from dwcp.net.tls import Trust
+from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, Records
+from dwcp.wire.quorum import quorum
+from dwcp.wire.records import (
+    EpochRecord,
+    Member,
+    SignedGenesis,
+    check_genesis,
+    decode_genesis,
+    scope_of,
+)
+from dwcp.wire.status import EvidenceView, StatusView, plain
+
+ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
+BRIEF_BYTES_MAX: Final = 64 * 1024
+"""For a status, a confirmation or an error. Bytes buy time, and callers wait for these."""
+PROOFS_MAX: Final = 256
+"""A member keeps no more. Each takes time to check, and a liar can publish thousands."""
+
+T = TypeVar("T")
+ClientT = TypeVar("ClientT", bound="MemberClient")
+
+_decode_status: Callable[[bytes], StatusView] = json_decoder_of(StatusView)
+_decode_records: Callable[[bytes], Records] = canonical_decoder_of(Records)
+_decode_evidence: Callable[[bytes], list[EvidenceView]] = json_decoder_of(list[EvidenceView])
+_decode_readiness: Callable[[bytes], dict[str, str]] = json_decoder_of(dict[str, str])
+
+
+class MemberError(Exception):
+    """A member gave no usable answer.
+
+    `reason` is one short line that is safe to show. `status` is the HTTP status of a refusal.
+    """
+
+    def __init__(self, what: str, reason: str = "", status: int | None = None) -> None:
+        self.reason, self.status = plain(reason, 500), status
+        super().__init__(f"{what}: {self.reason}" if reason else what)
+
+
+class StartingError(MemberError):
+    """A member cannot sign its status yet, because it has no genesis."""
+
+
+class Answer(NamedTuple):
+    """A complete response."""
+
+    headers: Mapping[str, str]
+    body: bytes
+
+
+@dataclass
+class MemberClient:
+    """One member's API at `url`. All methods raise MemberError.
+
+    `http` comes from `open_session`. Without `tls`, any certificate is accepted, so use only
+    answers that are signed. `timeout_s` grows with the bytes that are sent and that arrive.
+    """
+
+    http: aiohttp.ClientSession
+    name: str
+    url: str
+    tls: aiohttp.Fingerprint | ssl.SSLContext | None = None
+    timeout_s: float = ASK_S_MAX
+
+    @classmethod
+    def of(cls, http: aiohttp.ClientSession, member: Member, trust: Trust | None = None) -> Self:
+        """The client for the address in a member's record."""
+        return cls(http, member.name, member.client, trust(member) if trust else None)
+
+    async def status(self, genesis: EpochRecord, key: bytes) -> StatusView:
+        """The member's status, if it is signed with this key."""
+        # Without a nonce, a replayed status could make a stopped member look ready, and a rolling
+        # restart would then take away the quorum.
+        nonce = secrets.token_bytes(32)
+        headers, body = await self.request("GET", f"/dwcp/v1/status?nonce={nonce.hex()}")
+        if "DWCP-Signature" not in headers:
+            raise StartingError(f"{self.name} is starting")
+        signed = scope_of(genesis, genesis).signing_bytes("status", nonce + body)
+        with contained(f"the status of {self.name} is not valid"):
+            if not Ed25519Verifier.check(key, signed, base64.b64decode(headers["DWCP-Signature"])):
+                raise ValueError("the signature does not verify")
+        with contained(f"the status of {self.name} is malformed"):
+            status = _decode_status(body)
+            msgspec.msgpack.encode(status)  # JSON lets a liar send numbers beyond 64 bits
+        # Reports are counted by name, so a member must not speak as another one.
+        if status.name != self.name:
+            raise MemberError(f"{self.name} signed the status of {plain(status.name, 63)}")
+        return status
+
+    async def records(self, after: int) -> tuple[CertifiedRecord, ...]:
+        """One page of the records after this epoch. `RecordChain.extend` verifies them."""
+        return (await self.fetch(f"/dwcp/v1/epochs?from={after}", _decode_records)).records
+
+    async def genesis(self) -> SignedGenesis | None:
+        """The member's genesis with verified signatures, or None if it has none."""
+        try:
+            return checked_genesis(self.name, await self.fetch("/dwcp/v1/genesis", bytes))
+        except MemberError as error:
+            if error.status == 404:
+                return None
+            raise
+
+    async def evidence(self) -> list[EvidenceView]:
+        """The proofs that the member holds against others. `proven_liar` verifies them."""
+        return (await self.fetch("/dwcp/v1/evidence", _decode_evidence))[:PROOFS_MAX]
+
+    async def why_not_ready(self) -> str:
+        """Empty if the member says that it votes. This is not signed, so only display it."""
+        answer = await self.request("GET", "/readyz", accepted=range(200, 600))
+        try:
+            return plain(_decode_readiness(answer.body).get("reason", ""))
+        except msgspec.DecodeError:
+            return "nothing that can be read"
+
+    async def fetch(
+        self, path: str, decode: Callable[[bytes], T], data: bytes = b"", **options: Any
+    ) -> T:
+        """Get a path, or post `data` to it, and decode the answer. For `options`, see `request`."""
+        options.setdefault("bytes_max", ANSWER_BYTES_MAX)
+        answer = await self.request("POST" if data else "GET", path, data, **options)
+        with contained(f"the answer of {self.name} is malformed"):
+            return decode(answer.body)
+
+    async def request(
+        self,
+        method: str,
+        path: str,
+        data: bytes = b"",
+        *,
+        headers: Mapping[str, str] | None = None,
+        accepted: Iterable[int] = range(200, 300),
+        bytes_max: float = BRIEF_BYTES_MAX,
+        sink: Callable[[bytes], object] | None = None,
+    ) -> Answer:
+        """Send a request, and read the answer. A status that is not `accepted` is a refusal.
+
+        `sink` gets the body piece by piece instead. Its errors, such as a full disk, are not the
+        member's, and are raised unchanged.
+        """
+        now_s, silent = asyncio.get_running_loop().time, f"{self.name} does not answer"
+        ends_s = now_s() + self.timeout_s + transfer_ms(len(data)) / 1000
+        pause_s_max = self.timeout_s + transfer_ms(TLS_RECORD_BYTES) / 1000
+
+        async def in_time(step: Awaitable[T]) -> T:
+            with contained(silent):
+                async with asyncio.timeout_at(ends_s):
+                    return await step
+
+        url, tls = self.url.rstrip("/") + path, self.tls or False
+        if tls and not url.startswith("https://"):  # aiohttp would skip the check
+            raise MemberError(silent, "its address does not begin with https://")
+        asking = self.http.request(method, url, data=data or None, headers=headers, ssl=tls)
+        async with await in_time(asking) as response:
+            body, size = bytearray(), 0
+            if is_refusal := response.status not in accepted:
+                sink, bytes_max = None, BRIEF_BYTES_MAX
+            while piece := await in_time(response.content.readany()):
+                if (size := size + len(piece)) > bytes_max:
+                    raise MemberError(f"the answer of {self.name} is longer than {bytes_max} bytes")
+                (sink or body.extend)(piece)
+                # Time cannot be saved up: a member that stops after a gigabyte would have hours.
+                ends_s = min(ends_s + transfer_ms(len(piece)) / 1000, now_s() + pause_s_max)
+        if is_refusal:
+            text = body.decode(errors="replace")
+            raise MemberError(f"{self.name} answers {response.status}", text, response.status)
+        return Answer(response.headers, bytes(body))
+
+
+@contextmanager
+def contained(what: str) -> Iterator[None]:
+    """Turn any exception into a MemberError, around code whose input another party controls.
+
+    No list of exceptions would be complete. For example, aiohttp raises ValueError if a name
+    resolves to 0.0.0.0, and the certificate there is another one.
+    """
+    try:
+        yield
+    except TimeoutError as error:
+        raise MemberError(what, "no answer in time") from error
+    except aiohttp.ServerFingerprintMismatch as error:
+        raise MemberError(what, "its TLS certificate is not the one in its record") from error
+    except aiohttp.ClientConnectorError as error:
+        is_tls = isinstance(error, aiohttp.ClientSSLError)
+        raise MemberError(what, str(error) if is_tls else "not reachable") from error
+    except Exception as error:
+        raise MemberError(what, str(error) or type(error).__name__) from error
+
+
+def checked_genesis(name: str, body: bytes) -> SignedGenesis:
+    """Decode a member's genesis and verify its signatures. Raises MemberError."""
+    with contained(f"the genesis that {name} holds is malformed"):
+        signed = decode_genesis(body)
+        problem = check_genesis(signed, Ed25519Verifier())
+    if problem is not None:
+        raise MemberError(f"the genesis that {name} holds is not valid", problem)
+    return signed
+
+
+# --- several members -------------------------------------------------------------------------
+
+
+def clients_of(
+    http: aiohttp.ClientSession, members: Iterable[Member], trust: Trust | None = None
+) -> list[MemberClient]:
+    """A client for each name. The last member with that name counts."""
+    by_name = {member.name: member for member in members}
+    return [MemberClient.of(http, member, trust) for member in by_name.values()]
+
+
+async def ask_all(
+    clients: Iterable[ClientT],
+    ask: Callable[[ClientT], Awaitable[T]],
+    is_enough: Callable[[dict[str, T]], object] = lambda _: False,
+    patience_s: float = 0.0,
+) -> tuple[dict[str, T], dict[str, str]]:
+    """Ask all at once. Returns the answers, and the messages of MemberErrors, each by name.
+
+    Once the answers are enough, the remaining members get `patience_s`.
+    """
+    answers: dict[str, T] = {}
+    problems: dict[str, str] = {}
+
+    async def ask_one(client: ClientT) -> None:
+        try:
+            answers[client.name] = await ask(client)
+        except MemberError as error:
+            problems[client.name] = str(error)
+
+    async with as_answered(map(ask_one, clients)) as calls:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit:
+                for call in calls:
+                    await call
+                    if limit.when() is None and is_enough(answers):
+                        limit.reschedule(asyncio.get_running_loop().time() + patience_s)
+    return answers, problems
+
+
+def is_quorum(record: EpochRecord, answers: Mapping[str, object]) -> bool:
+    """Whether a quorum of this record's members has answered."""
+    count = sum(member.name in answers for member in record.members)
+    return count >= quorum(len(record.members), record.trust)
+
+
+async def ask_statuses(
+    chain: RecordChain, clients: Iterable[MemberClient], **options: Any
+) -> tuple[dict[str, StatusView], dict[str, str]]:
+    """Like `ask_all`, for the verified status of those that are current members."""
+    keys = {member.name: member.identity for member in chain.current.members}
+    current = (client for client in clients if client.name in keys)
+    return await ask_all(current, lambda one: one.status(chain.genesis, keys[one.name]), **options)
+
+
+async def follow_chain(
+    chain: RecordChain,
+    connect: Callable[[tuple[Member, ...]], Iterable[MemberClient]],
+    on_fault: Callable[[str, str], object] = lambda _name, _message: None,
+) -> bool:
+    """Fetch, verify and add the records up to the newest. False if nobody answers in the end.
+
+    Each round asks the clients that `connect` returns for the members of genesis and of the newest
+    record so far. The first round that brings no new record is the last.
+    """
+
+    async def ask(client: MemberClient) -> None:
+        if fault := chain.extend(await client.records(chain.current.epoch)):
+            on_fault(client.name, f"{client.name} sent invalid epoch records: {fault}")
+
+    while True:
+        known = chain.current
+        # With fewer answers than a quorum, a quick liar could hide a later epoch. Waiting for all
+        # of them would let one hung member delay every command.
+        answers, _ = await ask_all(
+            connect((*chain.genesis.members, *known.members)),
+            ask,
+            lambda answers: chain.current is not known or is_quorum(known, answers),  # noqa: B023
+        )
+        if chain.current is known:
+            return bool(answers)

@@ -1,0 +1,205 @@
+"""A client's WebSocket: the protocol core of `websockets` on a transport of asyncio.
+
+Members use aiohttp's WebSocket. A client does not, because importing aiohttp would make a command
+such as `dwcp get` take half as long again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import ssl
+from collections import deque
+from contextlib import suppress
+from typing import Final, cast
+
+from websockets.client import ClientProtocol
+from websockets.exceptions import PayloadTooBig
+from websockets.frames import Close, Frame, Opcode
+from websockets.protocol import State
+from websockets.uri import parse_uri
+
+from dwcp import system
+from dwcp.net import frame_rules
+from dwcp.net.frame_rules import FrameError
+from dwcp.net.resolve import resolve
+from dwcp.net.tls import client_context
+from dwcp.system import abort_transport
+from dwcp.wire.decoders import MAX_FRAME_BYTES
+
+HEARTBEAT_S: Final = 5.0
+SEND_BUFFER_BYTES_MAX: Final = 32 * 1024 * 1024
+"""The limit for unsent data. Further frames are dropped, and the session resends them."""
+UNREAD_BYTES_MAX: Final = 256 * 1024
+SLICE_BYTES: Final = 16 * 1024
+"""This much is parsed at once, so that a flood of tiny frames cannot stall the event loop."""
+
+
+class WrongCertificateError(ConnectionError):
+    """The replica's certificate differs from the one in its record."""
+
+
+class WebSocket(asyncio.Protocol):
+    """One connection to a replica. Its owner must `close` it, even if `connect` fails."""
+
+    def __init__(self) -> None:
+        self.received_bytes = 0
+        self.held_bytes = 0
+        """What has arrived of frames that `receive` has not returned yet."""
+        self.close_reason = ""
+        """What the replica said when it closed the connection."""
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport | None = None
+        """Reset to None on close, because uvloop raises RuntimeError for any later call."""
+        self._unread = bytearray()
+        self._frames: deque[Frame] = deque()
+        self._changed, self._lost = asyncio.Event(), asyncio.Event()
+        self._pings = frame_rules.ping_allowance()
+        self._frame_count = self._silent_heartbeats = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def connect(self, url: str, trust: bytes | ssl.SSLContext) -> None:
+        """Open the connection, always with TLS. Raises OSError.
+
+        `trust` has the authorities to accept, or is the SHA-256 of the certificate.
+        """
+        with frame_rules.connecting():
+            uri = parse_uri(url.replace("http", "ws", 1))
+            self._core = ClientProtocol(uri, max_size=MAX_FRAME_BYTES)
+            tls = client_context() if isinstance(trust, bytes) else trust
+            transport = await self._open(uri.host, uri.port, tls)
+            system.keep_alive(transport)
+            if self._transport is not None and (socket := transport.get_extra_info("socket")):
+                system.private_files[self] = socket.fileno
+            # Before anything is sent: an impostor could otherwise read keys and values.
+            if isinstance(trust, bytes):
+                shown = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+                if hashlib.sha256(shown).digest() != trust:
+                    raise WrongCertificateError
+            self._core.send_request(self._core.connect())
+            self._flush()
+            while self._core.state is State.CONNECTING:
+                await self._parse_more()
+        self.held_bytes = 0
+        self._timer = self._loop.call_later(HEARTBEAT_S, self._heartbeat)
+
+    async def _open(self, host: str, port: int, tls: ssl.SSLContext) -> asyncio.Transport:
+        addresses = await resolve(host, port)
+        while True:
+            try:
+                transport, _ = await self._loop.create_connection(
+                    lambda: self, *addresses.pop(0), ssl=tls, server_hostname=host
+                )
+            except BaseException as error:
+                self._abort()  # TLS would wait for the replica to close its side
+                self._transport = None  # uvloop won't call `connection_lost`
+                was_reached = isinstance(error, ssl.SSLError) or self._lost.is_set()
+                if was_reached or not addresses or not isinstance(error, OSError):
+                    raise
+            else:
+                return transport
+
+    async def receive(self) -> bytes:
+        """The next binary frame. Raises FrameError, and ConnectionError at the end."""
+        self._frame_count += 1
+        if not self._frame_count % frame_rules.FRAMES_PER_TURN:
+            await asyncio.sleep(0)
+        while True:
+            while not self._frames:
+                await self._parse_more()
+            frame = self._frames.popleft()
+            kind, data = frame.opcode, bytes(frame.data)
+            self.held_bytes = max(0, self.held_bytes - len(data) - frame_rules.HEADER_BYTES_MAX)
+            if kind is Opcode.BINARY and frame.fin:
+                return data
+            if kind is Opcode.CLOSE:
+                self.close_reason = Close.parse(data).reason
+                raise ConnectionError("the member closed the connection")
+            if kind not in (Opcode.PING, Opcode.PONG):
+                raise FrameError("text-frame" if kind is Opcode.TEXT else "malformed-frame")
+            if not self._pings.take(None, 1, self._loop.time() * 1000):
+                raise FrameError("ping-flood")
+
+    async def _parse_more(self) -> None:
+        if error := self._core.parser_exc:
+            raise FrameError("oversize" if isinstance(error, PayloadTooBig) else "malformed-frame")
+        while not self._unread:
+            if self._transport is None:
+                raise ConnectionError("the member closed the connection, or went silent")
+            self._changed.clear()
+            if not self._transport.is_closing():
+                self._transport.resume_reading()
+            await self._changed.wait()
+        self._core.receive_data(bytes(self._unread[:SLICE_BYTES]))
+        del self._unread[:SLICE_BYTES]
+        if self._core.handshake_exc:
+            raise ConnectionError(f"it does not open a WebSocket: {self._core.handshake_exc}")
+        self._frames.extend(one for one in self._core.events_received() if isinstance(one, Frame))
+        self._flush()  # the answers to pings
+
+    def send(self, frame: bytes) -> bool:
+        """Send a frame, unless the connection is closing. False if the send buffer is full."""
+        if self._core.state is State.OPEN:
+            self._core.send_binary(frame)
+        return self._flush()
+
+    def _flush(self) -> bool:
+        data = b"".join(self._core.data_to_send())
+        if data and self._transport is not None and not self._transport.is_closing():
+            if self._transport.get_write_buffer_size() > SEND_BUFFER_BYTES_MAX:
+                return False
+            self._transport.write(data)
+        return True
+
+    async def close(self) -> None:
+        """Send a close frame, and drop the connection if the replica does not close it soon."""
+        if self._timer is not None:
+            self._timer.cancel()
+        try:
+            if self._transport is not None and self._core.state is State.OPEN:
+                self._core.send_close()
+                self._flush()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(frame_rules.CLOSE_S_MAX):
+                        await self._lost.wait()
+        finally:  # also if the client is closed during this wait
+            if self._transport is not None:
+                self._abort()
+                await self._lost.wait()
+
+    def _abort(self) -> None:
+        if self._transport is not None:
+            abort_transport(self._transport)
+
+    def _heartbeat(self) -> None:
+        self._silent_heartbeats += 1
+        if self._silent_heartbeats > frame_rules.SILENT_HEARTBEATS_MAX:
+            self._abort()
+        elif self._core.state is State.OPEN:
+            self._core.send_ping(b"")
+            self._flush()
+            self._timer = self._loop.call_later(HEARTBEAT_S, self._heartbeat)
+
+    # --- asyncio.Protocol -----------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """See asyncio.Protocol."""
+        self._transport = cast("asyncio.Transport", transport)
+
+    def connection_lost(self, _exc: Exception | None) -> None:
+        """See asyncio.Protocol. The frames that have arrived can still be received."""
+        self._transport = None
+        system.private_files.pop(self, None)
+        self._lost.set()
+        self._changed.set()
+
+    def data_received(self, data: bytes) -> None:
+        """Keep the bytes for `receive`. Any byte shows that the replica is alive."""
+        self._silent_heartbeats = 0
+        self.received_bytes += len(data)
+        self.held_bytes += len(data)
+        self._unread += data
+        self._changed.set()
+        is_full = len(self._unread) > UNREAD_BYTES_MAX
+        if is_full and self._transport is not None and not self._transport.is_closing():
+            self._transport.pause_reading()

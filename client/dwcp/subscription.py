@@ -1,0 +1,274 @@
+"""Connects watches to the sans-IO code in `_watches`, on an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable
+from itertools import islice
+from typing import Final, Protocol, Self
+
+from dwcp import errors
+from dwcp._session.reply_checker import ReplyChecker
+from dwcp._watches.broadcast import Interest, Streams
+from dwcp._watches.watch_core import WatchCore
+from dwcp.results import WatchResponse
+from dwcp.wire.envelope import Busy, Rejected
+from dwcp.wire.watch import Filter, Page, Pull, size_bytes_of
+
+EVENTS_WAITING_MAX: Final = 1000
+BYTES_WAITING_MAX: Final = 4 * 1024 * 1024
+"""A watch pauses while this many events, or bytes, wait for its consumer."""
+TICK_S: Final = 1.0
+"""The period in which each member's empty pages are limited."""
+AFTER_DELETE_S: Final = 0.025
+"""Most watches of one key end with its deletion, as those of locks do. So their next pull waits.
+Otherwise each member would hold it, and sign a page that nobody reads."""
+
+
+class Guard(Protocol):
+    """Decides whether a watch's consumer may still get its events."""
+
+    def permits_now(self) -> bool:
+        """True if it may. False if `permit` has to decide."""
+
+    async def permit(self) -> None:
+        """Return if it may. Raises errors.DWCPError."""
+
+
+class Subscription:
+    """The state of one watch, behind `dwcp.Watch`. The gateway uses it directly.
+
+    It is a Subscriber of a stream, and queues responses until its consumer takes them.
+    """
+
+    def __init__(
+        self,
+        watches: Subscriptions,
+        interval: tuple[bytes, bytes],
+        start_revision: int,
+        filters: tuple[Filter, ...],
+        *,
+        prev_kv: bool,
+        progress: bool,
+    ) -> None:
+        self.interest = Interest(*interval, filters, prev_kv)
+        self.position = self._consumed = start_revision - 1
+        self._watches = watches
+        self._progress = progress
+        self._entered = False
+        self._responses: deque[WatchResponse] = deque()
+        self._events = self._bytes = 0
+        self._is_paused = False
+        self._failure: errors.DWCPError | None = None
+        self._changed = asyncio.Event()
+        self._is_awaited = False
+        self.shortcut: Callable[[WatchResponse], bool] | None = None
+        """Gets each response while the consumer waits. If it returns True, it has taken it."""
+        self.guard: Guard | None = None
+
+    @property
+    def revision(self) -> int:
+        """The revision up to which the consumer has received all events."""
+        position = self._watches.streams.position(self)
+        return self._consumed if self._responses else max(self._consumed, position)
+
+    async def __aenter__(self) -> Self:
+        """Start the watch, by default at the next revision."""
+        if self.position < 0 or self._watches.streams.remembers(self):
+            self.begin(*await self._watches.history())
+        else:
+            self.begin(self.position, None)
+        return self
+
+    def begin(self, revision: int, compacted: int | None) -> None:
+        """Start without asking the replicas, given the store's revision and its last compaction.
+
+        If `compacted` is None, the replicas check whether the start is compacted.
+        """
+        if self.position < 0:
+            self.position = self._consumed = revision
+        self._entered = True
+        # like etcd, even if the events are still buffered
+        if compacted is not None and self.position + 1 < compacted:
+            self.fail(errors.Compacted(compacted))
+        else:
+            self._watches.add(self, resumes=compacted is not None)
+
+    async def __aexit__(self, *error: object) -> None:
+        self._consumed = self.revision
+        self._watches.remove(self)
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> WatchResponse:
+        """Wait for the next response. Raises Compacted, Refused, ClientClosed, ClientFailed."""
+        if not self._entered:
+            raise RuntimeError(
+                "the watch has not started: use it in a `with` or `async with` block"
+            )
+        while not self._responses:
+            if self._failure is not None:
+                raise self._failure
+            self._changed.clear()
+            self._is_awaited = True
+            try:
+                await self._changed.wait()
+            finally:
+                self._is_awaited = False
+        # The right to read may have been revoked while the response was queued.
+        if self.guard is not None and not self.guard.permits_now():
+            await self.guard.permit()
+        response = self._responses.popleft()
+        self._consumed = response.revision
+        self._events -= len(response.events)
+        self._bytes -= sum(map(size_bytes_of, response.events))
+        if self._is_paused and self._filled <= 1 / 2:
+            self._is_paused = False
+            self._watches.resume(self)
+        return response
+
+    def request_progress(self, revision: int = 1) -> None:
+        """Request a progress notification at `revision` or later. The revision must exist."""
+        self._watches.request_progress(self, revision)
+
+    @property
+    def is_full(self) -> bool:
+        """See Subscriber."""
+        self._is_paused = self._is_paused or self._filled >= 1
+        return self._is_paused
+
+    @property
+    def _filled(self) -> float:
+        return max(self._events / EVENTS_WAITING_MAX, self._bytes / BYTES_WAITING_MAX)
+
+    def take(self, response: WatchResponse) -> None:
+        """See Subscriber."""
+        if not response.events and not self._progress:
+            return
+        is_next = self._is_awaited and not self._responses
+        is_permitted = self.guard is None or self.guard.permits_now()
+        if is_next and is_permitted and self.shortcut and self.shortcut(response):
+            self._consumed = response.revision
+            return
+        if self._responses and not self._responses[-1].events:
+            self._responses.pop()
+        self._responses.append(response)
+        self._events += len(response.events)
+        self._bytes += sum(map(size_bytes_of, response.events))
+        self._changed.set()
+
+    def fail(self, failure: errors.DWCPError) -> None:
+        """End the watch after the queued events."""
+        self._failure = self._failure or failure
+        self._changed.set()
+
+
+class Subscriptions:
+    """All watches of a client. Connects the sans-IO parts to the connections and to timers.
+
+    `history` fetches the store's revision and that of its last compaction.
+    """
+
+    def __init__(
+        self,
+        checker: ReplyChecker,
+        send: Callable[[int, Pull], None],
+        history: Callable[[], Awaitable[tuple[int, int]]],
+        on_lie: Callable[[int, str], None],
+    ) -> None:
+        self.core = WatchCore(checker)
+        self.streams = Streams(self.core)
+        self.history = history
+        self._send = send
+        self._on_lie = on_lie
+        self._watches: dict[Subscription, None] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._failure: errors.DWCPError | None = None
+
+    def add(self, watch: Subscription, *, resumes: bool) -> None:
+        """Begin a watch. `resumes` as in Pull."""
+        if self._failure is not None:
+            watch.fail(self._failure)
+            return
+        self._watches[watch] = None
+        self.streams.add(watch, resumes=resumes)
+        self._carry_out()
+
+    def remove(self, watch: Subscription) -> None:
+        """End a watch."""
+        if watch in self._watches:
+            del self._watches[watch]
+            self.streams.remove(watch)
+
+    def has_waiter(self, prefix: bytes, newest: int = 64) -> bool:
+        """True if one of the newest watches is on a single key with this prefix."""
+        interests = (watch.interest for watch in islice(reversed(self._watches), newest))
+        return any(one.key.startswith(prefix) and not one.range_end for one in interests)
+
+    def resume(self, watch: Subscription) -> None:
+        """Resume a watch whose consumer has room again."""
+        if watch in self._watches:
+            self.streams.resume(watch)
+            self._carry_out()
+
+    def request_progress(self, watch: Subscription, revision: int) -> None:
+        """Request a progress notification at `revision` or later."""
+        if watch in self._watches:
+            self.streams.request_progress(watch, revision)
+            self._carry_out()
+
+    def changed(self, member: int, *, up: bool) -> None:
+        """A connection was made or lost."""
+        if up:
+            self.core.connected(member)
+        else:
+            self.core.disconnected(member)
+        self._carry_out()
+
+    def epoch_changed(self) -> None:
+        """The client has verified another epoch record."""
+        self.core.epoch_changed()
+        self._carry_out()
+
+    def received(self, member: int, message: Page | Busy | Rejected) -> None:
+        """A member answered a pull."""
+        self.core.received(member, message)
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        # A wrong guess only delays this member's next page.
+        self._carry_out(member if type(message) is Page and b"DELETE" in message.events else None)
+
+    def fail(self, failure: errors.DWCPError) -> None:
+        """End all watches, also those that begin later."""
+        self._failure = failure
+        for watch in list(self._watches):
+            watch.fail(failure)
+            self.remove(watch)
+
+    def _tick(self) -> None:
+        self._timer = None
+        self.core.tick()
+        if self.core.needs_tick:
+            self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        self._carry_out()
+
+    def _send_if_wanted(self, member: int, pull: Pull) -> None:
+        if self.core.is_mine(member, pull.digest()):
+            self._send(member, pull)
+
+    def _carry_out(self, reported_delete: int | None = None) -> None:
+        """Process the core's output. Delivering events may produce more output."""
+        while out := self.core.poll():
+            for member, pull in out.send:
+                if member != reported_delete or pull.range_end or pull.prompt_at:
+                    self._send(member, pull)
+                else:
+                    later = asyncio.get_running_loop().call_later
+                    later(AFTER_DELETE_S, self._send_if_wanted, member, pull)
+            for update in out.updates:
+                self.streams.take(update, time.monotonic())
+            for member, what in out.liars:
+                self._on_lie(member, what)

@@ -1,0 +1,68 @@
+"""A span for each call of a client, and the notes that let members continue its trace."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+
+import msgspec
+from opentelemetry.trace import Span, SpanKind, StatusCode, set_span_in_context
+
+from dwcp._session.session import SessionCore
+from dwcp.net.connection import Connection, Incoming
+from dwcp.results import Answered
+from dwcp.tracing.export import W3C, get_tracer
+from dwcp.wire.hello import TraceNote
+from dwcp.wire.operations import Operation
+
+
+class ClientSpans:
+    """Traces the calls of one client. Keys, values and error messages are never recorded."""
+
+    def __init__(self, core: SessionCore, connections: Sequence[Connection[Incoming]]) -> None:
+        self._core = core
+        self._connections = connections
+        self._tracer = get_tracer()
+        self._sampled: dict[int, Span] = {}
+
+    def start(
+        self, ticket: int, operations: Sequence[Operation], answer: asyncio.Future[Answered]
+    ) -> None:
+        """Start a span under the caller's current one. It ends when `answer` is done."""
+        name = type(operations[0]).__name__.removesuffix("Request")
+        name = name if len(operations) == 1 else "Batch"
+        span = self._tracer.start_span(f"dwcp.{name}", kind=SpanKind.CLIENT)
+        if span.is_recording():
+            span.set_attributes({"db.system.name": "dwcp", "db.operation.name": name})
+            self._sampled[ticket] = span
+            answer.add_done_callback(partial(self._end, ticket, span))
+
+    def announce(self, request: bytes) -> None:
+        """Tell the members which trace an envelope belongs to, before it is sent.
+
+        Several calls can share an envelope. The first gets the members' spans, the others a link.
+        """
+        tickets = [ticket for ticket in self._core.tickets_of(request) if ticket in self._sampled]
+        if not tickets:
+            return
+        first = self._sampled[tickets[0]]
+        first.add_event("sent")
+        for ticket in tickets[1:]:
+            self._sampled.pop(ticket).add_link(first.get_span_context())
+        headers: dict[str, str] = {}
+        W3C.inject(headers, set_span_in_context(first))
+        frame = msgspec.msgpack.encode(TraceNote(request, headers["traceparent"]))
+        for connection in self._connections:
+            if connection.traces:
+                connection.send(frame)
+
+    def _end(self, ticket: int, span: Span, answer: asyncio.Future[Answered]) -> None:
+        self._sampled.pop(ticket, None)
+        error = asyncio.CancelledError() if answer.cancelled() else answer.exception()
+        if error is None:
+            span.set_attribute("dwcp.index", answer.result().index)
+        else:
+            span.set_attribute("error.type", type(error).__name__)
+            span.set_status(StatusCode.ERROR)
+        span.end()

@@ -1,1 +1,0 @@
-"""The messages that only members and their admin send."""

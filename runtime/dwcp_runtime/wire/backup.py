@@ -1,0 +1,286 @@
+"""The backup format: a cluster's genesis, epoch records, certified state and later log entries.
+
+A backup is a sequence of parts. Each part is preceded by its length (4 bytes, big endian):
+
+    BackupHead, BackupRecords ..., BackupEntries ..., DOCUMENTS, BackupEnd
+
+An incremental backup continues the backup before it, and takes the place of its BackupEnd:
+
+    BackupEpochs, BackupEntries ..., DOCUMENTS, BackupEnd
+
+DOCUMENTS is BackupWitnesses, and then for each document, in the order of their names:
+
+    BackupDocument, BackupImage ..., BackupOperations ...
+
+An incremental backup leaves out the images and operations that its chain already has. A member
+sends its state and its documents separately, each with a BackupEnd.
+
+A backup that was cut at a point in time has BackupLinks between its last entry and BackupEnd.
+
+A backup can be verified without trusting whoever made or stored it. The reader only needs the hash
+of the cluster's genesis:
+
+- All members signed the genesis.
+- A quorum of the previous epoch's members signed each epoch record.
+- A stable checkpoint's certificate contains the digest of the state.
+- The hash chain links the entries above the checkpoint to a certificate or to the start of an
+  epoch.
+- Authors sign the operations of documents, and the state contains the digests of their images.
+- Members sign which versions of which documents they have.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from dwcp.wire.chain import Certificate, Header
+from dwcp.wire.decoders import decoder_of
+from dwcp.wire.documents.operations import MAX_HEADS, DocumentName, Operation
+from dwcp.wire.epoch_chain import CertifiedRecord
+from dwcp.wire.records import OLDER_FORMAT, STATE_FORMAT, SignedGenesis
+from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, Scope, Signature, Signer
+from dwcp_runtime.wire.log import Entry
+
+FORMAT: Final = STATE_FORMAT
+PART_BYTES_MAX: Final = 32 * 1024 * 1024
+PERMIT_MS_MAX: Final = 3_600_000
+"""The longest time for which a permit is valid: one hour."""
+WITNESSES_MAX: Final = 1024
+"""Far more than a cluster has members."""
+RESULT_MARKS_MAX: Final = 16_384
+"""Far more entries than a restart executes again."""
+RESULTS_HASH_BYTES: Final = 16
+_LENGTH_BYTES: Final = 4
+
+
+class ResultMark(Struct, frozen=True, array_like=True):
+    """The hash of all results of a user's machine, up to step `place` of entry `index`.
+
+    Nobody signs it. A false one can only make a backup fail, as any other damage can.
+    """
+
+    index: Count
+    place: Count
+    hash: bytes
+
+
+ResultMarks = Annotated[tuple[ResultMark, ...], Meta(max_length=RESULT_MARKS_MAX)]
+
+
+class BackupHead(Struct, frozen=True, array_like=True, tag="backup-head"):
+    """The first part: the cluster that was backed up, and the checkpoint that certifies its state.
+
+    `body` is the body of the checkpoint's log entry. Without a `checkpoint`, the entries start from
+    the cluster's initial state: empty, or the state that the genesis' origin names.
+    """
+
+    format: Count
+    genesis: SignedGenesis
+    records: tuple[CertifiedRecord, ...]
+    checkpoint: Certificate | None
+    body: bytes
+    results: ResultMarks = ()
+
+
+class BackupRecords(Struct, frozen=True, array_like=True, tag="backup-records"):
+    """Key-value records of the state at the checkpoint.
+
+    The digest also covers the keys at which the state's ranges begin. These `bounds` ascend, and
+    are above all keys of earlier parts.
+    """
+
+    pairs: tuple[tuple[bytes, bytes], ...]
+    bounds: tuple[bytes, ...] = ()
+
+
+class BackupEntries(Struct, frozen=True, array_like=True, tag="backup-entries"):
+    """Log entries above the checkpoint, in log order."""
+
+    entries: tuple[Entry, ...]
+
+
+class BackupEpochs(Struct, frozen=True, array_like=True, tag="backup-epochs"):
+    """The epoch records that the following entries need. Known records may be repeated."""
+
+    records: tuple[CertifiedRecord, ...]
+    results: ResultMarks = ()
+
+
+class BackupLinks(Struct, frozen=True, array_like=True, tag="backup-links"):
+    """Headers of entries that are not restored. They link the last entry to a certificate."""
+
+    headers: tuple[Header, ...]
+
+
+class Witness(Struct, frozen=True, array_like=True):
+    """A member's statement of all documents that it had at `at_ms` (Unix milliseconds).
+
+    `inventory` is the digest of their names and versions.
+    """
+
+    key: PublicKey
+    at_ms: Annotated[int, Meta(ge=0, le=2**47)]
+    inventory: Hash
+    sig: Signature
+
+    def signing_bytes(self, genesis: bytes) -> bytes:
+        """The bytes that the member signs. `genesis` is the hash of the genesis record."""
+        payload = self.at_ms.to_bytes(8, "big") + self.inventory
+        return Scope(genesis, ZERO_HASH).signing_bytes("backup-witness", payload)
+
+
+class BackupWitnesses(Struct, frozen=True, array_like=True, tag="backup-witnesses"):
+    """The start of the documents: the members whose edits are all in the backup.
+
+    The first `others` of them belong to other sites. They were asked earlier, and sent no edits.
+    """
+
+    witnesses: tuple[Witness, ...]
+    others: Count = 0
+
+    @property
+    def sources(self) -> tuple[Witness, ...]:
+        """The witnesses that the documents came from."""
+        return self.witnesses[self.others :]
+
+
+class HeldVersion(Struct, frozen=True, array_like=True):
+    """What a witness has of a document: its image's number and digest, and its heads.
+
+    Without an image, the number is 0 and the digest is that of no bytes.
+    """
+
+    compactions: Count
+    image: Hash
+    heads: Annotated[tuple[Hash, ...], Meta(min_length=1, max_length=MAX_HEADS)]
+    incarnation: Count = 0
+
+
+class BackupDocument(Struct, frozen=True, array_like=True, tag="backup-document"):
+    """The start of one document, and its version at each witness, or None if it lacks it."""
+
+    name: DocumentName
+    versions: Annotated[tuple[HeldVersion | None, ...], Meta(max_length=WITNESSES_MAX)]
+
+
+class BackupImage(Struct, frozen=True, array_like=True, tag="backup-image"):
+    """The next piece of the document's image."""
+
+    data: bytes
+
+
+class BackupOperations(Struct, frozen=True, array_like=True, tag="backup-operations"):
+    """The document's next operations, in causal order."""
+
+    operations: tuple[Operation, ...]
+
+
+class BackupEnd(Struct, frozen=True, array_like=True, tag="backup-end"):
+    """The last part: the proof that the last entry is final.
+
+    Without a certificate, the last entry is the checkpoint's own or the one at which an epoch
+    starts.
+    """
+
+    certificate: Certificate | None
+
+
+DocumentPart = BackupWitnesses | BackupDocument | BackupImage | BackupOperations
+BackupPart = (
+    BackupHead
+    | BackupRecords
+    | BackupEpochs
+    | BackupEntries
+    | BackupLinks
+    | DocumentPart
+    | BackupEnd
+)
+
+_encoder: Final = msgspec.msgpack.Encoder()
+_decode: Callable[[bytes], BackupPart] = decoder_of(BackupPart)
+_OLDER_HEADS: Final = tuple(_encoder.encode(("backup-head", older))[1:] for older in range(FORMAT))
+"""How the heads of older formats begin, after the byte that counts their fields."""
+
+
+class BackupDamagedError(Exception):
+    """The bytes are not a complete, valid backup. The message says what is wrong."""
+
+
+def framed(part: BackupPart) -> bytes:
+    """Encode a part with its length in front."""
+    body = _encoder.encode(part)
+    assert len(body) <= PART_BYTES_MAX, f"a part of {len(body)} bytes"
+    return len(body).to_bytes(_LENGTH_BYTES, "big") + body
+
+
+def parts_of(pieces: Iterable[bytes]) -> Iterator[BackupPart]:
+    """Decode the parts of a backup from byte strings of any size.
+
+    Raises BackupDamagedError if a part is invalid, if `BackupEnd` is missing, or if anything
+    follows it.
+    """
+    buffer = bytearray()
+    ended = False
+    for piece in pieces:
+        buffer += piece
+        while len(buffer) >= _LENGTH_BYTES:
+            size = int.from_bytes(buffer[:_LENGTH_BYTES], "big")
+            # The length is not verified yet. A damaged one must not make us buffer 4 GiB.
+            if size > PART_BYTES_MAX:
+                raise BackupDamagedError(f"a part of {size} bytes: this is not a DWCP backup")
+            if len(buffer) < _LENGTH_BYTES + size:
+                break
+            if ended:
+                break
+            part = _decoded(bytes(buffer[_LENGTH_BYTES : _LENGTH_BYTES + size]))
+            del buffer[: _LENGTH_BYTES + size]
+            ended = isinstance(part, BackupEnd)
+            yield part
+    if buffer and ended:
+        raise BackupDamagedError("something follows the backup's end")
+    # A backup that was cut between two parts would otherwise look complete.
+    if not ended:
+        raise BackupDamagedError("the backup is cut short")
+
+
+def _decoded(body: bytes) -> BackupPart:
+    if body.startswith(_OLDER_HEADS, 1):
+        raise BackupDamagedError(OLDER_FORMAT)
+    try:
+        return _decode(body)
+    except msgspec.DecodeError as error:
+        raise BackupDamagedError(f"a part of the backup cannot be decoded: {error}") from None
+
+
+class Permit(Struct, frozen=True, array_like=True):
+    """The admin's permission to read the whole state until `expires_ms` (Unix milliseconds).
+
+    `witness_sig` allows only reading the documents' names and versions. A site shows nothing else
+    to other sites, because they could replay `sig` at its own members. It ends with the version
+    of the policy, so that an evicted site cannot replay it either.
+    """
+
+    expires_ms: Count
+    sig: Signature
+    witness_sig: Signature = bytes(64)
+
+    def signed(self, genesis: bytes, signer: Signer, policy_version: int = 0) -> Permit:
+        """A copy with both signatures."""
+        texts = self.signing_bytes(genesis), self.witness_bytes(genesis, policy_version)
+        return Permit(self.expires_ms, *map(signer.sign, texts))
+
+    def witness_bytes(self, genesis: bytes, policy_version: int) -> bytes:
+        """The bytes that `witness_sig` covers."""
+        return Scope(genesis, ZERO_HASH).signing_bytes(
+            "witness-permit", self.expires_ms.to_bytes(8, "big") + policy_version.to_bytes(8, "big")
+        )
+
+    def signing_bytes(self, genesis: bytes) -> bytes:
+        """The bytes that the admin signs. `genesis` is the hash of the genesis record."""
+        return Scope(genesis, ZERO_HASH).signing_bytes(
+            "backup-permit", self.expires_ms.to_bytes(8, "big")
+        )

@@ -1,0 +1,231 @@
+"""Messages that end an epoch and start the next one (epochs.md, Switching).
+
+| epochs.md | here |
+|---|---|
+| PANIC | `Panic`. d+1 of them are a trigger: `Panics` |
+| SWITCH entry | `switch.Switch` in a batch. With its certificate it is a trigger: `SwitchProof` |
+| SEAL | `Seal`: what a replica holds when it ends the epoch, including the trigger |
+| the slot's pre-prepare, NEW-VIEW | `SlotProposal`. Above view 0 it has a quorum of `SlotChange` |
+| the slot's PREPARE, COMMIT | `SlotVote` |
+| the slot's VIEW-CHANGE | `SlotChange`, with the highest prepared certificate |
+| the epoch record with its q-certificate | `CertifiedRecord`, sent in `Records` |
+| READY | `EpochReady` |
+
+The slot's views start at 0. All of these messages are signed under the record of the epoch that
+ends, except `EpochReady`, which is signed under the new record.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from dwcp.wire.chain import Certificate, Header, Index, MemberId, VoteSig
+from dwcp.wire.epoch_chain import VOTES_MAX, CertifiedRecord, Records, SlotPhase
+from dwcp.wire.records import EpochRecord
+from dwcp.wire.signing import Count, Hash, Scope, Signature, digest
+from dwcp.wire.sites import SitesOrder
+from dwcp_runtime.wire.log import ElectionRef, Entry, Equivocation, Fork
+from dwcp_runtime.wire.switch import AdminSwitch, SwitchRequest, VersionOffer
+
+# --- triggers ----------------------------------------------------------------------------------
+
+
+class Panic(Struct, frozen=True, array_like=True, tag="panic"):
+    """A member wants `epoch` to end, because it sees no progress or a proof that somebody lied."""
+
+    epoch: Count
+    member: MemberId
+    sig: Signature
+
+    def signing_bytes(self, scope: Scope) -> bytes:
+        """What the member signs."""
+        return scope.signing_bytes("panic", self.epoch.to_bytes(8, "big"))
+
+
+class Panics(Struct, frozen=True, array_like=True, tag="panics"):
+    """PANICs of d+1 members."""
+
+    panics: Annotated[tuple[Panic, ...], Meta(max_length=VOTES_MAX)]
+
+
+class SwitchProof(Struct, frozen=True, array_like=True, tag="switch-proof"):
+    """Proof that a SWITCH entry is committed.
+
+    `links` are the headers up to the certificate's entry.
+    """
+
+    entry: Entry
+    links: Annotated[tuple[Header, ...], Meta(max_length=8192)]
+    certificate: Certificate
+
+
+Trigger = Panics | Equivocation | Fork | SwitchProof
+
+# --- the seal ----------------------------------------------------------------------------------
+
+
+class Seal(Struct, frozen=True, array_like=True, tag="seal"):
+    """The log that a member holds when it ends `epoch`.
+
+    Afterwards it signs nothing else in that log.
+
+    The fields are those of a VIEW-CHANGE, plus the trigger that ended the epoch. A member signs one
+    SEAL per epoch and repeats the same bytes.
+    """
+
+    epoch: Count
+    checkpoint: Certificate | None
+    log: tuple[Header, ...]
+    prepared: Certificate | None
+    branch: tuple[Header, ...]
+    elections: tuple[ElectionRef, ...]
+    trigger: Trigger
+    member: MemberId
+    sig: Signature
+
+    def signing_bytes(self, scope: Scope) -> bytes:
+        """The bytes that the member signs: every field except the signature."""
+        unsigned = msgspec.structs.replace(self, sig=bytes(64))
+        return scope.signing_bytes("seal", msgspec.msgpack.encode(unsigned))
+
+
+def seals_digest(seals: tuple[Seal, ...]) -> bytes:
+    """The digest by which an epoch record names its SEALs: 32 bytes."""
+    return digest("seals", msgspec.msgpack.encode(seals))
+
+
+class SlotVote(Struct, frozen=True, array_like=True, tag="slot-vote"):
+    """A PREPARE or COMMIT vote for one value, in one view of the slot."""
+
+    epoch: Count
+    view: Count
+    value: Hash
+    phase: SlotPhase
+    member: MemberId
+    sig: Signature
+
+
+class SlotCertificate(Struct, frozen=True, array_like=True):
+    """Votes of one phase, from a quorum, for one value in one view."""
+
+    phase: SlotPhase
+    epoch: Count
+    view: Count
+    value: Hash
+    votes: Annotated[tuple[VoteSig, ...], Meta(max_length=VOTES_MAX)]
+
+
+class SlotChange(Struct, frozen=True, array_like=True, tag="slot-change"):
+    """The slot's VIEW-CHANGE. The member no longer signs anything in this slot below `view`."""
+
+    epoch: Count
+    view: Annotated[int, Meta(ge=1, le=2**62)]
+    prepared: SlotCertificate | None
+    member: MemberId
+    sig: Signature
+
+    def signing_bytes(self, scope: Scope) -> bytes:
+        """The bytes that the member signs: every field except the signature."""
+        unsigned = msgspec.structs.replace(self, sig=bytes(64))
+        return scope.signing_bytes("slot-change", msgspec.msgpack.encode(unsigned))
+
+
+class SlotValue(Struct, frozen=True, array_like=True, tag="slot-value"):
+    """A proposed epoch record, with the SEALs that it is computed from."""
+
+    record: EpochRecord
+    seals: Annotated[tuple[Seal, ...], Meta(max_length=VOTES_MAX)]
+
+
+class SlotProposal(Struct, frozen=True, array_like=True, tag="slot-proposal"):
+    """A proposal of the slot's primary.
+
+    Above view 0, `changes` contains a quorum's VIEW-CHANGEs.
+    """
+
+    epoch: Count
+    view: Count
+    value: SlotValue
+    changes: Annotated[tuple[SlotChange, ...], Meta(max_length=VOTES_MAX)]
+    member: MemberId
+    sig: Signature
+
+
+class FetchValue(Struct, frozen=True, array_like=True, tag="fetch-value"):
+    """Ask for the value with this digest. The answer is a `SlotValue`."""
+
+    epoch: Count
+    value: Hash
+
+
+class EpochReady(Struct, frozen=True, array_like=True, tag="ready"):
+    """A member holds the state at the start of `epoch` and takes part in it."""
+
+    epoch: Count
+    member: MemberId
+    sig: Signature
+
+    def signing_bytes(self, scope: Scope) -> bytes:
+        """The bytes that the member signs."""
+        return scope.signing_bytes("ready", self.epoch.to_bytes(8, "big"))
+
+
+class FetchHistory(Struct, frozen=True, array_like=True, tag="fetch-history"):
+    """Ask for entries of ended epochs, beginning at `start`."""
+
+    start: Index
+
+
+class History(Struct, frozen=True, array_like=True, tag="history"):
+    """Consecutive entries of one ended epoch.
+
+    `links` are the headers from the last entry up to the certificate's entry. Without a
+    certificate, they lead to the entry at which the next epoch starts.
+    """
+
+    epoch: Count
+    entries: tuple[Entry, ...]
+    links: tuple[Header, ...]
+    certificate: Certificate | None
+
+
+class FetchEpoch(Struct, frozen=True, array_like=True, tag="fetch-epoch"):
+    """A replica that lost the end of its log asks which epochs exist."""
+
+    nonce: Hash
+    epoch: Count
+
+
+class EpochBound(Struct, frozen=True, array_like=True, tag="epoch-bound"):
+    """The answer to `FetchEpoch`: the later records, and a prepared certificate of the slot."""
+
+    nonce: Hash
+    records: Annotated[tuple[CertifiedRecord, ...], Meta(max_length=256)]
+    epoch: Count
+    prepared: SlotCertificate | None
+
+
+EpochMessage = (
+    Panic
+    | Panics
+    | SwitchProof
+    | SwitchRequest
+    | VersionOffer
+    | AdminSwitch
+    | SitesOrder
+    | Seal
+    | SlotProposal
+    | SlotVote
+    | SlotChange
+    | FetchValue
+    | SlotValue
+    | Records
+    | EpochReady
+    | FetchHistory
+    | History
+    | FetchEpoch
+    | EpochBound
+)

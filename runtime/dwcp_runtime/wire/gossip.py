@@ -1,0 +1,78 @@
+"""The messages with which members find out which of their documents differ.
+
+member A                         member B
+Digests (one for each part) -->
+                             <-- Versions (of the parts that differ)
+Sync (a summary)            -->
+                             <-- Sync (what A lacks, and a summary) ...
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from dwcp.wire.decoders import canonical_decoder_of
+from dwcp.wire.documents.gossip import (
+    CLAIMS_MAX,
+    AnyName,
+    Claim,
+    ImagePart,
+    ImageRequest,
+    Processed,
+)
+from dwcp.wire.documents.operations import DocumentName, Receipt, SyncMessage
+from dwcp.wire.signing import Hash, digest
+from dwcp_runtime.wire.links import Frame
+
+PARTS: Final = 64
+"""The number of groups into which documents are divided, by the hash of their names."""
+VERSIONS_MAX: Final = 2048
+Part = Annotated[int, Meta(ge=0, lt=PARTS)]
+
+
+class Digests(Struct, frozen=True, array_like=True, tag="doc-digests"):
+    """One digest per part, in order, of all documents that a member has."""
+
+    parts: Annotated[tuple[Hash, ...], Meta(min_length=PARTS, max_length=PARTS)]
+
+
+class Version(Struct, frozen=True, array_like=True):
+    """A document, and a digest of its heads."""
+
+    document: DocumentName
+    state: Hash
+
+
+class Versions(Struct, frozen=True, array_like=True, tag="doc-versions"):
+    """The documents of one part that a member has, with names in [low, high). "" means no limit."""
+
+    part: Part
+    low: AnyName
+    high: AnyName
+    versions: Annotated[tuple[Version, ...], Meta(max_length=VERSIONS_MAX)]
+
+
+class Receipts(Struct, frozen=True, array_like=True, tag="doc-receipts"):
+    """A member's receipts, for the client that asked for them."""
+
+    receipts: Annotated[tuple[Receipt, ...], Meta(max_length=CLAIMS_MAX)]
+
+
+GossipMessage = (
+    Digests | Versions | Processed | SyncMessage | ImageRequest | ImagePart | Claim | Receipts
+)
+"""Sent between members."""
+PeerFrame = Frame | GossipMessage
+"""Everything that can arrive on a connection between members."""
+
+
+def part_of(document: str) -> int:
+    """The number of the part that contains a document."""
+    return digest("document-part", document.encode())[0] % PARTS
+
+
+decode_frame: Callable[[bytes], PeerFrame] = canonical_decoder_of(PeerFrame)
+"""Decode a member's frame. Raises msgspec.DecodeError, which names the invalid field."""

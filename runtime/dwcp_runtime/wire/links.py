@@ -1,0 +1,74 @@
+"""Pings between members, which measure the links between them, and the union of all peer frames.
+
+The ping travels on the connection that the asking member opened, and the pong on the one that the
+other member opened. The pong is signed over the nonce and both members' keys. A lying member can
+therefore answer late and make a link look slower, but never faster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from dwcp.wire.signing import ZERO_HASH, PublicKey, Scope, Signature
+from dwcp_runtime.wire.peer import PeerMessage
+
+NONCE_BYTES: Final = 16
+PROBE_BYTES_MAX: Final = 4 * 1024 * 1024
+"""The most filler bytes that one ping may carry to measure bandwidth."""
+ROW_MAX: Final = 128
+"""The most round-trip times that one ping may report."""
+RTT_US_MAX: Final = 3600 * 1_000_000
+
+PingNonce = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
+
+
+class ReportedRoundTrip(Struct, frozen=True, array_like=True):
+    """A reported round-trip time in microseconds, to the member with this identity key."""
+
+    member: PublicKey
+    rtt_us: Annotated[int, Meta(ge=0, le=RTT_US_MAX)]
+
+
+class Ping(Struct, frozen=True, array_like=True, tag="ping"):
+    """Asks for an immediate `Pong`.
+
+    `probe` is filler: the time that it takes shows the link's bandwidth. `row` reports the sender's
+    round-trip times to other members, which help to choose a leader.
+    """
+
+    nonce: PingNonce
+    probe: Annotated[bytes, Meta(max_length=PROBE_BYTES_MAX)] = b""
+    row: Annotated[tuple[ReportedRoundTrip, ...], Meta(max_length=ROW_MAX)] = ()
+
+
+class Pong(Struct, frozen=True, array_like=True, tag="pong"):
+    """The answer to the ping with this nonce, signed by the member that was pinged."""
+
+    nonce: PingNonce
+    sig: Signature
+
+
+LinkMessage = Ping | Pong
+Frame = PeerMessage | LinkMessage
+"""Everything that can arrive on a peer connection after the handshake."""
+
+
+def pong_signing_bytes(genesis: bytes, nonce: bytes, asked_by: bytes, answered_by: bytes) -> bytes:
+    """The bytes signed for a pong: the nonce, and the identity keys of both members.
+
+    The signature is valid in every epoch of the cluster, because distances don't depend on the
+    epoch.
+    """
+    return Scope(genesis, ZERO_HASH).signing_bytes("pong", nonce + asked_by + answered_by)
+
+
+_encode: Callable[[LinkMessage], bytes] = msgspec.msgpack.Encoder().encode
+
+
+def encode_link_message(message: LinkMessage) -> bytes:
+    """Encode a ping or a pong as a frame."""
+    return _encode(message)

@@ -1,0 +1,113 @@
+"""The entries of the log, and proofs that a member lied. Headers are in `dwcp.wire.chain`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from dwcp.wire.chain import Header, MemberId, StateDigest, View, VoteKind
+from dwcp.wire.decoders import canonical_decoder_of
+from dwcp.wire.envelope import Envelope
+from dwcp.wire.signing import Count, Hash, Signature, digest
+from dwcp_runtime.wire.switch import Switch
+
+WALL_MS_MAX: Final = 253_402_300_799_000
+"""The end of the year 9999, the last time that can be printed."""
+WallTime = Annotated[int, Meta(ge=0, le=WALL_MS_MAX)]
+"""Unix time in milliseconds."""
+
+
+class Batch(Struct, frozen=True, array_like=True):
+    """The body of a log entry: envelopes in order, and the agreed time.
+
+    `stamp_ms` is the time for which the cluster has run since its genesis. An entry with a `switch`
+    ends its epoch and contains no envelopes. `wall_ms` is the leader's wall clock. Nobody checks
+    it, and it can go back, so nothing in the cluster may depend on it.
+    """
+
+    stamp_ms: Count
+    envelopes: tuple[Envelope, ...]
+    switch: Switch | None = None
+    wall_ms: WallTime = 0
+
+
+_decode_batch: Callable[[bytes], Batch] = canonical_decoder_of(Batch)
+_decode_batch_cached = lru_cache(maxsize=8)(_decode_batch)
+
+
+def decode_batch(body: bytes) -> Batch:
+    """Decode the body of a log entry. Raises msgspec.DecodeError, which names the invalid field.
+
+    The last few results are cached, because a replica decodes each body three times: when it
+    arrives, when it enters the log, and when it is executed. The cached envelopes also keep their
+    digests.
+    """
+    return _decode_batch_cached(body)
+
+
+def batch_digest(body: bytes) -> bytes:
+    """The digest of an entry's body, over its exact bytes (32 bytes).
+
+    The entry's header contains it.
+    """
+    return digest("batch", body)
+
+
+class Entry(Struct, frozen=True, array_like=True):
+    """A header with its body (the MessagePack of a Batch)."""
+
+    header: Header
+    body: bytes
+
+
+class ElectionRef(Struct, frozen=True, array_like=True):
+    """A reference to the election certificate of a term, by its digest."""
+
+    term: View
+    digest: Hash
+
+
+class Equivocation(Struct, frozen=True, array_like=True, tag="equivocation"):
+    """Two headers of the same epoch and term. An honest leader never signs both.
+
+    Either they have the same index and different hashes, or the second has the next index and does
+    not follow the first.
+    """
+
+    first: Header
+    second: Header
+
+
+class DoubleVote(Struct, frozen=True, array_like=True, tag="double-vote"):
+    """Two contradicting votes of one member, of the same kind, for the same epoch, term and index.
+
+    For checkpoint votes, `first_state` and `second_state` are the state digests. Otherwise they are
+    empty.
+    """
+
+    kind: VoteKind
+    member: MemberId
+    first: Header
+    first_state: StateDigest
+    first_sig: Signature
+    second: Header
+    second_state: StateDigest
+    second_sig: Signature
+
+
+class Fork(Struct, frozen=True, array_like=True, tag="fork"):
+    """Proof that a leader signed entries of the same epoch and term on two different chains.
+
+    `other` is a sequence of linked headers. It begins at the index of `first` with a different
+    hash, and its last header is of the same term. `Equivocation` alone would miss a primary that
+    starts one view twice, from logs of different length (epochs.md, Equivocation proof).
+    """
+
+    first: Header
+    other: Annotated[tuple[Header, ...], Meta(min_length=1, max_length=8192)]
+
+
+Evidence = Equivocation | DoubleVote | Fork

@@ -1,0 +1,434 @@
+"""Messages between replicas.
+
+One chain entry is a header and a body. The term's leader signs the header (epochs.md: APPEND);
+every vote names an entry by its hash, and the hash covers all earlier entries. In a PBFT epoch, the
+term is the view. The paper's messages have these names:
+
+| paper (Castro and Liskov 1999) | here |
+|---|---|
+| PRE-PREPARE | `PrePrepare`: signed header and body |
+| PREPARE | `Prepare`: echoes the signed header, so that equivocation shows at once |
+| COMMIT | `Commit` |
+| CHECKPOINT | `CheckpointVote` |
+| VIEW-CHANGE | `ViewChange`: the fields of a SEAL, plus the view |
+| NEW-VIEW | `NewView`: the election certificate and the view's first, empty entry |
+
+In a Raft epoch, each term belongs to one member, like a view in PBFT (`EpochRecord.primary`). A
+member is a candidate only in its own terms. Raft's messages (Ongaro 2014) have these names:
+
+| epochs.md | here |
+|---|---|
+| VOTE | `VoteRequest` shows a log, `Vote` binds it; q of those are a `VoteCertificate` |
+| APPEND | `Append`: entries for one follower, with certificates and heartbeats |
+| ACK, CERT-ACK | `Prepare` and `Commit`, to the leader only |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from dwcp.wire.chain import (
+    Certificate,
+    Header,
+    Index,
+    MemberId,
+    View,
+    VoteSig,
+)
+from dwcp.wire.decoders import canonical_decoder_of
+from dwcp.wire.envelope import Envelope
+from dwcp.wire.signing import Count, Hash, Scope, Signature, digest
+from dwcp_runtime.wire.epochs import EpochMessage
+from dwcp_runtime.wire.log import DoubleVote, ElectionRef, Entry, Equivocation, Fork
+from dwcp_runtime.wire.state import StateMessage
+
+
+class PrePrepare(Struct, frozen=True, array_like=True, tag="pre-prepare"):
+    """The primary proposes an entry. Castro and Liskov 1999, section 4.2."""
+
+    entry: Entry
+
+
+class Prepare(Struct, frozen=True, array_like=True, tag="prepare"):
+    """A backup votes for an entry. The header contains the primary's signature."""
+
+    header: Header
+    member: MemberId
+    sig: Signature
+
+
+class Commit(Struct, frozen=True, array_like=True, tag="commit"):
+    """A replica confirms that an entry is prepared (CERT-ACK).
+
+    Sent once the prepared certificate is on disk.
+    """
+
+    header: Header
+    member: MemberId
+    sig: Signature
+
+
+class CheckpointVote(Struct, frozen=True, array_like=True, tag="checkpoint"):
+    """A replica's digest of the state after an entry. Castro and Liskov 1999, section 4.3."""
+
+    header: Header
+    state: Hash
+    member: MemberId
+    sig: Signature
+
+
+class ViewChange(Struct, frozen=True, array_like=True, tag="view-change"):
+    """A replica asks for `view` and shows its log. The fields are those of a SEAL in epochs.md.
+
+    - `log` holds the signed headers above `checkpoint`, or above the epoch's start if there is no
+      checkpoint.
+    - `prepared` is the replica's highest prepared certificate.
+    - `branch` is the chain of `prepared` above the checkpoint. It is empty if `log` already
+      contains it.
+    - `elections` names the election certificates of the terms shown.
+    """
+
+    epoch: Count
+    view: View
+    checkpoint: Certificate | None
+    log: tuple[Header, ...]
+    prepared: Certificate | None
+    branch: tuple[Header, ...]
+    elections: tuple[ElectionRef, ...]
+    member: MemberId
+    sig: Signature
+
+    def signing_bytes(self, scope: Scope) -> bytes:
+        """The bytes that the member signs: every field except the signature."""
+        unsigned = msgspec.structs.replace(self, sig=bytes(64))
+        return scope.signing_bytes("view-change", msgspec.msgpack.encode(unsigned))
+
+
+class Vote(Struct, frozen=True, array_like=True, tag="vote"):
+    """A member votes for the candidate that owns `term` (Ongaro 2014, section 3.4).
+
+    The vote also names the candidate's last entry (`last_term`, `last_index`, `last_hash`), or the
+    start of the epoch's log. As leader, the candidate must continue from exactly there (epochs.md,
+    VOTE).
+    """
+
+    epoch: Count
+    term: View
+    last_term: Count
+    last_index: Count
+    last_hash: Hash
+    member: MemberId
+    sig: Signature
+
+    def signing_bytes(self, scope: Scope) -> bytes:
+        """The bytes that the member signs."""
+        return elect_signing_bytes(
+            scope, self.epoch, self.term, (self.last_term, self.last_index, self.last_hash)
+        )
+
+
+def elect_signing_bytes(scope: Scope, epoch: int, term: int, last: tuple[int, int, bytes]) -> bytes:
+    """The bytes that a voter signs: the term, and the candidate's last (term, index, hash)."""
+    last_term, last_index, last_hash = last
+    numbers = (epoch, term, last_term, last_index)
+    payload = b"".join(number.to_bytes(8, "big") for number in numbers) + last_hash
+    return scope.signing_bytes("elect", payload)
+
+
+class VoteCertificate(Struct, frozen=True, array_like=True, tag="vote-certificate"):
+    """The election certificate (EC) of a Raft term: identical votes of a quorum, sorted by member.
+
+    `view` is the term. The term starts after the entry that the votes name.
+    """
+
+    epoch: Count
+    view: View
+    last_term: Count
+    last_index: Count
+    last_hash: Hash
+    votes: Annotated[tuple[VoteSig, ...], Meta(max_length=1024)]
+
+    def digest(self) -> bytes:
+        """The digest that identifies the certificate: 32 bytes."""
+        return digest("vote-certificate", msgspec.msgpack.encode(self))
+
+    def signing_bytes(self, scope: Scope) -> bytes:
+        """The bytes that each voter has signed."""
+        return elect_signing_bytes(
+            scope, self.epoch, self.view, (self.last_term, self.last_index, self.last_hash)
+        )
+
+
+class Election(Struct, frozen=True, array_like=True, tag="election"):
+    """The election certificate (EC) of a PBFT view: a quorum's VIEW-CHANGEs, sorted by member.
+
+    The start of the view is computed from them.
+    """
+
+    epoch: Count
+    view: View
+    changes: tuple[ViewChange, ...]
+
+    def digest(self) -> bytes:
+        """The digest that identifies the certificate: 32 bytes."""
+        return digest("election", msgspec.msgpack.encode(self))
+
+
+AnyElection = Election | VoteCertificate
+"""The election certificate (EC) of a term or view. It proves where the term may start."""
+
+
+class NewView(Struct, frozen=True, array_like=True, tag="new-view"):
+    """The proof that a new primary's view may start, and the view's first entry, which is empty."""
+
+    election: Election
+    first: Entry
+
+
+class Transfer(Struct, frozen=True, array_like=True, tag="transfer"):
+    """The leader of `term` asks the member `to` to take over (Ongaro 2014, section 3.10).
+
+    With this message, the others can vote for `to` although the leader is still up.
+    """
+
+    epoch: Count
+    term: View
+    to: MemberId
+    sig: Signature
+
+    def signing_bytes(self, scope: Scope) -> bytes:
+        """The bytes that the leader signs."""
+        numbers = (self.epoch, self.term, self.to)
+        payload = b"".join(number.to_bytes(8, "big") for number in numbers)
+        return scope.signing_bytes("transfer", payload)
+
+
+class VoteRequest(Struct, frozen=True, array_like=True, tag="vote-request"):
+    """A candidate asks for votes in `term` and shows its log.
+
+    - `log` holds the signed headers above `checkpoint`, or above the epoch's start if there is no
+      checkpoint.
+    - `elections` names the election certificates of the terms in `log`.
+    - `pre` asks only whether the members would vote for the candidate (Ongaro 2014, section 9.6).
+    - `transfer` is set if the current leader asked the candidate to take over.
+    """
+
+    epoch: Count
+    term: View
+    pre: bool
+    checkpoint: Certificate | None
+    log: tuple[Header, ...]
+    elections: tuple[ElectionRef, ...]
+    transfer: Transfer | None = None
+
+
+class PreVote(Struct, frozen=True, array_like=True, tag="pre-vote"):
+    """The answer to a `VoteRequest` with `pre`. It is only a hint and not a vote.
+
+    `view` is the voter's current term.
+    """
+
+    epoch: Count
+    term: View
+    granted: bool
+    view: View
+
+
+class Append(Struct, frozen=True, array_like=True, tag="append"):
+    """The leader of `term` sends one follower entries, certificates and a heartbeat.
+
+    Ongaro 2014, section 3.5. The entries follow the entry `prev`.
+
+    - `certificates` are the newest prepared certificate and final certificate, if the follower may
+      not have them yet.
+    - `elections` are the certificates of the terms that begin in `entries`, and that of `term`
+      until the follower has joined it.
+    - `beat` is a number that the follower repeats in its answer, or 0 if no answer is needed.
+    """
+
+    epoch: Count
+    term: View
+    prev_index: Count
+    prev_term: Count
+    prev_hash: Hash
+    entries: tuple[Entry, ...]
+    certificates: Annotated[tuple[Certificate, ...], Meta(max_length=2)] = ()
+    elections: tuple[AnyElection, ...] = ()
+    beat: Count = 0
+
+
+class Appended(Struct, frozen=True, array_like=True, tag="appended"):
+    """A follower's answer to `Append`, used only for flow control.
+
+    The follower's vote is `Prepare`.
+
+    - `index`: up to here the follower's log equals the leader's.
+    - `rejected`: the entries did not fit. `index` and `hint_term` then name the follower's last
+      entry that could be in the leader's log.
+    - `prepared` and `final`: the follower's highest index of each kind.
+    """
+
+    epoch: Count
+    term: View
+    index: Count
+    rejected: bool
+    hint_term: Count
+    prepared: Count
+    final: Count
+    beat: Count = 0
+
+
+class Forward(Struct, frozen=True, array_like=True, tag="forward"):
+    """A backup forwards clients' requests, and its own, to the primary.
+
+    The first `overdue` of them have waited for a while, and the backup is timing them.
+    """
+
+    envelopes: tuple[Envelope, ...]
+    overdue: Count = 0
+
+
+class Offer(Struct, frozen=True, array_like=True, tag="offer"):
+    """Like `Forward`, but with the requests' digests, since the primary may have them already."""
+
+    digests: Annotated[tuple[Hash, ...], Meta(max_length=256)]
+    overdue: Count = 0
+
+
+class FetchRequests(Struct, frozen=True, array_like=True, tag="fetch-requests"):
+    """Ask a backup to forward these requests of its `Offer`."""
+
+    digests: Annotated[tuple[Hash, ...], Meta(max_length=256)]
+
+
+class Status(Struct, frozen=True, array_like=True, tag="status"):
+    """The position of a replica's log. Serves as a heartbeat and a hint, and is never trusted.
+
+    - `last`, `prepared`, `final` and `stable` are log indexes.
+    - `mute`: the replica signs nothing, so nobody should wait for it as a primary.
+    - `proven`: the number of members of which the replica can prove that they lied in this epoch.
+    - `suspect`: the leader that the replica finds too slow, if any.
+    - `clock_ms`: its reading of the cluster's clock. `wall_ms`: its wall clock, for the skew.
+    - `downloads`: it is receiving large messages, which may fill the links of its sources.
+    """
+
+    epoch: Count
+    view: View
+    active: bool
+    last: Count
+    prepared: Count
+    final: Count
+    stable: Count
+    mute: bool = False
+    proven: Count = 0
+    suspect: Count | None = None
+    clock_ms: Count = 0
+    wall_ms: Count = 0
+    downloads: bool = False
+
+
+class Fetch(Struct, frozen=True, array_like=True, tag="fetch"):
+    """Ask for final entries, beginning at `start` (FETCH in epochs.md)."""
+
+    epoch: Count
+    start: Index
+
+
+class Entries(Struct, frozen=True, array_like=True, tag="entries"):
+    """Consecutive entries, and the proof that they are final.
+
+    - `links` are the headers after the last entry, up to the entry of the certificate.
+    - `certificate` is a final certificate or a stable checkpoint.
+    - `elections` are the election certificates of the terms shown. The receiver needs them to show
+      these entries to others.
+    """
+
+    entries: tuple[Entry, ...]
+    links: tuple[Header, ...]
+    certificate: Certificate
+    elections: tuple[AnyElection, ...]
+
+
+class FetchBodies(Struct, frozen=True, array_like=True, tag="fetch-bodies"):
+    """Ask for the bodies with these digests."""
+
+    batches: tuple[Hash, ...]
+
+
+class Bodies(Struct, frozen=True, array_like=True, tag="bodies"):
+    """The requested bodies. The receiver checks their digests."""
+
+    bodies: tuple[bytes, ...]
+
+
+class TermStart(Struct, frozen=True, array_like=True):
+    """Where a term began in some log: the hash of the entry before the term's first one."""
+
+    term: View
+    hash: Hash
+
+
+class FetchElections(Struct, frozen=True, array_like=True, tag="fetch-elections"):
+    """Ask for election certificates, either by their digest or by the start of the term."""
+
+    digests: tuple[Hash, ...]
+    starts: tuple[TermStart, ...] = ()
+
+
+class Elections(Struct, frozen=True, array_like=True, tag="elections"):
+    """The requested election certificates."""
+
+    elections: tuple[AnyElection, ...]
+
+
+PeerMessage = (
+    PrePrepare
+    | Prepare
+    | Commit
+    | CheckpointVote
+    | ViewChange
+    | NewView
+    | Forward
+    | Offer
+    | FetchRequests
+    | Equivocation
+    | DoubleVote
+    | Fork
+    | Status
+    | Fetch
+    | Entries
+    | StateMessage
+    | FetchBodies
+    | Bodies
+    | FetchElections
+    | Elections
+    | EpochMessage
+    | VoteRequest
+    | PreVote
+    | Vote
+    | Transfer
+    | Append
+    | Appended
+)
+
+_encoder = msgspec.msgpack.Encoder()
+
+
+def encode_message(message: PeerMessage) -> bytes:
+    """Encode a message as a frame."""
+    return _encoder.encode(message)
+
+
+decode_message: Callable[[bytes], PeerMessage] = canonical_decoder_of(PeerMessage)
+"""Decode a frame. Raises msgspec.DecodeError, which names the invalid field."""
+
+
+def is_proposal(message: PeerMessage) -> bool:
+    """True if a message extends the log. If it overtook another, the receiver would see a gap."""
+    if type(message) is Append:
+        return not message.beat  # the leader knows that a numbered heartbeat can be early
+    return type(message) in (PrePrepare, NewView)

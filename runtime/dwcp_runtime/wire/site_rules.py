@@ -1,0 +1,341 @@
+"""What sites may change, alone and together (docs/design/sites.md).
+
+Members check these rules before they vote, and operators before they sign. Each rule is one
+function that returns what is wrong, or None. Pure: the time is an argument.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+from collections.abc import Collection, Iterator
+from itertools import permutations
+from typing import Final
+
+import msgspec
+
+from dwcp.wire.quorum import down_max, liars, quorum
+from dwcp.wire.records import NO_ADMIN, SITE_MEMBERS_MIN, EpochRecord, settings_change_problem
+from dwcp.wire.signing import ZERO_HASH, Verifier
+from dwcp.wire.sites import (
+    SITES_MAX,
+    Policy,
+    Site,
+    SiteList,
+    Sites,
+    SitesOrder,
+    client_claim,
+    sites_of,
+)
+from dwcp_runtime.wire.volume import QUOTA_BYTES_MAX
+
+CHANGES_AT_ONCE: Final = 10
+CHANGE_EVERY_MS: Final = 3_600_000
+"""Each change pauses the cluster and leaves a record, so a site's own changes are limited.
+
+Those of its members and of its clients count separately, so that clients never delay a repair.
+"""
+CHANGES_PER_POLICY: Final = 50
+"""Invitations and backups contain all these records, and must not outgrow their limits."""
+LIST_BYTES_MAX: Final = 4096
+POLICY_BYTES_MAX: Final = 8192
+
+_LABEL: Final = r"(?!xn--)[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
+_HOST: Final = re.compile(rf"(?:{_LABEL}\.)*(?=[a-z]){_LABEL}")
+
+
+# --- a policy ------------------------------------------------------------------------------------
+
+
+def policy_problem(policy: Policy) -> str | None:
+    """Check a policy by itself."""
+    sites, n = policy.sites, policy.size
+    names = {site.name for site in sites}
+    if not len(sites) == len(names) == len({site.key for site in sites}):
+        return "two sites share a name or a key: give each site its own"
+    if not SITE_MEMBERS_MIN <= n <= SITES_MAX:
+        return f"the policy has {n} members, but needs {SITE_MEMBERS_MIN} to {SITES_MAX}"
+    if wrong := next((site for site in sites if not is_address(site.address)), None):
+        return f"the address of {wrong.name} is not HOST:PORT"
+    if len(msgspec.msgpack.encode(policy)) > POLICY_BYTES_MAX:
+        return f"the policy is larger than {POLICY_BYTES_MAX} bytes: use fewer or shorter prefixes"
+    if not policy.allow_dominant_site and (problem := dominance(policy)):
+        return f"{problem}: give it fewer, add sites, or set `allowDominantSite`"
+    if not (policy.allow_veto or policy.allow_dominant_site) and (problem := veto(policy)):
+        return f"{problem}: add a site, or set `allowVeto`"
+    return _prefixes_problem(policy, names)
+
+
+def dominance(policy: Policy) -> str | None:
+    """Name a site with more members than may lie."""
+    return _above(policy, liars(policy.size, "Byzantine"), "forge answers")
+
+
+def veto(policy: Policy) -> str | None:
+    """Name a site without which there is no quorum."""
+    return _above(policy, down_max(policy.size, "Byzantine"), "stop the cluster and veto a policy")
+
+
+def _above(policy: Policy, members_max: int, power: str) -> str | None:
+    sites = [site for site in policy.sites if site.members > members_max]
+    who = " or ".join(f"{site.name} ({site.members} of {policy.size} members)" for site in sites)
+    return f"{who} alone can {power}" if sites else None
+
+
+def _prefixes_problem(policy: Policy, names: Collection[str]) -> str | None:
+    for one, other in permutations(policy.prefixes, 2):
+        if one.prefix.startswith(other.prefix):
+            return f"the prefixes {other.prefix!r} and {one.prefix!r} overlap: keep one of them"
+    for one in policy.prefixes:
+        if unknown := [name for name in one.write if name not in names]:
+            return f"{unknown[0]} may write {one.prefix!r}, but is not a site: remove it there"
+    if policy.quota_bytes > QUOTA_BYTES_MAX:
+        return "the prefixes and their history need more than 8 GiB: lower their quotas"
+    return None
+
+
+def is_address(text: str) -> bool:
+    """True for a plain HOST:PORT. Other sites choose the addresses that everybody dials."""
+    host, _, port = text.rpartition(":")
+    if len(host) > 253 or not re.fullmatch(r"[1-9][0-9]{0,4}", port) or int(port) > 65_535:
+        return False
+    try:
+        if re.fullmatch(r"\[[0-9a-f:]+\]", host):
+            ipaddress.IPv6Address(host[1:-1])
+        elif not _HOST.fullmatch(host):
+            ipaddress.IPv4Address(host)
+    except ValueError:
+        return False
+    return True
+
+
+# --- a site's list -------------------------------------------------------------------------------
+
+
+def list_problem(
+    genesis: bytes, cluster: str, policy: Policy, listed: SiteList, verifier: Verifier
+) -> str | None:
+    """Check a list by itself. `genesis` is as in `SiteStatement.signing_bytes`."""
+    site = policy.site(listed.site)
+    if site is None or listed.policy != policy.hash():
+        return f"the list of {listed.site} is for another policy"
+    if len(msgspec.msgpack.encode(listed)) > LIST_BYTES_MAX:
+        return (
+            f"the list of {site.name} is too large: use fewer clients, or fewer prefixes for them"
+        )
+    return (
+        signature_problem(genesis, site, listed, verifier)
+        or count_problem(site, listed)
+        or names_problem(cluster, listed)
+        or proofs_problem(listed, verifier)
+    )
+
+
+def signature_problem(
+    genesis: bytes, site: Site, listed: SiteList, verifier: Verifier
+) -> str | None:
+    """Only a site's own key lists its members. A mistyped key therefore never joins."""
+    if listed.is_signed(genesis, site.key, verifier):
+        return None
+    return f"the list of {site.name} is not signed with its key in the policy"
+
+
+def count_problem(site: Site, listed: SiteList) -> str | None:
+    """A site cannot give itself more votes."""
+    if len(listed.members) == site.members:
+        return None
+    return (
+        f"{site.name} lists {len(listed.members)} members, and the policy gives it {site.members}"
+    )
+
+
+def names_problem(cluster: str, listed: SiteList) -> str | None:
+    """A member's name carries its site, so that no site can take the name of another's member."""
+    members, start = [one.member for one in listed.members], f"{cluster}-{listed.site}-"
+    for member in members:
+        if not re.fullmatch(re.escape(start) + "(0|[1-9][0-9]{0,8})", member.name):
+            return f"the members of {listed.site} must be named {start}NUMBER"
+        scheme, _, address = member.client.partition("://")
+        if not (scheme == "https" and is_address(address) and is_address(member.peer)):
+            return f"the addresses of {member.name} are not HOST:PORT and https://HOST:PORT"
+    for names in ([one.name for one in members], [one.name for one in listed.clients]):
+        if len(set(names)) < len(names) or not all(name.isprintable() for name in names):
+            return f"each member and each client of {listed.site} needs a valid name of its own"
+    return None
+
+
+def proofs_problem(listed: SiteList, verifier: Verifier) -> str | None:
+    """Each key has signed its name. Otherwise a site could claim a key before its owner does."""
+    checks = [(one.member.identity, one.claim(), one.proof) for one in listed.members]
+    checks += [(c.key, client_claim(listed.site, c.name), c.proof) for c in listed.clients]
+    if all(verifier.verify(*check) for check in checks):
+        return None
+    return f"{listed.site} lists a key that has not signed its name"
+
+
+def keys_problem(sites: Sites) -> str | None:
+    """No key has two roles."""
+    keys = [key for key, _ in sites.owners()]
+    return None if len(set(keys)) == len(keys) else "two members or clients share a key"
+
+
+def member_number(name: str) -> int:
+    """The number at the end of a checked member's name."""
+    return int(name.rpartition("-")[2])
+
+
+# --- an order ------------------------------------------------------------------------------------
+
+
+def order_problem(
+    genesis: bytes, record: EpochRecord, order: SitesOrder, stamp_ms: int, verifier: Verifier
+) -> str | None:
+    """Check an order under the current record, at an agreed time. `genesis` is its hash."""
+    if record.trust != "Byzantine":
+        return "sites need Byzantine trust"
+    sites = sites_of(record)
+    if sites is None:
+        problem = handover_problem(genesis, record, order, verifier)
+    elif order.admin_change is not None:
+        problem = "this cluster has no admin key"
+    elif order.approvals:
+        problem = approvals_problem(genesis, sites.policy, order, verifier)
+    else:
+        problem = own_change_problem(sites, order)
+    problem = problem or time_problem(sites, order, stamp_ms)
+    if order.approvals:
+        problem = problem or settings_change_problem(record, order.policy.encoded_settings)
+        problem = problem or policy_problem(order.policy) or lists_problem(sites, order)
+    for listed in order.lists:
+        problem = problem or list_problem(genesis, record.cluster, order.policy, listed, verifier)
+        problem = problem or succession_problem(sites, order.policy, listed)
+    return problem or keys_problem(after(sites, order, stamp_ms))
+
+
+def time_problem(sites: Sites | None, order: SitesOrder, stamp_ms: int) -> str | None:
+    """Signatures expire, so that a site can withdraw them. Its own changes are limited."""
+    if order.expires_ms < stamp_ms:
+        return "a signature of the order has expired"
+    if sites is None or order.approvals:
+        return None
+    for part, is_limited in _changed_parts(sites, order.lists[0]):
+        problem = f"{part} have had too many changes"
+        wait_ms = sites.rested_ms.get(part, 0) - (CHANGES_AT_ONCE - 1) * CHANGE_EVERY_MS - stamp_ms
+        if is_limited and sites.changes.get(part, 0) >= CHANGES_PER_POLICY:
+            return f"{problem} under this policy: raise its version at all sites"
+        if is_limited and wait_ms > 0:
+            return f"{problem}: the next is possible in {wait_ms // 60_000 + 1} min"
+    return None
+
+
+def _changed_parts(sites: Sites, listed: SiteList) -> Iterator[tuple[str, bool]]:
+    """The names under which a site's own change is counted, and whether a limit can refuse it."""
+    before = sites.list_of(listed.site)
+    if before and listed.members != before.members:
+        yield f"the members of {listed.site}", True
+    # A revocation never waits. But it counts, so a site exceeds CHANGES_PER_POLICY by at most the
+    # number of its clients.
+    if before and listed.clients != before.clients:
+        yield f"the clients of {listed.site}", not set(listed.clients) < set(before.clients)
+
+
+def handover_problem(
+    genesis: bytes, record: EpochRecord, order: SitesOrder, verifier: Verifier
+) -> str | None:
+    """The admin key approves the first policy, and gives up its power in the same step."""
+    change, approvals = order.admin_change, order.approvals
+    is_valid = (
+        change is not None
+        and (change.epoch, change.key) == (record.epoch + 1, NO_ADMIN)
+        and change.is_signed(genesis, record.admin, verifier)
+        and [(one.current, one.policy) for one in approvals] == [(ZERO_HASH, order.policy.hash())]
+        and approvals[0].is_signed(genesis, record.admin, verifier)
+    )
+    return (
+        None if is_valid else f"the admin key has not approved this policy in epoch {record.epoch}"
+    )
+
+
+def approvals_problem(
+    genesis: bytes, current: Policy, order: SitesOrder, verifier: Verifier
+) -> str | None:
+    """Sites with a quorum of the current members approve exactly this step."""
+    # If a policy could come back, the approvals that replaced it would count again.
+    if order.policy.version <= current.version:
+        return f"a new policy needs a version above {current.version}"
+    step = (current.hash(), order.policy.hash())
+    if missing := approvals_missing(current, [one.site for one in order.approvals]):
+        return f"the policy needs the approval of sites with {missing} more members"
+    for one in order.approvals:
+        site = current.site(one.site)
+        if (one.current, one.policy) != step:
+            return f"the approval of {one.site} is for another change"
+        if site is None or not one.is_signed(genesis, site.key, verifier):
+            return f"the approval of {one.site} is not signed with its key in the current policy"
+    return None
+
+
+def approvals_missing(current: Policy, approving: Collection[str]) -> int:
+    """How many members these sites lack for a quorum. A site counts once."""
+    votes = sum(site.members for site in current.sites if site.name in approving)
+    return max(0, quorum(current.size) - votes)
+
+
+def lists_needed(sites: Sites | None, policy: Policy) -> list[str]:
+    """The sites that must sign a list for a new policy. The others have no veto."""
+    kept = {(s.name, s.key, s.members) for s in sites.policy.sites} if sites else set()
+    return [site.name for site in policy.sites if (site.name, site.key, site.members) not in kept]
+
+
+def lists_problem(sites: Sites | None, order: SitesOrder) -> str | None:
+    """A change of the policy has exactly the lists that it needs."""
+    needed = lists_needed(sites, order.policy)
+    if [one.site for one in order.lists] == needed:
+        return None
+    return f"this policy needs the lists of these sites: {', '.join(needed) or 'none'}"
+
+
+def own_change_problem(sites: Sites, order: SitesOrder) -> str | None:
+    """Without approvals, one site changes its own list and nothing else."""
+    before = sites.list_of(order.lists[0].site) if len(order.lists) == 1 else None
+    if before is None or order.policy != sites.policy:
+        return "without approvals, a site can change only its own list, under the current policy"
+    return repeat_problem(before, order.lists[0])
+
+
+def repeat_problem(before: SiteList, listed: SiteList) -> str | None:
+    """A replay of a renewed list must not use up the site's changes."""
+    if (listed.members, listed.clients) == (before.members, before.clients):
+        return f"{listed.site} has this list already"
+    return None
+
+
+def succession_problem(sites: Sites | None, policy: Policy, listed: SiteList) -> str | None:
+    """A list is newer than the last. A member keeps its keys, and a new one has a higher number."""
+    before, site = sites and sites.list_of(listed.site), policy.site(listed.site)
+    # A new site key is exempt. The thief of the old one could otherwise take each name first.
+    if not (sites and before and site and any(s.key == site.key for s in sites.policy.sites)):
+        return None
+    # An older list could bring back a revoked key, also as part of a change of the policy.
+    if listed.expires_ms <= before.expires_ms:
+        return f"{listed.site} has this list already, or a newer one"
+    kept = {one.claim() for one in before.members}
+    highest = max(member_number(one.member.name) for one in before.members)
+    for one in listed.members:
+        if one.claim() not in kept and member_number(one.member.name) <= highest:
+            return f"a new member of {listed.site} needs a number above {highest}"
+    return None
+
+
+def after(sites: Sites | None, order: SitesOrder, stamp_ms: int) -> Sites:
+    """The sites after a valid order, which takes effect at this agreed time."""
+    by_site = {one.site: one for one in (*(sites.lists if sites else ()), *order.lists)}
+    lists = tuple(by_site[site.name] for site in order.policy.sites)
+    if sites is None or order.approvals:
+        return Sites(order.policy, lists, order.approvals)
+    rested_ms, changes = dict(sites.rested_ms), dict(sites.changes)
+    for part, is_limited in _changed_parts(sites, order.lists[0]):
+        changes[part] = changes.get(part, 0) + 1
+        if is_limited:
+            rested_ms[part] = max(rested_ms.get(part, 0), stamp_ms) + CHANGE_EVERY_MS
+    return Sites(order.policy, lists, sites.approvals, rested_ms, changes)
