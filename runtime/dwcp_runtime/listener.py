@@ -35,7 +35,7 @@ MIB: Final = 1024 * 1024
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class PoolLimits:
     """What all connections of a pool may use together."""
 
     connections: int
@@ -48,8 +48,8 @@ class Limits:
     burst_s: float = 0.5
 
 
-STRANGERS: Final = Limits(4096, 64 * MIB, slice_bytes=4096, turn_s=0.001, share=0.1)
-TRUSTED: Final = Limits(16_384, 256 * MIB, slice_bytes=8192, turn_s=0.01)
+STRANGERS: Final = PoolLimits(4096, 64 * MIB, slice_bytes=4096, turn_s=0.001, share=0.1)
+TRUSTED: Final = PoolLimits(16_384, 256 * MIB, slice_bytes=8192, turn_s=0.01)
 ANSWER_BYTES_MAX: Final = 32 * MIB
 """A larger answer counts as this large, so that a client can still read a very large range."""
 PAUSE_MS_MAX: Final = 500
@@ -113,7 +113,7 @@ class _Address(_Waiter):
 class Pool:
     """Connections that share limits. `on_evict` gets the reason when a limit closes one."""
 
-    def __init__(self, limits: Limits, files: int, on_evict: Callable[[Limit], None]) -> None:
+    def __init__(self, limits: PoolLimits, files: int, on_evict: Callable[[Limit], None]) -> None:
         self.limits = limits
         self.addresses: dict[str, _Address] = {}
         self.clock = monotonic if limits.share is None else thread_time

@@ -32,7 +32,7 @@ from dwcp_cli.common.exit_codes import (
 from dwcp_cli.common.options import EXISTING_FILE, NEW_DIR, Duration, data_option, timeout_option
 from dwcp_cli.common.output import RESULT, row_text, say, show, warn
 from dwcp_cli.common.progress import progress
-from dwcp_cli.servers.gateway import Address
+from dwcp_cli.servers.gateway import HostPort
 from dwcp_operator.admin.directory import load_genesis
 from dwcp_operator.admin.errors import AdminError
 from dwcp_operator.backups import encryption
@@ -321,7 +321,7 @@ def restore(
 @GENESIS_HASH
 @_at
 @KEY_FILE
-@click.option("--listen", type=Address(), default="127.0.0.1:7430", show_default=True)
+@click.option("--listen", type=HostPort(), default="127.0.0.1:7430", show_default=True)
 @click.option("--revision", type=int, help="The first revision, if sites have agreed on one.")
 @click.option("--origin-port", default=7431, show_default=True, help="Serves only its hashes.")
 @click.option(

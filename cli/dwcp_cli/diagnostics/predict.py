@@ -13,7 +13,7 @@ from dwcp_cli.common.output import RESULT, show, table
 
 if TYPE_CHECKING:
     from dwcp_replica.consensus.modes.predict import Prediction
-    from dwcp_replica.diagnostics.sites import Sites
+    from dwcp_replica.diagnostics.sites import PlannedSites
 
 SITES_FILE: Final = click.option(
     "-f",
@@ -37,7 +37,7 @@ def predict(file: Path) -> None:
 
 
 def show_predictions(
-    file: Path, measure_ms: Callable[[Sites, Prediction], float] | None = None
+    file: Path, measure_ms: Callable[[PlannedSites, Prediction], float] | None = None
 ) -> None:
     """Print the predictions for a file of sites. `dwcp sim predict` adds a measurement to each."""
     from dwcp_replica.diagnostics.sites import SitesError, load_sites

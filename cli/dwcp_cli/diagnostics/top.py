@@ -67,7 +67,7 @@ def require_terminal(instead: str) -> None:
         raise click.UsageError(f"this needs a terminal: use `{instead}` instead")
 
 
-class Source(Protocol):
+class TopSource(Protocol):
     """Where the view gets its figures. Methods that are not async may block."""
 
     program: str
@@ -179,7 +179,7 @@ class Top(App[None]):
     """
     BINDINGS: ClassVar[list[BindingType]] = [Binding("q", "quit", "Quit")]
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: TopSource) -> None:
         super().__init__()
         self._source = source
         for key, words, label in source.actions:

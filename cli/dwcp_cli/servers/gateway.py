@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from dwcp_runtime.certificates import TlsFiles
 
 
-class Address(click.ParamType[tuple[str, int]]):
+class HostPort(click.ParamType[tuple[str, int]]):
     """An address to listen on or connect to."""
 
     name = "HOST:PORT"
@@ -45,7 +45,7 @@ class Address(click.ParamType[tuple[str, int]]):
 @data_option(help="Directory with genesis.msgpack and client.key.")
 @click.option(
     "--listen",
-    type=Address(),
+    type=HostPort(),
     default="127.0.0.1:2379",
     show_default=True,
     help="Where to listen; :PORT for all IPv4 and IPv6 addresses. Anyone who can reach it has the "
@@ -70,7 +70,7 @@ class Address(click.ParamType[tuple[str, int]]):
 @TLS_CLIENT_AUTHORITY
 @click.option(
     "--probes",
-    type=Address(),
+    type=HostPort(),
     help="Where to answer /livez, /readyz and /metrics, in plain HTTP without a login.",
 )
 @click.option(

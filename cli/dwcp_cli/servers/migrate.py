@@ -24,7 +24,7 @@ from dwcp_cli.common.options import (
 )
 from dwcp_cli.common.output import RESULT, say, show, table
 from dwcp_cli.common.progress import progress
-from dwcp_cli.servers.gateway import Address, tls_files
+from dwcp_cli.servers.gateway import HostPort, tls_files
 from dwcp_gateway.migrate.endpoints import Endpoint, Sides
 
 EXIT_ADDRESS: Final = 4
@@ -34,7 +34,7 @@ PROGRESS_WITHOUT_TERMINAL_S: Final = 10.0
 _Result = TypeVar("_Result")
 
 
-_address = partial(click.option, type=Address(), show_default=True)
+_address = partial(click.option, type=HostPort(), show_default=True)
 _control = partial(_address, "--control", default="127.0.0.1:2378")
 
 

@@ -9,7 +9,7 @@ from typing import Final
 
 from dwcp.limits import Owner
 from dwcp.net.frame_rules import FrameError
-from dwcp_replica.consensus.log.shares import Shares
+from dwcp_replica.consensus.log.shares import KeyOwners
 from dwcp_runtime.frame_socket import FrameSocket
 
 RESERVED_PART: Final = 8
@@ -29,7 +29,7 @@ class ConnectionLimit:
         self._held: Counter[Owner] = Counter()
         self._unread_bytes: Counter[Owner] = Counter()
 
-    def has_room(self, client: bytes, shares: Shares) -> bool:
+    def has_room(self, client: bytes, shares: KeyOwners) -> bool:
         """True if this client may open another connection."""
         held = self._held[shares.owner(client)]
         if shares.sites:
@@ -40,7 +40,7 @@ class ConnectionLimit:
         return self._count < self._count_max - reserved
 
     @contextmanager
-    def holding(self, client: bytes, shares: Shares) -> Iterator[None]:
+    def holding(self, client: bytes, shares: KeyOwners) -> Iterator[None]:
         """Count a connection while the block runs."""
         owner = shares.owner(client)
         self._count += 1
@@ -54,7 +54,7 @@ class ConnectionLimit:
                 del self._held[owner]
 
     @contextmanager
-    def buffering(self, socket: FrameSocket, client: bytes, shares: Shares) -> Iterator[None]:
+    def buffering(self, socket: FrameSocket, client: bytes, shares: KeyOwners) -> Iterator[None]:
         """Count a socket's buffer while the block runs. End it if it exceeds its owner's limit."""
         bytes_max = SITE_UNREAD_BYTES_MAX if shares.sites else CLIENT_UNREAD_BYTES_MAX
         owner, counted_bytes = shares.owner(client), 0

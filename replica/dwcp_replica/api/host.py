@@ -18,7 +18,7 @@ from dwcp.wire.sites import SitesOrder
 from dwcp.wire.status import EvidenceView, StatusView
 from dwcp.wire.watch import Pull
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
-from dwcp_replica.consensus.log.shares import Shares
+from dwcp_replica.consensus.log.shares import KeyOwners
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import Holding
 from dwcp_replica.store.records import View
@@ -68,7 +68,7 @@ class ClientService(Protocol):
         ...
 
     @property
-    def shares(self) -> Shares:
+    def shares(self) -> KeyOwners:
         """Which site each client belongs to."""
         ...
 

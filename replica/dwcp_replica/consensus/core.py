@@ -26,7 +26,7 @@ from dwcp_replica.consensus.effects import (
     Halted,
     Record,
 )
-from dwcp_replica.consensus.log.certificates import Membership, Vote
+from dwcp_replica.consensus.log.certificates import Membership, VerifiedVote
 from dwcp_replica.consensus.log.chain import Log, LogEntry, Point
 from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX
 from dwcp_replica.consensus.log.request_pool import RequestPool
@@ -39,11 +39,11 @@ from dwcp_replica.consensus.state.convictions import Convictions
 from dwcp_replica.consensus.state.elections import KnownElections
 from dwcp_replica.consensus.state.epoch_end import EpochEnd
 from dwcp_replica.consensus.state.execution import Execution
-from dwcp_replica.consensus.state.output import Output
+from dwcp_replica.consensus.state.output import StepOutput
 from dwcp_replica.consensus.state.peers import ANSWER_BYTES_PER_MS, Peers
 from dwcp_replica.consensus.state.phase import EpochPhase, Phase, Step
 from dwcp_replica.consensus.state.timers import TRANSFER_MS_MAX, Suspicion, Timers
-from dwcp_replica.consensus.state.view import View
+from dwcp_replica.consensus.state.view import CurrentView
 from dwcp_replica.consensus.state_tree import StateTree
 from dwcp_runtime.wire.log import Entry
 from dwcp_runtime.wire.peer import AnyElection, CheckpointVote, Commit, Prepare
@@ -63,7 +63,7 @@ class Setup:
     verifier: Verifier
     mute: str | None
     pool: RequestPool
-    out: Output
+    out: StepOutput
     state: StateTree | None
 
 
@@ -95,7 +95,7 @@ class Core:
 
         is_first = record.epoch == setup.genesis.epoch
         self.phase = Phase(EpochPhase.ACTIVE if is_first else EpochPhase.FETCHING)
-        self.view = View(record)
+        self.view = CurrentView(record)
         self.log = Log(Point(record.start_index, record.start_hash, 0))
         self.certificates = Certificates(record.start_index)
         self.checkpoints = Checkpoints(record)
@@ -301,7 +301,7 @@ class Core:
     def enter_view(self, election: AnyElection, start: int, first: Entry | None = None) -> None:
         """Take part in the view of a verified election certificate.
 
-        See `View` for the arguments.
+        See `CurrentView` for the arguments.
         """
         self.view.enter(election, start, first)
         self.phase.advance(Step.ENTER_VIEW)
@@ -339,7 +339,7 @@ class Core:
 
         Two votes for different entries at the same index would convict it. Before other entries
         replace these, the replica therefore leaves the view and stores this decision
-        (`View.note_contradiction`).
+        (`CurrentView.note_contradiction`).
         """
         votes = self.phase.active and self.mute is None
         view = self.view.number
@@ -368,7 +368,7 @@ class Core:
         assert header.term == self.view.number, "a prepare is for the present view"
         assert self.log.hash_at(header.index) == header.hash(), "I prepare only what I hold"
         sig = self.sign(vote_signing_bytes(self.membership.scope, "prepare", header))
-        self.certificates.prepares.add(self.me, Vote(header, header.hash(), b"", sig))
+        self.certificates.prepares.add(self.me, VerifiedVote(header, header.hash(), b"", sig))
         return Prepare(header, self.me, sig)
 
     def vote_commit(self, header: Header) -> Commit:
@@ -383,7 +383,7 @@ class Core:
         assert prepared.header.index >= header.index, "the certificate does not cover this entry"
         assert self.log.hash_at(header.index) == header.hash(), "I commit only what I hold"
         sig = self.sign(vote_signing_bytes(self.membership.scope, "commit", header))
-        self.certificates.commits.add(self.me, Vote(header, header.hash(), b"", sig))
+        self.certificates.commits.add(self.me, VerifiedVote(header, header.hash(), b"", sig))
         return Commit(header, self.me, sig)
 
     def vote_checkpoint(self, header: Header, state: bytes) -> CheckpointVote:

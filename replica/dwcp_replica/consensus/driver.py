@@ -21,7 +21,7 @@ Handler = Callable[[Core, int, Any], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Driver(Generic[CoreT]):
+class ProtocolDriver(Generic[CoreT]):
     """A protocol, as functions on the core.
 
     - `create`: make the core of an epoch, with the protocol's own state

@@ -436,14 +436,14 @@ class Tick(Struct, frozen=True):
     delay_ms: int = 0
     """The longest recent delay of this process, by its own work, its disk or other processes."""
     connected: frozenset[int] = frozenset()
-    """The peers with an open connection, as in `Received`. That of a dead process is closed."""
+    """The peers with an open connection, as in `FromPeer`. That of a dead process is closed."""
     arriving: frozenset[int] = frozenset()
     """The peers whose large messages are arriving, at least at the slowest supported rate."""
     leaving: frozenset[int] = frozenset()
     """The peers that have not yet confirmed all large messages to them (limits/channel.py)."""
 
 
-class Received(Struct, frozen=True):
+class FromPeer(Struct, frozen=True):
     """A decoded message, received over the authenticated connection of member `sender`."""
 
     sender: int
@@ -545,7 +545,7 @@ class Alarm(Struct, frozen=True):
 
 Input = (
     Tick
-    | Received
+    | FromPeer
     | Submit
     | Applied
     | Saved

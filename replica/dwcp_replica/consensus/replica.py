@@ -21,20 +21,20 @@ from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus import restore
 from dwcp_replica.consensus.core import Core, Setup
 from dwcp_replica.consensus.draw import Draw
-from dwcp_replica.consensus.driver import Driver, Handler
+from dwcp_replica.consensus.driver import Handler, ProtocolDriver
 from dwcp_replica.consensus.effects import (
     EVERYONE,
     Alarm,
     Applied,
     EpochBegun,
     Executed,
+    FromPeer,
     HandOver,
     Input,
     Order,
     Outbound,
     ReadIndex,
     Ready,
-    Received,
     Record,
     Refresh,
     Restored,
@@ -84,7 +84,10 @@ from dwcp_runtime.wire.peer import (
 from dwcp_runtime.wire.state import StableCheckpoint
 from dwcp_runtime.wire.switch import AdminSwitch, SwitchRequest
 
-DRIVERS: Final[dict[str, Callable[[], Driver[Any]]]] = {"pbft": pbft.driver, "raft": raft.driver}
+DRIVERS: Final[dict[str, Callable[[], ProtocolDriver[Any]]]] = {
+    "pbft": pbft.driver,
+    "raft": raft.driver,
+}
 """The drivers by the protocol of the epoch record."""
 EPOCHS_AT_ONCE_MAX: Final = 8
 _VOTING: Final = frozenset((Append, PrePrepare, Prepare, Commit))
@@ -221,7 +224,7 @@ class Replica:
 
     @property
     def peers(self) -> tuple[Member, ...]:
-        """The replicas by place, as in `Received` and `Outbound`. Includes former members."""
+        """The replicas by place, as in `FromPeer` and `Outbound`. Includes former members."""
         return tuple(self._manager.directory.members)
 
     @property
@@ -350,7 +353,7 @@ class Replica:
 
     def _dispatch(self, event: Input | Preference) -> None:
         core = self._core
-        if type(event) is Received:  # the most frequent event, and patterns are slow
+        if type(event) is FromPeer:  # the most frequent event, and patterns are slow
             self._receive(event.sender, event.message)
             return
         match event:

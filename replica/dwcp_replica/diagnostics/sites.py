@@ -20,7 +20,7 @@ class SitesError(Exception):
     """A file of sites cannot be used. The message says what to change."""
 
 
-class Sites(Struct, forbid_unknown_fields=True):
+class PlannedSites(Struct, forbid_unknown_fields=True):
     """The sites of the members and a client, and the delays between the sites.
 
     members: the site of each member. one_way_ms: delays by site and site, given once for both
@@ -77,10 +77,10 @@ class Sites(Struct, forbid_unknown_fields=True):
         ]
 
 
-def load_sites(file: Path) -> Sites:
+def load_sites(file: Path) -> PlannedSites:
     """Read a YAML file of sites. Raises SitesError."""
     try:
-        return msgspec.yaml.decode(file.read_bytes(), type=Sites)
+        return msgspec.yaml.decode(file.read_bytes(), type=PlannedSites)
     except OSError as error:
         raise SitesError(
             f"{error.strerror}: name a file of sites, such as examples/sites.yaml"

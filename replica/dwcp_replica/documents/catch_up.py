@@ -27,7 +27,7 @@ class _Peer:
     heads: dict[str, tuple[bytes, ...]] = field(default_factory=dict)
 
 
-class CatchUp:
+class DocumentCatchUp:
     """`done` are the peers whose documents are all here. Any thread may read it."""
 
     def __init__(self, gossip: Gossip) -> None:

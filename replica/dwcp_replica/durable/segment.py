@@ -97,7 +97,7 @@ class DamageKind(StrEnum):
     MIDDLE = "middle"
 
 
-class Scan(NamedTuple):
+class SegmentScan(NamedTuple):
     """The valid records of a segment, where they end, and what is wrong with the rest."""
 
     payloads: list[bytes]
@@ -133,7 +133,7 @@ def read_payloads(file: BinaryIO) -> Iterator[bytes]:
         ordinal += 1
 
 
-def scan_segment(header: SegmentHeader, data: bytes, synced: int = 0) -> Scan:
+def scan_segment(header: SegmentHeader, data: bytes, synced: int = 0) -> SegmentScan:
     """Read a segment up to its first invalid record, and judge the rest.
 
     The records up to number `synced` are known to have been synced.
@@ -147,8 +147,8 @@ def scan_segment(header: SegmentHeader, data: bytes, synced: int = 0) -> Scan:
     later = list(_frames_after(header, data, end))
     synced = max([synced, *(frame.ordinal - frame.unsynced - 1 for frame in later)])
     if synced < header.first + len(payloads) and _looks_torn(header, data, end):
-        return Scan(payloads, end, DamageKind.UNFINISHED if end < len(data) else None)
-    return Scan(payloads, end, DamageKind.MIDDLE if later else DamageKind.TAIL)
+        return SegmentScan(payloads, end, DamageKind.UNFINISHED if end < len(data) else None)
+    return SegmentScan(payloads, end, DamageKind.MIDDLE if later else DamageKind.TAIL)
 
 
 def _looks_torn(header: SegmentHeader, data: bytes, offset: int) -> bool:

@@ -21,7 +21,7 @@ from typing import Final, Protocol
 
 from dwcp.wire.records import Member, ModePolicy
 from dwcp.wire.signing import Signer, Verifier
-from dwcp_replica.consensus.modes.meter import Meter, TcpSample
+from dwcp_replica.consensus.modes.meter import LinkSamples, TcpSample
 from dwcp_replica.consensus.modes.reach import Link
 from dwcp_replica.net.counters import PeerCounters
 from dwcp_runtime.wire.links import (
@@ -76,7 +76,7 @@ class _PendingPing:
 class _Neighbour:
     """The measurements of one member, and the pings exchanged with it."""
 
-    meter: Meter = field(default_factory=Meter)
+    meter: LinkSamples = field(default_factory=LinkSamples)
     row_us: dict[bytes, int] = field(default_factory=dict)
     pending: dict[bytes, _PendingPing] = field(default_factory=dict)
     answered: int = 0

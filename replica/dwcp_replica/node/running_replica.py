@@ -26,13 +26,13 @@ from dwcp_replica.consensus.effects import (
     EpochSealed,
     Event,
     EvidenceFound,
+    FromPeer,
     Halted,
     HandOver,
     MessageRefused,
     Order,
     Outbound,
     Panicked,
-    Received,
     Retired,
     SourceLied,
     StateDiverged,
@@ -384,7 +384,7 @@ class RunningReplica:
 
     def introduce(self, records: tuple[CertifiedRecord, ...]) -> None:
         """Pass the invitation's epoch records to the engine, which verifies them."""
-        self.engine.inbox.put(Received(0, Records(records)))
+        self.engine.inbox.put(FromPeer(0, Records(records)))
 
     def _entered(self, event: EpochEntered) -> None:
         """Switch all parts to the new epoch record."""

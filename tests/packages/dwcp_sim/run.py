@@ -19,7 +19,7 @@ from dwcp.wire.records import (
 )
 from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.coverage import sometimes
-from dwcp_replica.consensus.effects import Alarm, HandOver, Received
+from dwcp_replica.consensus.effects import Alarm, FromPeer, HandOver
 from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.store.layout import LEASE_BYTES
 from dwcp_sim import scenario as plan
@@ -388,7 +388,7 @@ class Simulation:
             other.peers = [peer for peer in self.all_hosts if peer.me != other.me]
         host.start()
         if known:
-            host.feed(Received(0, Records(known)))
+            host.feed(FromPeer(0, Records(known)))
         for client in self.clients:
             client.connect_to(host)
         return host

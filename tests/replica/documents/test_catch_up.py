@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from dwcp.crdt import Store
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp_replica.documents import Gossip
-from dwcp_replica.documents.catch_up import ASK_MS, CatchUp
+from dwcp_replica.documents.catch_up import ASK_MS, DocumentCatchUp
 from dwcp_runtime.wire.gossip import Digests, Version, Versions, decode_frame
 from support.client.documents import write
 from support.crdt.people import document, rules
@@ -15,7 +15,7 @@ from support.crdt.people import document, rules
 
 def test_a_learner_catches_up_with_a_document_that_is_never_equal() -> None:
     member, learner = (Gossip(Store(rules()), lambda _: 0, lambda _: None) for _ in range(2))
-    catch_up, notes = CatchUp(learner), document("notes")
+    catch_up, notes = DocumentCatchUp(learner), document("notes")
     member.deliver(write(notes, "a"))
     member.connect(1)
     learner.connect(1)

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.wire.records import Protocol
-from dwcp_replica.consensus.effects import Input, MessageRefused, Ready, Received, Submit
+from dwcp_replica.consensus.effects import FromPeer, Input, MessageRefused, Ready, Submit
 from dwcp_replica.net import throttle
 from dwcp_replica.net.throttle import BURST_S, FORGERY_FACTOR, SHARE, Throttle
 from dwcp_runtime.wire.peer import Fetch, Forward, PeerMessage, Prepare, PrePrepare, encode_message
@@ -22,14 +22,14 @@ class Metered(Conversation):
         super().__init__(protocol=protocol, interval=10)
         self.throttles = [Throttle() for _ in range(self.n)]
         self.step_s, self.throttle_ms = step_s, 0.0
-        self.steps: list[tuple[int, Received, Ready]] = []
+        self.steps: list[tuple[int, FromPeer, Ready]] = []
         for me, replica in enumerate(self.replicas):
             replica.step = self._metered(me, replica.step)
 
     def _metered(self, me: int, step: Callable[[Input], Ready]) -> Callable[[Input], Ready]:
         def metered(event: Input) -> Ready:
             ready, limit = step(event), self.throttles[me]
-            if isinstance(event, Received):
+            if isinstance(event, FromPeer):
                 limit.charge(event.sender, 0, self.throttle_ms, len(encode_message(event.message)))
                 limit.stepped(event.sender, ready, self.step_s, self.throttle_ms)
                 self.steps.append((me, event, ready))

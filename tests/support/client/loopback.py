@@ -25,7 +25,7 @@ from dwcp_replica.api.connect import ConnectHandler
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import Problems
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
-from dwcp_replica.consensus.log.shares import Shares, shares_of
+from dwcp_replica.consensus.log.shares import KeyOwners, shares_of
 from dwcp_replica.node.clients.pending_pulls import PendingPulls
 from dwcp_replica.store.kv.watch_events import PulledEvents
 from dwcp_replica.store.member_operations import member_envelope
@@ -72,7 +72,7 @@ class LoopbackMember:
         return self.genesis.members[self.me].identity
 
     @property
-    def shares(self) -> Shares:
+    def shares(self) -> KeyOwners:
         return shares_of(self.genesis)
 
     def is_client(self, key: bytes) -> bool:

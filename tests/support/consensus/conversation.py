@@ -33,13 +33,13 @@ from dwcp_replica.consensus.effects import (
     Alarm,
     Applied,
     EpochEntered,
+    FromPeer,
     HandOver,
     Input,
     Order,
     ReadAnswer,
     ReadIndex,
     Ready,
-    Received,
     Record,
     Submit,
     TermRecord,
@@ -176,7 +176,7 @@ class Conversation:
         """Hand a message to a member, as if `sender` had sent it."""
         place = self.place_of(member, sender)
         if place is not None:
-            self._act(member, Received(place, message))
+            self._act(member, FromPeer(place, message))
 
     def known_to(self, me: int) -> list[int]:
         """The replicas that a member knows, in its own numbering."""

@@ -16,7 +16,7 @@ from dwcp.wire.chain import Certificate, Header, vote_signing_bytes
 from dwcp.wire.epoch_chain import RecordChain, Records
 from dwcp.wire.records import CLUSTER_VERSION, Protocol, scope_of
 from dwcp.wire.sites import SitesOrder
-from dwcp_replica.consensus.effects import Alarm, MessageRefused, Order, Ready, Received
+from dwcp_replica.consensus.effects import Alarm, FromPeer, MessageRefused, Order, Ready
 from dwcp_replica.consensus.replica import EngineStatus, Replica
 from dwcp_runtime.wire.admin_orders import settings_order
 from dwcp_runtime.wire.epochs import (
@@ -115,7 +115,7 @@ class Interference:
             check_partly_valid(engine, sender, changed, message)
             return "a part"
         before = observed(engine.status())
-        ready = engine.step(Received(sender, changed))
+        ready = engine.step(FromPeer(sender, changed))
         assert observed(engine.status()) == before, changed
         assert not ready.persist, changed
         assert not ready.apply, changed

@@ -13,7 +13,7 @@ from itertools import product
 import msgspec
 
 from dwcp.wire.chain import Certificate
-from dwcp_replica.consensus.effects import Ready, Received, TermRecord
+from dwcp_replica.consensus.effects import FromPeer, Ready, TermRecord
 from dwcp_replica.consensus.replica import Replica
 from dwcp_runtime.wire.peer import Append, PeerMessage, PreVote, VoteRequest
 from dwcp_sim.explore.fingerprint import Fingerprints
@@ -48,11 +48,11 @@ def check_partly_valid(
     """Assert that a mutated message does not make an engine do anything forbidden."""
     part = copy.deepcopy(engine)
     before = part.status()
-    did = part.step(Received(sender, changed))
+    did = part.step(FromPeer(sender, changed))
     assert part.status().halted is None, changed
     if isinstance(changed, Append):
         whole = copy.deepcopy(engine)
-        would = whole.step(Received(sender, message))
+        would = whole.step(FromPeer(sender, message))
         assert done(did) <= done(would), changed
         assert part.status().final <= whole.status().final, changed
         assert part.status().view in (before.view, whole.status().view), changed

@@ -36,7 +36,7 @@ from dwcp.wire.reports import DiskReport, FailureReport
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.consensus.epochs.records import next_record
 from dwcp_replica.consensus.log.certificates import Membership
-from dwcp_replica.consensus.log.chain import Branch, Point
+from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.rules.triggers import switch_fault
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.node.clients.pending_pulls import PAGE_BUDGET, PAGE_BYTES_MAX, PAGE_EVENTS_MAX
@@ -266,7 +266,7 @@ class Round:
                 return
             if switch_fault(membership, order) is not None:
                 return
-            start = Branch.of(Point(self.store.applied_index, bytes(32), 1), ())
+            start = LogBranch.of(Point(self.store.applied_index, bytes(32), 1), ())
             following = next_record(membership, (), (), start, order)
             assert _decoded(following, type(record)), "every member can read the new record"
             self.store.enter(following)

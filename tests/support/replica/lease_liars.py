@@ -18,7 +18,7 @@ from dwcp.wire.envelope import Envelope, decode_body
 from dwcp.wire.operations import LeaseGrantRequest, PutRequest
 from dwcp.wire.records import Protocol, Settings
 from dwcp.wire.reports import LeaseVote
-from dwcp_replica.consensus.effects import Ready, Received, Submit
+from dwcp_replica.consensus.effects import FromPeer, Ready, Submit
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.store.member_operations import member_envelope
 from dwcp_runtime.wire.peer import Forward
@@ -56,7 +56,7 @@ def _make_it_lie(liar: RunningReplica, lie: str) -> None:
     released: set[bytes] = set()
     sequences = count(10**6)
 
-    def release(event: Received, votes: list[bytes]) -> None:
+    def release(event: FromPeer, votes: list[bytes]) -> None:
         released.update(votes)
         liar.engine.inbox.put(event)
 
@@ -68,7 +68,7 @@ def _make_it_lie(liar: RunningReplica, lie: str) -> None:
         match event:
             case Submit(envelope) if b"lease_vote" in envelope.body and lie != "early":
                 return Ready()
-            case Received(_, Forward(envelopes)) if lie in ("censor", "delay"):
+            case FromPeer(_, Forward(envelopes)) if lie in ("censor", "delay"):
                 ending = (one.sig for one in envelopes if _ends_a_lease(one))
                 votes = [sig for sig in ending if sig not in released]
                 if votes and lie == "delay":

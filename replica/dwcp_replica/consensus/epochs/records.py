@@ -16,7 +16,7 @@ from dwcp.wire.epoch_chain import successor
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.sites import sites_of
 from dwcp_replica.consensus.log.certificates import Membership
-from dwcp_replica.consensus.log.chain import Branch
+from dwcp_replica.consensus.log.chain import LogBranch
 from dwcp_replica.consensus.log.recover_rule import Statement
 from dwcp_replica.consensus.rules import evidence
 from dwcp_runtime.wire import site_rules
@@ -32,7 +32,7 @@ def next_record(
     membership: Membership,
     seals: tuple[Seal, ...],
     statements: Sequence[Statement],
-    start: Branch,
+    start: LogBranch,
     switch: Switch | None,
 ) -> EpochRecord:
     """Compute the record that follows from these SEALs.
@@ -139,7 +139,7 @@ def proven_liars(
     return tuple(sorted(liars))
 
 
-def diverged_terms(one: Branch, other: Branch) -> set[int]:
+def diverged_terms(one: LogBranch, other: LogBranch) -> set[int]:
     """The terms of which both chains contain entries after the point where they part.
 
     The chains must have the same base, or one must contain the base of the other. This is always
@@ -156,6 +156,6 @@ def diverged_terms(one: Branch, other: Branch) -> set[int]:
     return _terms_above(one, common) & _terms_above(other, common)
 
 
-def _terms_above(chain: Branch, index: int) -> set[int]:
+def _terms_above(chain: LogBranch, index: int) -> set[int]:
     headers: tuple[Header, ...] = chain.headers
     return {header.term for header in headers if header.index > index}

@@ -27,7 +27,7 @@ from dwcp_replica.consensus.epochs.mute import MuteState
 from dwcp_replica.consensus.epochs.past_epochs import PastEpochs, start_point
 from dwcp_replica.consensus.log.request_pool import RequestPool
 from dwcp_replica.consensus.state.cluster_clock import INHERITED_MS
-from dwcp_replica.consensus.state.output import Output
+from dwcp_replica.consensus.state.output import StepOutput
 from dwcp_replica.consensus.state.phase import Step
 from dwcp_replica.consensus.state_tree import StateTree
 
@@ -53,7 +53,7 @@ def first_setup(
         verifier=past.verifier,
         mute=OUTSIDER if me is None else _mute(signer, mute_state),
         pool=pool,
-        out=Output(),
+        out=StepOutput(),
         state=state,
     )
 

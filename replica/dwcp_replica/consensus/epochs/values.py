@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from dwcp.wire.chain import Header
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs import records, seals
-from dwcp_replica.consensus.log.chain import Branch
+from dwcp_replica.consensus.log.chain import LogBranch
 from dwcp_replica.consensus.log.elections import InvalidError, MissingElectionsError
 from dwcp_replica.consensus.log.recover_rule import Statement, UnsafeStartError, recover
 from dwcp_replica.consensus.rules import adoption, election_store, triggers
@@ -92,7 +92,7 @@ def _statements(
     return statements
 
 
-def first_switch(core: Core, start: Branch, collected: adoption.Collected) -> Switch | None:
+def first_switch(core: Core, start: LogBranch, collected: adoption.Collected) -> Switch | None:
     """The first valid SWITCH of the epoch in the recovered log. Later ones have no effect."""
     # Everybody must compute the same record. A SWITCH that is only in this member's log, and not in
     # the recovered one, therefore does not count (epochs.md, Switching, step 4).
@@ -106,7 +106,7 @@ def first_switch(core: Core, start: Branch, collected: adoption.Collected) -> Sw
     return None
 
 
-def _is_recovered(core: Core, start: Branch, index: int) -> bool:
+def _is_recovered(core: Core, start: LogBranch, index: int) -> bool:
     """True if this member's entry at `index` is part of the recovered log."""
     if index <= start.base.index:
         return True

@@ -101,7 +101,7 @@ class Membership:
         return all(self.signed(vote.member, message, vote.sig) for vote in certificate.votes)
 
 
-class Vote(Struct, frozen=True):
+class VerifiedVote(Struct, frozen=True):
     """A verified vote with its signature."""
 
     header: Header
@@ -124,10 +124,10 @@ class VoteSet:
     """
 
     kind: VoteKind
-    votes: dict[int, dict[int, Vote]] = field(default_factory=dict)
+    votes: dict[int, dict[int, VerifiedVote]] = field(default_factory=dict)
     _count: int = 0
 
-    def add(self, member: int, vote: Vote) -> bool:
+    def add(self, member: int, vote: VerifiedVote) -> bool:
         """Add a verified vote. Returns False if the member has already voted at this index."""
         at_index = self.votes.setdefault(vote.header.index, {})
         # The first vote stays. A liar gets one vote at each index, however many it signs.
@@ -137,7 +137,7 @@ class VoteSet:
         self._count += 1
         return True
 
-    def contradiction(self, member: int, vote: Vote) -> DoubleVote | None:
+    def contradiction(self, member: int, vote: VerifiedVote) -> DoubleVote | None:
         """If this vote contradicts an earlier one of the same member, return the proof."""
         earlier = self.votes.get(vote.header.index, {}).get(member)
         if earlier is None or earlier.content == vote.content:

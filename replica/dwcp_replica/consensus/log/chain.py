@@ -204,7 +204,7 @@ class Log:
 
 
 @dataclass(frozen=True, slots=True)
-class Branch:
+class LogBranch:
     """A chain that another member shows: a certified base, and the signed headers after it."""
 
     base: Point
@@ -212,7 +212,7 @@ class Branch:
     hashes: tuple[bytes, ...]
 
     @classmethod
-    def of(cls, base: Point, headers: Iterable[Header]) -> Branch:
+    def of(cls, base: Point, headers: Iterable[Header]) -> LogBranch:
         """Create a branch and compute its hashes."""
         listed = tuple(headers)
         return cls(base, listed, tuple(header.hash() for header in listed))
@@ -232,11 +232,11 @@ class Branch:
         offset = index - self.base.index - 1
         return self.hashes[offset] if 0 <= offset < len(self.hashes) else None
 
-    def prefix(self, index: int) -> Branch:
+    def prefix(self, index: int) -> LogBranch:
         """The branch up to `index`."""
         length = index - self.base.index
         assert 0 <= length <= len(self.headers), f"no prefix to {index}"
-        return Branch(self.base, self.headers[:length], self.hashes[:length])
+        return LogBranch(self.base, self.headers[:length], self.hashes[:length])
 
     def contains(self, point: Point) -> bool:
         """True if the chain includes `point`.

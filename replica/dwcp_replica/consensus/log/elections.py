@@ -18,7 +18,7 @@ from dwcp.wire.chain import Certificate, Header
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Scope
 from dwcp_replica.consensus.log.certificates import Membership
-from dwcp_replica.consensus.log.chain import Branch, Point
+from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX, window
 from dwcp_replica.consensus.log.recover_rule import Statement, recover
 from dwcp_runtime.wire.log import ElectionRef
@@ -114,7 +114,7 @@ def shown_statement(
     return Statement(log, certified, base if shown.checkpoint is not None else None)
 
 
-def candidate_log(membership: Membership, request: VoteRequest, starts: Starts) -> Branch:
+def candidate_log(membership: Membership, request: VoteRequest, starts: Starts) -> LogBranch:
     """Check all signatures and links of the log that a candidate shows, and return it.
 
     Raises InvalidError, or MissingElectionsError if certificates have to be fetched first.
@@ -153,13 +153,13 @@ class _TermStarts:
         raise MissingElectionsError(unknown, (TermStart(term, at.hash),))
 
 
-def start_of(membership: Membership, election: AnyElection, starts: Starts) -> Branch:
+def start_of(membership: Membership, election: AnyElection, starts: Starts) -> LogBranch:
     """Check an election certificate, and return the chain from which its term must start.
 
     Raises InvalidError, MissingElectionsError, or UnsafeStartError if more than f members lied.
     """
     if isinstance(election, VoteCertificate):
-        return Branch(_voted_start(membership, election), (), ())
+        return LogBranch(_voted_start(membership, election), (), ())
     # Honest members sign no VIEW-CHANGEs in a Raft epoch, so this cannot be a real certificate.
     if membership.record.protocol != "pbft":
         raise InvalidError("protocol")
@@ -220,8 +220,8 @@ def _branch(
     headers: Iterable[Header],
     below_view: int,
     known: _TermStarts,
-) -> Branch:
-    branch = Branch.of(base, headers)
+) -> LogBranch:
+    branch = LogBranch.of(base, headers)
     at = first = base
     for header, hash_ in zip(branch.headers, branch.hashes, strict=True):
         # `recover` judges a chain by its last entry. Without the links, a liar could put a real
@@ -285,9 +285,9 @@ def _certified(
     shown: SignedLog,
     below_view: int,
     base: Point,
-    log: Branch,
+    log: LogBranch,
     known: _TermStarts,
-) -> Branch | None:
+) -> LogBranch | None:
     if shown.prepared is None:
         # A branch is only there to show a certificate's chain. An honest member sends none without.
         if shown.branch:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from dwcp_replica.consensus.coverage import sometimes
-from dwcp_replica.consensus.log.chain import Branch, Point
+from dwcp_replica.consensus.log.chain import LogBranch, Point
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,8 +21,8 @@ class Statement:
     member's stable checkpoint, or None at the start of the epoch.
     """
 
-    log: Branch
-    certified: Branch | None
+    log: LogBranch
+    certified: LogBranch | None
     checkpoint: Point | None
 
 
@@ -30,7 +30,7 @@ class UnsafeStartError(Exception):
     """The statements contradict a stable checkpoint, so more than f members have lied."""
 
 
-def recover(statements: Sequence[Statement]) -> Branch:
+def recover(statements: Sequence[Statement]) -> LogBranch:
     """The chain from which the next view or epoch must start.
 
     Raises UnsafeStartError if it does not include the highest stable checkpoint.
@@ -40,7 +40,7 @@ def recover(statements: Sequence[Statement]) -> Branch:
     certified = [s.certified for s in statements if s.certified is not None]
     # A stable checkpoint counts as a prepared certificate of its entry. Members delete the
     # certificates that it covers, so it may be the only proof left (epochs.md, Checkpoints).
-    certified += [Branch(s.checkpoint, (), ()) for s in statements if s.checkpoint is not None]
+    certified += [LogBranch(s.checkpoint, (), ()) for s in statements if s.checkpoint is not None]
     # A member's log may have been replaced by a view that then failed. The chain of its certificate
     # is still a candidate.
     chains += certified
@@ -72,6 +72,6 @@ def recover(statements: Sequence[Statement]) -> Branch:
     return best
 
 
-def _length(chain: Branch) -> tuple[int, bytes]:
+def _length(chain: LogBranch) -> tuple[int, bytes]:
     # The hash breaks ties, so that all members choose the same chain.
     return (chain.tip.index, chain.tip.hash)

@@ -54,7 +54,7 @@ class PendingRequest:
 
 
 @dataclass(slots=True)
-class _Share:
+class _OwnerQueue:
     """One owner's requests in order of arrival, and since when the first has been the first."""
 
     since_ms: int
@@ -102,7 +102,7 @@ class RequestPool:
         self.bytes = 0
         self._owners: dict[bytes, Owner] = {}
         self._waiting: dict[bytes, PendingRequest] = {}
-        self._shares: OrderedDict[Owner, _Share] = OrderedDict()
+        self._shares: OrderedDict[Owner, _OwnerQueue] = OrderedDict()
         """By owner. The share whose timer has run longest comes first."""
         self._queue: FairQueue[Owner, PendingRequest] = FairQueue()
         """The requests that are not in the log."""
@@ -179,7 +179,7 @@ class RequestPool:
             self._remove(self._queue.lines[loser][-1], now_ms)
         share = self._shares.get(owner)
         if share is None:
-            share = self._shares[owner] = _Share(now_ms)
+            share = self._shares[owner] = _OwnerQueue(now_ms)
         share.add(request)
         self._waiting[digest] = request
         self.bytes += request.size
@@ -327,7 +327,7 @@ class RequestPool:
         )
         return list(islice(unordered, limit))
 
-    def _overdue(self, before_ms: int) -> Iterator[_Share]:
+    def _overdue(self, before_ms: int) -> Iterator[_OwnerQueue]:
         for share in self._shares.values():
             if share.since_ms >= before_ms:
                 return

@@ -17,7 +17,7 @@ SHARES_MIN: Final = 4
 RECORDS_REMEMBERED_MAX: Final = 64
 
 
-class Shares:
+class KeyOwners:
     """The owners of one record's keys."""
 
     def __init__(self, record: EpochRecord) -> None:
@@ -43,15 +43,15 @@ class Shares:
         return min(total_max // max(self.sites, SHARES_MIN) - used, total_max - held.total())
 
 
-_remembered: dict[int, Shares] = {}
+_remembered: dict[int, KeyOwners] = {}
 
 
-def shares_of(record: EpochRecord) -> Shares:
+def shares_of(record: EpochRecord) -> KeyOwners:
     """The shares under a verified record."""
     # By identity, because hashing a record takes too long for each request. The shares keep their
     # record alive, so no other object gets its id.
     if (shares := _remembered.get(id(record))) is None:
         if len(_remembered) >= RECORDS_REMEMBERED_MAX:
             _remembered.clear()
-        shares = _remembered[id(record)] = Shares(record)
+        shares = _remembered[id(record)] = KeyOwners(record)
     return shares

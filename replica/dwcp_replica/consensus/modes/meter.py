@@ -60,7 +60,7 @@ class TcpSample:
 
 
 @dataclass(slots=True)
-class Meter:
+class LinkSamples:
     """The latest samples of one link."""
 
     _pings_us: deque[int] = field(default_factory=lambda: deque(maxlen=PINGS_MAX))

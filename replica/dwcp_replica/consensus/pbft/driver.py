@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dwcp_replica.consensus.coverage import sometimes
-from dwcp_replica.consensus.driver import Driver
+from dwcp_replica.consensus.driver import ProtocolDriver
 from dwcp_replica.consensus.effects import ViewChangeReason
 from dwcp_replica.consensus.pbft import normal, restart, timers, view_change
 from dwcp_replica.consensus.pbft.state import PbftCore
@@ -21,9 +21,9 @@ from dwcp_runtime.wire.peer import (
 )
 
 
-def driver() -> Driver[PbftCore]:
+def driver() -> ProtocolDriver[PbftCore]:
     """Create the driver."""
-    return Driver(
+    return ProtocolDriver(
         create=lambda setup, _draw: PbftCore(setup),
         handlers={
             PrePrepare: normal.on_pre_prepare,

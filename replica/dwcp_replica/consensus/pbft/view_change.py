@@ -27,7 +27,7 @@ from dwcp_replica.consensus.effects import (
     ViewChangeStarted,
     ViewEntered,
 )
-from dwcp_replica.consensus.log.chain import Branch, LogEntry, Point
+from dwcp_replica.consensus.log.chain import LogBranch, LogEntry, Point
 from dwcp_replica.consensus.log.elections import (
     InvalidError,
     MissingElectionsError,
@@ -274,7 +274,7 @@ def exclude_changes_with(core: PbftCore, header: Header) -> None:
         act_on_view_changes(core)
 
 
-def verified_start(core: PbftCore, sender: int, election: Election) -> Branch | NoStart:
+def verified_start(core: PbftCore, sender: int, election: Election) -> LogBranch | NoStart:
     """Compute the start of a view from its election certificate, or return why there is none."""
     try:
         return start_of(core.membership, election, core.elections.verified)
@@ -378,7 +378,7 @@ def try_new_view(core: PbftCore, message: NewView, sender: int) -> bool:
             return True
 
 
-def first_entry(branch: Branch, first: Entry) -> LogEntry | str:
+def first_entry(branch: LogBranch, first: Entry) -> LogEntry | str:
     """Check the new view's first entry. Returns it, or a word that says what is wrong."""
     return proposals.first_entry(branch.tip, first)
 

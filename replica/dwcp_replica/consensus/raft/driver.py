@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp_replica.consensus.driver import Driver
+from dwcp_replica.consensus.driver import ProtocolDriver
 from dwcp_replica.consensus.raft import election, follower_role, leader_role, reads, role, timers
 from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.restore import STARTING_TIMEOUTS
@@ -21,9 +21,9 @@ from dwcp_runtime.wire.peer import (
 )
 
 
-def driver() -> Driver[RaftCore]:
+def driver() -> ProtocolDriver[RaftCore]:
     """Create the driver."""
-    return Driver(
+    return ProtocolDriver(
         create=RaftCore,
         handlers={
             Append: follower_role.on_append,

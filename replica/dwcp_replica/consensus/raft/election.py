@@ -12,7 +12,7 @@ from typing import Final
 from dwcp.wire.chain import Header, VoteSig
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import ViewChangeReason, ViewChangeStarted
-from dwcp_replica.consensus.log.chain import Branch, LogEntry, Point
+from dwcp_replica.consensus.log.chain import LogBranch, LogEntry, Point
 from dwcp_replica.consensus.log.elections import (
     InvalidError,
     MissingElectionsError,
@@ -276,7 +276,7 @@ def objection(core: RaftCore, sender: int, message: VoteRequest) -> str | None:
     return log_objection(core, shown)
 
 
-def log_objection(core: RaftCore, shown: Branch) -> str | None:
+def log_objection(core: RaftCore, shown: LogBranch) -> str | None:
     """Check a candidate's log by the rules of VOTE in epochs.md.
 
     Returns None if it is acceptable.

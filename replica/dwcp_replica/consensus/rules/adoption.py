@@ -15,7 +15,7 @@ from dwcp.wire.chain import Header
 from dwcp_replica.consensus.budget import EARLY_MAX
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
-from dwcp_replica.consensus.log.chain import Branch, LogEntry
+from dwcp_replica.consensus.log.chain import LogBranch, LogEntry
 from dwcp_replica.consensus.rules import proposals
 from dwcp_replica.consensus.state.timers import TRANSFER_MS_MAX
 from dwcp_runtime.wire.log import Entry
@@ -59,7 +59,7 @@ class InvalidTimestamp:
 Outcome = Adopted | MissingEntries | InvalidEntry | InvalidTimestamp
 
 
-def adopt(core: Core, branch: Branch, view: int, first: LogEntry | None = None) -> Outcome:
+def adopt(core: Core, branch: LogBranch, view: int, first: LogEntry | None = None) -> Outcome:
     """Check that `branch` can replace the end of the log, or return why it cannot (yet).
 
     The log does not change here. The caller applies an Adopted, and enters the view in the same
@@ -117,7 +117,7 @@ class Collected:
     stamp_ms: int
 
 
-def collect(core: Core, branch: Branch) -> Collected | MissingEntries | InvalidEntry:
+def collect(core: Core, branch: LogBranch) -> Collected | MissingEntries | InvalidEntry:
     """Fetch the missing entries of a branch and check them. Changes nothing."""
     low = max(branch.base.index, core.log.base.index)
     # The branch's headers only say what follows its base. If this log does not reach that base,

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from dwcp.wire.chain import Certificate, Header, vote_signing_bytes
 from dwcp_replica.consensus.core import Core
-from dwcp_replica.consensus.log.certificates import Vote, VoteSet
+from dwcp_replica.consensus.log.certificates import VerifiedVote, VoteSet
 from dwcp_replica.consensus.log.chain import LogEntry
 from dwcp_replica.consensus.rules import evidence
 from dwcp_runtime.wire.peer import Commit, Prepare
@@ -51,7 +51,7 @@ def count(core: Core, sender: int, message: Prepare | Commit, votes: VoteSet) ->
             return False
         evidence.check_header(core, header)
         core.evidence.note_header(header)
-    vote = Vote(header, header.hash(), b"", message.sig)
+    vote = VerifiedVote(header, header.hash(), b"", message.sig)
     # Two votes of one member for different entries prove that it lied. Only its first one counts.
     double = votes.contradiction(message.member, vote)
     if double is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dwcp.wire.chain import Certificate, Header
 from dwcp.wire.records import EpochRecord
-from dwcp_replica.consensus.log.certificates import Vote, VoteSet
+from dwcp_replica.consensus.log.certificates import VerifiedVote, VoteSet
 from dwcp_replica.consensus.log.chain import Point
 from dwcp_replica.consensus.log.limits import window
 from dwcp_runtime.wire.peer import CheckpointVote
@@ -66,10 +66,12 @@ class Checkpoints:
     def add_my_vote(self, message: CheckpointVote) -> None:
         """Count this replica's vote, and keep it for repetitions."""
         header = message.header
-        self.votes.add(message.member, Vote(header, header.hash(), message.state, message.sig))
+        self.votes.add(
+            message.member, VerifiedVote(header, header.hash(), message.state, message.sig)
+        )
         self._my_vote = message
 
-    def add_vote(self, member: int, vote: Vote) -> bool:
+    def add_vote(self, member: int, vote: VerifiedVote) -> bool:
         """Count a verified vote. Returns False if the member has already voted at this index."""
         is_new = self.votes.add(member, vote)
         if is_new:

@@ -18,7 +18,7 @@ from dwcp_runtime.wire.log import Entry
 from dwcp_runtime.wire.peer import PeerMessage
 
 
-class Output:
+class StepOutput:
     """The effects of the current step. It outlives epochs, because one step can end several.
 
     Invariants:

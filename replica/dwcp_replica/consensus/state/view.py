@@ -7,7 +7,7 @@ from dwcp_runtime.wire.log import Entry
 from dwcp_runtime.wire.peer import AnyElection
 
 
-class View:
+class CurrentView:
     """The view that this replica is in or asks for, and the view that it entered last.
 
     Invariants:

@@ -14,7 +14,7 @@ import msgspec
 from dwcp.wire.chain import Certificate, vote_signing_bytes
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import CheckpointStable, StateDiverged
-from dwcp_replica.consensus.log.certificates import Vote
+from dwcp_replica.consensus.log.certificates import VerifiedVote
 from dwcp_replica.consensus.rules import collection, evidence
 from dwcp_replica.consensus.transfer import state_transfer
 from dwcp_runtime.wire.log import batch_digest, decode_batch
@@ -77,7 +77,7 @@ def on_checkpoint_vote(core: Core, sender: int, message: CheckpointVote) -> None
     # checkpoint that a quorum has really signed.
     if not core.membership.is_valid_header(header):
         return core.out.refuse(sender, message, "header-signature")
-    vote = Vote(header, header.hash(), message.state, message.sig)
+    vote = VerifiedVote(header, header.hash(), message.state, message.sig)
     double = core.checkpoints.votes.contradiction(message.member, vote)
     if double is not None:
         evidence.convict(core, double)

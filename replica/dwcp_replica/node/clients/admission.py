@@ -46,7 +46,7 @@ from dwcp_replica.api.envelopes import SIGNATURE
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.consensus.effects import Submit
-from dwcp_replica.consensus.log.shares import Shares, shares_of
+from dwcp_replica.consensus.log.shares import KeyOwners, shares_of
 from dwcp_replica.node.clients.pending_pulls import OnAnswer, PendingPulls
 from dwcp_replica.node.clients.read_queue import ReadQueue, read_query
 from dwcp_replica.node.engine.runner import Engine
@@ -102,7 +102,7 @@ class Admission:
         self.me = me
         self._signer = signer
         self._epoch = record.epoch
-        self.shares: Shares = shares_of(record)
+        self.shares: KeyOwners = shares_of(record)
         self._scope = scope_of(self.genesis, record)
         self._clients = frozenset(client.key for client in record.clients)
         self._metrics.owners = {key: self.shares.owner(key) for key in self._clients}

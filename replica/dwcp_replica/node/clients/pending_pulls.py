@@ -53,7 +53,7 @@ OnAnswer = Callable[[Answer], None]
 
 
 @dataclass(slots=True, eq=False)
-class _Waiting:
+class _WaitingPull:
     """A waiting pull. No event up to `quiet` matches it."""
 
     client: bytes
@@ -88,11 +88,11 @@ class PendingPulls:
         self._store = store
         self._sign = sign
         self._deny = deny
-        self._waiting: dict[tuple[OnAnswer, int], _Waiting] = {}
+        self._waiting: dict[tuple[OnAnswer, int], _WaitingPull] = {}
         self._held: Counter[bytes] = Counter()
         self._seen_revision = store.revision
-        self._arrived: list[_Waiting] = []
-        self._queue: FairQueue[Owner, _Waiting] = FairQueue()
+        self._arrived: list[_WaitingPull] = []
+        self._queue: FairQueue[Owner, _WaitingPull] = FairQueue()
         self._filled = asyncio.Event()
 
     def __len__(self) -> int:
@@ -116,7 +116,9 @@ class PendingPulls:
         added = _weight(pull) - (0 if old is None else _weight(old.pull))
         if added > max(0, shares_of(self._store.record).room(self._held, client, PULLS_MAX)):
             return False
-        waiting = _Waiting(client, pull, request, answer, has_room, time.monotonic(), pull.after)
+        waiting = _WaitingPull(
+            client, pull, request, answer, has_room, time.monotonic(), pull.after
+        )
         if old and replace(old.pull, prompt_at=pull.prompt_at, resumes=pull.resumes) == pull:
             # the same question again: what was examined may be compacted by now
             waiting.pull = replace(pull, resumes=pull.resumes or old.pull.resumes)
@@ -179,7 +181,7 @@ class PendingPulls:
                 return
             await asyncio.sleep(0)
 
-    def _take_turn(self, owner: Owner, waiting: _Waiting) -> None:
+    def _take_turn(self, owner: Owner, waiting: _WaitingPull) -> None:
         waiting.queued_as, began_s = None, time.monotonic()
         try:
             self._answer(waiting)
@@ -189,13 +191,13 @@ class PendingPulls:
         self._queue.charge(owner, cost_s := time.monotonic() - began_s)
         self._charge(waiting.client, cost_s)
 
-    def _due(self) -> list[_Waiting]:
+    def _due(self) -> list[_WaitingPull]:
         """The pulls that are new, match an event, or have waited long."""
         due, self._arrived = [*self._arrived, *self._matched()], []
         limit_s = time.monotonic() - PROGRESS_S
         return [*due, *takewhile(lambda one: one.since_s <= limit_s, self._waiting.values())]
 
-    def _matched(self) -> Iterator[_Waiting]:
+    def _matched(self) -> Iterator[_WaitingPull]:
         """The pulls that new events may match, or whose revision has come. The others move on."""
         self._seen_revision = self._store.revision
         written = self._store.key_store.keys.take_written()  # None after a state transfer
@@ -213,10 +215,10 @@ class PendingPulls:
             elif waiting.quiet < seen:
                 waiting.quiet = seen
 
-    def _is_waiting(self, waiting: _Waiting) -> bool:
+    def _is_waiting(self, waiting: _WaitingPull) -> bool:
         return self._waiting.get((waiting.answer, waiting.pull.watch)) is waiting
 
-    def _answer(self, waiting: _Waiting) -> None:
+    def _answer(self, waiting: _WaitingPull) -> None:
         """Answer a pull, unless nothing matches and it has not waited long."""
         if not waiting.has_room():
             self._arrived.append(waiting)
@@ -253,7 +255,7 @@ class PendingPulls:
         self._drop((waiting.answer, waiting.pull.watch))
         waiting.answer(self._sign(waiting.request, pulled, encode_events(pulled.events)))
 
-    def _refuse(self, waiting: _Waiting, failure: Failure) -> None:
+    def _refuse(self, waiting: _WaitingPull, failure: Failure) -> None:
         self._drop((waiting.answer, waiting.pull.watch))
         waiting.answer(self._deny(waiting.request, failure))
 

@@ -37,7 +37,7 @@ OnRead = Callable[[int, int, bytes], None]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class _Waiting:
+class _WaitingRead:
     query: Query
     body: QueryBody
     then: OnRead
@@ -54,11 +54,11 @@ class ReadQueue:
     ) -> None:
         self._charge = charge
         self._store = store
-        self._queue: FairQueue[Owner, _Waiting] = FairQueue()
+        self._queue: FairQueue[Owner, _WaitingRead] = FairQueue()
         self._held: Counter[bytes] = Counter()
         self._held_bytes: Counter[bytes] = Counter()
         self._filled = asyncio.Event()
-        self._early: dict[_Waiting, asyncio.TimerHandle] = {}
+        self._early: dict[_WaitingRead, asyncio.TimerHandle] = {}
         """The queries whose index is not executed yet."""
         self._executed, self._executed_s = store.applied_index, time.monotonic()
 
@@ -93,7 +93,7 @@ class ReadQueue:
 
         `then` gets the last executed index, the revision and the encoded results.
         """
-        waiting = _Waiting(query, body, then, refuse, time.monotonic(), index)
+        waiting = _WaitingRead(query, body, then, refuse, time.monotonic(), index)
         if self._has_executed(index):
             self._put(waiting)
         else:
@@ -109,7 +109,7 @@ class ReadQueue:
     def _has_executed(self, index: int) -> bool:
         return self._store.applied_index - self._store.in_entry >= index
 
-    def _put(self, waiting: _Waiting) -> None:
+    def _put(self, waiting: _WaitingRead) -> None:
         if timer := self._early.pop(waiting, None):
             timer.cancel()
         self._queue.put(shares_of(self._store.record).owner(waiting.query.client), waiting)
@@ -142,7 +142,7 @@ class ReadQueue:
                 return True
         return False
 
-    def _serve(self, owner: Owner, waiting: _Waiting) -> None:
+    def _serve(self, owner: Owner, waiting: _WaitingRead) -> None:
         self.leave(waiting.query)
         began_s = time.monotonic()
         is_late = began_s - waiting.since_s > WAIT_S_MAX or not self._has_executed(waiting.index)

@@ -38,7 +38,7 @@ from dwcp.wire.signing import Signer
 from dwcp_replica.api.host import DocumentsBusyError
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.gossip import CLIENTS
-from dwcp_replica.node.documents.frontier_voter import Agreed, FrontierVoter
+from dwcp_replica.node.documents.frontier_voter import FrontierVoter, FrontierVotes
 from dwcp_replica.node.documents.job_queue import Job, JobQueue
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_replica.node.supervisor import TaskSupervisor
@@ -331,11 +331,11 @@ class DocumentThread:
 
     # --- from the main loop to the documents' loop ----------------------------------------------
 
-    def _read_agreed(self) -> Agreed | None:
+    def _read_agreed(self) -> FrontierVotes | None:
         """Also tells the member, in order with `deliver`: a state transfer skips entries."""
         if (keys := self._keys()) is None:
             return None
-        agreed, newest = Agreed.of(keys), keys.frontiers.registry().incarnation
+        agreed, newest = FrontierVotes.of(keys), keys.frontiers.registry().incarnation
         _post(self._loop, self.member.follow_all, dict(agreed.frontiers), newest)
         return agreed
 
@@ -419,10 +419,10 @@ class DocumentThread:
                 self.queue.charge(owner, time.thread_time() - began_s)
             await self._queued.wait()
 
-    async def _agreed(self) -> Agreed | None:
+    async def _agreed(self) -> FrontierVotes | None:
         """Read what the members agreed on, on the loop that owns the store."""
 
-        async def read() -> Agreed | None:
+        async def read() -> FrontierVotes | None:
             return self._read_agreed()
 
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(read(), self._main_loop))

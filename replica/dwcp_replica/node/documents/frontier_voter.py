@@ -46,7 +46,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Agreed:
+class FrontierVotes:
     """A copy of what the log says about deleting edits. `votes` are by public key."""
 
     frontiers: list[tuple[str, Frontier]]
@@ -54,7 +54,7 @@ class Agreed:
     retention_s: int
 
     @classmethod
-    def of(cls, keys: KeyStore) -> Agreed:
+    def of(cls, keys: KeyStore) -> FrontierVotes:
         """Copy it from the store."""
         retention_s = keys.strategies.settings.retention_s or compaction.RETENTION_S
         return cls(keys.frontiers.all(), keys.frontiers.votes(), retention_s)
@@ -70,7 +70,7 @@ class _Attempt:
     image: bytes = b""
 
 
-class Ages:
+class OperationAges:
     """Tracks the age of a document's operations, across restarts.
 
     A mark records the newest operation at a given time. All earlier operations were here too,
@@ -130,7 +130,7 @@ class FrontierVoter:
     def __init__(
         self,
         documents: MemberDocuments,
-        agreed: Callable[[], Awaitable[Agreed | None]],
+        agreed: Callable[[], Awaitable[FrontierVotes | None]],
         submit: Callable[[Envelope], None],
         metrics: ReplicaMetrics,
     ) -> None:
@@ -140,7 +140,7 @@ class FrontierVoter:
         self._submit = submit
         self._metrics = metrics
         self.check_every_s = CHECK_EVERY_S
-        self._ages = Ages(documents.ages)
+        self._ages = OperationAges(documents.ages)
         self._attempts: dict[Document, _Attempt] = {}
         self._counter = 0
         self._fetcher = ImageFetcher(documents.gossip.send_control)
@@ -161,7 +161,7 @@ class FrontierVoter:
             if agreed is not None:
                 await self.round(agreed, now_s)
 
-    async def round(self, agreed: Agreed, now_s: float) -> None:
+    async def round(self, agreed: FrontierVotes, now_s: float) -> None:
         """Apply the agreed frontiers, and then vote. `now_s` is this member's running time."""
         documents, retention_s = self._documents, agreed.retention_s
         behind = {name for name, one in agreed.frontiers if not await self._follow(name, one)}

@@ -51,7 +51,7 @@ from dwcp.wire.signing import Signer
 from dwcp_replica.api.host import DocumentsFullError
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import Gossip
-from dwcp_replica.documents.catch_up import CatchUp
+from dwcp_replica.documents.catch_up import DocumentCatchUp
 from dwcp_replica.documents.gossip import CLIENTS
 from dwcp_replica.documents.quotas import Quotas, share_bytes
 from dwcp_replica.documents.receipt_waiters import ReceiptWaiters
@@ -112,7 +112,7 @@ class MemberDocuments:
         self.ages: dict[str, Marks] = {}
         self._sinks: dict[Link, Sink] = {}
         self.gossip = Gossip(self.store, _RANDOM.randrange, self._wake)
-        self.catch_up = CatchUp(self.gossip)
+        self.catch_up = DocumentCatchUp(self.gossip)
         self._throttle = peer_allowance()
         self._sending = peer_allowance()
         self._wasted = peer_allowance()

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final
 
 from dwcp.wire.records import EpochRecord
-from dwcp_replica.consensus.effects import Ready, Received
+from dwcp_replica.consensus.effects import FromPeer, Ready
 from dwcp_replica.net.throttle import CHECK_S, Throttle
 from dwcp_replica.node.engine.inbox import Inbox
 from dwcp_replica.node.engine.signatures import SignatureFinder, SignatureGate, is_quick
@@ -82,7 +82,7 @@ class Intake:
             self._throttle.stepped(account, ready, checking_s + took_s, time.monotonic() * 1000)
 
         checks = [] if is_quick(message, size_bytes) else self._signatures.message(message)
-        pass_on = partial(self._inbox.put, Received(sender, message), account, stepped)
+        pass_on = partial(self._inbox.put, FromPeer(sender, message), account, stepped)
         count = self._gate.push_message(checks, pass_on, sender)
         # The leader cannot know that this member is too far behind to use its proposals.
         if count and isinstance(message, PrePrepare | Append) and self._leads(sender):

@@ -147,7 +147,7 @@ class SignatureFinder:
 
 
 @dataclass(frozen=True, slots=True)
-class _Waiting:
+class _WaitingCheck:
     sender: int
     checks: list[Check]
     then: Callable[[bool], None]
@@ -195,7 +195,7 @@ class SignatureGate:
     def __init__(self, verifier: Ed25519Verifier, threads: Executor) -> None:
         self._verifier = verifier
         self._threads = threads
-        self._queue: FairQueue[int, _Waiting] = FairQueue()
+        self._queue: FairQueue[int, _WaitingCheck] = FairQueue()
         self._counts: Counter[int] = Counter()
         """The messages of each sender that are in the queue, or being checked."""
         self._wake = asyncio.Event()
@@ -236,7 +236,7 @@ class SignatureGate:
         return not self.waiting(sender) and len(unknown) <= INLINE_CHECKS_MAX
 
     def _wait(self, sender: int, unknown: list[Check], then: Callable[[bool], None]) -> None:
-        self._queue.put(sender, _Waiting(sender, unknown, then))
+        self._queue.put(sender, _WaitingCheck(sender, unknown, then))
         self._counts[sender] += 1
         self._wake.set()
 
@@ -248,9 +248,9 @@ class SignatureGate:
             while self._queue:
                 await self._check(self._take())
 
-    def _take(self) -> list[_Waiting]:
+    def _take(self) -> list[_WaitingCheck]:
         """Take messages until the threads have enough work. Senders get equally many checks."""
-        batch: list[_Waiting] = []
+        batch: list[_WaitingCheck] = []
         count = 0
         while self._queue and count < CHECKS_AT_ONCE_MAX:
             sender, waiting = self._queue.pop()
@@ -259,7 +259,7 @@ class SignatureGate:
             count += len(waiting.checks)
         return batch
 
-    async def _check(self, batch: list[_Waiting]) -> None:
+    async def _check(self, batch: list[_WaitingCheck]) -> None:
         loop = asyncio.get_running_loop()
         unknown = list(dict.fromkeys(check for waiting in batch for check in waiting.checks))
         half = (len(unknown) + 1) // 2

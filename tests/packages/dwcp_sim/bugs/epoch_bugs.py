@@ -18,7 +18,7 @@ from dwcp_replica.consensus.epochs import idle, seals, slot, succession, values
 from dwcp_replica.consensus.epochs.manager import EpochManager
 from dwcp_replica.consensus.epochs.mute import MuteState
 from dwcp_replica.consensus.epochs.past_epochs import PastEpochs
-from dwcp_replica.consensus.log.chain import Branch
+from dwcp_replica.consensus.log.chain import LogBranch
 from dwcp_replica.consensus.log.recover_rule import Statement
 from dwcp_replica.consensus.rules import empty_entries
 from dwcp_replica.consensus.state.certificates import Certificates
@@ -63,7 +63,7 @@ def seal_set_2f(patches: Patches) -> None:
 def recover_shortest(patches: Patches) -> None:
     """The next epoch starts from the shortest log in the SEALs."""
 
-    def shortest(statements: list[Statement]) -> Branch:
+    def shortest(statements: list[Statement]) -> LogBranch:
         return min((s.log for s in statements), key=lambda b: (b.tip.index, b.tip.hash))
 
     patches.set(values, "recover", shortest)

@@ -19,8 +19,8 @@ from dwcp_replica.consensus.epochs import slot, succession, values
 from dwcp_replica.consensus.epochs.manager import EpochManager
 from dwcp_replica.consensus.epochs.past_epochs import PastEpochs
 from dwcp_replica.consensus.epochs.succession import NOBODY
-from dwcp_replica.consensus.log.certificates import Vote, VoteSet
-from dwcp_replica.consensus.log.chain import Branch, Point
+from dwcp_replica.consensus.log.certificates import VerifiedVote, VoteSet
+from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.recover_rule import Statement
 from dwcp_replica.consensus.pbft import normal
 from dwcp_replica.consensus.pbft.state import PbftCore
@@ -108,7 +108,7 @@ def terms_compared_across_epochs(patches: Patches) -> None:
 def certificate_before_term(patches: Patches) -> None:
     """The next epoch starts from the longest certified chain, whatever its term."""
 
-    def recover(statements: Sequence[Statement]) -> Branch:
+    def recover(statements: Sequence[Statement]) -> LogBranch:
         chains = [s.log for s in statements]
         certified = [s.certified for s in statements if s.certified is not None]
         if certified:
@@ -128,7 +128,9 @@ def commits_of_two_terms_mixed(patches: Patches) -> None:
         for held in core.log.after(core.certificates.final, index) if core.mute is None else ():
             signed = vote_signing_bytes(core.membership.scope, "commit", held.header)
             mine = Commit(held.header, core.me, core.signer.sign(signed))
-            core.certificates.commits.add(core.me, Vote(held.header, held.hash, b"", mine.sig))
+            core.certificates.commits.add(
+                core.me, VerifiedVote(held.header, held.hash, b"", mine.sig)
+            )
             core.out.broadcast(mine)
 
     def count_vote(core: Core, _sender: int, message: Any, votes: VoteSet) -> bool:
@@ -136,7 +138,7 @@ def commits_of_two_terms_mixed(patches: Patches) -> None:
         signed = vote_signing_bytes(core.membership.scope, votes.kind, header)
         if not core.membership.signed(message.member, signed, message.sig):
             return False
-        return votes.add(message.member, Vote(header, header.hash(), b"", message.sig))
+        return votes.add(message.member, VerifiedVote(header, header.hash(), b"", message.sig))
 
     patches.set(normal, "commit_upto", commit_upto)
     patches.set(normal, "count_vote", count_vote)

@@ -18,7 +18,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus import budget
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import CertificateRecord, CheckpointStable
-from dwcp_replica.consensus.log.certificates import Membership, Vote, VoteSet
+from dwcp_replica.consensus.log.certificates import Membership, VerifiedVote, VoteSet
 from dwcp_replica.consensus.log.chain import LogEntry
 from dwcp_replica.consensus.pbft import normal
 from dwcp_replica.consensus.pbft.state import PbftCore
@@ -231,7 +231,7 @@ def stale_checkpoint_accepted(patches: Patches) -> None:
         signed = vote_signing_bytes(core.membership.scope, "checkpoint", header, message.state)
         if not core.membership.signed(message.member, signed, message.sig):
             return
-        vote = Vote(header, header.hash(), message.state, message.sig)
+        vote = VerifiedVote(header, header.hash(), message.state, message.sig)
         core.checkpoints.votes.add(message.member, vote)
         core.checkpoints.headers[header.hash()] = header
         checkpoints.check_stable(core, header.index)

@@ -13,7 +13,7 @@ from dwcp.wire.chain import Certificate, Header, vote_signing_bytes
 from dwcp_replica.consensus.effects import TermRecord, ViewChangeReason
 from dwcp_replica.consensus.log import elections
 from dwcp_replica.consensus.log.certificates import Membership
-from dwcp_replica.consensus.log.chain import Branch, Log, LogEntry, Point
+from dwcp_replica.consensus.log.chain import Log, LogBranch, LogEntry, Point
 from dwcp_replica.consensus.raft import (
     driver,
     election,
@@ -168,7 +168,7 @@ def vote_without_log_check(patches: Patches) -> None:
 def length_before_term(patches: Patches) -> None:
     """A replica prefers the longer log, whatever its term."""
 
-    def log_objection(core: RaftCore, shown: Branch) -> str | None:
+    def log_objection(core: RaftCore, shown: LogBranch) -> str | None:
         tip, mine = shown.tip, core.log.tip
         return "log-behind" if (tip.index, tip.term) < (mine.index, mine.term) else None
 
@@ -178,7 +178,7 @@ def length_before_term(patches: Patches) -> None:
 def vote_without_certificate_check(patches: Patches) -> None:
     """A replica votes for a candidate whose log lacks an entry with a prepared certificate."""
 
-    def log_objection(core: RaftCore, shown: Branch) -> str | None:
+    def log_objection(core: RaftCore, shown: LogBranch) -> str | None:
         tip, mine = shown.tip, core.log.tip
         return "log-behind" if (tip.term, tip.index) < (mine.term, mine.index) else None
 
@@ -193,7 +193,7 @@ def log_unverified(patches: Patches) -> None:
         def is_valid_header(self, header: Header) -> bool:
             return header.epoch == self.record.epoch
 
-    def candidate_log(membership: Membership, request: VoteRequest, starts: Any) -> Branch:
+    def candidate_log(membership: Membership, request: VoteRequest, starts: Any) -> LogBranch:
         unverified = WithoutVerification(membership.record, membership.scope, membership.verifier)
         return original(unverified, request, starts)
 

@@ -14,7 +14,7 @@ from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import EntryRecord, Record, ViewChangeReason, ViewChangeRecord
 from dwcp_replica.consensus.log import elections, recover_rule
 from dwcp_replica.consensus.log.certificates import Membership
-from dwcp_replica.consensus.log.chain import Branch, LogEntry
+from dwcp_replica.consensus.log.chain import LogBranch, LogEntry
 from dwcp_replica.consensus.log.recover_rule import Statement
 from dwcp_replica.consensus.log.request_pool import RequestPool
 from dwcp_replica.consensus.pbft import restart, timers, view_change
@@ -107,7 +107,7 @@ def mute_is_ignored(patches: Patches) -> None:
 def new_view_drops_prepared(patches: Patches) -> None:
     """A new view starts from the shortest log."""
 
-    def shortest(statements: list[Statement]) -> Branch:
+    def shortest(statements: list[Statement]) -> LogBranch:
         return min((s.log for s in statements), key=lambda b: (b.tip.index, b.tip.hash))
 
     patches.set(elections, "recover", shortest)
@@ -116,7 +116,7 @@ def new_view_drops_prepared(patches: Patches) -> None:
 def recover_by_length_first(patches: Patches) -> None:
     """A new view starts from the longest log, whatever its term."""
 
-    def longest(statements: list[Statement]) -> Branch:
+    def longest(statements: list[Statement]) -> LogBranch:
         return max((s.log for s in statements), key=lambda b: (b.tip.index, b.tip.hash))
 
     patches.set(elections, "recover", longest)
@@ -125,7 +125,7 @@ def recover_by_length_first(patches: Patches) -> None:
 def recover_without_prepared(patches: Patches) -> None:
     """A new view starts from the longest log of the last term and ignores certificates."""
 
-    def by_term(statements: list[Statement]) -> Branch:
+    def by_term(statements: list[Statement]) -> LogBranch:
         logs = [s.log for s in statements]
         return max(logs, key=lambda b: (b.tip.term, b.tip.index, b.tip.hash))
 
@@ -136,7 +136,7 @@ def recover_without_checkpoints(patches: Patches) -> None:
     """The start of a new view ignores stable checkpoints."""
     original = recover_rule.recover
 
-    def recover(statements: list[Statement]) -> Branch:
+    def recover(statements: list[Statement]) -> LogBranch:
         return original([replace(s, checkpoint=None) for s in statements])
 
     patches.set(elections, "recover", recover)
@@ -165,7 +165,7 @@ def view_change_quorum_2f(patches: Patches) -> None:
         def quorum(self) -> int:
             return 2 * ((self.n - 1) // 3)
 
-    def start_of(membership: Membership, election: Any, starts: Any) -> Branch:
+    def start_of(membership: Membership, election: Any, starts: Any) -> LogBranch:
         smaller = SmallerQuorum(membership.record, membership.scope, membership.verifier)
         return original(smaller, election, starts)
 
@@ -203,7 +203,7 @@ def view_changes_unverified(patches: Patches) -> None:
 def new_view_starts_anywhere(patches: Patches) -> None:
     """A new view starts where its primary says, not where the VIEW-CHANGEs require it."""
 
-    def first_entry(_branch: Branch, first: Any) -> LogEntry | str:
+    def first_entry(_branch: LogBranch, first: Any) -> LogEntry | str:
         return LogEntry.of(first)
 
     patches.set(view_change, "first_entry", first_entry)

@@ -19,7 +19,7 @@ from dwcp_replica.consensus.epochs import epoch_switch, seals, slot, values
 from dwcp_replica.consensus.epochs.manager import EpochManager
 from dwcp_replica.consensus.log import elections
 from dwcp_replica.consensus.log.certificates import Membership
-from dwcp_replica.consensus.log.chain import Branch, Point
+from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.recover_rule import Statement, recover
 from dwcp_replica.consensus.raft import leader_role, reads, role
 from dwcp_replica.consensus.raft.state import RaftCore
@@ -61,7 +61,7 @@ def _recovers(patches: Patches, wrong: Any) -> None:
 def recover_by_a_majority_of_seals(patches: Patches) -> None:
     """The next epoch starts from the log that f+1 SEALs show, and ignores certificates."""
 
-    def reported(statements: Sequence[Statement]) -> Branch:
+    def reported(statements: Sequence[Statement]) -> LogBranch:
         logs = [s.log for s in statements]
         top = max(log.tip.term for log in logs)
         held = Counter(log.tip for log in logs if log.tip.term == top)
@@ -76,7 +76,7 @@ def recover_by_a_majority_of_seals(patches: Patches) -> None:
 def recover_drops_uncertified_entries(patches: Patches) -> None:
     """The next epoch starts from the longest certified chain, without the entries after it."""
 
-    def certified(statements: Sequence[Statement]) -> Branch:
+    def certified(statements: Sequence[Statement]) -> LogBranch:
         chains = [s.certified for s in statements if s.certified is not None]
         none = min((s.log for s in statements), key=lambda b: (b.tip.index, b.tip.hash))
         return max(chains, key=lambda b: (b.tip.index, b.tip.hash), default=none)

@@ -20,10 +20,10 @@ from dwcp_replica.consensus.effects import (
     EVERYONE,
     Applied,
     EvidenceFound,
+    FromPeer,
     Halted,
     Input,
     Ready,
-    Received,
     Record,
     Tick,
 )
@@ -161,14 +161,14 @@ class Engines:
             return None
         if target in self.cut_off:
             return None
-        return self.cause(target, Received(source, message))
+        return self.cause(target, FromPeer(source, message))
 
     def describe(self, number: int) -> str:
         """Describe an input for a reader."""
         cause, target = self.causes[number], self.targets[number]
         if isinstance(cause, InputGroup):
             cause = cause.inputs[0]
-        if isinstance(cause, Received):
+        if isinstance(cause, FromPeer):
             message = cause.message
             where = getattr(message, "header", None) or getattr(
                 getattr(message, "entry", message), "header", None
@@ -181,7 +181,7 @@ class Engines:
         """From now on, deliver only messages of these kinds, including those sent earlier."""
         self._kinds = kinds
         for number, cause in enumerate(self.causes):
-            if isinstance(cause, Received) and type(cause.message).__name__ not in kinds:
+            if isinstance(cause, FromPeer) and type(cause.message).__name__ not in kinds:
                 self.inputs_for[self.targets[number]] &= ~(1 << number)
 
     # --- states --------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import combinations, product
 
 from dwcp.wire.quorum import quorum
-from dwcp_replica.consensus.log.chain import Branch, Point
+from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.recover_rule import Statement, UnsafeStartError, recover
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.rules.statements import shown_certificate
@@ -89,9 +89,9 @@ def statement_of(replica: Replica) -> Statement:
         return held
     point = core.checkpoints.stable_point
     base = point or Point(core.record.start_index, core.record.start_hash, 0)
-    log = Branch.of(base, [logged.header for logged in core.log.after(base.index)])
+    log = LogBranch.of(base, [logged.header for logged in core.log.after(base.index)])
     prepared, headers = shown_certificate(core, core.checkpoints.low)
-    certified = None if prepared is None else Branch.of(base, headers or log.headers)
+    certified = None if prepared is None else LogBranch.of(base, headers or log.headers)
     if certified is not None and prepared is not None:
         certified = certified.prefix(prepared.header.index)
     return Statement(log, certified, point)

@@ -9,7 +9,7 @@ from typing import Final
 
 from dwcp.wire.chain import Certificate, VoteSig
 from dwcp.wire.records import scope_of
-from dwcp_replica.consensus.effects import Received
+from dwcp_replica.consensus.effects import FromPeer
 from dwcp_runtime.wire.epochs import (
     Panic,
     Panics,
@@ -93,7 +93,7 @@ def slot_third() -> SearchCluster:
     for value in (first, decided, invented):
         votes = builder.slot_votes(1, 2, value.record.hash())
         for member in (0, 3):
-            builder.anytime(member, InputGroup(tuple(Received(1, vote) for vote in votes)))
+            builder.anytime(member, InputGroup(tuple(FromPeer(1, vote) for vote in votes)))
     builder.allow_lie(invented, to=(3,))
     builder.allow_lie(builder.slot_change(1, 2), to=(3,))
     builder.allow_lie(builder.slot_change(1, 2, _unproven(1, invented)), to=(3,))
@@ -225,7 +225,7 @@ def two_terms() -> SearchCluster:
     builder.deliver_from(1, 2, Bodies)
     (number,) = builder.sent(NewView, 2)
     first = builder.engines.causes[number]
-    assert isinstance(first, Received), "the input is a message"
+    assert isinstance(first, FromPeer), "the input is a message"
     assert isinstance(first.message, NewView), "only this kind was selected"
     builder.deliver_from_liar(1, builder.votes(0, first.message.first.header)[0])
     builder.deliver_from(2, 1, Prepare)

@@ -16,7 +16,7 @@ from dwcp.wire.records import (
     scope_of,
 )
 from dwcp.wire.signing import Scope, digest
-from dwcp_replica.consensus.effects import Alarm, Received, Submit, Tick
+from dwcp_replica.consensus.effects import Alarm, FromPeer, Submit, Tick
 from dwcp_replica.consensus.epochs import values
 from dwcp_runtime.wire.epochs import (
     Panic,
@@ -148,7 +148,7 @@ class SceneBuilder:
         return [
             number
             for number in bits(mask & self.engines.inputs_for[to])
-            if isinstance(cause := self.engines.causes[number], Received)
+            if isinstance(cause := self.engines.causes[number], FromPeer)
             and isinstance(cause.message, kind)
         ]
 
@@ -166,7 +166,7 @@ class SceneBuilder:
         """
         for number in self.sent(kind, member):
             cause = self.engines.causes[number]
-            assert isinstance(cause, Received), "the input is a message"
+            assert isinstance(cause, FromPeer), "the input is a message"
             message = cause.message
             if cause.sender != by or (bare and getattr(message, "certificates", None)):
                 continue
@@ -187,7 +187,7 @@ class SceneBuilder:
         """Deliver a liar's messages to a member, but not the resulting ones."""
         assert self.liar is not None, "the scene has a liar"
         for message in messages:
-            self.deliver(member, Received(self.liar, message), settle=False)
+            self.deliver(member, FromPeer(self.liar, message), settle=False)
 
     def advance_time(self, member: int, ms: int) -> None:
         """Let time pass for one member. The resulting messages are not delivered yet."""
@@ -294,7 +294,7 @@ class SceneBuilder:
     def proposed(self, number: int) -> Header:
         """The header in a PRE-PREPARE."""
         cause = self.engines.causes[number]
-        assert isinstance(cause, Received), "the input is a message"
+        assert isinstance(cause, FromPeer), "the input is a message"
         assert isinstance(cause.message, PrePrepare), "only this kind was selected"
         return cause.message.entry.header
 
@@ -302,13 +302,13 @@ class SceneBuilder:
         """The SEAL that a member has sent."""
         (number,) = [n for n in self.sent(Seal, (me + 2) % MEMBERS) if self._from(n) == me]
         cause = self.engines.causes[number]
-        assert isinstance(cause, Received), "the input is a message"
+        assert isinstance(cause, FromPeer), "the input is a message"
         assert isinstance(cause.message, Seal), "only this kind was selected"
         return cause.message
 
     def _from(self, number: int) -> int | None:
         cause = self.engines.causes[number]
-        return cause.sender if isinstance(cause, Received) else None
+        return cause.sender if isinstance(cause, FromPeer) else None
 
     def value(self, member: int, seals: tuple[Seal, ...]) -> SlotValue:
         """The slot's value for these SEALs, as an honest member computes it."""

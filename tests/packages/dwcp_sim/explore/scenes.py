@@ -16,7 +16,7 @@ import msgspec
 
 from dwcp.wire.chain import Certificate, VoteSig
 from dwcp.wire.records import Protocol
-from dwcp_replica.consensus.effects import Alarm, Received
+from dwcp_replica.consensus.effects import Alarm, FromPeer
 from dwcp_runtime.wire.epochs import Seal, SwitchProof
 from dwcp_runtime.wire.peer import PrePrepare
 from dwcp_sim.explore import leader_change_scenes
@@ -132,19 +132,19 @@ def slot(*, late: bool, one_start: bool = False) -> SearchCluster:
         builder.deliver(0, builder.put("held by one"), settle=False)
     trigger = builder.panics(0, 1)
     for member in (0, 2, 3):
-        builder.deliver(member, Received(1, trigger), settle=False)
+        builder.deliver(member, FromPeer(1, trigger), settle=False)
     bare = builder.liar_seal(1, trigger)
     for member in (0, 2, 3):
         builder.deliver_all(member, Seal)
-        builder.deliver(member, Received(1, bare), settle=False)
+        builder.deliver(member, FromPeer(1, bare), settle=False)
     seals = [builder.sent_seal(0), bare, builder.sent_seal(2), builder.sent_seal(3)]
     builder.engines.only(frozenset({"SlotProposal", "SlotVote", "SlotChange"}))
     for shown, receivers in (((0, 1, 2), (0, 2)), ((1, 2, 3), (2, 3))):
         value = builder.value(0, tuple(seals[member] for member in shown))
         proposal = builder.slot_proposal(1, value)
-        votes = [Received(1, vote) for vote in builder.slot_votes(1, 0, value.record.hash())]
+        votes = [FromPeer(1, vote) for vote in builder.slot_votes(1, 0, value.record.hash())]
         for to in receivers:  # the member that forwards a proposal is asked for missing data
-            builder.anytime(to, InputGroup((Received(2 if to == 0 else 0, proposal), *votes)))
+            builder.anytime(to, InputGroup((FromPeer(2 if to == 0 else 0, proposal), *votes)))
     if late:
         builder.allow_lie(builder.slot_change(1, 1))
     for number in builder.ticks_after(500) if late else ():

@@ -13,7 +13,7 @@ import msgspec
 
 from dwcp.wire.documents.frontiers import Frontier, FrontierVote
 from dwcp.wire.envelope import Envelope
-from dwcp_replica.consensus.effects import Outbound, Received, Submit, ViewChangeReason
+from dwcp_replica.consensus.effects import FromPeer, Outbound, Submit, ViewChangeReason
 from dwcp_replica.consensus.raft import election
 from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.replica import Replica
@@ -108,7 +108,7 @@ class Stall(GoalLiar):
     def accepts_message(self, sender: int, message: PeerMessage) -> bool:
         """Hold forwarded requests back."""
         if isinstance(message, Forward) and self.is_leader:
-            self._world.after(self.held_ms, self.feed, Received(sender, message))
+            self._world.after(self.held_ms, self.feed, FromPeer(sender, message))
             return False
         return super().accepts_message(sender, message)
 

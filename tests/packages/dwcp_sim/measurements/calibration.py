@@ -17,7 +17,7 @@ import msgspec
 
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.modes.predict import Costs, Matrix, Prediction, ranking
-from dwcp_replica.diagnostics.sites import Sites, SitesError
+from dwcp_replica.diagnostics.sites import PlannedSites, SitesError
 from dwcp_sim.measurements.latency import REGIONS, wide_area
 from dwcp_sim.run import Simulation
 from dwcp_sim.scenario import Scenario, fault_free
@@ -80,7 +80,7 @@ def compare(case: Case, seed: int) -> Comparison:
     return Comparison(case, case.answer_ms()[0], took_ms)
 
 
-def measure_sites_ms(sites: Sites, prediction: Prediction) -> float:
+def measure_sites_ms(sites: PlannedSites, prediction: Prediction) -> float:
     """The engine's latency at these sites, with the prediction's leader. Raises SitesError."""
     first = prediction.leader
     rotated = msgspec.structs.replace(sites, members=sites.members[first:] + sites.members[:first])

@@ -21,7 +21,7 @@ from dwcp.wire.records import (
     Settings,
 )
 from dwcp.wire.signing import digest
-from dwcp_replica.consensus.effects import EVERYONE, Applied, Input, Ready, Received, Submit, Tick
+from dwcp_replica.consensus.effects import EVERYONE, Applied, FromPeer, Input, Ready, Submit, Tick
 from dwcp_replica.consensus.replica import Replica
 from dwcp_runtime.wire.log import Entry, decode_batch
 from dwcp_runtime.wire.peer import Append, Appended, PeerMessage, Status
@@ -137,7 +137,7 @@ class LockstepCluster:
         events: list[list[Input]] = [[] for _ in range(self.n)]
         events[0] += asked
         for source, target, message in arrived:
-            events[target].append(Received(source, message))
+            events[target].append(FromPeer(source, message))
         for me, mine in enumerate(events):
             self._step(me, mine)
 

@@ -40,13 +40,13 @@ from dwcp_replica.consensus.effects import (
     EpochEntered,
     Event,
     Executed,
+    FromPeer,
     Input,
     Order,
     Outbound,
     ReadAnswer,
     ReadIndex,
     Ready,
-    Received,
     Record,
     Refresh,
     Restored,
@@ -301,7 +301,7 @@ class Host:
                 self._enqueue(self.core.step(tick))
             if event is not None and self.up:
                 ready = self.core.step(event)
-                if type(event) is Received:
+                if type(event) is FromPeer:
                     self._throttle.stepped(event.sender, ready, STEP_S, clock)
                 self._enqueue(ready)
             self._process.work()
@@ -350,7 +350,7 @@ class Host:
                 return
             message, size_bytes = unread.popleft()
             self._throttle.charge(place, 0, self.clock_ms, size_bytes)
-            self.feed(Received(place, message))
+            self.feed(FromPeer(place, message))
 
     def _resume_reading(self, place: int, incarnation: int) -> None:
         if incarnation == self.incarnation:

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from dwcp.wire.records import Protocol, scope_of
-from dwcp_replica.consensus.effects import MessageRefused, Received, Refresh, SealedRecord
+from dwcp_replica.consensus.effects import FromPeer, MessageRefused, Refresh, SealedRecord
 from dwcp_runtime.wire.epochs import Panic, Panics, Seal, SlotProposal, SlotVote, SwitchProof
 from dwcp_runtime.wire.log import Batch, Fork, batch_digest
 from dwcp_runtime.wire.peer import PeerMessage, PrePrepare
@@ -202,7 +202,7 @@ def test_the_seal_never_changes() -> None:
     """Neither time, nor later messages, nor a restart changes it."""
     talk = served(3)
     talk.isolate(1)
-    talk._act(1, Received(0, Panics((signed_panic(talk, 2), signed_panic(talk, 3)))))
+    talk._act(1, FromPeer(0, Panics((signed_panic(talk, 2), signed_panic(talk, 3)))))
     seals = set()
     for _ in range(3):
         seals |= {msgspec.msgpack.encode(m) for s, _, m in talk.step() if isinstance(m, Seal)}
@@ -368,7 +368,7 @@ BAD_SWITCHES: dict[str, Callable[[Conversation], object]] = {
 def test_an_invalid_switch_in_a_proposal_is_refused(reason: str) -> None:
     talk = served()
     batch = Batch(talk.now_ms, (), BAD_SWITCHES[reason](talk))  # type: ignore[arg-type]
-    ready = talk.replicas[1].step(Received(0, proposal(talk, batch)))
+    ready = talk.replicas[1].step(FromPeer(0, proposal(talk, batch)))
     reasons = [e.reason for e in ready.events if isinstance(e, MessageRefused)]
     assert reasons in ([reason], ["body"])
     assert not ready.persist
@@ -381,7 +381,7 @@ def test_a_padded_switch_is_refused() -> None:
     honest = proposal(talk, Batch(stamp_ms, (), order(talk)))
     padded = proposal(talk, [stamp_ms, (), order(talk), 0, bytes(3_000_000)])  # type: ignore[arg-type]
     for message, reasons in ((padded, ["body"]), (honest, [])):
-        ready = talk.replicas[1].step(Received(0, message))
+        ready = talk.replicas[1].step(FromPeer(0, message))
         assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == reasons
         assert bool(ready.persist) == (message is honest)
 
@@ -503,7 +503,7 @@ def test_a_forged_message_of_a_switch_is_refused_and_changes_nothing(case: str) 
     talk.order(SAME)
     source, target, message = recorded(talk, kind)[0]
     fresh.wait(150)
-    ready = fresh.replicas[target].step(Received(source, forge(fresh, message)))
+    ready = fresh.replicas[target].step(FromPeer(source, forge(fresh, message)))
     assert [e.reason for e in ready.events if isinstance(e, MessageRefused)]
     assert not ready.persist
     assert not fresh.replicas[target].status().sealed

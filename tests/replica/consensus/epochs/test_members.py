@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dwcp.wire.epoch_chain import Records
-from dwcp_replica.consensus.effects import Received, Retired, Tick
+from dwcp_replica.consensus.effects import FromPeer, Retired, Tick
 from dwcp_replica.consensus.epochs.cooldown import Cooldown
 from dwcp_runtime.wire.epochs import FetchHistory
 from dwcp_runtime.wire.peer import Entries, Fetch
@@ -188,7 +188,7 @@ def test_entries_of_an_epoch_wait_until_its_start_is_fetched() -> None:
         asked += [target for s, target, m in talk.step() if s == 3 and isinstance(m, FetchHistory)]
     start = talk.replicas[0].status().record.start_index
     for member in asked:
-        ready = talk.replicas[member].step(Received((member + 1) % 4, Fetch(1, start + 1)))
+        ready = talk.replicas[member].step(FromPeer((member + 1) % 4, Fetch(1, start + 1)))
         (shown,) = [out.message for out in ready.send if isinstance(out.message, Entries)]
         talk.receive(3, member, shown)
     assert asked

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from dwcp.wire.epoch_chain import Records
-from dwcp_replica.consensus.effects import MessageRefused, Received, TransferStarted
+from dwcp_replica.consensus.effects import FromPeer, MessageRefused, TransferStarted
 from dwcp_replica.consensus.state.phase import EpochPhase, Phase
 from dwcp_runtime.wire.peer import Commit, Prepare
 from dwcp_runtime.wire.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
@@ -34,7 +34,7 @@ def refreshed(entries: int = 9) -> Stateful:
 
 
 def shown(talk: Stateful, member: int, asked: FetchState | FetchCheckpoint) -> list[object]:
-    ready = talk.replicas[member].step(Received(3, asked))
+    ready = talk.replicas[member].step(FromPeer(3, asked))
     return [out.message for out in ready.send if not isinstance(out.message, Records)]
 
 
@@ -134,7 +134,7 @@ def test_a_transfer_follows_sources_that_hold_only_a_newer_state(
     core = talk.replicas[3]._core
     older = _older_checkpoint(talk)
     core.catch_up.asked.add(0)
-    talk._act(3, Received(0, older))
+    talk._act(3, FromPeer(0, older))
     assert core.execution.transfer is not None
     assert core.execution.transfer.index == older.certificate.header.index
     talk.wait(6000)
@@ -156,7 +156,7 @@ def _older_checkpoint(talk: Stateful) -> StableCheckpoint:
 def test_an_old_checkpoint_that_was_not_asked_for_changes_nothing() -> None:
     talk = refreshed()
     (message,) = shown(talk, 0, FetchCheckpoint(1))
-    ready = talk.replicas[3].step(Received(0, message))  # type: ignore[arg-type]
+    ready = talk.replicas[3].step(FromPeer(0, message))  # type: ignore[arg-type]
     assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == ["not-asked"]
     assert not ready.persist
     assert ready.transfer is None
@@ -173,6 +173,6 @@ def test_an_old_checkpoint_without_a_quorum_is_refused(votes: int) -> None:
     loses_its_state(talk, 3)
     talk.restart(3)
     talk.replicas[3]._core.catch_up.asked.add(0)
-    ready = talk.replicas[3].step(Received(0, StableCheckpoint(certificate, message.body)))
+    ready = talk.replicas[3].step(FromPeer(0, StableCheckpoint(certificate, message.body)))
     assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == ["certificate"]
     assert ready.transfer is None

@@ -8,10 +8,10 @@ import pytest
 from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.consensus.effects import (
     EpochSealed,
+    FromPeer,
     Input,
     Panicked,
     PanicReason,
-    Received,
     Submit,
 )
 from dwcp_runtime.wire.epochs import Seal
@@ -297,7 +297,7 @@ def test_a_message_of_an_ended_raft_epoch_never_counts() -> None:
     before = [len(records) for records in talk.records]
     for source, target, message in old:
         if source < 4 and target < 4:
-            ready = talk.replicas[target].step(Received(source, message))
+            ready = talk.replicas[target].step(FromPeer(source, message))
             assert not ready.persist
     assert before == [len(records) for records in talk.records]
 

@@ -6,7 +6,7 @@ import pytest
 
 from dwcp.wire.epoch_chain import SlotPhase, slot_signing_bytes
 from dwcp.wire.records import scope_of
-from dwcp_replica.consensus.effects import Received
+from dwcp_replica.consensus.effects import FromPeer
 from dwcp_runtime.wire.epochs import SlotProposal, SlotValue, SlotVote
 from dwcp_runtime.wire.peer import PeerMessage
 from support.consensus.conversation import Conversation
@@ -43,7 +43,7 @@ def test_a_flood_of_slot_votes_does_not_stop_a_member(phase: SlotPhase) -> None:
     assert missed
     assert [r.status().epoch for r in talk.replicas] == [1, 1, 1, 0]
     for view in range(1, 20):
-        talk._act(DEAF, Received(LIAR, slot_vote(talk, phase, view, bytes(32))))
+        talk._act(DEAF, FromPeer(LIAR, slot_vote(talk, phase, view, bytes(32))))
     talk.receive = receive  # type: ignore[method-assign]
     talk.wait(1000)
     assert [r.status().epoch for r in talk.replicas] == [1] * 4

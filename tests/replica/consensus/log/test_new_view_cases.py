@@ -16,7 +16,7 @@ from typing import Any
 from dwcp.wire.chain import Header
 from dwcp.wire.quorum import quorum
 from dwcp.wire.signing import digest
-from dwcp_replica.consensus.log.chain import Branch, Point
+from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.recover_rule import Statement, recover
 
 START = Point(0, digest("start"), 0)
@@ -28,7 +28,7 @@ class NotAChainError(Exception):
     """Why a case cannot be expressed as chains."""
 
 
-def branch(base: Point, places: Places) -> Branch:
+def branch(base: Point, places: Places) -> LogBranch:
     """The chain of these batches above `base`."""
     headers: list[Header] = []
     at = base
@@ -40,7 +40,7 @@ def branch(base: Point, places: Places) -> Branch:
             raise NotAChainError("a certificate of a lower view above one of a higher view")
         headers.append(Header(0, view + 1, seq, digest(name), at.hash, bytes(64)))
         at = Point(seq, headers[-1].hash(), view + 1)
-    return Branch.of(base, headers)
+    return LogBranch.of(base, headers)
 
 
 def stable(seq: int) -> Point:
@@ -50,7 +50,7 @@ def stable(seq: int) -> Point:
 
 def start_of(
     shown: Iterable[tuple[Places, Places]], checkpoints: list[int], highest: int
-) -> Branch:
+) -> LogBranch:
     """The result of `recover` for (log, certified) pairs. All logs begin at the highest checkpoint,
     as a lagging replica's log does once it has caught up."""
     base = stable(highest)
@@ -65,7 +65,7 @@ def start_of(
     return recover(statements)
 
 
-def holds(start: Branch, kept: dict[int, str]) -> None:
+def holds(start: LogBranch, kept: dict[int, str]) -> None:
     """The start must have these batches at their positions."""
     batches = {header.index: header.batch for header in start.headers}
     assert {seq: batches.get(seq) for seq in kept} == {s: digest(b) for s, b in kept.items()}

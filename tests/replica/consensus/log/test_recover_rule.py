@@ -6,13 +6,13 @@ import pytest
 
 from dwcp.wire.chain import Header
 from dwcp.wire.signing import digest
-from dwcp_replica.consensus.log.chain import Branch, Point
+from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.recover_rule import Statement, UnsafeStartError, recover
 
 START = Point(0, digest("start"), 0)
 
 
-def chain(*entries: tuple[int, str], base: Point = START) -> Branch:
+def chain(*entries: tuple[int, str], base: Point = START) -> LogBranch:
     """A branch of (term, name) entries."""
     headers: list[Header] = []
     at = base
@@ -20,11 +20,11 @@ def chain(*entries: tuple[int, str], base: Point = START) -> Branch:
         header = Header(0, term, at.index + 1, digest(name), at.hash, bytes(64))
         headers.append(header)
         at = Point(header.index, header.hash(), term)
-    return Branch.of(base, headers)
+    return LogBranch.of(base, headers)
 
 
 def statement(
-    log: Branch, prepared: Branch | None = None, checkpoint: Point | None = None
+    log: LogBranch, prepared: LogBranch | None = None, checkpoint: Point | None = None
 ) -> Statement:
     return Statement(log, prepared, checkpoint)
 
@@ -76,7 +76,7 @@ def test_a_certificate_whose_branch_left_the_log_counts() -> None:
 
 def test_a_checkpoint_counts_as_a_certificate_of_its_entry() -> None:
     base = AB.tip
-    shown = Branch.of(base, ())
+    shown = LogBranch.of(base, ())
     lie = chain((1, "z"), (1, "y"), (1, "x"))
     assert (
         recover([statement(shown, checkpoint=base), statement(lie), statement(EMPTY)]).tip == base

@@ -19,30 +19,30 @@ from dwcp.wire.chain import Header
 from dwcp.wire.quorum import quorum
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.log import recover_rule
-from dwcp_replica.consensus.log.chain import Branch, Point
+from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.recover_rule import Statement, recover
 
 START = Point(0, digest("start"), 0)
-EMPTY = Branch.of(START, ())
+EMPTY = LogBranch.of(START, ())
 ENTRIES_MAX = 3
 
 
-def extended(branch: Branch, term: int, *names: str) -> Branch:
+def extended(branch: LogBranch, term: int, *names: str) -> LogBranch:
     headers = list(branch.headers)
     at = branch.tip
     for name in names:
         batch = digest("batch", name.encode())
         headers.append(Header(0, term, at.index + 1, batch, at.hash, bytes(64)))
         at = Point(at.index + 1, headers[-1].hash(), term)
-    return Branch.of(START, headers)
+    return LogBranch.of(START, headers)
 
 
 @dataclass
 class Member:
-    log: Branch = EMPTY
-    certified: Branch | None = None
+    log: LogBranch = EMPTY
+    certified: LogBranch | None = None
     term: int = 1
-    acked: dict[int, Branch] = field(default_factory=dict)
+    acked: dict[int, LogBranch] = field(default_factory=dict)
 
     def statement(self) -> Statement:
         return Statement(self.log, self.certified, None)
@@ -53,8 +53,8 @@ class Term:
     """A leader's term: one chain, or two when it lies."""
 
     leader_lies: bool
-    start: Branch
-    chains: list[Branch]
+    start: LogBranch
+    chains: list[LogBranch]
 
 
 class Model:
@@ -65,7 +65,7 @@ class Model:
         self.draw = draw
         self.honest = {m: Member() for m in range(self.f, n)}
         self.terms: dict[int, Term] = {}
-        self.certificates: list[Branch] = []
+        self.certificates: list[LogBranch] = []
         self.final: list[Point] = []
         self.committed: list[Point] = []
 
@@ -109,7 +109,7 @@ class Model:
                 if len(holders) + self.f >= self.q:
                     self._certified(part, term, holders)
 
-    def _certified(self, part: Branch, term: int, holders: list[Member]) -> None:
+    def _certified(self, part: LogBranch, term: int, holders: list[Member]) -> None:
         self.certificates.append(part)
         if not self.terms[term].leader_lies:
             self.committed.append(part.tip)
@@ -178,34 +178,34 @@ def test_every_quorum_of_seals_keeps_committed_entries_with_7_members(model: Mod
 # --- every other order of the rules loses something (epochs.md, last table) ---------------------
 
 
-def chains_of(statements: Sequence[Statement]) -> list[Branch]:
+def chains_of(statements: Sequence[Statement]) -> list[LogBranch]:
     return [s.log for s in statements] + [s.certified for s in statements if s.certified]
 
 
-def longest(chains: Sequence[Branch]) -> Branch:
+def longest(chains: Sequence[LogBranch]) -> LogBranch:
     return max(chains, key=lambda chain: (chain.tip.index, chain.tip.hash))
 
 
-def of_the_top_term(chains: Sequence[Branch]) -> list[Branch]:
+def of_the_top_term(chains: Sequence[LogBranch]) -> list[LogBranch]:
     top = max(chain.tip.term for chain in chains)
     return [chain for chain in chains if chain.tip.term == top]
 
 
-def length_first(statements: Sequence[Statement]) -> Branch:
+def length_first(statements: Sequence[Statement]) -> LogBranch:
     return longest(chains_of(statements))
 
 
-def certificate_ignored(statements: Sequence[Statement]) -> Branch:
+def certificate_ignored(statements: Sequence[Statement]) -> LogBranch:
     return longest(of_the_top_term([s.log for s in statements]))
 
 
-def certificate_before_term(statements: Sequence[Statement]) -> Branch:
+def certificate_before_term(statements: Sequence[Statement]) -> LogBranch:
     certified = [s.certified for s in statements if s.certified]
     bound = longest(certified).tip if certified else START
     return longest(of_the_top_term([c for c in chains_of(statements) if c.contains(bound)]))
 
 
-def reports_before_certificate(statements: Sequence[Statement]) -> Branch:
+def reports_before_certificate(statements: Sequence[Statement]) -> LogBranch:
     chains = of_the_top_term(chains_of(statements))
     logs = [s.log for s in statements]
     needed = (len(statements) + 1) // 2  # f + 1 of a quorum of 2f + 1
@@ -213,7 +213,7 @@ def reports_before_certificate(statements: Sequence[Statement]) -> Branch:
     return longest(shown) if shown else recover(statements)
 
 
-def certified_tail_dropped(statements: Sequence[Statement]) -> Branch:
+def certified_tail_dropped(statements: Sequence[Statement]) -> LogBranch:
     certified = [s.certified for s in statements if s.certified]
     return longest(certified) if certified else EMPTY
 
@@ -233,7 +233,7 @@ SEARCHING = settings(max_examples=20_000, derandomize=True, database=None, phase
 @pytest.mark.slow
 @pytest.mark.parametrize("wrong", WRONG, ids=lambda wrong: wrong.__name__)
 def test_every_simpler_rule_loses_a_committed_entry(
-    wrong: Callable[[Sequence[Statement]], Branch], monkeypatch: pytest.MonkeyPatch
+    wrong: Callable[[Sequence[Statement]], LogBranch], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(recover_rule, "recover", wrong)
     assert find(histories(4), lost, settings=SEARCHING)

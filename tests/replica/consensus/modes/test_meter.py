@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from dwcp_replica.consensus.modes.meter import PINGS_MAX, RATES_MAX, SAMPLES_MAX, Meter, TcpSample
+from dwcp_replica.consensus.modes.meter import (
+    PINGS_MAX,
+    RATES_MAX,
+    SAMPLES_MAX,
+    LinkSamples,
+    TcpSample,
+)
 from dwcp_replica.consensus.modes.reach import Link
 
 
@@ -20,11 +26,11 @@ def tcp(
 
 
 def test_a_link_without_measurements_has_no_values() -> None:
-    assert Meter().link() == Link()
+    assert LinkSamples().link() == Link()
 
 
 def test_the_shortest_ping_counts_and_tcps_round_trip_is_the_fallback() -> None:
-    meter = Meter()
+    meter = LinkSamples()
     meter.tcp(tcp(rtt_us=800))
     assert meter.link().rtt_us == 800
     for rtt_us in (9_000, 11_000, 90_000):
@@ -33,7 +39,7 @@ def test_the_shortest_ping_counts_and_tcps_round_trip_is_the_fallback() -> None:
 
 
 def test_jitter_is_the_mean_step_between_round_trips() -> None:
-    meter = Meter()
+    meter = LinkSamples()
     meter.ping(1000)
     assert meter.link().jitter_us is None
     meter.ping(1400)
@@ -42,7 +48,7 @@ def test_jitter_is_the_mean_step_between_round_trips() -> None:
 
 
 def test_loss_is_a_share_of_sent_segments_and_unknown_on_an_idle_link() -> None:
-    meter = Meter()
+    meter = LinkSamples()
     meter.tcp(tcp(sent=1000, retransmitted=10))
     meter.tcp(tcp(sent=1050, retransmitted=11))
     assert meter.link().loss is None
@@ -51,7 +57,7 @@ def test_loss_is_a_share_of_sent_segments_and_unknown_on_an_idle_link() -> None:
 
 
 def test_a_new_connection_resets_the_counters() -> None:
-    meter = Meter()
+    meter = LinkSamples()
     meter.tcp(tcp(sent=100_000, retransmitted=9_000))
     meter.tcp(tcp(sent=10, retransmitted=0))
     meter.tcp(tcp(sent=510, retransmitted=5))
@@ -59,7 +65,7 @@ def test_a_new_connection_resets_the_counters() -> None:
 
 
 def test_a_rate_limited_by_sender_or_receiver_is_ignored() -> None:
-    meter = Meter()
+    meter = LinkSamples()
     meter.tcp(tcp(rate_bps=16 * 10**9))
     assert meter.link().rate_bps is None, "the sender had nothing to send"
     meter.tcp(TcpSample(1000, 0, 0, 10**8, app_limited=False, busy_us=1000, limited_us=900))
@@ -69,7 +75,7 @@ def test_a_rate_limited_by_sender_or_receiver_is_ignored() -> None:
 
 
 def test_a_probe_can_prove_that_a_link_is_fast_and_never_that_it_is_slow() -> None:
-    meter = Meter()
+    meter = LinkSamples()
     meter.probed(4 * 10**8)
     assert meter.link(enough_bps=10**9).rate_bps is None
     meter.probed(3 * 10**9)
@@ -77,7 +83,7 @@ def test_a_probe_can_prove_that_a_link_is_fast_and_never_that_it_is_slow() -> No
 
 
 def test_old_samples_expire_and_a_lost_connection_clears_all() -> None:
-    meter = Meter()
+    meter = LinkSamples()
     for _ in range(SAMPLES_MAX):
         meter.ping(90_000)
     for _ in range(SAMPLES_MAX):
@@ -88,14 +94,14 @@ def test_old_samples_expire_and_a_lost_connection_clears_all() -> None:
     assert meter.link() == Link()
 
 
-def rtt_after(meter: Meter, rtt_us: int, late_us: int) -> int | None:
+def rtt_after(meter: LinkSamples, rtt_us: int, late_us: int) -> int | None:
     for _ in range(PINGS_MAX):
         meter.ping(rtt_us, late_us)
     return meter.link().rtt_us
 
 
 def test_a_busy_processor_is_not_taken_for_a_long_round_trip() -> None:
-    meter = Meter()
+    meter = LinkSamples()
     meter.ping(500)
     assert rtt_after(meter, 150_000, late_us=50_000) == 500
     assert rtt_after(meter, 900_000, late_us=50_000) == 900_000, "more than the load explains"
@@ -104,7 +110,7 @@ def test_a_busy_processor_is_not_taken_for_a_long_round_trip() -> None:
 
 
 def test_pings_that_wait_behind_large_messages_do_not_count() -> None:
-    meter = Meter()
+    meter = LinkSamples()
     meter.ping(500)
     blocked = replace(tcp(), limited_us=2_000_000)
     meter.tcp(tcp())
@@ -115,7 +121,7 @@ def test_pings_that_wait_behind_large_messages_do_not_count() -> None:
 
 
 def test_a_busy_processor_is_not_taken_for_a_narrow_link() -> None:
-    meter = Meter()
+    meter = LinkSamples()
     meter.probed(5_000)
     for sent in range(RATES_MAX):
         meter.probed(100, late_us=50_000)

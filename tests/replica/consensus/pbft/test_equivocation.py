@@ -8,7 +8,7 @@ import pytest
 from dwcp.wire.chain import VoteKind, vote_signing_bytes
 from dwcp.wire.records import scope_of
 from dwcp.wire.signing import digest
-from dwcp_replica.consensus.effects import MessageRefused, Received
+from dwcp_replica.consensus.effects import FromPeer, MessageRefused
 from dwcp_runtime.wire.log import DoubleVote
 from dwcp_runtime.wire.peer import CheckpointVote, Commit, Prepare, PrePrepare
 from dwcp_torture.lies import Equivocator
@@ -117,7 +117,7 @@ def test_a_forged_proof_convicts_nobody(kind: VoteKind) -> None:
         second_sig=proof.first_sig,
     )
     for message in (proof, same):
-        ready = talk.replicas[1].step(Received(3, message))
+        ready = talk.replicas[1].step(FromPeer(3, message))
         assert [e.reason for e in ready.events if isinstance(e, MessageRefused)]
         assert not ready.persist
     assert talk.replicas[1].status().evidence == ()

@@ -11,7 +11,7 @@ from dwcp.wire.chain import Header, vote_signing_bytes
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.records import scope_of
 from dwcp.wire.signing import digest
-from dwcp_replica.consensus.effects import MessageRefused, Received
+from dwcp_replica.consensus.effects import FromPeer, MessageRefused
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest
 from dwcp_runtime.wire.peer import Commit, Forward, PeerMessage, Prepare, PrePrepare
 from dwcp_sim.world.crypto import HashSigner
@@ -23,7 +23,7 @@ STRANGER = HashSigner(digest("stranger"))
 def refusals(talk: Conversation, member: int, sender: int, message: PeerMessage) -> list[str]:
     """Deliver a message, assert that it changes nothing, and return the refusal reasons."""
     before = talk.replicas[member].status()
-    ready = talk.replicas[member].step(Received(sender, message))
+    ready = talk.replicas[member].step(FromPeer(sender, message))
     assert not ready.persist
     assert not ready.send
     assert not ready.apply

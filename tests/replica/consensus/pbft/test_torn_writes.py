@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp_replica.consensus.effects import Received, Tick, ViewChangeRecord
+from dwcp_replica.consensus.effects import FromPeer, Tick, ViewChangeRecord
 from dwcp_replica.consensus.replica import Replica
 from dwcp_runtime.wire.peer import Entries, Fetch, NewView, Status
 from support.consensus.conversation import WALL_MS
@@ -28,7 +28,7 @@ def torn_catch_up(stage: ScriptedLiar) -> None:
             break
     stage.receive(2, 0, fetches[0])
     entries = next(m for s, t, m in stage.step() if (s, t) == (2, 0) and isinstance(m, Entries))
-    ready = stage.replicas[0].step(Received(2, entries))
+    ready = stage.replicas[0].step(FromPeer(2, entries))
     assert isinstance(ready.persist[-1], ViewChangeRecord), "it leaves the view, with good reason"
     stage.records[0] += ready.persist[:-1]
     stage.crash(0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp_replica.consensus.effects import MessageRefused, Received, Tick
+from dwcp_replica.consensus.effects import FromPeer, MessageRefused, Tick
 from dwcp_runtime.wire.peer import NewView, PrePrepare, ViewChange
 from support.consensus.conversation import WALL_MS, Conversation
 
@@ -175,7 +175,7 @@ def test_a_new_view_that_drops_an_entry_is_refused() -> None:
         msgspec.structs.replace(c, log=(), prepared=None) for c in new_view.election.changes
     )
     forged = NewView(msgspec.structs.replace(new_view.election, changes=empty), new_view.first)
-    ready = talk.replicas[2].step(Received(1, forged))
+    ready = talk.replicas[2].step(FromPeer(1, forged))
     assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == ["signature"]
     assert not talk.replicas[2].status().active
 

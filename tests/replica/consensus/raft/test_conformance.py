@@ -18,14 +18,14 @@ from dwcp_replica.consensus.effects import (
     ElectionRecord,
     EnteredRecord,
     EntryRecord,
+    FromPeer,
     Halted,
-    Received,
     Record,
     TermRecord,
     Tick,
 )
-from dwcp_replica.consensus.log.certificates import Vote as Counted
-from dwcp_replica.consensus.log.chain import Branch, Point
+from dwcp_replica.consensus.log.certificates import VerifiedVote
+from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.raft import election, role
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.rules import tally
@@ -142,10 +142,10 @@ def votes(case: Case, monkeypatch: pytest.MonkeyPatch) -> Case:
         sig = builder.talk.signers[me].sign(elect_signing_bytes(builder.scope, 0, term, bound))
         records.append(TermRecord(term, Vote(0, term, *bound, me, sig)))
     replica = builder.engine(records, me)
-    monkeypatch.setattr(election, "candidate_log", lambda *_: Branch(shown, (), ()))
+    monkeypatch.setattr(election, "candidate_log", lambda *_: LogBranch(shown, (), ()))
     monkeypatch.setattr(election, "shown_tip", lambda *_: shown)
     request = VoteRequest(0, term, False, None, (), ())  # noqa: FBT003 - a field
-    ready = replica.step(Received(candidate, request))
+    ready = replica.step(FromPeer(candidate, request))
     granted = any(isinstance(out.message, Vote) for out in ready.send)
     return {"granted": granted}
 
@@ -160,7 +160,7 @@ def up_to_date(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     builder = LogBuilder()
     replica = builder.engine(builder.records(builder.entries(given["log"])), 0)
     shown = Point(given["candidate_last_index"], bytes(32), given["candidate_last_term"])
-    objection = election.log_objection(replica._core, Branch(shown, (), ()))
+    objection = election.log_objection(replica._core, LogBranch(shown, (), ()))
     return {"up_to_date": objection is None}
 
 
@@ -212,7 +212,7 @@ def appended(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
         (),
         tuple(certificate for certificate, _ in builder.elections(above)),
     )
-    ready = replica.step(Received(leader, message))
+    ready = replica.step(FromPeer(leader, message))
     if any(isinstance(event, Halted) for event in ready.events):
         return {"fatal": "would overwrite a committed entry"}
     answers = [out.message for out in ready.send if isinstance(out.message, Appended)]
@@ -276,7 +276,7 @@ def commits(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
         for logged in core.log.after(0, match):
             if logged.header.term == term:
                 core.certificates.prepares.add(
-                    member, Counted(logged.header, logged.hash, b"", bytes(64))
+                    member, VerifiedVote(logged.header, logged.hash, b"", bytes(64))
                 )
     certificate = tally.first_certificate(core)
     return {"commit": 0 if certificate is None else certificate.header.index}

@@ -8,8 +8,8 @@ import pytest
 from dwcp.wire.chain import Header, vote_signing_bytes
 from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.effects import (
+    FromPeer,
     MessageRefused,
-    Received,
     SteppedDown,
     TermRecord,
     Tick,
@@ -35,7 +35,7 @@ def asked(talk: Conversation, candidate: int, term: int, *, pre: bool = False) -
 
 def heard(talk: Conversation, member: int, sender: int, message: object) -> tuple[list, list]:  # type: ignore[type-arg]
     """Deliver a message. Return what the member sends, and its refusal reasons."""
-    ready = talk.replicas[member].step(Received(sender, message))  # type: ignore[arg-type]
+    ready = talk.replicas[member].step(FromPeer(sender, message))  # type: ignore[arg-type]
     talk.records[member] += ready.persist
     reasons = [e.reason for e in ready.events if isinstance(e, MessageRefused)]
     return [out.message for out in ready.send], reasons

@@ -12,8 +12,8 @@ from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.effects import (
     EpochSealed,
     EvidenceFound,
+    FromPeer,
     MessageRefused,
-    Received,
 )
 from dwcp_runtime.wire.epochs import Seal
 from dwcp_runtime.wire.log import Batch, Entry, Equivocation, batch_digest
@@ -57,7 +57,7 @@ def append(talk: Conversation, *entries: Entry, **changes: object) -> Append:
 def refusals(talk: Conversation, member: int, sender: int, message: PeerMessage) -> list[str]:
     """Deliver a message, and assert that it causes no write, ack or execution."""
     before = talk.replicas[member].status()
-    ready = talk.replicas[member].step(Received(sender, message))
+    ready = talk.replicas[member].step(FromPeer(sender, message))
     assert not ready.persist
     assert not ready.apply
     assert all(isinstance(out.message, Appended) for out in ready.send)
@@ -119,14 +119,14 @@ def test_a_term_must_start_with_an_empty_entry_after_the_elected_log() -> None:
     talk = cluster()
     elected = (certificate(talk, 3),)
     full = append(talk, entry(talk, 2, term=3), term=3, elections=elected)
-    ready = talk.replicas[1].step(Received(2, full))
+    ready = talk.replicas[1].step(FromPeer(2, full))
     assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == ["not-empty"]
     lower = talk.genesis.start_hash
     first = entry(talk, 2, term=3, index=1, prev=lower)
     unbound = append(
         talk, first, term=3, elections=elected, prev_index=0, prev_term=0, prev_hash=lower
     )
-    ready = talk.replicas[1].step(Received(2, unbound))
+    ready = talk.replicas[1].step(FromPeer(2, unbound))
     assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == ["start"]
     assert not ready.persist
 
@@ -136,14 +136,14 @@ def test_two_entries_for_one_index_convict_the_leader() -> None:
     first, second = entry(talk, 0), entry(talk, 0)
     assert first.header.hash() != second.header.hash()
     talk.receive(1, 0, append(talk, first))
-    ready = talk.replicas[1].step(Received(0, append(talk, second)))
+    ready = talk.replicas[1].step(FromPeer(0, append(talk, second)))
     broadcast = [type(out.message) for out in ready.send if out.to < 0]
     assert broadcast == [Equivocation, Equivocation, Seal], "the proof, and with it the end"
     assert [e.member for e in ready.events if isinstance(e, EvidenceFound)] == [0]
     assert any(isinstance(event, EpochSealed) for event in ready.events)
     assert not any(isinstance(out.message, Prepare) for out in ready.send)
     third = append(talk, entry(talk, 0), prev_index=2, prev_hash=first.header.hash())
-    ready = talk.replicas[1].step(Received(0, third))
+    ready = talk.replicas[1].step(FromPeer(0, third))
     assert not ready, "nothing is signed in a sealed epoch"
 
 
@@ -176,7 +176,7 @@ def test_a_certificate_for_missing_entries_is_not_cert_acked() -> None:
     prepared = talk.replicas[0]._core.certificates.highest_prepared
     assert prepared is not None
     ready = talk.replicas[1].step(
-        Received(0, Append(0, 1, 0, 0, talk.genesis.start_hash, (), (prepared,)))
+        FromPeer(0, Append(0, 1, 0, 0, talk.genesis.start_hash, (), (prepared,)))
     )
     assert not ready.persist
     assert not any(isinstance(out.message, Commit) for out in ready.send)

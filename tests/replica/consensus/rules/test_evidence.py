@@ -9,7 +9,7 @@ import pytest
 
 from dwcp.wire.chain import Header
 from dwcp.wire.records import Protocol, scope_of
-from dwcp_replica.consensus.effects import Received, TransferDone
+from dwcp_replica.consensus.effects import FromPeer, TransferDone
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest
 from dwcp_runtime.wire.peer import (
     Append,
@@ -73,7 +73,7 @@ class TwoChains:
 
     def tell(self, message: PeerMessage, sender: int = LIAR) -> None:
         """Deliver a message from the liar to member 3."""
-        self.talk._act(VICTIM, Received(sender, message))
+        self.talk._act(VICTIM, FromPeer(sender, message))
 
     def checkpoint(self, index: int) -> StableCheckpoint:
         """A genuine stable checkpoint that the others have made."""

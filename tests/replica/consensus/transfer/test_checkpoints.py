@@ -7,7 +7,7 @@ import pytest
 from dwcp.wire.chain import vote_signing_bytes
 from dwcp.wire.records import scope_of
 from dwcp.wire.signing import digest
-from dwcp_replica.consensus.effects import CheckpointStable, Halted, Received, StateDiverged
+from dwcp_replica.consensus.effects import CheckpointStable, FromPeer, Halted, StateDiverged
 from dwcp_runtime.wire.peer import CheckpointVote
 from support.consensus.conversation import Conversation
 
@@ -60,12 +60,12 @@ def test_a_replica_whose_state_differs_reports_it_and_halts() -> None:
     other = digest("other")
     events = []
     for member in (1, 2, 3):
-        ready = talk.replicas[0].step(Received(member, vote(talk, member, other, 2)))
+        ready = talk.replicas[0].step(FromPeer(member, vote(talk, member, other, 2)))
         events += ready.events
     kinds = [type(event) for event in events]
     assert StateDiverged in kinds
     assert Halted in kinds
-    assert not talk.replicas[0].step(Received(1, vote(talk, 1, other, 2)))
+    assert not talk.replicas[0].step(FromPeer(1, vote(talk, 1, other, 2)))
 
 
 def test_stable_checkpoints_only_go_up() -> None:
@@ -78,7 +78,7 @@ def test_stable_checkpoints_only_go_up() -> None:
     assert stable == sorted(stable)
     assert stable[-1] == 6
     old = vote(talk, 1, talk.state(0), 2)
-    ready = talk.replicas[2].step(Received(1, old))
+    ready = talk.replicas[2].step(FromPeer(1, old))
     assert not ready
 
 
@@ -88,6 +88,6 @@ def test_a_checkpoint_vote_between_intervals_is_ignored(index: int) -> None:
     for i in range(3):
         talk.submit(0, f"k{i}", "1")
         talk.deliver()
-    ready = talk.replicas[2].step(Received(1, vote(talk, 1, talk.state(0), index)))
+    ready = talk.replicas[2].step(FromPeer(1, vote(talk, 1, talk.state(0), index)))
     assert not any(isinstance(event, CheckpointStable) for event in ready.events)
     assert talk.replicas[2].status().stable == 2

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from dwcp.wire.chain import VoteSig
 from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest
 from dwcp_replica.consensus.effects import (
+    FromPeer,
     MessageRefused,
-    Received,
     SourceLied,
     TransferDone,
     TransferStarted,
@@ -249,7 +249,7 @@ def test_unrequested_state_is_refused() -> None:
     state = shown[0].certificate.state
     chunk = StateChunk(shown[0].certificate.header.index, state, b"")
     for message in (chunk, shown[0]):
-        ready = talk.replicas[3].step(Received(0, message))
+        ready = talk.replicas[3].step(FromPeer(0, message))
         assert not ready.persist, message
         assert ready.transfer is None, message
         assert [e.reason for e in ready.events] == ["not-asked"]  # type: ignore[union-attr]
@@ -345,7 +345,7 @@ def test_state_sent_to_one_peer_is_rate_limited() -> None:
     sent = 0
     for _ in range(20_000):
         ask = FetchState(index, state, root=True, ranges=(WantedRange(0, b""),))
-        ready = talk.replicas[0].step(Received(3, ask))
+        ready = talk.replicas[0].step(FromPeer(3, ask))
         sent += sum(len(msgspec.msgpack.encode(out.message)) for out in ready.send)
     assert 0 < sent < 40 * 1024 * 1024
 
@@ -360,7 +360,7 @@ def test_a_request_for_a_part_that_does_not_exist_is_refused(
     ask = FetchState(
         talk.replicas[0].stable_index, bytes(32), root=False, pages=pages, ranges=ranges
     )
-    ready = talk.replicas[0].step(Received(3, ask))
+    ready = talk.replicas[0].step(FromPeer(3, ask))
     assert [e.reason for e in ready.events] == ["place"]  # type: ignore[union-attr]
     assert not ready.send
 

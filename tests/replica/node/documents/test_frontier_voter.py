@@ -6,14 +6,14 @@ from pathlib import Path
 
 from dwcp.crdt import Document
 from dwcp.documents.file import DocumentFile
-from dwcp_replica.node.documents.frontier_voter import MARKS_MAX, Ages
+from dwcp_replica.node.documents.frontier_voter import MARKS_MAX, OperationAges
 from support.client.documents import write
 from support.crdt.people import document, rules, signers
 
 KEPT_S = 640.0
 
 
-def look(ages: Ages, file: DocumentFile, notes: Document, now_s: float) -> int:
+def look(ages: OperationAges, file: DocumentFile, notes: Document, now_s: float) -> int:
     """Do one round of the voter: count the old edits, then record an age mark."""
     old = ages.count_old(notes, now_s, KEPT_S)
     marks = ages.mark(notes, now_s, KEPT_S)
@@ -28,7 +28,7 @@ def add(file: DocumentFile, notes: Document) -> None:
 
 def test_a_restart_does_not_make_edits_young(tmp_path: Path) -> None:
     notes, file = document("notes"), DocumentFile(tmp_path / "documents.db")
-    ages = Ages({})
+    ages = OperationAges({})
     add(file, notes)
     assert look(ages, file, notes, 1000) == 0
     add(file, notes)
@@ -36,7 +36,7 @@ def test_a_restart_does_not_make_edits_young(tmp_path: Path) -> None:
     file.close()
     file = DocumentFile(tmp_path / "documents.db")
     (notes,) = file.load(rules()).store
-    ages = Ages(file.ages())
+    ages = OperationAges(file.ages())
     add(file, notes)
     assert look(ages, file, notes, 1000 + KEPT_S - 1) == 0
     assert look(ages, file, notes, 1000 + KEPT_S) == 1
@@ -47,7 +47,7 @@ def test_a_restart_does_not_make_edits_young(tmp_path: Path) -> None:
 
 def test_the_age_of_edits_restarts_when_a_document_is_renumbered(tmp_path: Path) -> None:
     notes, file = document("notes"), DocumentFile(tmp_path / "documents.db")
-    ages = Ages({})
+    ages = OperationAges({})
     add(file, notes)
     look(ages, file, notes, 1000)
     notes.collect(notes.heads)
@@ -59,7 +59,7 @@ def test_the_age_of_edits_restarts_when_a_document_is_renumbered(tmp_path: Path)
 
 def test_a_clock_that_was_set_back_makes_nothing_old(tmp_path: Path) -> None:
     notes, file = document("notes"), DocumentFile(tmp_path / "documents.db")
-    ages = Ages({})
+    ages = OperationAges({})
     add(file, notes)
     look(ages, file, notes, 9000)
     assert look(ages, file, notes, 1000) == 0
@@ -69,7 +69,7 @@ def test_a_clock_that_was_set_back_makes_nothing_old(tmp_path: Path) -> None:
 
 
 def test_the_number_of_age_marks_is_bounded() -> None:
-    notes, ages = document("notes"), Ages({})
+    notes, ages = document("notes"), OperationAges({})
     marks = None
     for second in range(0, 3000, 5):
         with notes.edit(signers(1)[0], epoch=0) as edit:

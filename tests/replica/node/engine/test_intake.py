@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from dwcp.wire.chain import Certificate, Header
-from dwcp_replica.consensus.effects import Received, Saved
+from dwcp_replica.consensus.effects import FromPeer, Saved
 from dwcp_replica.node.engine.inbox import Inbox
 from dwcp_runtime.wire.log import Entry
 from dwcp_runtime.wire.peer import Bodies, Entries, Status
@@ -37,11 +37,11 @@ def test_a_flood_delays_nobody_else() -> None:
     inbox = Inbox()
     for sender, count in ((1, 1000), (2, 3)):
         for _ in range(count):
-            inbox.put(Received(sender, STATUS), sender)
+            inbox.put(FromPeer(sender, STATUS), sender)
     inbox.put(Saved(1))
     events = [event for event, _ in inbox.take(7)]
     assert Saved(1) in events
-    assert events.count(Received(2, STATUS)) == 3
+    assert events.count(FromPeer(2, STATUS)) == 3
 
 
 @pytest.mark.slow
@@ -66,10 +66,10 @@ async def test_a_flood_of_forged_signatures_delays_only_its_sender(tmp_path: Pat
         for _ in range(2000):
             queues = replica.engine.inbox._queue.lines.values()
             events = [event for queue in queues for event, _ in queue]
-            if any(isinstance(e, Received) and e.sender == 2 for e in events):
+            if any(isinstance(e, FromPeer) and e.sender == 2 for e in events):
                 break
             await asyncio.sleep(0.01)
-        before = sum(isinstance(e, Received) and e.sender == 1 for e in events)
+        before = sum(isinstance(e, FromPeer) and e.sender == 1 for e in events)
         assert before <= 3, f"an honest message waited for {before} of a liar's"
     finally:
         gate.cancel()

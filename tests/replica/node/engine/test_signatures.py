@@ -14,7 +14,7 @@ import pytest
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.chain import Certificate, Header, VoteSig
 from dwcp.wire.envelope import Envelope, envelope_signing_bytes
-from dwcp_replica.consensus.effects import Ready, Received, Tick
+from dwcp_replica.consensus.effects import FromPeer, Ready, Tick
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.net import throttle
 from dwcp_replica.node.engine.inbox import Inbox
@@ -80,7 +80,7 @@ async def test_a_batch_is_checked_before_the_core_sees_it() -> None:
         assert len(gate) == 1
         await asyncio.wait_for(passed.wait(), 20)
         assert len(gate) == 0
-    ready = core.step(Received(0, message))
+    ready = core.step(FromPeer(0, message))
     (vote,) = [out.message for out in ready.send if isinstance(out.message, Prepare)]
     assert vote.member == 1
     assert verifier.computed == 0
@@ -97,7 +97,7 @@ async def test_a_message_with_a_bad_signature_still_reaches_the_core_which_refus
         passed = asyncio.Event()
         gate.push_message(FINDER.message(message), passed.set)
         await asyncio.wait_for(passed.wait(), 20)
-    ready = core.step(Received(0, message))
+    ready = core.step(FromPeer(0, message))
     assert not ready.send
     (event,) = ready.events
     assert getattr(event, "reason", None) == "signature"
@@ -152,7 +152,7 @@ def test_the_finder_returns_exactly_the_signed_bytes() -> None:
     votes = [
         out.message
         for member in (1, 2)
-        for out in _voter(member).step(Received(0, pre_prepare)).send
+        for out in _voter(member).step(FromPeer(0, pre_prepare)).send
         if isinstance(out.message, Prepare | Commit)
     ]
     assert len(votes) == 2

@@ -37,7 +37,7 @@ from dwcp.wire.watch import Pull
 from dwcp_replica.api import connect
 from dwcp_replica.api.envelopes import decode_frame, decode_request
 from dwcp_replica.api.host import GenesisRefusedError
-from dwcp_replica.consensus.effects import MessageRefused, Received
+from dwcp_replica.consensus.effects import FromPeer, MessageRefused
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.net import hello as peer_hello
 from dwcp_replica.net.hello import Challenge, Hello
@@ -203,7 +203,7 @@ def batches() -> Target:
         header = Header(0, 1, 1, batch_digest(body), talk.genesis.start_hash, bytes(64))
         sig = talk.signers[0].sign(header.signing_bytes(scope))
         entry = Entry(msgspec.structs.replace(header, sig=sig), body)
-        ready = engine.step(Received(0, PrePrepare(entry)))
+        ready = engine.step(FromPeer(0, PrePrepare(entry)))
         reasons = [e.reason for e in ready.events if isinstance(e, MessageRefused)]
         if not reasons:  # still valid: only its timestamp or skipped fields were changed
             assert decoder_of(Batch)(body).envelopes == envelopes
