@@ -13,9 +13,8 @@ from dwcp.errors import BadCluster
 from dwcp.wire.epoch_chain import STOLEN_KEYS
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, exit_on_admin_errors
 from dwcp_cli.common.interrupt import uninterrupted
-from dwcp_cli.common.options import EXISTING_FILE, data_option
+from dwcp_cli.common.options import EXISTING_FILE, WithSubcommands, data_option
 from dwcp_cli.common.output import RESULT, show, warn
-from dwcp_cli.common.subcommands import WithSubcommands
 
 
 @click.group(cls=WithSubcommands)

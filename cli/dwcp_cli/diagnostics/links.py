@@ -11,9 +11,8 @@ import click
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.status import PeerView, StatusView
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, exit_on_admin_errors, fail
-from dwcp_cli.common.options import data_option
+from dwcp_cli.common.options import WithSubcommands, data_option
 from dwcp_cli.common.output import RESULT, cell_text, show, table, warn
-from dwcp_cli.common.subcommands import WithSubcommands
 from dwcp_cli.diagnostics.predict import predict
 
 PROTOCOLS: Final = {"pbft": "PBFT", "raft": "Raft"}

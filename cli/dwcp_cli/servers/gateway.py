@@ -15,11 +15,11 @@ from dwcp_cli.common.options import (
     TLS_CLIENT_AUTHORITY,
     TLS_OPTIONS,
     Duration,
+    WithSubcommands,
     data_option,
     timeout_option,
 )
 from dwcp_cli.common.output import RESULT, show
-from dwcp_cli.common.subcommands import WithSubcommands
 from dwcp_runtime.addresses import split_address
 
 if TYPE_CHECKING:

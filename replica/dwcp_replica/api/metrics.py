@@ -6,14 +6,22 @@ Label values come from fixed lists. Never use keys, clients or other unbounded v
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Final, cast, get_args
 
 from prometheus_client import Counter, Gauge, Histogram, generate_latest
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
 from prometheus_client.exposition import CONTENT_TYPE_PLAIN_0_0_4
+from prometheus_client.registry import Collector
 
 from dwcp.limits import Limit, Owner
 from dwcp.wire.status import PeerView, StoreView
-from dwcp_replica.api.components import Component, ComponentCollector, ConsensusCollector
 from dwcp_replica.consensus.modes.reach import Link
 from dwcp_runtime.certificates import TlsMonitor
 from dwcp_runtime.metrics import new_registry
@@ -50,6 +58,7 @@ _COMMIT_BUCKETS_S: Final = (
     10.0,
     60.0,
 )
+_NAME = "dwcp_v3_component"
 
 
 class ReplicaMetrics:
@@ -425,3 +434,76 @@ class ReplicaMetrics:
     def render(self) -> bytes:
         """The text that Prometheus reads."""
         return generate_latest(self.registry)
+
+
+@dataclass(frozen=True, slots=True)
+class Component:
+    """One part of a replica: the histogram of its work, and the counters of its failures."""
+
+    name: str
+    work: Histogram
+    failures: tuple[Counter, ...]
+
+
+class ComponentCollector(Collector):
+    """Exports each component's histogram and counters as dwcp_v3_component_*."""
+
+    def __init__(self, *components: Component) -> None:
+        self._components = components
+
+    def collect(self) -> Iterator[Metric]:
+        """The samples for Prometheus."""
+        done = CounterMetricFamily(f"{_NAME}_operations", "Operations.", labels=["component"])
+        failed = CounterMetricFamily(f"{_NAME}_errors", "Refusals, failures.", labels=["component"])
+        took = HistogramMetricFamily(
+            f"{_NAME}_latency_seconds", "Of one operation.", labels=["component"]
+        )
+        for component in self._components:
+            labels = [component.name]
+            buckets, total, count = _read(component.work)
+            done.add_metric(labels, count)
+            took.add_metric(labels, buckets, total)
+            failed.add_metric(labels, sum(map(_total, component.failures)))
+        yield from (done, failed, took)
+
+
+class ConsensusCollector(Collector):
+    """Exports the consensus totals. `last_s` is the Unix time of the last execution, if any."""
+
+    def __init__(self, work: Histogram, last_s: Callable[[], float | None]) -> None:
+        self._work = work
+        self._last_s = last_s
+
+    def collect(self) -> Iterator[Metric]:
+        """The samples for Prometheus. Last time and mean are omitted until the first execution."""
+        _, total, count = _read(self._work)
+        about = "Envelopes that this replica received and executed."
+        yield CounterMetricFamily("dwcp_consensus_count", about, value=count)
+        last_s = self._last_s()
+        if last_s is not None and count:
+            when = "Unix time of the last executed envelope."
+            yield GaugeMetricFamily("dwcp_last_consensus_time", when, value=last_s)
+            mean = "Mean seconds from an envelope's arrival until it was executed."
+            yield GaugeMetricFamily("dwcp_avg_consensus_time", mean, value=total / count)
+
+
+def _read(histogram: Histogram) -> tuple[list[tuple[str, float]], float, float]:
+    """The buckets of a histogram without labels, its sum and its count."""
+    (metric,) = histogram.collect()
+    buckets = [
+        (sample.labels["le"], sample.value)
+        for sample in metric.samples
+        if sample.name.endswith("_bucket")
+    ]
+    named = {sample.name: sample.value for sample in metric.samples}
+    return buckets, named[f"{metric.name}_sum"], named[f"{metric.name}_count"]
+
+
+def _total(counter: Counter) -> float:
+    """The total of a counter over all labels."""
+    return sum(
+        sample.value
+        for metric in counter.collect()
+        for sample in metric.samples
+        if sample.name.endswith("_total")
+    )

@@ -1,4 +1,4 @@
-"""Checks the orders of the admin and of sites, and explains refusals."""
+"""Checks the orders of the admin and of sites, and requests for a new key. Explains refusals."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from dwcp.wire.records import EpochRecord, Member, scope_of
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.triggers import admin_order_fault
+from dwcp_runtime.wire.rekey import KeyRequest, request_fault
 from dwcp_runtime.wire.site_rules import order_problem
 from dwcp_runtime.wire.switch import AdminSwitch
 
@@ -29,6 +30,16 @@ _MESSAGES: Final = {
     "must sign the change for the epoch after {epoch}",
     "switch-settings": "the settings remove or rename the machine or lower its version, or they "
     "are not valid in this cluster version: correct `machine`, or update all members",
+}
+_KEY_MESSAGES: Final = {
+    "key-epoch": "the request is for epoch {asked}, and this replica is in epoch {epoch}: sign it "
+    "for the current record",
+    "key-signature": "the request does not carry the signature of the cluster's admin key under "
+    "the record of epoch {epoch}",
+    "key-member": "the request is for {member}, and this replica is {me}",
+    "key-settling": "the last change of this key is not finished: a quorum is not ready in epoch "
+    "{epoch} yet",
+    "key-mute": "this replica signs nothing ({mute}): its key can change when it votes again",
 }
 
 
@@ -70,3 +81,32 @@ def _reused(records: Sequence[EpochRecord], member: Member) -> str | None:
             "used again, so give the new member a new one"
         )
     return None
+
+
+def key_refusal(
+    request: KeyRequest,
+    records: tuple[EpochRecord, EpochRecord],
+    me: int | None,
+    *,
+    settling: bool,
+    mute: str | None,
+) -> Refusal | None:
+    """A reason code and message, if refused. `records` are the genesis and the current record."""
+    genesis, record = records
+    scope = scope_of(genesis, record)
+    name = "no member" if me is None else record.members[me].name
+    reason = request_fault(record, scope, request, Ed25519Verifier())
+    if reason is None and name != request.member:
+        reason = "key-member"
+    # The disk holds one next key. Until the epoch is settled, that is the key in use, and it must
+    # not be offered as a new one.
+    if reason is None and settling:
+        reason = "key-settling"
+    if reason is None and mute is not None:
+        reason = "key-mute"
+    if reason is None:
+        return None
+    message = _KEY_MESSAGES[reason].format(
+        asked=request.epoch, epoch=record.epoch, member=request.member, me=name, mute=mute
+    )
+    return reason, message

@@ -38,7 +38,7 @@ from dwcp_replica.durable.faults import (
     RemovedMember,
 )
 from dwcp_replica.durable.retained_log import RetainedLog
-from dwcp_replica.net.tls import server_context
+from dwcp_replica.net.tls import server_context, temporary_context
 from dwcp_replica.node import process_status, restore_backup
 from dwcp_replica.node.clients.admission import Admission
 from dwcp_replica.node.config import (
@@ -55,7 +55,6 @@ from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
 from dwcp_replica.node.supervisor import TaskSupervisor, leaves
-from dwcp_replica.node.temporary_certificate import temporary_context
 from dwcp_replica.store.machine import MachineError
 from dwcp_replica.store.records import View
 from dwcp_runtime.certificates import renewing_context

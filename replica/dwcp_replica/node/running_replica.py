@@ -62,10 +62,9 @@ from dwcp_replica.node.engine.signatures import SignatureGate
 from dwcp_replica.node.engine.volume_keeper import VolumeKeeper
 from dwcp_replica.node.failure_reporter import FailureReporter
 from dwcp_replica.node.health import HealthMonitor
-from dwcp_replica.node.key_requests import key_refusal
 from dwcp_replica.node.mesh import Mesh
 from dwcp_replica.node.mode_agent import ModeAgent
-from dwcp_replica.node.orders import Refusal, order_fault, sites_order_fault
+from dwcp_replica.node.orders import Refusal, key_refusal, order_fault, sites_order_fault
 from dwcp_replica.node.startup import Recovered
 from dwcp_replica.node.supervisor import TaskSupervisor, Work
 from dwcp_replica.store.kv.keystore import KeyStore

@@ -46,7 +46,7 @@ from dwcp_replica.consensus.effects import (
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.consensus.replica import EngineStatus, Replica
 from dwcp_replica.durable.faults import DiskFull
-from dwcp_replica.node.engine.inbox import Inbox
+from dwcp_replica.node.engine.intake import Inbox
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.engine.pace import DiskPace
 from dwcp_replica.node.engine.phase_timer import PhaseTimer

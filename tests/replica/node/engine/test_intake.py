@@ -10,7 +10,7 @@ import pytest
 
 from dwcp.wire.chain import Certificate, Header
 from dwcp_replica.consensus.effects import FromPeer, Saved
-from dwcp_replica.node.engine.inbox import Inbox
+from dwcp_replica.node.engine.intake import Inbox
 from dwcp_runtime.wire.log import Entry
 from dwcp_runtime.wire.peer import Bodies, Entries, Status
 from support.replica.stalled import count_accepted, stalled_replica

@@ -17,8 +17,7 @@ from dwcp.wire.envelope import Envelope, envelope_signing_bytes
 from dwcp_replica.consensus.effects import FromPeer, Ready, Tick
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.net import throttle
-from dwcp_replica.node.engine.inbox import Inbox
-from dwcp_replica.node.engine.intake import Intake
+from dwcp_replica.node.engine.intake import Inbox, Intake
 from dwcp_replica.node.engine.signatures import (
     INLINE_CHECKS_MAX,
     Check,

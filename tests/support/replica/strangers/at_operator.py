@@ -17,7 +17,7 @@ from dwcp.wire.records import (
 )
 from dwcp.wire.status import StatusView
 from dwcp_operator.cluster.probe import Probe
-from dwcp_replica.node.key_requests import key_refusal
+from dwcp_replica.node.orders import key_refusal
 from dwcp_runtime.wire.rekey import KeyRequest, NextKey, next_key_fault, request_key, sign_next_key
 from support.replica.mutations import Target
 from support.replica.strangers.common import MEMBERS, TOKEN, encode, taken_or_not
