@@ -10,6 +10,7 @@ import pytest
 from dwcp import errors
 from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
+from dwcp.driver import driver_of
 from dwcp.sync import SyncClient
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
@@ -72,7 +73,7 @@ async def test_a_serializable_transaction_of_reads_skips_the_log(
     await client.txn(then=[old, RangeRequest(b"k")])
     await client.txn(then=[old], otherwise=[PutRequest(b"k", b"w")])
     assert loopback.operations() == ordered + 1, "only the one that could write"
-    assert client._driver.reads == {"fast": 1, "serializable": 1}
+    assert driver_of(client).reads == {"fast": 1, "serializable": 1}
 
 
 async def test_a_refused_operation_does_not_end_the_session(

@@ -18,6 +18,7 @@ import uvloop
 from dwcp import errors
 from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
+from dwcp.driver import driver_of
 from dwcp.keys import prefix_end
 from dwcp.sync import SyncClient
 from dwcp.wire.codes import Code
@@ -77,7 +78,7 @@ async def test_put_get_range_and_delete_return_etcds_results(
     assert (gone.deleted, len(gone.prev_kvs), gone.revision) == (5, 5, 9)
     assert (await client.range("colour", revision=2)).kvs[0].value == b"blue"
     assert not client.liars
-    assert not client._driver.refused
+    assert not driver_of(client).refused
 
 
 @pytest.mark.linux
@@ -226,11 +227,11 @@ async def test_a_cancelled_call_that_was_still_queued_is_never_sent(
     for node in loopback.nodes:
         node.deaf = True
     sent = []
-    for i in range(client._driver._core.limits.in_flight_max):
+    for i in range(driver_of(client)._core.limits.in_flight_max):
         sent.append(asyncio.create_task(client.put(f"sent-{i}", "")))
-        await until(lambda n=i: len(client._driver._core._in_flight) == n + 1, what="it is sent")
+        await until(lambda n=i: len(driver_of(client)._core._in_flight) == n + 1, what="it is sent")
     waiting = asyncio.create_task(client.put("waiting", ""))
-    await until(lambda: client._driver._core._waiting, what="it waits")
+    await until(lambda: driver_of(client)._core._waiting, what="it waits")
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting
@@ -253,7 +254,7 @@ async def test_a_failed_background_task_reaches_every_caller(
     def fail(now_ms: int) -> None:
         raise AssertionError("planted")
 
-    client._driver._core.tick = fail  # type: ignore[method-assign]
+    driver_of(client)._core.tick = fail  # type: ignore[method-assign]
     with pytest.raises(errors.ClientFailed, match="planted") as failed:
         await waiting
     assert isinstance(failed.value.__cause__, AssertionError)
@@ -379,7 +380,7 @@ async def test_clients_that_share_a_key_do_not_get_each_others_replies(
             await client.put("k", str(number))
         await other.put("other", "has read all earlier replies")
         # each member's replies that open the session may arrive before the claim
-        assert other._driver.refused.get("unknown-request", 0) <= 3 * len(other.connected)
+        assert driver_of(other).refused.get("unknown-request", 0) <= 3 * len(other.connected)
 
 
 async def test_without_opentelemetry_a_traced_client_works_and_names_the_extra(

@@ -10,6 +10,7 @@ import pytest
 
 from dwcp import errors
 from dwcp.client import Client
+from dwcp.driver import driver_of
 from dwcp.keys import prefix_end
 from dwcp.results import WatchResponse
 from dwcp.subscription import EVENTS_WAITING_MAX
@@ -123,7 +124,7 @@ async def test_a_page_without_its_members_signature_does_not_count(
     async with client.watch("k") as watch:
         await client.put("k", "v")
         assert shown(await take(watch, 1)) == [(2, [("PUT", b"k", b"v")])]
-        await until(lambda: client._driver.refused.get("signature"), what="it is counted")
+        await until(lambda: driver_of(client).refused.get("signature"), what="it is counted")
 
 
 async def test_the_loss_of_any_member_loses_and_repeats_nothing(

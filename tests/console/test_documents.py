@@ -14,6 +14,7 @@ from dwcp import errors
 from dwcp.client import Client
 from dwcp.documents._sync.synchronizer import Documents
 from dwcp.documents.doc import Doc
+from dwcp.driver import driver_of
 from dwcp_console import documents
 from dwcp_console.documents import Assign, OpenDocument, Splice
 from dwcp_gateway.backend import Backend
@@ -35,7 +36,7 @@ def test_a_window_shows_a_plain_dict_with_its_later_changes() -> None:
 async def test_a_keystroke_that_crosses_a_compaction_lands_where_it_was_typed() -> None:
     members = Members()
     client = Client.connect(members.genesis, members.client)
-    doc = Doc(Documents(client._driver._hooks(), None, None), "notes")
+    doc = Doc(Documents(driver_of(client)._hooks(), None, None), "notes")
     backend: Any = None
     window = OpenDocument(backend, doc, b"documents/notes")
 

@@ -9,6 +9,7 @@ import grpc
 import pytest
 from prometheus_client import generate_latest
 
+from dwcp.driver import driver_of
 from dwcp_gateway.grpc import rpc
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import METHODS
@@ -83,9 +84,9 @@ async def test_a_cancelled_call_is_withdrawn_and_counted() -> None:
         for node in gateway.loopback.nodes[:3]:
             await node.stop()
         waiting = call(channel, "KV.Put", PUT)
-        await until(lambda: len(gateway.client._driver._waiters) == 1, what="the call waits")
+        await until(lambda: len(driver_of(gateway.client)._waiters) == 1, what="the call waits")
         waiting.cancel()
-        await until(lambda: not gateway.client._driver._waiters, what="the call is withdrawn")
+        await until(lambda: not driver_of(gateway.client)._waiters, what="the call is withdrawn")
         with pytest.raises(asyncio.CancelledError):
             await waiting
         put = 'grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"'

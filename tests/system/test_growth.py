@@ -19,6 +19,7 @@ import pytest
 from dwcp import Client
 from dwcp._session import reads
 from dwcp._session.reply_checker import SettledRequests
+from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
@@ -109,7 +110,7 @@ async def test_former_members_leave_no_connections_or_metrics(
         http, places = cluster.http, list(cluster.places)
         async with Client.connect(cluster.genesis, cluster.client) as client:
             client.doc("notes")
-            tasks = len(client._driver._tasks)
+            tasks = len(driver_of(client)._tasks)
             assert b"test-0" in (await http.call("GET", f"{places[1].url}/metrics"))[1]
             for _ in range(2):
                 place, member = await cluster.invite(raw.records)
@@ -122,7 +123,7 @@ async def test_former_members_leave_no_connections_or_metrics(
                 await reach(http, places, epoch)
                 await client.put("key", "value")
             await until(lambda: client.record.epoch == epoch, what="the client follows")
-            await until(lambda: len(client._driver._tasks) == tasks, what="only members")
+            await until(lambda: len(driver_of(client)._tasks) == tasks, what="only members")
         metrics = (await http.call("GET", f"{places[1].url}/metrics"))[1]
         assert [name for name in (b"test-0", b"test-4", b"test-5") if name in metrics] == [
             b"test-5"

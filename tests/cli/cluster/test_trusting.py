@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from dwcp.client import Client
+from dwcp.driver import driver_of
 from support.cli.local import QUICKSTART, Local
 from support.cli.steady import REST_S, Steady
 
@@ -55,7 +56,7 @@ async def under_load(cluster: Local) -> None:
         os.kill(pid, signal.SIGKILL)
         await asyncio.to_thread(cluster.ok, "put", "still", "writing")
         assert [(await client.get("still")).value for _ in range(9)] == [b"writing"] * 9
-        assert client._driver.reads["fast"] > 0
+        assert driver_of(client).reads["fast"] > 0
         await asyncio.to_thread(cluster.ok, "mode", "Internet")
         await asyncio.to_thread(cluster.ok, "scale", "--replicas", "5")
         await load.end()

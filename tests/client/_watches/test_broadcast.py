@@ -15,6 +15,7 @@ from dwcp._watches import broadcast, watch_core
 from dwcp._watches.broadcast import Interest, SubscriberIndex
 from dwcp._watches.watch_core import Delivery
 from dwcp.client import Client
+from dwcp.driver import driver_of
 from dwcp.keys import prefix_end
 from dwcp.results import WatchResponse
 from dwcp.subscription import EVENTS_WAITING_MAX
@@ -44,7 +45,7 @@ def count_pages(loopback: Loopback) -> Counter[int]:
 
 
 def streams(client: Client) -> int:
-    return len(client._driver._watches.streams)
+    return len(driver_of(client)._watches.streams)
 
 
 async def test_an_event_is_signed_once_by_each_member_however_many_watch(
@@ -139,7 +140,7 @@ async def test_many_intervals_share_one_stream(
             await stack.enter_async_context(client.watch(f"k/{number}")) for number in range(50)
         ]
         assert streams(client) <= 5
-        assert client._driver._watches.core._next <= 12, "so many were opened in all"
+        assert driver_of(client)._watches.core._next <= 12, "so many were opened in all"
         for number in range(50):
             await client.put(f"k/{number}", str(number))
         for number, watch in enumerate(watches):

@@ -70,7 +70,7 @@ async def test_edits_receipts_and_compaction_go_on_after_a_flood(
     monkeypatch.setattr(frontier_voter, "CHECK_EVERY_S", 0.2)
     async with Tasks(tmp_path) as tasks:
         here = Cluster(tasks, await found(tasks), [key(site) for site in SITES])
-        await until(tasks._is_meshed, what="all connections")
+        await until(tasks.is_meshed, what="all connections")
         threads = [here.documents()[number] for number in range(3)]
         await here.create("all/notes")
         here.cut({0, PERTH}, {1, PERTH}, {2, PERTH})

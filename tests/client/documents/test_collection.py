@@ -12,6 +12,7 @@ from dwcp import errors
 from dwcp.client import Client
 from dwcp.crdt import Document, coverage
 from dwcp.documents._sync import synchronizer
+from dwcp.driver import driver_of
 from dwcp.wire.documents.frontiers import Frontier, FrontierGetRequest, FrontierResponse
 from dwcp.wire.documents.strategies import DocumentSettings
 from dwcp_replica.documents import compaction
@@ -31,7 +32,7 @@ def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def frontier_of(client: Client, document: str) -> Frontier | None:
-    _, agreed = await client._driver.ask(FrontierGetRequest(document), FrontierResponse)
+    _, agreed = await driver_of(client).ask(FrontierGetRequest(document), FrontierResponse)
     return agreed.frontier if agreed.frontier and agreed.frontier.number else None
 
 

@@ -13,6 +13,7 @@ import pytest
 from dwcp import Client, DocumentDeleted
 from dwcp.directory import GENESIS_FILE
 from dwcp.documents._sync import synchronizer
+from dwcp.driver import driver_of
 from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp_operator.backups.sources import Sources
 from dwcp_replica.api import documents as documents_api
@@ -140,7 +141,7 @@ async def test_a_chain_of_backups_restores_no_deleted_document(tmp_path: Path) -
             one.member.follow = lambda *_: None
         for name in ("late", "late and reused"):
             await ann.delete_document(name)
-        await ann._driver.execute((DocumentCreateRequest("late and reused"),), None)
+        await driver_of(ann).execute((DocumentCreateRequest("late and reused"),), None)
         (row,) = await asyncio.to_thread(rows, *create)
         assert not row.get("warning")
     origin = Sources(None, print).assemble([row["file"]], tmp_path / "backup").origin

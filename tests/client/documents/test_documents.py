@@ -11,6 +11,7 @@ import pytest
 
 from dwcp import errors
 from dwcp.documents._sync import log_route
+from dwcp.driver import driver_of
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.documents.strategies import DocumentSettings
 from dwcp.wire.operations import Access
@@ -166,7 +167,7 @@ async def test_in_datacenter_mode_edits_go_through_the_log(tmp_path: Path) -> No
                 lambda r=held: r.member.store.find("notes").heads == mine.heads,
                 what="from the log",
             )
-        documents = ann._driver._documents
+        documents = driver_of(ann)._documents
         assert documents is not None
         await until(lambda: not documents._sending, what="the log answers", seconds=15)
         assert (documents.by_log, documents.by_gossip) == (1, 0)
@@ -186,7 +187,7 @@ async def test_edits_are_gossiped_while_the_log_has_no_quorum(tmp_path: Path) ->
         typed(mine, "by gossip")
         assert mine.status == "local"
         await mine.safe()
-        documents = ann._driver._documents
+        documents = driver_of(ann)._documents
         assert documents is not None
         await until(lambda: not documents._sending, what="the log misses its deadline")
         assert (documents.by_log, documents.by_gossip) == (0, 1)
@@ -214,7 +215,7 @@ async def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_p
                 edit.set("title", value)
         await asyncio.gather(mine.safe(), other.safe())
         await until(lambda: mine.heads == other.heads, what="equal")
-        documents = ann._driver._documents
+        documents = driver_of(ann)._documents
         assert documents is not None
         await until(lambda: not documents._sending, what="the log answers", seconds=15)
         assert documents.by_log == 1

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from dwcp.crdt.document_state import DocumentState
+from dwcp.driver import driver_of
 from dwcp.wire.documents.operations import Increment
 from dwcp.wire.operations import DocumentRequest, DocumentResponse
 from dwcp.wire.records import Protocol
@@ -67,7 +68,7 @@ async def test_writes_continue_while_every_member_hangs_in_a_merge(
             edit.increment("visits")
         await trap.catches(4)
         for number in range(5):
-            await ann._driver.ask(
+            await driver_of(ann).ask(
                 DocumentRequest("notes", (bytes(60_000),)), DocumentResponse, 10_000
             )
             await ann.put("key", str(number))

@@ -16,6 +16,7 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp import Code, errors
+from dwcp.driver import driver_of
 from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
 from dwcp_cli.group import dwcp as command
 from dwcp_gateway.auth import account_store
@@ -56,7 +57,7 @@ def rewrite(gateway: HttpCaller, text: str) -> None:
 
 
 async def stored(members: Cluster) -> Accounts:
-    _, response = await members.admin._driver.ask(AccountsGetRequest(), AccountsResponse)
+    _, response = await driver_of(members.admin).ask(AccountsGetRequest(), AccountsResponse)
     accounts = msgspec.json.decode(response.data or b"{}", type=Accounts)
     return msgspec.structs.replace(accounts, enabled=response.enabled, revision=response.version)
 

@@ -14,6 +14,7 @@ import grpc
 import pytest
 import pytest_asyncio
 
+from dwcp.driver import driver_of
 from dwcp.wire.codes import Code
 from dwcp_gateway.grpc import http2
 from dwcp_gateway.grpc.http2_headers import (
@@ -138,7 +139,7 @@ async def test_a_protocol_violation_closes_the_connection_with_its_code(gateway:
 
 async def test_a_watch_ends_when_its_client_cancels_or_disconnects(gateway: Running) -> None:
     """Covers a watch whose client resets its stream, and a watch whose client disconnects."""
-    core = gateway.client._driver._watches.core
+    core = driver_of(gateway.client)._watches.core
     watch = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
     data = watch.SerializeToString()
     for gone in (False, True):

@@ -14,6 +14,7 @@ import aiohttp
 import pytest
 
 from dwcp import system
+from dwcp.driver import driver_of
 from dwcp.wire.codes import Code
 from dwcp_gateway import health
 from dwcp_gateway.http.server import BODY_BYTES_MAX
@@ -79,7 +80,7 @@ async def test_a_key_is_written_read_and_deleted_over_json(caller: Caller) -> No
     assert (answer["count"], answer["kvs"][0]["value"]) == ("1", b64("bar"))
     old = await caller.ok("/v3beta/kv/range", key=b64("foo"), serializable=True)
     assert old["kvs"] == answer["kvs"]
-    assert caller.client._driver.reads["serializable"] == 1
+    assert driver_of(caller.client).reads["serializable"] == 1
     gone = await caller.ok("/v3/kv/deleterange", key=b64("foo"), prev_kv=True)
     assert (gone["deleted"], gone["prev_kvs"]) == ("1", answer["kvs"])
     assert "kvs" not in await caller.ok("/v3/kv/range", key=b64("foo"))
@@ -169,7 +170,7 @@ async def test_fast_reads_skip_the_log(caller: Caller) -> None:
     for _ in range(20):
         read = await caller.ok("/v3/kv/range", key=b64("k"))
         assert read["kvs"][0]["value"] == b64("v")
-    assert caller.client._driver.reads["fast"] >= 19
+    assert driver_of(caller.client).reads["fast"] >= 19
     assert len(caller.loopback.log) - before <= 1
     async with caller.http.get("/metrics") as answer:
         assert 'dwcp_gateway_reads{ended="fast"}' in await answer.text()

@@ -9,6 +9,7 @@ from contextlib import aclosing, suppress
 import pytest
 
 from dwcp import Code, errors
+from dwcp.driver import driver_of
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
@@ -47,7 +48,7 @@ async def test_closing_a_stream_ends_it_in_the_server(gateway: Running, client: 
         assert (await anext(answers)).created
         await client.call("KV.Put", PUT)
         assert (await anext(answers)).events[0].kv.value == b"v"
-    await until(lambda: not gateway.client._driver._watches.core._watches, what="the watch ends")
+    await until(lambda: not driver_of(gateway.client)._watches.core._watches, what="the watch ends")
 
 
 async def test_an_error_of_the_requests_reaches_the_reader(client: Channel) -> None:

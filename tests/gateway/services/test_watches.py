@@ -14,6 +14,7 @@ import grpc
 import pytest
 
 from dwcp import subscription
+from dwcp.driver import driver_of
 from dwcp.wire.codes import Code
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import keys, watches
@@ -332,7 +333,7 @@ async def test_streaming_methods_work_over_json() -> None:
             assert (answer.status, (await answer.json())["code"]) == (501, Code.UNIMPLEMENTED)
         async with http.post("/v3/watch", data='{"create_request": 5}') as answer:
             assert (answer.status, (await answer.json())["code"]) == (400, Code.INVALID_ARGUMENT)
-        core = gateway.client._driver._watches.core
+        core = driver_of(gateway.client)._watches.core
         await until(lambda: not core._watches, what="the watch ends with its caller")
 
 
@@ -398,6 +399,6 @@ async def test_one_json_stream_holds_several_watches() -> None:
     async with running() as gateway, aiohttp.ClientSession(gateway.url) as http:
         await over_websocket(gateway, http)
         await over_a_body(gateway, http)
-        core = gateway.client._driver._watches.core
+        core = driver_of(gateway.client)._watches.core
         await until(lambda: not core._watches, what="all watches end with their callers")
     assert not problems

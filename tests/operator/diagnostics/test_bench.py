@@ -12,6 +12,7 @@ import pytest
 from dwcp import errors
 from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
+from dwcp.driver import driver_of
 from dwcp.wire.envelope import Reply
 from dwcp_operator.diagnostics import bench
 from dwcp_operator.diagnostics.bench import Benchmark, Latencies
@@ -42,7 +43,7 @@ async def test_answers_within_the_measured_time_are_counted(kind: str) -> None:
             await load.run(client)
             report = load.report()
         assert report["errors"] == 0
-        answered = loopback.operations() + client._driver.reads.get("fast", 0)
+        answered = loopback.operations() + driver_of(client).reads.get("fast", 0)
         assert 0 < load.latencies.count <= answered
         assert report["ops_per_second"] == round(load.latencies.count / 0.3, 1)
 

@@ -15,6 +15,7 @@ from aiohttp import web
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.directory import trust_in
+from dwcp.driver import driver_of
 from dwcp.net.http import open_session
 from dwcp.net.member_client import MemberClient, MemberError
 from dwcp.net.tls import fingerprint, pinned
@@ -76,7 +77,7 @@ async def test_another_certificate_is_refused_and_counted(tmp_path: Path) -> Non
     async with cluster:
         genesis = await genesis_of(cluster)
         async with Client.connect(genesis, cluster.client) as client:
-            await until(lambda: client._driver.refused.get("certificate"), what="refused")
+            await until(lambda: driver_of(client).refused.get("certificate"), what="refused")
             await until(lambda: sum(client.connected.values()) == 3, what="connected to three")
             assert not client.connected[cluster.places[3].name]
 
@@ -99,7 +100,7 @@ async def test_clients_and_the_admin_trust_the_users_certificate_authority(tmp_p
             await fetch(pinned)
         (tmp_path / "ca.crt").unlink()
         async with Client.from_directory(tmp_path) as client:
-            await until(lambda: client._driver.refused.get("certificate"), what="refused")
+            await until(lambda: driver_of(client).refused.get("certificate"), what="refused")
             with pytest.raises(errors.TimedOut, match="TLS certificate differs from the one"):
                 await client.put("k", "v", timeout_ms=200)
 
@@ -159,7 +160,9 @@ async def test_a_certificate_for_another_address_is_refused(tmp_path: Path) -> N
         trust = ssl.create_default_context(cafile=tmp_path / "ca.crt")
         async with Client.connect(genesis, cluster.client, authority=trust) as client:
             await until(
-                lambda: all("certificate" in str(c.problem) for c in client._driver._connections),
+                lambda: all(
+                    "certificate" in str(c.problem) for c in driver_of(client)._connections
+                ),
                 what="refused",
             )
             with pytest.raises(errors.TimedOut, match="certificate"):

@@ -11,6 +11,7 @@ import pytest
 
 from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
+from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import Busy, Rejected, Reply, decode_results
 from dwcp.wire.operations import AlarmRequest, Failure, PutRequest, RangeRequest, RangeResponse
@@ -110,10 +111,10 @@ async def test_fast_reads_return_the_right_values_despite_one_liar(tmp_path: Pat
                 assert kv is not None
                 assert kv.value == str(n).encode()
             await asyncio.gather(*(client.get("k") for _ in range(100)))
-            assert client._driver.reads == {"fast": 130}, "the liar cannot force the log"
+            assert driver_of(client).reads == {"fast": 130}, "the liar cannot force the log"
             old = await client.get("k", serializable=True)
             assert old is not None
-            assert client._driver.reads["serializable"] == 1
+            assert driver_of(client).reads["serializable"] == 1
             large = [(b"large/%d" % number, bytes([number]) * 600_000) for number in range(5)]
             for key, value in large:
                 await client.put(key, value)

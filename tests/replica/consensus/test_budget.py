@@ -43,7 +43,7 @@ def test_a_flood_of_the_next_epoch_is_bounded_in_bytes(protocol: Protocol) -> No
     for index in range(60):
         talk.receive(1, LIAR, proposal(1, 1, index, body))
     assert kept_bytes(talk.replicas[1]) < SHARE_BYTES_MAX + MIB
-    early = talk.replicas[1]._manager.early
+    early = talk.manager(1).early
     talk.receive(1, LIAR, vote(1, 1, 1, LIAR))
     assert vote(1, 1, 1, LIAR) in early.of(LIAR), "bodies leave room for the sender's own votes"
     talk.receive(1, 2, proposal(1, 1, 1, body))
@@ -70,7 +70,7 @@ def test_messages_of_a_later_view_cost_nothing_while_they_wait() -> None:
 def test_requested_bodies_are_bounded_in_bytes() -> None:
     """A liar sends endless headers, and supplies their bodies when asked."""
     talk = Conversation()
-    core = talk.replicas[1]._core
+    core = talk.core(1)
     for number in range(20):
         body = number.to_bytes(4, "big") + bytes(8 * MIB)
         core.bodies.want((batch_digest(body),), 0)
@@ -82,7 +82,7 @@ def test_requested_bodies_are_bounded_in_bytes() -> None:
 def test_proposals_ahead_of_the_log_are_bounded_in_bytes() -> None:
     """The primary's signatures are valid, but each proposal's predecessor is missing."""
     talk = Conversation()
-    scope = talk.replicas[1]._core.membership.scope
+    scope = talk.core(1).membership.scope
     for index in range(2, 9):
         header = msgspec.structs.replace(HEADER, index=index)
         sig = talk.signers[0].sign(header.signing_bytes(scope))

@@ -15,7 +15,7 @@ from dwcp_replica.consensus.state.cluster_clock import (
 )
 from dwcp_runtime.wire.log import Batch
 from dwcp_runtime.wire.peer import PrePrepare
-from support.consensus.conversation import WALL_MS, Conversation
+from support.consensus.conversation import WALL_MS, Conversation, core_of
 from support.consensus.scripted_liar import ScriptedLiar
 
 DAY_MS = 86_400_000
@@ -96,7 +96,7 @@ def write(talk: Conversation) -> int:
     talk.submit(leader, "k", "v")
     talk.wait(100)
     assert all(talk.replicas[member].status().final > before for member in up)
-    return talk.replicas[up[0]]._core.log.stamp_ms
+    return talk.core(up[0]).log.stamp_ms
 
 
 @BOTH
@@ -116,12 +116,12 @@ def test_writes_go_on_while_wall_clocks_jump(protocol: Protocol, members: tuple[
 @BOTH
 def test_a_lying_leader_cannot_add_up_the_tolerance(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)
-    liar = talk.replicas[0]._core
+    liar = talk.core(0)
     for _ in range(10):
         liar.clock.start(liar.log.stamp_ms + AHEAD_MS - 1000)
         talk.submit(0, "k", "v")
         talk.wait(100)
-    stamps_ms = [replica._core.log.stamp_ms for replica in talk.replicas[1:]]
+    stamps_ms = [core_of(replica).log.stamp_ms for replica in talk.replicas[1:]]
     assert 0 < max(stamps_ms) <= talk.now_ms + INHERITED_MS
     assert all(replica.clock_ms <= talk.now_ms for replica in talk.replicas[1:])
 
@@ -174,13 +174,13 @@ def test_a_lying_leader_cannot_add_up_the_tolerance_over_restarts_of_a_member() 
     stage = ScriptedLiar(liar=0)
     stage.lost = lambda source, _target, _message: source == 1
     for index in range(1, 7):
-        prev = stage.replicas[1]._core.log.tip.hash
+        prev = stage.core(1).log.tip.hash
         batch = Batch(index * AHEAD_MS, (stage.envelope("k", str(index)),))
         stage.tell([1], PrePrepare(stage.entry(1, index, prev, batch)))
         stage.restart(1)
     stage.lost = lambda _source, _target, _message: False
     assert stage.makes_progress()
-    assert stage.replicas[1]._core.log.stamp_ms <= INHERITED_MS
+    assert stage.core(1).log.stamp_ms <= INHERITED_MS
 
 
 @pytest.mark.parametrize(("behind", "reading_ms"), [(2, 60_000), (3, 0)])

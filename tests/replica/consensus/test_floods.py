@@ -37,7 +37,7 @@ def test_references_to_unknown_election_certificates_are_bounded() -> None:
         change = msgspec.structs.replace(stage.change(2, ()), elections=refs)
         sig = stage.signers[0].sign(change.signing_bytes(stage.scope))
         stage.receive(1, 0, msgspec.structs.replace(change, sig=sig))
-    held = len(stage.replicas[1]._core.elections.wanted)
+    held = len(stage.core(1).elections.wanted)
     assert held <= 4096, f"{held} names are held because of one liar"
 
 
@@ -75,7 +75,7 @@ def test_a_forward_fits_a_frame() -> None:
     longest = 0
     for _ in range(8):
         talk.now_ms += 50
-        talk._act(1, Tick(talk.now_ms, WALL_MS + talk.now_ms))
+        talk.feed(1, Tick(talk.now_ms, WALL_MS + talk.now_ms))
         for _, _, message in talk.step():
             if isinstance(message, Offer):
                 talk.receive(1, 0, FetchRequests(message.digests))

@@ -66,7 +66,7 @@ def show_term(talk: Conversation, entries: list[Entry], *elections: VoteCertific
 
 
 def elections_of(talk: Conversation, member: int) -> list[VoteCertificate]:
-    known = talk.replicas[member]._core.elections.verified.values()
+    known = talk.core(member).elections.verified.values()
     return [election for election, _ in known if isinstance(election, VoteCertificate)]
 
 
@@ -86,7 +86,7 @@ def test_a_crash_while_entering_a_view_does_not_make_a_member_vote_twice() -> No
     talk.receive(VICTIM, 0, PrePrepare(lie))
     assert votes_sent(talk) == {lie.header}
     written = len(talk.records[VICTIM])
-    talk.receive(VICTIM, 2, talk.replicas[2]._core.new_view)
+    talk.receive(VICTIM, 2, talk.core(2).new_view)
     talk.cut.clear()
     talk.deliver()
     assert talk.replicas[VICTIM].view == 3
@@ -111,8 +111,8 @@ def test_a_crash_while_following_a_new_term_does_not_make_a_member_vote_twice(so
     written = len(talk.records[VICTIM])
     show_term(talk, entries_of(talk, 2) if source == "leader" else [], *elections_of(talk, 2))
     if source == "catch-up":
-        talk.replicas[VICTIM]._core.catch_up.ask(1)
-        final = talk.replicas[2]._core.certificates.latest_final
+        talk.core(VICTIM).catch_up.ask(1)
+        final = talk.core(2).certificates.latest_final
         talk.receive(VICTIM, 1, Entries(tuple(entries_of(talk, 2)), (), final, ()))
     assert talk.replicas[VICTIM].status().last == 3
     for _ in restarts(talk, written):
@@ -131,11 +131,11 @@ def test_a_member_can_prove_each_inherited_term_after_a_crash(protocol: Protocol
         show_term(talk, entries_of(talk, 0), *elections_of(talk, 0))
     else:
         talk.cut.clear()
-        talk.receive(VICTIM, 2, talk.replicas[2]._core.new_view)
+        talk.receive(VICTIM, 2, talk.core(2).new_view)
         talk.deliver()
     assert talk.replicas[VICTIM].status().last == 4
     for _ in restarts(talk, written):
-        core = talk.replicas[VICTIM]._core
+        core = talk.core(VICTIM)
         log = [logged.header for logged in core.log.after(0)]
         proven = {ref.term for ref in refs_for(log, core.elections.verified, 0)}
         assert proven == {header.term for header in log} - {1}

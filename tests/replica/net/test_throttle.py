@@ -55,7 +55,7 @@ def test_an_infinitely_fast_machine_pauses_no_honest_member(
     for _ in range(50):
         envelope = talk.envelope("k", "v" * value_bytes)
         for member in range(4):
-            talk._act(member, Submit(envelope))
+            talk.feed(member, Submit(envelope))
         talk.deliver()
         assert {talk.wait_ms(member, sender) for member in range(4) for sender in range(4)} == {0}
     assert talk.replicas[0].status().final >= 50

@@ -11,6 +11,7 @@ import pytest
 
 from dwcp import Client
 from dwcp.wire.records import Protocol, Settings
+from support.consensus.conversation import core_of
 from support.replica.harness import Tasks
 
 DAY_MS = 86_400_000
@@ -36,7 +37,7 @@ async def test_neither_a_jump_of_all_clocks_nor_a_lying_leader_causes_a_compacti
             monkeypatch.setattr(time, "time", lambda: time.time_ns() / 10**9)
             await client.put("k", "after the jump")
             assert liar.engine.status.primary == 0, "the liar leads"
-            clock = liar.engine.core._core.clock
+            clock = core_of(liar.engine.core).clock
             clock.start(clock.ms + DAY_MS)
             for _ in range(3):
                 await client.put("k", "after the lie", timeout_ms=30_000)

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from dwcp import Client
+from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import Busy
 from dwcp.wire.epoch_chain import Invitation, RecordChain, sign_anchor
@@ -347,7 +348,7 @@ async def test_a_client_fetches_the_epoch_records_after_all_keys_have_changed(
         async with Client.connect(cluster.genesis.record, cluster.client) as client:
             await client.put("colour", "blue")
             assert client.record.epoch == epoch
-            assert client._driver.refused["another-member"] > 0
+            assert driver_of(client).refused["another-member"] > 0
 
 
 async def test_a_member_that_was_down_during_its_key_change_catches_up(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from dwcp import Client
+from dwcp.driver import driver_of
 from dwcp.wire.envelope import Envelope, Reply, decode_body, reply_signing_bytes
 from dwcp.wire.operations import OpenSession, PutResponse, SessionOpened
 from dwcp.wire.records import EpochRecord, scope_of
@@ -62,5 +63,5 @@ async def test_no_client_believes_two_liars_among_seven(tmp_path: Path) -> None:
         outdated = await clients.enter_async_context(Client.connect(genesis, cluster.client))
         for client in (outdated, idle):
             assert (await client.put("after", "")).header.revision < FORGED_REVISION
-            assert (client.record.epoch, client._driver.needed) == (epoch, 3)
+            assert (client.record.epoch, driver_of(client).needed) == (epoch, 3)
         assert set(idle.liars) == {member.name for member in members[:2]}

@@ -18,6 +18,7 @@ from dwcp_sim.bugs.site_bugs import contest
 from dwcp_sim.sites.contest import Contest
 from dwcp_sim.sites.hostile import ORDERS_ONLY
 from dwcp_sim.world.network import Link
+from support.consensus.conversation import core_of
 
 NO_SESSION = 10**6
 
@@ -114,7 +115,7 @@ def test_refusals_that_restarted_members_have_forgotten_cost_only_one_view_chang
         backup.committed = backup.records.committed  # so that it does not replay the whole log
         backup.start()
         attack.wait(3000)
-        assert not backup.core._core.pool.knows(refused[20].digest())
+        assert not core_of(backup.core).pool.knows(refused[20].digest())
     attack.hostile.crash()
     for request in refused[:20]:
         for backup in attack.backups:

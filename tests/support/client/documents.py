@@ -10,6 +10,7 @@ from pathlib import Path
 from dwcp.client import Client
 from dwcp.crdt import Document, Operation
 from dwcp.documents.doc import Doc
+from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp.wire.records import EpochRecord, Mode, ModePolicy, Protocol, Settings
@@ -31,7 +32,7 @@ class Cluster:
     async def create(self, name: str) -> None:
         """Create an empty document, as a first edit would."""
         async with self.client(0) as client:
-            await client._driver.execute((DocumentCreateRequest(name),), None)
+            await driver_of(client).execute((DocumentCreateRequest(name),), None)
         stores = [one.member.store for one in self.documents().values()]
         await until(lambda: all(name in store for store in stores), what="it is created")
 

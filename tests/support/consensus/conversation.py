@@ -28,6 +28,7 @@ from dwcp.wire.records import (
     scope_of,
 )
 from dwcp.wire.signing import digest
+from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import (
     EVERYONE,
     Alarm,
@@ -46,6 +47,7 @@ from dwcp_replica.consensus.effects import (
     Tick,
 )
 from dwcp_replica.consensus.epochs.keyring import Keys
+from dwcp_replica.consensus.epochs.manager import EpochManager
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.status import EngineStatus
@@ -85,6 +87,11 @@ from support.mode_order import mode_order
 
 MODES = ModePolicy()
 WALL_MS = 1_700_000_000_000
+
+
+def core_of(engine: Replica) -> Core:
+    """An engine's state in its current epoch, which it hides from the shell."""
+    return engine._core
 
 
 class Conversation:
@@ -138,7 +145,7 @@ class Conversation:
         self.reads: list[list[ReadAnswer]] = [[] for _ in range(n)]
         self.replicas = [self._engine(i) for i in range(n)]
         for i in range(n):
-            self._act(i, Tick(self.now_ms, WALL_MS + self.now_ms))
+            self.feed(i, Tick(self.now_ms, WALL_MS + self.now_ms))
         self.transcript.clear()
 
     def _engine(self, me: int) -> Replica:
@@ -153,6 +160,14 @@ class Conversation:
             keys=self.keys[me],
             supported=self.supported.get(me, CLUSTER_VERSION),
         )
+
+    def core(self, member: int) -> Core:
+        """A member's state in its current epoch."""
+        return core_of(self.replicas[member])
+
+    def manager(self, member: int) -> EpochManager:
+        """What a member keeps across epochs."""
+        return self.replicas[member]._manager
 
     # --- test actions ----------------------------------------------------------------------------
 
@@ -169,14 +184,14 @@ class Conversation:
     def submit(self, member: int, key: str, value: str) -> Envelope:
         """Submit a client's envelope to one member."""
         envelope = self.envelope(key, value)
-        self._act(member, Submit(envelope))
+        self.feed(member, Submit(envelope))
         return envelope
 
     def receive(self, member: int, sender: int, message: PeerMessage) -> None:
         """Hand a message to a member, as if `sender` had sent it."""
         place = self.place_of(member, sender)
         if place is not None:
-            self._act(member, FromPeer(place, message))
+            self.feed(member, FromPeer(place, message))
 
     def known_to(self, me: int) -> list[int]:
         """The replicas that a member knows, in its own numbering."""
@@ -223,7 +238,7 @@ class Conversation:
         self.reads.append([])
         self.wall_shift_ms.append(0)
         self.replicas.append(self._engine(me))
-        self._act(me, Tick(self.now_ms, WALL_MS + self.now_ms))
+        self.feed(me, Tick(self.now_ms, WALL_MS + self.now_ms))
         return me
 
     def member(self, me: int) -> Member:
@@ -246,13 +261,13 @@ class Conversation:
         )
         signed = unsigned.signing_bytes(scope_of(self.genesis, record))
         order = msgspec.structs.replace(unsigned, sig=self.admin.sign(signed))
-        self._act(to, Order(order))
+        self.feed(to, Order(order))
         return order
 
     def set_mode(self, mode: Mode, protocol: Protocol | None = None) -> None:
         """Give the first replica the admin's order for a fixed spec.mode."""
         record, modes = self.replicas[0].status().record, ModePolicy(first=mode)
-        self._act(0, Order(mode_order(self.genesis, record, self.admin, modes, protocol)))
+        self.feed(0, Order(mode_order(self.genesis, record, self.admin, modes, protocol)))
 
     def deliver(self) -> None:
         """Deliver messages in order, and those they cause, until none is left."""
@@ -281,7 +296,7 @@ class Conversation:
             for i in range(self.n):
                 if i not in self.down:
                     wall_ms = WALL_MS + self.now_ms + self.wall_shift_ms[i]
-                    self._act(i, Tick(self.now_ms, wall_ms, self.delay_ms, self.connected))
+                    self.feed(i, Tick(self.now_ms, wall_ms, self.delay_ms, self.connected))
             self.deliver()
 
     def crash(self, member: int) -> None:
@@ -293,7 +308,7 @@ class Conversation:
         self.down.discard(member)
         self.executed[member].clear()
         self.replicas[member] = self._engine(member)
-        self._act(member, Tick(self.now_ms, WALL_MS + self.now_ms))
+        self.feed(member, Tick(self.now_ms, WALL_MS + self.now_ms))
 
     def status_after_restart(self, member: int, records: int) -> EngineStatus:
         """The status of a second engine that starts from a member's first `records` records."""
@@ -310,11 +325,11 @@ class Conversation:
 
     def hand_over(self, member: int, to: int | None = None) -> None:
         """Ask a member to give up the primary role."""
-        self._act(member, HandOver(to))
+        self.feed(member, HandOver(to))
 
     def alarm(self, member: int) -> None:
         """Give a member a reason to PANIC."""
-        self._act(member, Alarm())
+        self.feed(member, Alarm())
 
     def prefer(
         self,
@@ -324,7 +339,7 @@ class Conversation:
     ) -> None:
         """Tell these members which protocol the decided mode prefers."""
         for member in members:
-            self._act(member, Preference(protocol, at_start))
+            self.feed(member, Preference(protocol, at_start))
 
     def isolate(self, member: int) -> None:
         """Cut a member off from all others."""
@@ -333,7 +348,7 @@ class Conversation:
 
     def read(self, member: int, token: str) -> None:
         """Ask a member for a read that does not go through the log."""
-        self._act(member, ReadIndex(token.encode()))
+        self.feed(member, ReadIndex(token.encode()))
 
     def values(self, member: int) -> list[bytes]:
         """The values that a member has executed, in order."""
@@ -353,7 +368,8 @@ class Conversation:
 
     # --- effects ---------------------------------------------------------------------------------
 
-    def _act(self, me: int, event: Input | Preference) -> None:
+    def feed(self, me: int, event: Input | Preference) -> None:
+        """Give a member's engine one input, and carry out what it returns."""
         ready = self.replicas[me].step(event)
         self._transcribe(me, ready)
         self.records[me] += ready.persist
@@ -368,7 +384,7 @@ class Conversation:
             return  # keep the order: the running execution finishes first
         self.executing[me] = True
         while self.due[me]:
-            self._act(me, self.execute(me, self.due[me].popleft()))
+            self.feed(me, self.execute(me, self.due[me].popleft()))
         self.executing[me] = False
         self.after(me, ready)
 

@@ -48,7 +48,7 @@ from dwcp_sim.scenario import Cut
 from dwcp_sim.world import limits
 from dwcp_sim.world.host import Host
 from dwcp_sim.world.network import Link
-from support.consensus.conversation import Conversation
+from support.consensus.conversation import Conversation, core_of
 from support.consensus.messages import equivocation, signed_again
 from support.consensus.partly_valid import check_partly_valid, is_partly_valid
 from support.consensus.sites import HONEST, SitesConversation
@@ -156,7 +156,7 @@ def has_same_meaning(changed: PeerMessage, message: PeerMessage) -> bool:
 
 def is_changed_in_vain(engine: Replica, changed: PeerMessage, message: PeerMessage) -> bool:
     """True if an engine needs some parts of a state, and only the others were changed."""
-    transfer = engine._core.execution.transfer
+    transfer = core_of(engine).execution.transfer
     if transfer is None or not isinstance(changed, StateChunk):
         return False
     needed = transfer.missing_of(changed)
@@ -380,7 +380,7 @@ def raft_changes_leaders(hear: Hear) -> None:
     talk.wait(2000)
     talk.cut.clear()
     talk.wait(2000)
-    talk.hand_over(talk.replicas[1]._core.view.primary)
+    talk.hand_over(talk.core(1).view.primary)
     talk.deliver()
     talk.submit(3, "e", "3")
     talk.wait(3000)
@@ -400,7 +400,7 @@ def epochs_follow_each_other(hear: Hear) -> None:
     talk.restart(1)
     talk.wait(1000)
     for member in (2, 3):
-        talk._act(member, Alarm())
+        talk.feed(member, Alarm())
     deliver_without_proposals(talk, 0, votes=True)
     talk.wait(300)
     talk.crash(3)  # it leads the slot of epoch 3
@@ -449,7 +449,7 @@ def the_clients_change(hear: Hear) -> None:
     names = {client.name: client.key for client in talk.genesis.clients}
     chain = RecordChain(talk.genesis, talk.verifier)
     order = clients_order(chain, names | {"guest": bytes(range(32))}, talk.admin)
-    talk._act(0, Order(order))
+    talk.feed(0, Order(order))
     talk.wait(1000)
     talk.submit(1, "b", "2")
     talk.wait(1000)
@@ -465,7 +465,7 @@ def the_settings_change(hear: Hear) -> None:
     names = {client.name: client.key for client in talk.genesis.clients}
     chain = RecordChain(talk.genesis, talk.verifier)
     settings = msgspec.structs.replace(talk.genesis.settings, checkpoint_interval=3)
-    talk._act(0, Order(settings_order(chain, names, talk.admin, settings, "raft")))
+    talk.feed(0, Order(settings_order(chain, names, talk.admin, settings, "raft")))
     talk.wait(1000)
     talk.submit(1, "b", "2")
     talk.wait(1000)

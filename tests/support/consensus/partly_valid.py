@@ -17,6 +17,7 @@ from dwcp_replica.consensus.effects import FromPeer, Ready, TermRecord
 from dwcp_replica.consensus.replica import Replica
 from dwcp_runtime.wire.peer import Append, PeerMessage, PreVote, VoteRequest
 from dwcp_sim.explore.fingerprint import Fingerprints
+from support.consensus.conversation import core_of
 
 
 def is_partly_valid(changed: PeerMessage, message: PeerMessage) -> bool:
@@ -81,7 +82,7 @@ def check_vote_matches_request(engine: Replica, request: VoteRequest, record: Te
         tip = request.log[-1]
         assert (vote.last_term, vote.last_index) == (tip.term, tip.index), request
         assert vote.last_hash == tip.hash(), request
-    mine = engine._core.log.tip
+    mine = core_of(engine).log.tip
     assert (vote.last_term, vote.last_index) >= (mine.term, mine.index), request
 
 

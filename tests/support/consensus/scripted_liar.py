@@ -69,7 +69,7 @@ class ScriptedLiar(Conversation):
         return msgspec.structs.replace(change, sig=sig)
 
     def log_of(self, member: int) -> tuple[Header, ...]:
-        return tuple(logged.header for logged in self.replicas[member]._core.log.after(0))
+        return tuple(logged.header for logged in self.core(member).log.after(0))
 
     def changes(self, view: int) -> dict[int, ViewChange]:
         """The other members' VIEW-CHANGEs for a view, as the liar received them."""
@@ -88,7 +88,7 @@ class ScriptedLiar(Conversation):
         envelope: Envelope = self.envelope("later", "later")
         for member in self.honest:
             if member not in self.down:
-                self._act(member, Submit(envelope))
+                self.feed(member, Submit(envelope))
         up = [m for m in self.honest if m not in self.down]
         for _ in range(0, within_ms, 500):
             self.wait(500)

@@ -126,7 +126,7 @@ class SitesConversation(Conversation):
         return self
 
     def send(self, order: SitesOrder, wait_ms: int = 600) -> None:
-        self._act(0, Order(order))
+        self.feed(0, Order(order))
         self.wait(wait_ms)
 
     def problem(self, order: SitesOrder, later_ms: int = 0) -> str:

@@ -77,7 +77,7 @@ class Stateful(Conversation):
     def write_to(self, member: int) -> None:
         """Send a put to this member only. Its sequence number is reused."""
         body = EnvelopeBody(1, self.sequence + 1, self.sequence, (PutRequest(b"lost"),))
-        self._act(member, Submit(self.seal(body)))
+        self.feed(member, Submit(self.seal(body)))
 
     def seal(self, body: EnvelopeBody) -> Envelope:
         data = msgspec.msgpack.encode(body)
@@ -89,7 +89,7 @@ class Stateful(Conversation):
         cut = {member for pair in self.cut for member in pair if len(self.cut) > 1}
         alone = {m for m in cut if all((m, o) in self.cut for o in range(self.n) if o != m)}
         taker = next(m for m in range(self.n) if m not in self.down | alone)
-        self._act(taker, Submit(envelope))
+        self.feed(taker, Submit(envelope))
         self.deliver()
 
     def crash(self, member: int) -> None:
@@ -121,15 +121,15 @@ class Stateful(Conversation):
         self.sent += [(me, out.to, out.message) for out in ready.send]
         if ready.transfer is not None:
             checkpoints.begin_transfer(ready.transfer)
-            self._act(me, TransferBegun(ready.transfer[0]))
+            self.feed(me, TransferBegun(ready.transfer[0]))
         if ready.transferred:
             checkpoints.end_transfer()
-            self._act(me, Restored(checkpoints.saved))
+            self.feed(me, Restored(checkpoints.saved))
         for event in ready.events:
             self.events.append((me, event))
             if isinstance(event, CheckpointStable):
                 checkpoints.stable(event.index)
-                self._act(me, Saved(checkpoints.saved))
+                self.feed(me, Saved(checkpoints.saved))
 
 
 def left_behind(

@@ -661,7 +661,7 @@ class Tasks:
         self.running.pop(place.name)
         return await self._tasks.pop(place.name)
 
-    def _is_meshed(self) -> bool:
+    def is_meshed(self) -> bool:
         members = [replica.running for replica in self.running.values()]
         return all(
             member is not None
@@ -672,7 +672,7 @@ class Tasks:
     async def bootstrap(self, settings: Settings = QUICK) -> RawClient:
         """Form a cluster. Return a client with an open session."""
         self.genesis = await self.operator.bootstrap(self.places, settings)
-        await until(self._is_meshed, what="every member connected to every other")
+        await until(self.is_meshed, what="every member connected to every other")
         return await self.open_session()
 
     async def open_session(self) -> RawClient:

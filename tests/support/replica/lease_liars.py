@@ -22,6 +22,7 @@ from dwcp_replica.consensus.effects import FromPeer, Ready, Submit
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.store.member_operations import member_envelope
 from dwcp_runtime.wire.peer import Forward
+from support.consensus.conversation import core_of
 from support.replica.harness import Tasks
 
 LIES: Final = {
@@ -51,7 +52,7 @@ def _make_it_lie(liar: RunningReplica, lie: str) -> None:
     """Change what the member's engine hears."""
     core: Any = liar.engine.core
     honest: Callable[[object], Ready] = core.step
-    began_ms, clock_ms = core._core.now_ms, core._core.clock.ms
+    began_ms, clock_ms = core_of(core).now_ms, core_of(core).clock.ms
     hold_s = 0.9 * liar.record.settings.request_timeout_ms / 1000
     released: set[bytes] = set()
     sequences = count(10**6)
@@ -61,10 +62,10 @@ def _make_it_lie(liar: RunningReplica, lie: str) -> None:
         liar.engine.inbox.put(event)
 
     def step(event: object) -> Ready:
-        passed_ms = core._core.now_ms - began_ms
+        passed_ms = core_of(core).now_ms - began_ms
         if lie in ("early", "forever"):
             shift_ms = 25_000 if lie == "early" else -(passed_ms % 6000)
-            core._core.clock.start(clock_ms + passed_ms + shift_ms)
+            core_of(core).clock.start(clock_ms + passed_ms + shift_ms)
         match event:
             case Submit(envelope) if b"lease_vote" in envelope.body and lie != "early":
                 return Ready()

@@ -44,7 +44,7 @@ def chain_of(talk: Conversation) -> RecordChain:
 
 
 def give(talk: Conversation, given: AdminSwitch) -> None:
-    talk._act(0, Order(given))
+    talk.feed(0, Order(given))
     talk.wait(1500)
 
 
@@ -97,15 +97,15 @@ def test_members_can_join_after_a_thiefs_orders_have_named_a_thousand() -> None:
     new = talk.member(talk.join())
 
     def is_admitted(admin: HashSigner) -> bool:
-        talk._act(0, Order(order(chain_of(talk), (*members[:3], new), admin, is_learning=True)))
+        talk.feed(0, Order(order(chain_of(talk), (*members[:3], new), admin, is_learning=True)))
         return new in talk.replicas[0].peers
 
     for first in range(0, ORDERED_MAX, 8):
-        talk._act(
+        talk.feed(
             0, Order(order(chain, strangers[first : first + 8], talk.admin, is_learning=True))
         )
     assert not is_admitted(talk.admin)
-    talk._act(1, Order(admin_key_order(chain, talk.admin, NEW)))
+    talk.feed(1, Order(admin_key_order(chain, talk.admin, NEW)))
     talk.wait(1500)
     assert is_admitted(NEW)
 

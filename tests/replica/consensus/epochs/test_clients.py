@@ -27,7 +27,7 @@ def ordered(talk: Conversation, clients: Mapping[str, bytes]) -> None:
     """Start a new epoch with these clients."""
     chain = RecordChain(talk.genesis, talk.verifier)
     assert chain.extend(talk.replicas[0].certified) is None
-    talk._act(0, Order(clients_order(chain, clients, talk.admin)))
+    talk.feed(0, Order(clients_order(chain, clients, talk.admin)))
     talk.wait(1500)
 
 
@@ -48,7 +48,7 @@ def test_every_member_has_the_same_clients_after_an_order(protocol: Protocol) ->
     record = talk.replicas[2].status().record
     assert [(c.name, c.key) for c in record.clients] == [("web", new.public_key)]
     assert record.members == talk.genesis.members
-    talk._act(1, Submit(talk.envelope("k", "in time", new)))
+    talk.feed(1, Submit(talk.envelope("k", "in time", new)))
     talk.wait(1000)
     assert all(talk.values(i) == [b"in time"] for i in range(4))
 
@@ -58,7 +58,7 @@ def test_an_order_changes_the_request_timeout_from_the_next_epoch_on() -> None:
     talk = Conversation(timeout_ms=400)
     chain, web = RecordChain(talk.genesis, talk.verifier), {"web": key("web").public_key}
     slower = msgspec.structs.replace(talk.genesis.settings, request_timeout_ms=5000)
-    talk._act(0, Order(settings_order(chain, web, talk.admin, slower, "pbft")))
+    talk.feed(0, Order(settings_order(chain, web, talk.admin, slower, "pbft")))
     talk.wait(1500)
     ordered(talk, {**web, "app": talk.client.public_key})
     records = {replica.status().record for replica in talk.replicas}
@@ -95,7 +95,7 @@ def test_an_order_without_clients_or_with_shared_keys_is_refused() -> None:
     talk = Conversation()
     chain, one, other = RecordChain(talk.genesis, talk.verifier), key("1"), key("2")
     member = talk.genesis.members[0].identity
-    membership = talk.replicas[0]._core.membership
+    membership = talk.core(0).membership
     good = clients_order(chain, {"a": one.public_key, "b": other.public_key}, talk.admin)
     assert switch_fault(membership, good) is None
     for clients in ({}, {"a": one.public_key, "b": one.public_key}, {"a": member}):
@@ -112,7 +112,7 @@ def test_settings_and_protocol_change_for_all_members_at_once() -> None:
     wanted = msgspec.structs.replace(
         present, checkpoint_interval=3, modes=ModePolicy(first="Datacenter")
     )
-    talk._act(0, Order(settings_order(chain, web, talk.admin, wanted, "raft")))
+    talk.feed(0, Order(settings_order(chain, web, talk.admin, wanted, "raft")))
     talk.wait(1500)
     records = {replica.status().record for replica in talk.replicas}
     assert [(r.epoch, r.protocol, r.settings) for r in records] == [(1, "raft", wanted)]
@@ -131,5 +131,5 @@ def test_an_order_with_an_unknown_setting_is_refused() -> None:
     chain = RecordChain(talk.genesis, talk.verifier)
     later = msgspec.msgpack.decode(talk.genesis.encoded_settings) | {"unknown": 1}
     order = signed_order(chain, talk.admin, encoded_settings=msgspec.msgpack.encode(later))
-    membership = talk.replicas[0]._core.membership
+    membership = talk.core(0).membership
     assert switch_fault(membership, order) == "switch-settings"

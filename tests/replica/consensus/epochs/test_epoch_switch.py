@@ -202,7 +202,7 @@ def test_the_seal_never_changes() -> None:
     """Neither time, nor later messages, nor a restart changes it."""
     talk = served(3)
     talk.isolate(1)
-    talk._act(1, FromPeer(0, Panics((signed_panic(talk, 2), signed_panic(talk, 3)))))
+    talk.feed(1, FromPeer(0, Panics((signed_panic(talk, 2), signed_panic(talk, 3)))))
     seals = set()
     for _ in range(3):
         seals |= {msgspec.msgpack.encode(m) for s, _, m in talk.step() if isinstance(m, Seal)}
@@ -210,7 +210,7 @@ def test_the_seal_never_changes() -> None:
         talk.restart(1)
         for _ in range(2):
             talk.now_ms += 500
-            talk._act(1, tick(talk))
+            talk.feed(1, tick(talk))
     assert len(seals) == 1
     assert sum(isinstance(r, SealedRecord) for r in talk.records[1]) == 1
 
@@ -409,7 +409,7 @@ def test_a_primary_that_withholds_a_switch_is_replaced(what: str) -> None:
                 talk.receive(target, source, message)
         talk.now_ms += 50
         for member in SAME:
-            talk._act(member, tick(talk))
+            talk.feed(member, tick(talk))
     assert [r.status().record.epoch for r in talk.replicas] == [1, 1, 1, 1]
 
 
@@ -429,7 +429,7 @@ def test_a_lost_switch_request_is_repeated() -> None:
                 talk.receive(target, source, message)
         talk.now_ms += 50
         for member in SAME:
-            talk._act(member, tick(talk))
+            talk.feed(member, tick(talk))
     assert lost == {(1, 0), (2, 0), (3, 0)}
     assert epochs(talk) == [1, 1, 1, 1]
 
@@ -512,13 +512,13 @@ def test_a_forged_message_of_a_switch_is_refused_and_changes_nothing(case: str) 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 def test_only_f_plus_one_full_archives_end_an_epoch(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)
-    talk._act(2, Refresh(0))
+    talk.feed(2, Refresh(0))
     talk.wait(1000)
     assert epochs(talk) == [0, 0, 0, 0]
-    talk._act(3, Refresh(0))
+    talk.feed(3, Refresh(0))
     talk.wait(1000)
     for member in SAME:
-        talk._act(member, Refresh(0))  # late: the evidence of epoch 1 is still small
+        talk.feed(member, Refresh(0))  # late: the evidence of epoch 1 is still small
     makes_progress(talk, "after")
     assert epochs(talk) == [1, 1, 1, 1]
     assert talk.replicas[0].record.protocol == protocol

@@ -9,7 +9,7 @@ import pytest
 from dwcp.wire.records import Protocol
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.epochs.keyring import ERASED, ErasedKey, Keys
-from support.consensus.conversation import Conversation
+from support.consensus.conversation import Conversation, core_of
 from support.consensus.messages import equivocation
 
 SAME = [0, 1, 2, 3]
@@ -49,7 +49,7 @@ def test_a_member_keeps_voting_with_its_new_key(protocol: Protocol) -> None:
         rekeyed(talk, 1)
         talk.keys[1].adopted()
         status = talk.replicas[1].status()
-        assert (status.me, status.mute, talk.replicas[1]._core.phase.waiting) == (1, None, False)
+        assert (status.me, status.mute, talk.core(1).phase.waiting) == (1, None, False)
         makes_progress(talk, f"round {round_}")
     talk.down.add(3)
     makes_progress(talk, "with its vote")
@@ -123,7 +123,7 @@ def adopt_where_settled(talk: Conversation) -> None:
     for member, replica in enumerate(talk.replicas):
         status = replica.status()
         following = talk.keys[member].following
-        there = [r._core for i, r in enumerate(talk.replicas) if i not in talk.down]
+        there = [core_of(r) for i, r in enumerate(talk.replicas) if i not in talk.down]
         ready = sum(s.record.epoch >= status.epoch and not s.phase.waiting for s in there)
         if following is None or member in talk.down or ready < 3:
             continue

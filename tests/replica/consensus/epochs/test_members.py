@@ -184,7 +184,7 @@ def test_entries_of_an_epoch_wait_until_its_start_is_fetched() -> None:
     asked = [target for s, target, m in talk.step() if s == 3 and isinstance(m, FetchHistory)]
     for _ in range(3):
         talk.now_ms += 600
-        talk._act(3, Tick(talk.now_ms, WALL_MS + talk.now_ms))
+        talk.feed(3, Tick(talk.now_ms, WALL_MS + talk.now_ms))
         asked += [target for s, target, m in talk.step() if s == 3 and isinstance(m, FetchHistory)]
     start = talk.replicas[0].status().record.start_index
     for member in asked:
@@ -193,7 +193,7 @@ def test_entries_of_an_epoch_wait_until_its_start_is_fetched() -> None:
         talk.receive(3, member, shown)
     assert asked
     assert talk.values(3) == talk.values(0)[:3]
-    assert talk.replicas[3]._core.phase.waiting
+    assert talk.core(3).phase.waiting
     talk.cut.clear()
     talk.wait(2000)
     assert talk.values(3) == talk.values(0)
@@ -207,7 +207,7 @@ def test_all_members_can_be_replaced_at_once(interval: int) -> None:
     talk.order(new)
     talk.wait(4000)
     assert [talk.replicas[m].status().me for m in new] == [0, 1, 2, 3]
-    assert {talk.replicas[m]._core.phase.waiting for m in new} == {False}
+    assert {talk.core(m).phase.waiting for m in new} == {False}
     assert {tuple(talk.values(m)) for m in new} == {tuple(talk.values(0))}
     talk.submit(new[1], "b", "on")
     talk.wait(1500)

@@ -23,7 +23,7 @@ def muted(talk: Conversation, member: int) -> None:
         draw=talk.rng[member].randrange,
     )
     talk.executed[member].clear()
-    talk._act(member, Tick(talk.now_ms, WALL_MS + talk.now_ms))
+    talk.feed(member, Tick(talk.now_ms, WALL_MS + talk.now_ms))
 
 
 def test_a_mute_member_follows_the_log_and_signs_nothing() -> None:
@@ -48,7 +48,7 @@ def test_a_mute_primary_is_replaced_and_its_requests_are_executed() -> None:
     talk.submit(0, "a", "1")
     talk.deliver()
     muted(talk, 0)
-    talk._act(0, Submit(talk.envelope("b", "2")))
+    talk.feed(0, Submit(talk.envelope("b", "2")))
     talk.submit(1, "c", "3")
     talk.wait(3000)
     assert talk.replicas[1].status().primary != 0
@@ -64,6 +64,6 @@ def test_a_mute_member_uses_a_new_nonce_after_each_restart() -> None:
     for _ in range(2):
         muted(talk, 3)
         talk.inbox.clear()
-        talk.replicas[3]._manager.ask_bound(talk.replicas[3]._core)
-        asked += [out.message for out in talk.replicas[3]._core.out.messages]
+        talk.manager(3).ask_bound(talk.core(3))
+        asked += [out.message for out in talk.core(3).out.messages]
     assert len({one.nonce for one in asked if isinstance(one, FetchEpoch)}) == 2

@@ -13,7 +13,7 @@ from dwcp_replica.consensus.effects import FromPeer, MessageRefused, TransferSta
 from dwcp_replica.consensus.state.phase import EpochPhase, Phase
 from dwcp_runtime.wire.peer import Commit, Prepare
 from dwcp_runtime.wire.state import FetchCheckpoint, FetchState, StableCheckpoint, StateChunk
-from support.consensus.conversation import Conversation
+from support.consensus.conversation import Conversation, core_of
 from support.consensus.stateful import Stateful
 
 FOUR = [0, 1, 2, 3]
@@ -29,7 +29,7 @@ def refreshed(entries: int = 9) -> Stateful:
     Conversation.order(talk, FOUR)
     talk.wait(500)
     assert {replica.status().epoch for replica in talk.replicas} == {1}
-    assert all(replica._core.checkpoints.stable is None for replica in talk.replicas)
+    assert all(core_of(replica).checkpoints.stable is None for replica in talk.replicas)
     return talk
 
 
@@ -57,7 +57,7 @@ def test_a_source_without_the_requested_state_offers_its_newer_checkpoint() -> N
     newest = max(talk.checkpoints[0]._views)
     gone = FetchState(newest - 400, bytes(32), root=True)
     assert checkpoint_shown(talk, 0, gone) == newest
-    held = FetchState(newest, talk.replicas[0]._manager.past.checkpoints[newest].state, root=True)
+    held = FetchState(newest, talk.manager(0).past.checkpoints[newest].state, root=True)
     assert [type(message) for message in shown(talk, 0, held)] == [StateChunk]
 
 
@@ -85,12 +85,10 @@ def test_a_stateless_member_gets_the_checkpoint_of_the_ended_epoch() -> None:
 def test_a_member_that_crashes_during_a_transfer_votes_only_with_the_start_state() -> None:
     """Its log reaches the epoch's start, but has no record that it entered the epoch."""
     talk = refreshed()
-    talk.replicas[3]._core.phase = Phase(
-        EpochPhase.FETCHING
-    )  # it has the entries, and is fetching the state
+    talk.core(3).phase = Phase(EpochPhase.FETCHING)  # it has the entries, and is fetching the state
     loses_its_state(talk, 3)
     talk.restart(3)
-    assert talk.replicas[3]._core.phase.waiting
+    assert talk.core(3).phase.waiting
     talk.sent.clear()
     talk.put(0, 3, b"meanwhile")
     while not talk.replicas[3].status().has_state:
@@ -131,10 +129,10 @@ def test_a_transfer_follows_sources_that_hold_only_a_newer_state(
     talk = refreshed()
     loses_its_state(talk, 3)
     talk.restart(3)
-    core = talk.replicas[3]._core
+    core = talk.core(3)
     older = _older_checkpoint(talk)
     core.catch_up.asked.add(0)
-    talk._act(3, FromPeer(0, older))
+    talk.feed(3, FromPeer(0, older))
     assert core.execution.transfer is not None
     assert core.execution.transfer.index == older.certificate.header.index
     talk.wait(6000)
@@ -146,7 +144,7 @@ def test_a_transfer_follows_sources_that_hold_only_a_newer_state(
 
 def _older_checkpoint(talk: Stateful) -> StableCheckpoint:
     """The second-newest checkpoint, which all members have discarded by now."""
-    past = talk.replicas[0]._manager.past
+    past = talk.manager(0).past
     index = sorted(past.checkpoints)[-2]
     body = past.history.body_at(index)
     assert body is not None
@@ -172,7 +170,7 @@ def test_an_old_checkpoint_without_a_quorum_is_refused(votes: int) -> None:
     certificate = msgspec.structs.replace(message.certificate, votes=forged if votes > 2 else short)
     loses_its_state(talk, 3)
     talk.restart(3)
-    talk.replicas[3]._core.catch_up.asked.add(0)
+    talk.core(3).catch_up.asked.add(0)
     ready = talk.replicas[3].step(FromPeer(0, StableCheckpoint(certificate, message.body)))
     assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == ["certificate"]
     assert ready.transfer is None

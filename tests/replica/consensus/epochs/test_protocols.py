@@ -252,7 +252,7 @@ def test_raft_without_progress_fails_over_to_pbft(
     talk.crash(0)
     envelope = talk.submit(1, "w", "waits")
     for member in (2, 3):  # the client asks everybody
-        talk._act(member, Submit(envelope))
+        talk.feed(member, Submit(envelope))
     events: list[object] = []
     lose(talk, lost, 12_000, events)
     assert reason in {event.reason for event in events if isinstance(event, Panicked)}

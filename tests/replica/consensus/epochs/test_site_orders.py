@@ -52,7 +52,7 @@ def test_the_first_policy_needs_the_admin_key() -> None:
 def test_a_site_is_evicted_and_another_takes_its_place(protocol: Protocol) -> None:
     talk = SitesConversation(protocol=protocol).grow()
     talk.send(talk.approved(talk.policy(2, HONEST, allow_veto=True)))
-    core = talk.replicas[0]._core
+    core = talk.core(0)
     assert (core.n, core.f, core.q) == (3, 1, 3), "one of the three may still lie"
     talk.submit(0, "k", "kept")
     policy = talk.policy(3, (*HONEST, "lima"))
@@ -111,7 +111,7 @@ def test_a_site_that_invents_learners_blocks_only_itself(talk: SitesConversation
         talk.send(order := talk.own(site, talk.join(), is_learning=True), 100)
     learners = [peer.name for peer in talk.replicas[0].peers[4:]]
     assert (talk.record.epoch, learners) == (1, ["talk-perth-4", "talk-perth-5", "talk-ohio-8"])
-    assert switch_fault(talk.replicas[0]._core.membership, SitesSwitch("pbft", 0, order))
+    assert switch_fault(talk.core(0).membership, SitesSwitch("pbft", 0, order))
 
 
 def test_a_candidate_learns_only_while_the_approvals_last(talk: SitesConversation) -> None:
@@ -181,8 +181,8 @@ def test_a_client_that_becomes_a_member_gets_no_leader_replaced(talk: SitesConve
     talk.wait(600)
     signer = talk.signers[number := talk.join()]
     talk.send(talk.own("perth", 3, clients=(talk.site_client("perth", "c", signer),)))
-    talk._act(talk.record.leader, Order(talk.own("perth", number)))
-    talk._act(0, Submit(talk.envelope("k", "v" * 70_000, signer)))
+    talk.feed(talk.record.leader, Order(talk.own("perth", number)))
+    talk.feed(0, Submit(talk.envelope("k", "v" * 70_000, signer)))
     talk.wait(200)
     talk.submit(1, "k", "v")
     talk.submit(2, "k", "w")
@@ -230,7 +230,7 @@ ATTACKS: list[tuple[str, Callable[[SitesConversation], SitesOrder]]] = [
 def test_an_invalid_order_is_refused_and_admits_no_learner(
     talk: SitesConversation, words: str, attack: Callable[[SitesConversation], SitesOrder]
 ) -> None:
-    order, core = attack(talk), talk.replicas[0]._core
+    order, core = attack(talk), talk.core(0)
     assert words in talk.problem(order)
     assert switch_fault(core.membership, SitesSwitch("pbft", core.stamp_ms, order))
     talk.send(order)

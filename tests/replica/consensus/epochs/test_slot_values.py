@@ -36,7 +36,7 @@ def fetch(talk: Conversation, digest: bytes) -> list[SlotValue]:
 
 def accept_another_value(talk: Conversation) -> SlotValue:
     """MEMBER accepts another value in view 1, then asks for view 2. Returns the prepared value."""
-    core = talk.replicas[MEMBER]._core
+    core = talk.core(MEMBER)
     (value,) = core.ending.slot.values.values()
     other = SlotValue(msgspec.structs.replace(value.record, protocol="raft"), value.seals)
     slot._accept(core, 1, other, None)
@@ -56,18 +56,18 @@ def test_a_new_log_file_keeps_the_prepared_value_beside_a_later_one() -> None:
 def test_a_crash_while_writing_a_new_log_file_takes_back_no_promise_of_the_slot() -> None:
     talk = prepared()
     accept_another_value(talk)
-    before = talk.replicas[MEMBER]._core.ending.slot
+    before = talk.core(MEMBER).ending.slot
     old, new = talk.records[MEMBER], talk.replicas[MEMBER].durable()
     for count in range(len(new) + 1):
         talk.records[MEMBER] = old + new[:count]
         talk.restart(MEMBER)
-        after = talk.replicas[MEMBER]._core.ending.slot
+        after = talk.core(MEMBER).ending.slot
         assert (after.view, after.voted, after.change) == (2, before.voted, before.change)
 
 
 def test_a_member_cannot_fetch_a_value_without_limit() -> None:
     talk = prepared()
-    core = talk.replicas[MEMBER]._core
+    core = talk.core(MEMBER)
     (digest,) = core.ending.slot.values
     assert core.afford(1, ANSWER_BURST_BYTES - 1), "other answers use up nearly all the allowance"
     assert [len(fetch(talk, digest)) for _ in range(2)] == [1, 0]

@@ -43,7 +43,7 @@ def test_a_flood_of_slot_votes_does_not_stop_a_member(phase: SlotPhase) -> None:
     assert missed
     assert [r.status().epoch for r in talk.replicas] == [1, 1, 1, 0]
     for view in range(1, 20):
-        talk._act(DEAF, FromPeer(LIAR, slot_vote(talk, phase, view, bytes(32))))
+        talk.feed(DEAF, FromPeer(LIAR, slot_vote(talk, phase, view, bytes(32))))
     talk.receive = receive  # type: ignore[method-assign]
     talk.wait(1000)
     assert [r.status().epoch for r in talk.replicas] == [1] * 4

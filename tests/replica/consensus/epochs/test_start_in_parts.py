@@ -17,8 +17,8 @@ def test_a_decided_start_is_adopted_after_catch_up_fetched_part_of_it() -> None:
     talk.isolate(3)
     talk.submit(0, "k", "c")
     talk.deliver()
-    start = talk.replicas[0]._core.log.after(0)
-    late = talk.replicas[3]._core
+    start = talk.core(0).log.after(0)
+    late = talk.core(3)
     assert (late.certificates.final, len(start)) == (2, 3)
     late.ending.slot.starts[bytes(32)] = start  # as if accepted before anything was final here
     record = msgspec.structs.replace(

@@ -97,4 +97,4 @@ def test_a_leader_cannot_raise_the_version_alone(
 ) -> None:
     talk = Conversation()
     batch = Batch(stamp_ms, (), change(talk, offered(talk, NEW)))
-    assert check_envelopes(talk.replicas[1]._core, batch) == fault
+    assert check_envelopes(talk.core(1), batch) == fault

@@ -22,7 +22,7 @@ def test_a_long_queue_causes_no_view_change() -> None:
     for number in range(200):
         envelope = talk.envelope(f"k{number}", "x" * 300_000)
         for member in range(4):
-            talk._act(member, Submit(envelope))
+            talk.feed(member, Submit(envelope))
     for _ in range(200):
         talk.wait(50)
         if len(talk.values(1)) == 200:

@@ -88,7 +88,7 @@ def test_a_view_never_goes_back() -> None:
     seen = 0
     for _ in range(80):
         talk.wait(50)
-        core = talk.replicas[3]._core
+        core = talk.core(3)
         assert core.phase.halted is None
         assert core.view.number >= seen, f"view {core.view.number} after {seen}"
         assert not core.phase.active or core.log.tip.term <= core.view.number

@@ -27,7 +27,7 @@ from dwcp_runtime.wire.peer import (
 from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.run import Simulation
 from dwcp_sim.world.crypto import HashSigner
-from support.consensus.conversation import Conversation
+from support.consensus.conversation import Conversation, core_of
 
 SIZES = (4, 7, *(pytest.param(n, marks=pytest.mark.slow) for n in (10, 13)))
 TIMEOUT_MS = 400
@@ -57,7 +57,7 @@ def ask_all(
     envelope = talk.envelope(key, value)
     for member in range(talk.n):
         if member not in talk.down | but:
-            talk._act(member, Submit(envelope))
+            talk.feed(member, Submit(envelope))
     return envelope
 
 
@@ -125,9 +125,9 @@ def test_a_client_with_many_requests_does_not_delay_another() -> None:
     """The next batch includes the other client's request, however long the queue is."""
     talk = Conversation()
     for number in range(400):
-        talk._act(0, Submit(talk.envelope(f"k{number}", "x" * 50_000)))
+        talk.feed(0, Submit(talk.envelope(f"k{number}", "x" * 50_000)))
     late = talk.envelope("late", "1", HashSigner(digest("another client")))
-    talk._act(0, Submit(late))
+    talk.feed(0, Submit(late))
     proposed: dict[int, tuple[Envelope, ...]] = {}
 
     def note(_target: int, _sender: int, message: PeerMessage) -> bool:
@@ -189,8 +189,8 @@ def test_votes_and_entries_below_a_stable_checkpoint_are_collected(n: int) -> No
         assert status.stable == 40
         assert status.last == status.stable
         assert status.prepare_log_size == status.commit_log_size == 0
-        assert len(replica._core.checkpoints.votes) <= n
-        assert len(replica._core.checkpoints.my_states) <= 2
+        assert len(core_of(replica).checkpoints.votes) <= n
+        assert len(core_of(replica).checkpoints.my_states) <= 2
 
 
 # --- messages are lost ---------------------------------------------------------------------------

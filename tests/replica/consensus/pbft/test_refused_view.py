@@ -64,7 +64,7 @@ def test_a_refused_new_view_changes_nothing() -> None:
     talk.receive(6, 0, PrePrepare(other))
     votes = {m.header.hash() for _, _, m in talk.step() if isinstance(m, Prepare)}
     assert not votes - {first.header.hash()}, "a second vote for one place in one view"
-    assert talk.replicas[6]._core.log.hash_at(1) == first.header.hash(), "the log has changed"
+    assert talk.core(6).log.hash_at(1) == first.header.hash(), "the log has changed"
 
 
 def test_a_long_catch_up_from_a_liar_leaves_a_members_view_change_valid() -> None:
@@ -87,7 +87,7 @@ def test_a_long_catch_up_from_a_liar_leaves_a_members_view_change_valid() -> Non
         help_checkpoint(stage, entry.header)
         stage.deliver()
     assert stage.replicas[1].status().final == 15
-    certificate = stage.replicas[1]._core.certificates.latest_final
+    certificate = stage.core(1).certificates.latest_final
     assert certificate is not None
     assert certificate.kind == "commit"
     stage.lost = lambda s, t, m: t == 3 and isinstance(m, Entries)
@@ -107,7 +107,7 @@ def test_a_long_catch_up_from_a_liar_leaves_a_members_view_change_valid() -> Non
 
 def help_checkpoint(stage: ScriptedLiar, header: Header) -> None:
     """The liar also signs the checkpoints of members 1 and 2, which makes them stable."""
-    state = stage.replicas[1]._core.checkpoints.my_states.get(header.index)
+    state = stage.core(1).checkpoints.my_states.get(header.index)
     if state is not None:
         signed = vote_signing_bytes(stage.scope, "checkpoint", header, state)
         vote = CheckpointVote(header, state, 0, stage.signers[0].sign(signed))

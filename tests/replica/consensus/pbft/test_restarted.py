@@ -17,7 +17,7 @@ def restarted(late_ms: int) -> Conversation:
     talk.restart(3)
     talk.cut = {(other, 3) for other in range(3)}
     request = talk.submit(0, "b", "2")
-    talk._act(3, Submit(request))
+    talk.feed(3, Submit(request))
     talk.wait(late_ms)
     talk.cut.clear()
     return talk

@@ -32,7 +32,7 @@ def makes_progress(talk: Conversation, members: list[int], within_ms: int = 60_0
     """True when a request that all these members have is executed by all of them."""
     envelope = talk.envelope("later", "later")
     for member in members:
-        talk._act(member, Submit(envelope))
+        talk.feed(member, Submit(envelope))
     for _ in range(0, within_ms, 500):
         talk.wait(500)
         if all(b"later" in talk.values(m) for m in members):
@@ -59,7 +59,7 @@ def test_a_view_change_sent_during_catch_up_is_accepted() -> None:
     while talk.replicas[3].status().final == 0:
         talk.now_ms += 50
         for member in range(4):
-            talk._act(member, Tick(talk.now_ms, WALL_MS + talk.now_ms))
+            talk.feed(member, Tick(talk.now_ms, WALL_MS + talk.now_ms))
         talk.losing, talk.losing_to = (NewView,), {3}
         talk.deliver_once()
     assert talk.replicas[3].status().final == 3, "the first chunk has come"
@@ -130,7 +130,7 @@ def enter_view_2(stage: ScriptedLiar, changes: list[ViewChange]) -> None:
         if stage.replicas[2].status().view == 2 and stage.replicas[2].status().active:
             break
         stage.wait(50)
-    first = stage.replicas[1]._core.log.at(7)
+    first = stage.core(1).log.at(7)
     assert first is not None
     help_with(stage, first.header)
 

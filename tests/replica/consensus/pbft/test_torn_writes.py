@@ -20,7 +20,7 @@ def torn_catch_up(stage: ScriptedLiar) -> None:
     stage.step()
     for _ in range(50):
         stage.now_ms += 50
-        stage._act(0, Tick(stage.now_ms, WALL_MS + stage.now_ms))
+        stage.feed(0, Tick(stage.now_ms, WALL_MS + stage.now_ms))
         stage.step()
         stage.receive(0, 2, Status(0, 2, active=True, last=2, prepared=2, final=2, stable=0))
         fetches = [m for s, t, m in stage.step() if (s, t) == (0, 2) and isinstance(m, Fetch)]
@@ -66,7 +66,7 @@ def test_a_mute_member_catches_up_in_a_view_that_started_twice() -> None:
         draw=stage.rng[0].randrange,
     )
     stage.executed[0].clear()
-    stage._act(0, Tick(stage.now_ms, WALL_MS + stage.now_ms))
+    stage.feed(0, Tick(stage.now_ms, WALL_MS + stage.now_ms))
     stage.receive(0, 1, long)
     assert stage.replicas[0].status().active
     stage.lost = lambda s, t, m: 0 in (s, t) and not isinstance(m, Status | Fetch | Entries)

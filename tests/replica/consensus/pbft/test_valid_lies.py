@@ -10,7 +10,7 @@ from dwcp_replica.consensus.effects import Submit
 from dwcp_replica.consensus.rules import peers, suspicion
 from dwcp_runtime.wire.log import Batch
 from dwcp_runtime.wire.peer import Forward, PrePrepare
-from support.consensus.conversation import Conversation
+from support.consensus.conversation import Conversation, core_of
 from support.consensus.scripted_liar import ScriptedLiar
 
 both = pytest.mark.parametrize("protocol", ["pbft", "raft"])
@@ -29,16 +29,16 @@ def leaders(talk: Conversation) -> set[tuple[int, int]]:
 @both
 def test_a_leader_cannot_hide_a_request_behind_its_own(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)
-    fillers, pool = own(talk, 0, 30), talk.replicas[0]._core.pool
+    fillers, pool = own(talk, 0, 30), talk.core(0).pool
     add, allowed = pool.add, list[Envelope]()
     pool.add = lambda one, now_ms, **_: one in allowed and add(one, now_ms)  # type: ignore[method-assign,assignment]
     request = talk.envelope("a", "wanted")
     for backup in (1, 2, 3):
         talk.receive(backup, 0, Forward(fillers))
-        talk._act(backup, Submit(request))
+        talk.feed(backup, Submit(request))
     for filler in fillers[:10]:
         allowed.append(filler)
-        talk._act(0, Submit(filler))
+        talk.feed(0, Submit(filler))
         talk.wait(200)
     assert b"wanted" in talk.values(1)
 
@@ -46,7 +46,7 @@ def test_a_leader_cannot_hide_a_request_behind_its_own(protocol: Protocol) -> No
 @both
 def test_backups_do_not_time_another_members_request(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)
-    talk.replicas[0]._core.pool.is_settled = lambda _envelope: True
+    talk.core(0).pool.is_settled = lambda _envelope: True
     for backup in (1, 2):
         talk.receive(backup, 3, Forward(own(talk, 3)))
         assert talk.replicas[backup].status().pending == 0
@@ -64,7 +64,7 @@ def test_a_request_that_became_settled_does_not_count_against_the_leader(
         talk.receive(backup, 3, Forward((request,)))
         assert talk.replicas[backup].status().pending == 1
     for replica in talk.replicas:
-        replica._core.pool.is_settled = request.__eq__
+        core_of(replica).pool.is_settled = request.__eq__
     talk.wait(1500)
     assert leaders(talk) == {(0, 1)}
     assert [one.status().pending for one in talk.replicas] == [0] * 4
@@ -88,7 +88,7 @@ def test_a_leader_orders_few_requests_of_a_member_that_floods_it(protocol: Proto
 def test_a_members_own_request_is_executed(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)
     talk.cut.add((2, 0))
-    talk._act(2, Submit(own(talk, 2)[0]))
+    talk.feed(2, Submit(own(talk, 2)[0]))
     talk.deliver()
     talk.cut.clear()
     talk.wait(300)
@@ -107,7 +107,7 @@ def test_f_members_cannot_replace_a_leader_by_suspecting_it(protocol: Protocol) 
     talk = Conversation(n=7, protocol=protocol)
     for _ in range(4):
         for liar in (5, 6):
-            suspicion.suspect(talk.replicas[liar]._core, 0)
+            suspicion.suspect(talk.core(liar), 0)
         talk.wait(300)
     assert leaders(talk) == {(0, 1)}
 
@@ -116,21 +116,21 @@ def test_f_members_cannot_replace_a_leader_by_suspecting_it(protocol: Protocol) 
 def test_a_leader_that_f_plus_one_members_suspect_is_replaced_once(protocol: Protocol) -> None:
     talk = Conversation(protocol=protocol)
     for member in (2, 3):
-        suspicion.suspect(talk.replicas[member]._core, 0)
+        suspicion.suspect(talk.core(member), 0)
     talk.wait(600)
     replaced = leaders(talk)
     assert len(replaced) == 1
     assert talk.replicas[1].status().primary != 0
     talk.wait(1500)
     assert leaders(talk) == replaced
-    assert all(peers.status(one._core).suspect is None for one in talk.replicas)
+    assert all(peers.status(core_of(one)).suspect is None for one in talk.replicas)
 
 
 def test_a_raft_leader_that_ignores_f_plus_one_members_is_replaced_in_the_same_epoch() -> None:
     talk = Conversation(protocol="raft")
-    talk.replicas[0]._core.pool.is_settled = lambda _envelope: True
+    talk.core(0).pool.is_settled = lambda _envelope: True
     for member in (2, 3):
-        talk._act(member, Submit(own(talk, member)[0]))
+        talk.feed(member, Submit(own(talk, member)[0]))
     talk.wait(750)
     assert talk.values(1) == [b"own", b"own"]
     assert talk.replicas[1].status().epoch == 0

@@ -16,7 +16,7 @@ def views(talk: Conversation) -> list[int]:
 def tick(talk: Conversation, ms: int) -> None:
     talk.now_ms += ms
     for i in range(talk.n):
-        talk._act(i, Tick(talk.now_ms, WALL_MS + talk.now_ms))
+        talk.feed(i, Tick(talk.now_ms, WALL_MS + talk.now_ms))
 
 
 def test_a_request_after_a_long_idle_time_causes_no_view_change() -> None:
@@ -154,7 +154,7 @@ def test_a_view_change_is_resent_unchanged_after_a_restart() -> None:
 
 def changes(talk: Conversation, member: int) -> list[ViewChange]:
     talk.now_ms += 150
-    talk._act(member, Tick(talk.now_ms, WALL_MS + talk.now_ms))
+    talk.feed(member, Tick(talk.now_ms, WALL_MS + talk.now_ms))
     sent = [m for source, target, m in talk.step() if source == member and target == 0]
     return [m for m in sent if isinstance(m, ViewChange)]
 

@@ -106,7 +106,7 @@ def catch_up(stage: ScriptedLiar) -> None:
     stage.step()
     for _ in range(20):
         stage.now_ms += 50
-        stage._act(0, Tick(stage.now_ms, WALL_MS + stage.now_ms))
+        stage.feed(0, Tick(stage.now_ms, WALL_MS + stage.now_ms))
     stage.step()
     for _ in range(2):
         if stage.replicas[0].status().final < 2:

@@ -19,7 +19,7 @@ def test_a_forged_new_view_does_not_replace_one_that_waits_for_bodies() -> None:
     talk.deliver()
     talk.hand_over(0)
     talk.deliver()
-    primary = talk.replicas[1]._core
+    primary = talk.core(1)
     new_view = primary.new_view
     talk.receive(VICTIM, 1, new_view)
     no_quorum = msgspec.structs.replace(new_view.election, changes=new_view.election.changes[:1])

@@ -39,7 +39,7 @@ from dwcp_runtime.wire.peer import (
     VoteRequest,
     elect_signing_bytes,
 )
-from support.consensus.conversation import WALL_MS, Conversation
+from support.consensus.conversation import WALL_MS, Conversation, core_of
 
 Case = dict[str, Any]
 Places = list[list[int]]
@@ -120,7 +120,7 @@ class LogBuilder:
 
 
 def places(replica: Replica) -> Places:
-    return [[s.header.index, s.header.term] for s in replica._core.log.after(0)]
+    return [[s.header.index, s.header.term] for s in core_of(replica).log.after(0)]
 
 
 # --- votes -----------------------------------------------------------------------------------
@@ -160,14 +160,14 @@ def up_to_date(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     builder = LogBuilder()
     replica = builder.engine(builder.records(builder.entries(given["log"])), 0)
     shown = Point(given["candidate_last_index"], bytes(32), given["candidate_last_term"])
-    objection = election.log_objection(replica._core, LogBranch(shown, (), ()))
+    objection = election.log_objection(core_of(replica), LogBranch(shown, (), ()))
     return {"up_to_date": objection is None}
 
 
 def outcome(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     given = case["input"]
     builder = LogBuilder(given["nodes"])
-    core = builder.engine([], 1)._core
+    core = core_of(builder.engine([], 1))
     election.start_election(core, election.ViewChangeReason.SILENT)
     campaign = core.raft.campaign
     assert campaign is not None
@@ -241,7 +241,7 @@ def first_new(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     given = case["input"]
     builder = LogBuilder()
     chain = builder.entries(given["log"])
-    log = builder.engine(builder.records(chain), 0)._core.log
+    log = core_of(builder.engine(builder.records(chain), 0)).log
     lowest = given["entries"][0][0] if given["entries"] else 1
     above = builder.entries(given["entries"], chain[: lowest - 1])[lowest - 1 :]
     new = [e.header.index for e in above if log.hash_at(e.header.index) != e.header.hash()]
@@ -253,7 +253,7 @@ def not_above(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     builder = LogBuilder()
     base, base_term = given["snapshot"]
     below = [[i, base_term] for i in range(1, base + 1)]
-    log = builder.engine(builder.records(builder.entries(below + given["log"])), 0)._core.log
+    log = core_of(builder.engine(builder.records(builder.entries(below + given["log"])), 0)).log
     log.cut(base)
     return {"index": log.not_above(given["index"], given["term"])}
 
@@ -268,7 +268,7 @@ def commits(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     term = given.get("term") or given["leader_term"]
     builder = LogBuilder(len(matches))
     chain = builder.entries(given.get("log") or given["log_at_ack"])
-    core = builder.engine(builder.records(chain), 0)._core
+    core = core_of(builder.engine(builder.records(chain), 0))
     core.view.restore(term)
     core.phase = Phase(EpochPhase.ACTIVE)
     others = [m for m in range(core.n) if m != core.view.primary]
@@ -295,8 +295,8 @@ def repaired(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
         talk.records[member][:] = theirs if member == follower else mine
         talk.restart(member)
     for member in range(3):  # only the intended leader times out
-        talk.replicas[member]._core.raft.timer.patience_ms = -1 if member == leader else 10**9
-    core = talk.replicas[leader]._core
+        talk.core(member).raft.timer.patience_ms = -1 if member == leader else 10**9
+    core = talk.core(leader)
     core.view.restore(term - 1)
     talk.wait(300)
     for _ in range(given["proposals_after_election"]):

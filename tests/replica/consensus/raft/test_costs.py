@@ -60,7 +60,7 @@ def test_a_withheld_cert_ack_delays_only_one_write() -> None:
 
 def test_a_busy_leader_sends_no_heartbeats() -> None:
     talk = Conversation(protocol="raft", timeout_ms=4000)  # a heartbeat every 100 ms
-    answered = talk.replicas[0]._core.raft.leader.progress[1]
+    answered = talk.core(0).raft.leader.progress[1]
     beats = []
     for number in range(10):
         talk.submit(0, "key", str(number))

@@ -19,7 +19,7 @@ from dwcp_replica.consensus.raft import election, role
 from dwcp_replica.consensus.replica import Replica
 from dwcp_runtime.wire.log import DoubleVote
 from dwcp_runtime.wire.peer import PreVote, Transfer, Vote, VoteRequest
-from support.consensus.conversation import WALL_MS, Conversation
+from support.consensus.conversation import WALL_MS, Conversation, core_of
 
 
 def cluster(n: int = 4, trust: str = "Byzantine") -> Conversation:
@@ -28,7 +28,7 @@ def cluster(n: int = 4, trust: str = "Byzantine") -> Conversation:
 
 def asked(talk: Conversation, candidate: int, term: int, *, pre: bool = False) -> VoteRequest:
     """The vote request that an honest candidate would send now."""
-    core = talk.replicas[candidate]._core
+    core = talk.core(candidate)
     campaign = election.Campaign(term, core.log.tip, election.ViewChangeReason.SILENT, None, pre)
     return election.request(core, campaign)
 
@@ -46,7 +46,7 @@ def silence(talk: Conversation) -> None:
     talk.now_ms += role.ELECTION_MS_MIN
     for member in range(1, talk.n):
         engine = talk.replicas[member]
-        engine._core.raft.timer.patience_ms = 10**9
+        core_of(engine).raft.timer.patience_ms = 10**9
         engine.step(Tick(talk.now_ms, WALL_MS + talk.now_ms))
 
 
@@ -57,7 +57,7 @@ def test_a_vote_is_durable_and_binds_the_candidates_log() -> None:
     silence(talk)
     sent, _ = heard(talk, 1, 2, asked(talk, 2, 3))
     (vote,) = sent
-    tip = talk.replicas[2]._core.log.tip
+    tip = talk.core(2).log.tip
     assert (vote.term, vote.last_index, vote.last_hash) == (3, tip.index, tip.hash)
     assert TermRecord(3, vote) in talk.records[1]
 
@@ -162,7 +162,7 @@ def test_forged_votes_elect_nobody() -> None:
     for member in (1, 3):
         talk.down.add(member)
     talk.wait(700)
-    campaign = talk.replicas[2]._core.raft.campaign
+    campaign = talk.core(2).raft.campaign
     assert campaign is not None
     for member in (1, 3):
         talk.receive(2, member, PreVote(0, campaign.term, granted=True, view=1))
@@ -229,7 +229,7 @@ def test_a_member_alone_in_a_higher_term_rejoins() -> None:
     talk = cluster()
     talk.submit(0, "a", "1")
     talk.deliver()
-    core = talk.replicas[3]._core
+    core = talk.core(3)
     election.give_vote(core, 4, core.log.tip)
     talk.records[3] += core.out.records
     core.out.records.clear()
@@ -285,7 +285,7 @@ def test_a_leader_that_ignores_a_client_is_replaced() -> None:
     talk = cluster()
     talk.submit(0, "a", "1")
     talk.deliver()
-    talk.replicas[0]._core.pool.add = lambda *_, **__: False  # type: ignore[method-assign]
+    talk.core(0).pool.add = lambda *_, **__: False  # type: ignore[method-assign]
     for member in (1, 2, 3):
         talk.submit(member, "b", "2")
     talk.wait(3000)
@@ -321,7 +321,7 @@ def test_a_raft_engine_requires_random_numbers_from_the_shell() -> None:
 def test_a_hand_over_works_after_the_successor_has_asked_for_pre_votes() -> None:
     talk = cluster()
     talk.wait(50)
-    election.start_election(talk.replicas[1]._core, election.ViewChangeReason.SILENT)
+    election.start_election(talk.core(1), election.ViewChangeReason.SILENT)
     talk.wait(50)  # the others refuse, because the leader works
     talk.hand_over(0, 1)
     talk.deliver()
@@ -332,7 +332,7 @@ def test_a_hand_over_works_after_the_successor_has_asked_for_pre_votes() -> None
 def test_a_leader_does_not_hand_over_to_a_liar(liar: str) -> None:
     talk = cluster()
     talk.wait(50)
-    core = talk.replicas[0]._core
+    core = talk.core(0)
     if liar == "barred":
         core.record = msgspec.structs.replace(core.record, barred=(1,))
     else:
@@ -362,7 +362,7 @@ def test_pre_votes_of_learners_do_not_count() -> None:
     talk = cluster()
     talk.order([0, 1, talk.join(), talk.join()], to=1)
     assert len(talk.replicas[1].peers) == 6
-    election.start_election(talk.replicas[1]._core, election.ViewChangeReason.SILENT)
+    election.start_election(talk.core(1), election.ViewChangeReason.SILENT)
     for learner in (4, 5):
         talk.receive(1, learner, PreVote(0, 2, granted=True, view=1))
     assert talk.replicas[1].view == 1

@@ -38,7 +38,7 @@ def cluster(n: int = 4) -> Conversation:
 
 def entry(talk: Conversation, signer: int, **changes: int | bytes) -> Entry:
     """An entry that follows the leader's first one, with some fields changed, signed."""
-    below = talk.replicas[0]._core.log.tip
+    below = talk.core(0).log.tip
     body = msgspec.msgpack.encode(Batch(talk.now_ms, (talk.envelope("b", "2"),)))
     header = Header(0, 1, below.index + 1, batch_digest(body), below.hash, bytes(64))
     header = msgspec.structs.replace(header, **changes)  # type: ignore[arg-type]
@@ -49,7 +49,7 @@ def entry(talk: Conversation, signer: int, **changes: int | bytes) -> Entry:
 
 def append(talk: Conversation, *entries: Entry, **changes: object) -> Append:
     """The leader's message with these entries."""
-    below = talk.replicas[0]._core.log.tip
+    below = talk.core(0).log.tip
     message = Append(0, 1, below.index, below.term, below.hash, entries)
     return msgspec.structs.replace(message, **changes)  # type: ignore[arg-type]
 
@@ -94,7 +94,7 @@ def test_an_append_from_a_member_that_does_not_lead_is_refused() -> None:
 
 def certificate(talk: Conversation, voters: int, forged: int = 0) -> VoteCertificate:
     """That many members' votes for member 2 in term 3. The last ones are forged."""
-    tip = talk.replicas[2]._core.log.tip
+    tip = talk.core(2).log.tip
     scope = scope_of(talk.genesis, talk.genesis)
     unsigned = VoteCertificate(0, 3, tip.term, tip.index, tip.hash, ())
     message = unsigned.signing_bytes(scope)
@@ -173,7 +173,7 @@ def test_a_certificate_for_missing_entries_is_not_cert_acked() -> None:
     talk.cut.add((0, 1))
     talk.submit(0, "a", "1")
     talk.deliver()
-    prepared = talk.replicas[0]._core.certificates.highest_prepared
+    prepared = talk.core(0).certificates.highest_prepared
     assert prepared is not None
     ready = talk.replicas[1].step(
         FromPeer(0, Append(0, 1, 0, 0, talk.genesis.start_hash, (), (prepared,)))

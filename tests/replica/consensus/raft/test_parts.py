@@ -56,7 +56,7 @@ def test_a_log_that_arrives_in_parts_and_by_catch_up_is_installed_once(
     talk.deliver()
     talk.cut.clear()
     talk.wait(50)
-    late = talk.replicas[LATE]._core
+    late = talk.core(LATE)
     assert late.raft.staged is not None
     assert len(late.raft.staged.entries) == 2 * parts
     talk.let(Entries)

@@ -48,7 +48,7 @@ def test_reads_that_come_together_share_a_heartbeat() -> None:
     talk.deliver()
     assert {answer.token for answer in talk.reads[0]} == {b"a", b"b", b"c"}
     assert {answer.index for answer in talk.reads[0]} == {1}
-    assert talk.replicas[0]._core.raft.leader.beat <= 3
+    assert talk.core(0).raft.leader.beat <= 3
 
 
 def test_under_byzantine_trust_every_read_goes_through_the_log() -> None:
@@ -79,7 +79,7 @@ def held_back(talk: Conversation, kind: type[PeerMessage]) -> list[Message]:
     for _ in range(20):
         talk.now_ms += 50
         for member in range(talk.n):
-            talk._act(member, Tick(talk.now_ms, WALL_MS + talk.now_ms))
+            talk.feed(member, Tick(talk.now_ms, WALL_MS + talk.now_ms))
         while sent := talk.step():
             late += [one for one in sent if isinstance(one[2], kind)]
             for source, target, message in sent:
@@ -122,7 +122,7 @@ def test_answers_to_an_earlier_term_prove_no_leadership() -> None:
     talk.wait(200)
     talk.hand_over(talk.replicas[1].status().primary, to=0)
     talk.deliver()
-    assert talk.replicas[0]._core.raft.leader.term > 1
+    assert talk.core(0).raft.leader.term > 1
     for source, target, message in beats:
         talk.receive(target, source, message)
     read_when_others_have_written(talk, talk.step())

@@ -17,7 +17,7 @@ def test_requested_bodies_are_accepted_after_a_later_request() -> None:
         talk.deliver()
     written = [r.entry for r in talk.records[0] if isinstance(r, EntryRecord)]
     first, second = written[:2]
-    core = talk.replicas[1]._core
+    core = talk.core(1)
     adoption.ask_bodies(core, 2, (first.header,))
     adoption.ask_bodies(core, 3, (second.header,))
     assert adoption.take_bodies(core, 2, answer(first))

@@ -9,7 +9,7 @@ from dwcp_replica.consensus.pbft.state import PbftCore
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.restore import OwnState
 from dwcp_replica.consensus.rules.collection import durable
-from support.consensus.conversation import WALL_MS, Conversation
+from support.consensus.conversation import WALL_MS, Conversation, core_of
 from support.consensus.stateful import Stateful
 
 
@@ -49,7 +49,7 @@ def started(talk: Stateful, member: int, records: list[Record]) -> PbftCore:
         state=talk.checkpoints[member],
         own=own,
     )
-    return engine._core
+    return core_of(engine)
 
 
 def promises(core: PbftCore) -> tuple[object, ...]:
@@ -130,7 +130,7 @@ def test_the_log_in_memory_stays_short() -> None:
     sizes = []
     for number in range(200):
         talk.put(number % 7, number % 7 + 1)
-        core = talk.replicas[1]._core
+        core = talk.core(1)
         counts = (
             core.checkpoints.by_index,
             core.checkpoints.my_states,
@@ -152,7 +152,7 @@ def test_election_certificates_are_deleted_with_the_entries_of_their_terms() -> 
         talk.put(turn, turn + 1)
         talk.put(turn, turn + 2)
         talk.put(turn, turn + 3)
-    core = talk.replicas[0]._core
+    core = talk.core(0)
     assert core.view.number > 8
     assert len(core.elections.verified) <= 4
     assert len(core.elections.saved) <= 4

@@ -13,7 +13,7 @@ from dwcp_replica.consensus.rules.empty_entries import GAP_MS
 from dwcp_replica.consensus.state.cluster_clock import BEHIND_MS
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest
 from dwcp_runtime.wire.peer import PrePrepare
-from support.consensus.conversation import Conversation
+from support.consensus.conversation import Conversation, core_of
 
 
 def talk_with_garbage() -> Conversation:
@@ -46,7 +46,7 @@ def empty_entry(talk: Conversation, index: int, prev: bytes, stamp_ms: int) -> P
 def test_a_liar_cannot_fill_the_log_with_empty_entries() -> None:
     """An empty entry is refused if nothing is due, or if it comes right after another one."""
     talk = talk_with_garbage()
-    core = talk.replicas[1]._core
+    core = talk.core(1)
     tip = core.log.tip
     stamp_ms = core.log.stamp_ms
     talk.transcript.clear()
@@ -67,13 +67,13 @@ def test_a_liar_cannot_fill_the_log_with_empty_entries() -> None:
 def test_a_primary_whose_clock_stands_still_is_replaced() -> None:
     """The others wait for as long as its clock may be behind, plus a timeout."""
     talk = talk_with_garbage()
-    stopped: Any = talk.replicas[0]._core.clock
+    stopped: Any = talk.core(0).clock
     stopped.run = stopped.hear = lambda *_: None
     talk.wait(BEHIND_MS)
     assert [replica.status().view for replica in talk.replicas] == [1] * 4
     talk.wait(2000)
     assert {replica.status().view for replica in talk.replicas[1:]} == {2}
-    assert all(replica._core.log.stamp_ms > BEHIND_MS for replica in talk.replicas)
+    assert all(core_of(replica).log.stamp_ms > BEHIND_MS for replica in talk.replicas)
 
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
@@ -83,7 +83,7 @@ def test_a_leader_cannot_stop_the_agreed_time_by_repeating_a_timestamp(protocol:
     talk.deliver()
     last = talk.replicas[1].status().last
     for replica in talk.replicas[1:]:  # time passes for all but the leader
-        replica._core.clock.start(BEHIND_MS + 1000)
+        core_of(replica).clock.start(BEHIND_MS + 1000)
     talk.submit(0, "k", "with the old timestamp")
     talk.deliver()
     assert [replica.status().last for replica in talk.replicas] == [last + 1, last, last, last]
@@ -100,7 +100,7 @@ def test_followers_that_still_execute_a_request_accept_the_empty_entry_after_it(
     talk.submit(0, "k", "a large delete")
     talk.deliver()
     for replica in talk.replicas[1:]:
-        execution = replica._core.execution
+        execution = core_of(replica).execution
         execution.applied, execution.has_garbage = delete - 1, False
     talk.wait(2 * GAP_MS)
     assert [replica.status().last for replica in talk.replicas] == [delete + 1] * 4

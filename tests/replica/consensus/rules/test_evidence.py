@@ -73,17 +73,17 @@ class TwoChains:
 
     def tell(self, message: PeerMessage, sender: int = LIAR) -> None:
         """Deliver a message from the liar to member 3."""
-        self.talk._act(VICTIM, FromPeer(sender, message))
+        self.talk.feed(VICTIM, FromPeer(sender, message))
 
     def checkpoint(self, index: int) -> StableCheckpoint:
         """A genuine stable checkpoint that the others have made."""
-        core = self.talk.replicas[1]._core
+        core = self.talk.core(1)
         body = next(e.body for e in self.agreed if e.header.index == index)
         return StableCheckpoint(core.checkpoints.by_index[index], body)
 
     def entries(self) -> Entries:
         """All entries that are final on the other members, with their certificate."""
-        final = self.talk.replicas[1]._core.certificates.latest_final
+        final = self.talk.core(1).certificates.latest_final
         assert final is not None
         return Entries(tuple(self.agreed[: final.header.index]), (), final, ())
 
@@ -121,7 +121,7 @@ def test_catching_up_to_another_chain_does_not_make_a_member_vote_twice(
     chains = TwoChains(protocol)
     talk = chains.talk
     assert len(list(votes(talk, VICTIM))) >= len(chains.other), "it votes for what it was shown"
-    talk.replicas[VICTIM]._core.catch_up.asked.add(LIAR)
+    talk.core(VICTIM).catch_up.asked.add(LIAR)
     chains.tell(chains.checkpoint(4) if shown == "checkpoint" else chains.entries())
     if restarts:
         talk.crash(VICTIM)

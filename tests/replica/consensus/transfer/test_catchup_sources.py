@@ -63,8 +63,8 @@ def test_invented_headers_are_refused_without_checking_their_signatures(
 
     monkeypatch.setattr(HashVerifier, "verify", counting)
     entries = Entries(run.entries, links, run.certificate, ())
-    assert catchup.chain_fault(talk.replicas[BEHIND]._core, entries) == "certificate-entry"
-    assert talk.replicas[1]._manager.past.fault(History(0, run.entries, links, None)) == "start"
+    assert catchup.chain_fault(talk.core(BEHIND), entries) == "certificate-entry"
+    assert talk.manager(1).past.fault(History(0, run.entries, links, None)) == "start"
     assert len(checked) < 10
 
 
@@ -72,17 +72,17 @@ def test_a_hung_member_delays_catch_up_only_once(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(catchup, "ENTRIES_MAX", 1)
     talk = left_behind(20)
     hung = 1
-    talk.receive(BEHIND, hung, peers.status(talk.replicas[hung]._core))
+    talk.receive(BEHIND, hung, peers.status(talk.core(hung)))
     talk.crash(hung)
     talk.cut.clear()
-    talk.wait(2 * catchup.patience_ms(talk.replicas[BEHIND]._core))
+    talk.wait(2 * catchup.patience_ms(talk.core(BEHIND)))
     assert talk.replicas[BEHIND].status().final == 20
     assert any(line.startswith(f"{BEHIND}: -> {hung} Fetch ") for line in talk.transcript)
 
 
 def test_a_source_that_sends_an_ended_epoch_entry_by_entry_is_replaced() -> None:
     talk = left_behind(20)
-    first, *rest = (logged.entry for logged in talk.replicas[1]._core.log.after(0))
+    first, *rest = (logged.entry for logged in talk.core(1).log.after(0))
     end_epoch(talk)
     talk.receive(BEHIND, 1, Records(talk.replicas[1].certified))
     talk.wait(600)
@@ -104,7 +104,7 @@ def test_a_member_halts_if_certified_entries_contradict_its_final_ones() -> None
     for member in (1, 2):
         talk.alarm(member)
     talk.deliver_once()  # a member that votes would first leave its view
-    talk.replicas[BEHIND]._core.catch_up.ask(1)
+    talk.core(BEHIND).catch_up.ask(1)
     talk.receive(BEHIND, 1, final_run(other))
     assert "final here" in (talk.replicas[BEHIND].status().halted or "")
     assert talk.values(BEHIND) == [b"one"] * 3

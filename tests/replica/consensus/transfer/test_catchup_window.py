@@ -27,13 +27,13 @@ def test_a_long_catch_up_without_checkpoints_stops_no_member(protocol: Protocol)
     assert len(run.entries) > 20
     last = run.certificate.header.index
     ahead = Status(0, 1, active=True, last=last, prepared=last, final=last, stable=0, mute=False)
-    talk._act(BEHIND, FromPeer(LIAR, ahead))
-    talk._act(BEHIND, FromPeer(LIAR, run))
+    talk.feed(BEHIND, FromPeer(LIAR, ahead))
+    talk.feed(BEHIND, FromPeer(LIAR, run))
     talk.alarm(1)
     talk.alarm(2)
     for _, _, message in list(talk.inbox):
         if type(message).__name__ == "Panic":
-            talk._act(BEHIND, FromPeer(message.member, message))  # type: ignore[union-attr]
+            talk.feed(BEHIND, FromPeer(message.member, message))  # type: ignore[union-attr]
     assert talk.replicas[BEHIND].status().final == last
     talk.cut.clear()
     talk.wait(4000)

@@ -14,7 +14,7 @@ from support.consensus.conversation import Conversation
 
 def vote(talk: Conversation, member: int, state: bytes, index: int) -> CheckpointVote:
     """A member's checkpoint vote for an entry of member 0's log, with any digest."""
-    logged = talk.replicas[0]._core.log.at(index)
+    logged = talk.core(0).log.at(index)
     assert logged is not None
     scope = scope_of(talk.genesis, talk.genesis)
     signed = vote_signing_bytes(scope, "checkpoint", logged.header, state)

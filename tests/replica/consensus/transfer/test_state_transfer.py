@@ -340,7 +340,7 @@ def test_a_member_recovers_if_its_state_is_ahead_of_its_damaged_log() -> None:
 def test_state_sent_to_one_peer_is_rate_limited() -> None:
     """However often a peer asks, it is sent no more than its allowance."""
     talk = left_behind()
-    core = talk.replicas[0]._core
+    core = talk.core(0)
     index, state = core.checkpoints.low, core.checkpoints.stable.state  # type: ignore[union-attr]
     sent = 0
     for _ in range(20_000):

@@ -13,6 +13,7 @@ import pytest
 from dwcp._session.operation_queue import Limits
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.client import Client
+from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits.channel import Assembler
 from dwcp.net.connection import Incoming
@@ -140,7 +141,7 @@ async def test_a_client_needs_fewer_frames_than_envelopes(
             await client.put("k", "v")
             counts = Counts(monkeypatch)
             await asyncio.gather(*(client.put(f"k{n}", "v") for n in range(SHARED_REPLIES_MAX)))
-            assert client._driver.envelopes == 1 + SHARED_REPLIES_MAX
+            assert driver_of(client).envelopes == 1 + SHARED_REPLIES_MAX
             assert counts.now["replies"] < SHARED_REPLIES_MAX, (
                 "unshared, there would be twice as many"
             )

@@ -17,6 +17,7 @@ from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.net.dialer import PeerLink
 from dwcp_replica.net.links import LinkMonitor
 from dwcp_replica.store.lease_voter import LeaseVoter
+from support.consensus.conversation import core_of
 from support.replica.harness import PATIENT, Tasks
 from support.replica.wait import until
 
@@ -69,7 +70,7 @@ async def test_a_sleeping_engine_learns_at_once_that_a_connection_has_closed(
         assert member is not None
         engine = member.engine
         await until(lambda: engine._next_tick_s > engine._tick_s + 60, what="a long sleep")
-        peers = engine.core._core.peers
+        peers = core_of(engine.core).peers
         assert 3 in peers.connected
         await cluster.stop(cluster.places[3])
         await until(lambda: 3 not in peers.connected, what="a tick")

@@ -208,7 +208,7 @@ def batches() -> Target:
         if not reasons:  # still valid: only its timestamp or skipped fields were changed
             assert decoder_of(Batch)(body).envelopes == envelopes
             talk.replicas[1] = talk._engine(1)
-            talk._act(1, talk_tick(talk))
+            talk.feed(1, talk_tick(talk))
             return "same"
         assert engine.status() == before
         assert not ready.persist
