@@ -28,7 +28,7 @@ from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.records import Identity, SignedGenesis
 from dwcp.wire.sites import owner_key, sites_of
 from dwcp_replica.api.host import DocumentsBusyError, Host
-from dwcp_replica.api.problems import Problems
+from dwcp_replica.api.problems import RequestError, not_running
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import Holding, document_parts
 from dwcp_replica.store.backup.state import ViewLostError, full_parts, incremental_parts
@@ -59,9 +59,8 @@ _decode: Callable[[bytes], Permit] = canonical_decoder_of(Permit)
 class BackupHandler:
     """Serves backups."""
 
-    def __init__(self, host: Host, problems: Problems) -> None:
+    def __init__(self, host: Host) -> None:
         self._host = host
-        self._problems = problems
         self._busy = False
         self._asking_sites: set[str] = set()
 
@@ -69,18 +68,18 @@ class BackupHandler:
         """Stream a backup. If the connection ends before BackupEnd, the caller must retry."""
         genesis, records = self._host.genesis(), self._host.certified()
         if genesis is None or records is None:
-            return self._problems.json(503, "not-running", "this replica is not running")
+            raise not_running(self._host.readiness())
         if problem := _permit_problem(request, genesis, records, self._host.identity()):
-            return self._problems.json(403, "permit", problem)
+            raise RequestError(403, "permit", problem)
         trust(request)
         after = request.query.get("after")
         if after is not None and not (after.isdecimal() and len(after) < 20):
-            return self._problems.json(400, "after", "after must be a log index")
+            raise RequestError(400, "after", "after must be a log index")
         if self._busy:
-            return self._problems.json(503, "busy", "another backup of this replica is in progress")
+            raise RequestError(503, "busy", "another backup of this replica is in progress")
         snapshot = self._host.backup()
         if snapshot is None:
-            return self._problems.json(
+            raise RequestError(
                 503,
                 "no-checkpoint",
                 "this replica has no certified state yet: ask another replica, or retry "
@@ -106,14 +105,14 @@ class BackupHandler:
         genesis, records = self._host.genesis(), self._host.certified()
         documents = self._host.documents()
         if genesis is None or records is None or documents is None:
-            return self._problems.json(503, "not-running", "this replica is not running")
+            raise not_running(self._host.readiness())
         if problem := _permit_problem(request, genesis, records, self._host.identity()):
-            return self._problems.json(403, "permit", problem)
+            raise RequestError(403, "permit", problem)
         trust(request)
         try:
             holdings, witness = await documents.holdings()
         except DocumentsBusyError:
-            return self._problems.json(503, "busy", "this replica's documents are busy")
+            raise RequestError(503, "busy", "this replica's documents are busy") from None
         parts = document_parts((witness,), holdings)
         return await _send(request, itertools.chain(parts, (BackupEnd(None),)))
 
@@ -122,11 +121,11 @@ class BackupHandler:
         genesis, records = self._host.genesis(), self._host.certified()
         documents = self._host.documents()
         if genesis is None or records is None or documents is None:
-            return self._problems.json(503, "not-running", "this replica is not running")
+            raise not_running(self._host.readiness())
         if (site := _permitting_site(request, genesis, records)) is None:
-            return self._problems.json(403, "permit", "send a current permit of one of the sites")
+            raise RequestError(403, "permit", "send a current permit of one of the sites")
         if site in self._asking_sites:
-            return self._problems.json(503, "busy", "another backup of this site is in progress")
+            raise RequestError(503, "busy", "another backup of this site is in progress")
         self._asking_sites.add(site)
         try:
             # A caller that replays a permit and never reads would keep that site out forever.
@@ -141,7 +140,7 @@ class BackupHandler:
                 request.transport.abort()  # the answer may have begun
             return web.Response(status=503)
         except DocumentsBusyError:
-            return self._problems.json(503, "busy", "this replica's documents are busy")
+            raise RequestError(503, "busy", "this replica's documents are busy") from None
         finally:
             self._asking_sites.remove(site)
 
@@ -161,7 +160,7 @@ class BackupHandler:
             )
             if retained is None:
                 gone = f"the log after entry {after} is gone: raise spec.logRetention"
-                return self._problems.json(410, "log-gone", gone)
+                raise RequestError(410, "log-gone", gone)
             entries = itertools.chain(retained, entries)
         records = tuple(by_epoch[epoch] for epoch in sorted(by_epoch))
         parts = incremental_parts(

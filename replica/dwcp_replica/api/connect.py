@@ -45,7 +45,7 @@ from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.api.envelopes import TOO_LARGE, decode_frame
 from dwcp_replica.api.host import ClientService, Host
 from dwcp_replica.api.metrics import ReplicaMetrics
-from dwcp_replica.api.problems import Problems
+from dwcp_replica.api.problems import not_running
 from dwcp_replica.api.reply_routes import REVOKED, Answer, encode_answer
 from dwcp_runtime.frame_socket import FrameSocket, serve_websocket
 from dwcp_runtime.http_server import exempt
@@ -234,15 +234,10 @@ class ConnectHandler:
     """Serves client WebSockets."""
 
     def __init__(
-        self,
-        host: Host,
-        problems: Problems,
-        metrics: ReplicaMetrics,
-        on_trace: OnTrace | None = None,
+        self, host: Host, metrics: ReplicaMetrics, on_trace: OnTrace | None = None
     ) -> None:
         self._on_trace = on_trace
         self._host = host
-        self._problems = problems
         self._metrics = metrics
         self._backlogs: dict[Owner, dict[_AnswerWriter, int]] = {}
         self._gateways: dict[_AnswerWriter, tuple[bytes, str]] = {}
@@ -255,7 +250,7 @@ class ConnectHandler:
         """Serve one connection until it ends."""
         service = self._host.service()
         if service is None:
-            return self._problems.not_running(self._host.readiness())
+            raise not_running(self._host.readiness())
         serve = partial(self._serve, service, request, _notice(service))
         return await self.sockets.accept(request, serve, traces=self._on_trace is not None)
 

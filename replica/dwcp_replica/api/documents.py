@@ -57,7 +57,7 @@ from dwcp_replica.api.host import (
     Host,
 )
 from dwcp_replica.api.metrics import ReplicaMetrics
-from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
+from dwcp_replica.api.problems import RequestError, not_running, read_message
 from dwcp_replica.api.reply_routes import REVOKED
 from dwcp_runtime.frame_socket import FrameSocket
 from dwcp_runtime.http_server import exempt, take_turn, trust
@@ -71,6 +71,7 @@ TOKEN_MS_MAX: Final = 3_600_000
 KEEP_ALIVE_S: Final = 15.0
 UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
 """Only refusals can pile up. Other messages wait until the socket has room."""
+BUSY: Final = "too many requests wait for this replica's documents: try later, or another replica"
 QUOTA: Final = (
     "the author's edits exceed spec.documents.clientEditsMib: raise the quota, or wait until "
     "older edits are deleted (keepEditsDays)"
@@ -102,9 +103,8 @@ class _FrameSource:
 class DocumentsHandler:
     """Serves documents."""
 
-    def __init__(self, host: Host, problems: Problems, metrics: ReplicaMetrics) -> None:
+    def __init__(self, host: Host, metrics: ReplicaMetrics) -> None:
         self._host = host
-        self._problems = problems
         self._metrics = metrics
         self.sockets = ClientSockets(host, metrics, CONNECTIONS_MAX, FRAME_BYTES_MAX)
         self._streams = ConnectionLimit(CONNECTIONS_MAX)
@@ -124,7 +124,7 @@ class DocumentsHandler:
         """Serve one client until it disconnects."""
         service, documents = self._host.service(), self._host.documents()
         if service is None or documents is None:
-            return self._not_running()
+            raise not_running(self._host.readiness())
         return await self.sockets.accept(request, partial(self._serve, service, documents, request))
 
     async def _serve(
@@ -230,59 +230,47 @@ class DocumentsHandler:
     async def post(self, request: web.Request) -> web.Response:
         """Accept operations. Answers 200 with receipts for those that are now durable."""
         if self._host.documents() is None:
-            return self._not_running()
-        try:
-            message = decode_sync_message(await read_body(request, FRAME_BYTES_MAX))
-        except BodyTooLargeError:
-            return self._problems.json(413, "too-large", f"at most {FRAME_BYTES_MAX} bytes")
-        except msgspec.DecodeError as error:
-            return self._problems.json(400, "malformed", f"not a MessagePack SyncMessage: {error}")
-        if (documents := self._host.documents()) is None:  # it stopped during the upload
-            return self._not_running()
+            raise not_running(self._host.readiness())
+        message = await read_message(request, FRAME_BYTES_MAX, decode_sync_message)
+        documents = self._documents()  # it may have stopped during the upload
         if len(message.operations) > OPERATIONS_MAX:
             text = f"at most {OPERATIONS_MAX} operations at once: send several requests"
-            return self._problems.json(413, "too-large", text)
+            raise RequestError(413, "too-large", text)
         for operation in message.operations:
             name = document_of(operation)
             # This endpoint has no login. Each operation is authorized by its signed author and
             # document, so the unsigned name in the message must not differ.
             if name != message.document or not documents.allows(operation.author, name, write=True):
-                return self._problems.json(
+                raise RequestError(
                     403,
                     "permission",
                     "an author lacks write permission, or an operation is for another document",
                 )
         if len(documents.within_quota(message.operations)) < len(message.operations):
-            return self._problems.json(507, "documents-full", QUOTA)
+            raise RequestError(507, "documents-full", QUOTA)
         await take_turn(request, 0, len(message.operations) * _CHECK_S)
         try:
             receipts = await documents.submit(message.document, message.operations)
         except DocumentsBusyError:
-            return self._busy()
+            raise RequestError(503, "documents-busy", BUSY) from None
         except DocumentsFullError as error:
-            return self._problems.json(507, "documents-full", str(error))
+            raise RequestError(507, "documents-full", str(error)) from None
         return web.Response(body=msgspec.msgpack.encode(receipts), content_type=MESSAGE_PACK)
 
     async def view(self, request: web.Request) -> web.Response:
         """The document as JSON with its heads; 404 when there is none."""
         name = request.match_info["name"]
-        reader = self._reader(request, name)
-        if isinstance(reader, web.Response):
-            return reader
-        documents, client = reader
+        documents, client = self._reader(request, name)
         return await self._json(documents.view(client, name), name)
 
     async def events(self, request: web.Request) -> web.StreamResponse:
         """Stream each version of the document as a server-sent event."""
         name = request.match_info["name"]
-        reader = self._reader(request, name)
-        if isinstance(reader, web.Response):
-            return reader
-        documents, client = reader
+        documents, client = self._reader(request, name)
         if (service := self._host.service()) is None:
-            return self._not_running()
+            raise not_running(self._host.readiness())
         if not self._streams.has_room(client, service.shares):
-            return self._problems.json(503, "too-many-connections", "too many streams: try another")
+            raise RequestError(503, "too-many-connections", "too many streams: try another")
         stream = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
         # after an error, the client has gone or will connect again
         with (
@@ -296,75 +284,60 @@ class DocumentsHandler:
     async def conflicts(self, request: web.Request) -> web.Response:
         """Conflicts of the documents that the client may read."""
         client = self._client(request, "")
-        documents = self._host.documents()
-        if isinstance(client, web.Response):
-            return client
-        if documents is None:
-            return self._not_running()
+        documents = self._documents()
         return await self._json(documents.conflicts(client, None), "")
 
     async def conflicts_of(self, request: web.Request) -> web.Response:
         """Conflicts of one document. The statistics of strategies cover all documents."""
         name = request.match_info["name"]
-        reader = self._reader(request, name)
-        if isinstance(reader, web.Response):
-            return reader
-        documents, client = reader
+        documents, client = self._reader(request, name)
         return await self._json(documents.conflicts(client, name), name)
 
     async def _json(self, asked: Awaitable[bytes | None], name: str) -> web.Response:
         try:
             body = await asked
         except DocumentsBusyError:
-            return self._busy()
+            raise RequestError(503, "documents-busy", BUSY) from None
         if body is None:
-            return self._problems.json(404, "no-document", f"there is no document {name!r} here")
+            raise RequestError(404, "no-document", f"there is no document {name!r} here")
         return web.Response(body=body, content_type="application/json")
 
-    def _reader(
-        self, request: web.Request, name: str
-    ) -> tuple[DocumentService, bytes] | web.Response:
-        """The documents and the client that may read this one, or an error response."""
+    def _documents(self) -> DocumentService:
+        if (documents := self._host.documents()) is None:
+            raise not_running(self._host.readiness())
+        return documents
+
+    def _reader(self, request: web.Request, name: str) -> tuple[DocumentService, bytes]:
+        """The documents and the client that may read this one. Raises RequestError."""
         if len(name) > NAME_MAX:
-            return self._problems.json(400, "name", f"a name has at most {NAME_MAX} characters")
+            raise RequestError(400, "name", f"a name has at most {NAME_MAX} characters")
         client = self._client(request, name)
-        documents = self._host.documents()
-        if isinstance(client, web.Response):
-            return client
-        if documents is None:
-            return self._not_running()
+        documents = self._documents()
         if not documents.allows(client, name, write=False):
-            return self._problems.json(403, "permission", MAY_NOT_READ)
+            raise RequestError(403, "permission", MAY_NOT_READ)
         return documents, client
 
-    def _client(self, request: web.Request, name: str) -> bytes | web.Response:
-        """The client that signed the token, or an error response."""
+    def _client(self, request: web.Request, name: str) -> bytes:
+        """The client that signed the token. Raises RequestError."""
         service = self._host.service()
         if service is None:
-            return self._not_running()
+            raise not_running(self._host.readiness())
         token = read_token(request.headers.get("Authorization", ""))
         now_ms = time.time_ns() // 1_000_000
         if token is None:
             text = "sign a read token with a client's key: run `dwcp doc token`"
-            return self._problems.json(401, "token", text)
+            raise RequestError(401, "token", text)
         # A token can be replayed by anyone who has seen it, so it must expire soon.
         if not now_ms < token.expires_ms <= now_ms + TOKEN_MS_MAX:
             text = "make a new token; it lasts an hour. If it is new, compare the machines' clocks"
-            return self._problems.json(401, "token-expired", text)
+            raise RequestError(401, "token-expired", text)
         known = service.is_client(token.client)
         # The signature covers the cluster and the document's name, so the token opens nothing else.
         message = token.signing_bytes(service.genesis.hash(), name)
         if not known or not service.verifier.verify(token.client, message, token.sig):
-            return self._problems.json(401, "token", "the token does not verify for this document")
+            raise RequestError(401, "token", "the token does not verify for this document")
         trust(request)
         return token.client
-
-    def _busy(self) -> web.Response:
-        text = "too many requests wait for this replica's documents: try later, or another replica"
-        return self._problems.json(503, "documents-busy", text)
-
-    def _not_running(self) -> web.Response:
-        return self._problems.not_running(self._host.readiness())
 
 
 async def _write(socket: FrameSocket, has_more: asyncio.Event, frames: _FrameSource) -> None:

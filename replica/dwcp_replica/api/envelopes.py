@@ -17,7 +17,7 @@ from dwcp.wire.hello import GatewayNote, RefusalNote, TraceNote
 from dwcp.wire.query import Query, QueryReply
 from dwcp.wire.watch import Pull
 from dwcp_replica.api.host import ClientService, Host
-from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
+from dwcp_replica.api.problems import BodyTooLargeError, RequestError, not_running, read_body
 from dwcp_replica.api.reply_routes import Answer, encode_answer
 from dwcp_replica.store.sessions import RefusalReason
 from dwcp_runtime.http_server import trust
@@ -68,24 +68,23 @@ def decode_frame(frame: bytes) -> _Frame | tuple[str, str]:
 class EnvelopeHandler:
     """Accepts envelopes in HTTP requests."""
 
-    def __init__(self, host: Host, problems: Problems) -> None:
+    def __init__(self, host: Host) -> None:
         self._host = host
-        self._problems = problems
 
     async def post(self, request: web.Request) -> web.Response:
         """Answer with a Reply, Busy or Rejected, or 504 when it takes too long."""
         if self._host.service() is None:
-            return self._problems.not_running(self._host.readiness())
+            raise not_running(self._host.readiness())
         timeout_ms = _timeout_ms(request.query.get("timeout_ms"))
         if timeout_ms is None:
             message = f"timeout_ms must be a number of milliseconds from 1 to {TIMEOUT_MS_MAX}"
-            return self._problems.json(400, "timeout", message)
+            raise RequestError(400, "timeout", message)
         try:
             decoded = decode_request(await read_body(request, MAX_ENVELOPE_BYTES))
         except BodyTooLargeError:
             decoded = TOO_LARGE
         if (service := self._host.service()) is None:  # it stopped during the upload
-            return self._problems.not_running(self._host.readiness())
+            raise not_running(self._host.readiness())
         if not isinstance(decoded, Envelope | Query):
             return _respond(service.unreadable(*decoded))
         answer = await _ask(service, decoded, timeout_ms)
@@ -94,7 +93,7 @@ class EnvelopeHandler:
                 f"not executed within {timeout_ms} ms, but it may be executed later: resend the "
                 "same envelope"
             )
-            return self._problems.json(504, "timeout", message)
+            raise RequestError(504, "timeout", message)
         # Only a reply shows that the caller had a valid signature. Anybody can get a refusal.
         if not isinstance(answer, Busy | Rejected):
             trust(request)

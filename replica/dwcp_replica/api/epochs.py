@@ -21,7 +21,7 @@ from dwcp.wire.epoch_chain import Records, first_page
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import Host
-from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
+from dwcp_replica.api.problems import RequestError, not_running, read_message
 from dwcp_runtime.http_server import take_turn
 from dwcp_runtime.wire.rekey import KeyRequest, NextKey
 from dwcp_runtime.wire.switch import AdminSwitch
@@ -41,50 +41,35 @@ _decode_order: Callable[[bytes], AdminSwitch | SitesOrder] = canonical_decoder_o
 class EpochsHandler:
     """Serves epoch records and accepts orders."""
 
-    def __init__(self, host: Host, problems: Problems) -> None:
+    def __init__(self, host: Host) -> None:
         self._host = host
-        self._problems = problems
 
     async def get(self, request: web.Request) -> web.Response:
         """The kept records of the epochs after `from`, at most 64, as MessagePack."""
         text = request.query.get("from", "0")
         if not text.isdecimal() or len(text) > 18:
-            return self._problems.json(400, "from", "from must be an epoch number")
+            raise RequestError(400, "from", "from must be an epoch number")
         records = self._host.certified()
         if records is None:
-            return self._problems.json(503, "not-running", "this replica is not running")
+            raise not_running(self._host.readiness())
         first = bisect_right(records, int(text), key=lambda one: one.record.epoch)
         body = msgspec.msgpack.encode(Records(first_page(records[first : first + RECORDS_MAX])))
         return web.Response(body=body, content_type=MESSAGE_PACK)
 
     async def keys(self, request: web.Request) -> web.Response:
         """This member's next key, signed with the old and new keys; or 409 with the reason."""
-        try:
-            key_request = _decode_request(await read_body(request, REQUEST_BYTES_MAX))
-        except BodyTooLargeError:
-            return self._problems.json(413, "too-large", "a request for a key has at most 4 KiB")
-        except msgspec.DecodeError as error:
-            return self._problems.json(
-                400, "malformed", f"not valid MessagePack for a request for a key: {error}"
-            )
+        key_request = await read_message(request, REQUEST_BYTES_MAX, _decode_request)
         next_key = self._host.next_key(key_request)
         if not isinstance(next_key, NextKey):
-            return self._problems.json(409, next_key[0], next_key[1])
+            raise RequestError(409, *next_key)
         return web.Response(body=msgspec.msgpack.encode(next_key), content_type=MESSAGE_PACK)
 
     async def post(self, request: web.Request) -> web.Response:
         """Accept an order of the admin or of sites. Answers 202, or 409 with the reason."""
-        try:
-            order = _decode_order(await read_body(request, ORDER_BYTES_MAX))
-        except BodyTooLargeError:
-            return self._problems.json(413, "too-large", "an order has at most 256 KiB")
-        except msgspec.DecodeError as error:
-            return self._problems.json(
-                400, "malformed", f"not valid MessagePack for an order: {error}"
-            )
+        order = await read_message(request, ORDER_BYTES_MAX, _decode_order)
         began_s = thread_time()
         if (problem := self._host.order(order)) is not None:
             if isinstance(order, SitesOrder):
                 await take_turn(request, 0, REFUSAL_FACTOR * (thread_time() - began_s))
-            return self._problems.json(409, problem[0], problem[1])
+            raise RequestError(409, *problem)
         return web.json_response({"status": "taken"}, status=202)

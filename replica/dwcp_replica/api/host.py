@@ -31,15 +31,6 @@ STOPPING = "stopping"
 """The readiness of a replica that was asked to stop."""
 
 
-class GenesisRefusedError(Exception):
-    """An offered genesis was refused and changed nothing; `status` is the HTTP status."""
-
-    def __init__(self, status: int, reason: str, message: str) -> None:
-        super().__init__(message)
-        self.status = status
-        self.reason = reason
-
-
 class ClientService(Protocol):
     """A running replica, as its clients see it."""
 
@@ -209,7 +200,7 @@ class Host(Protocol):
     def offer_genesis(self, offer: SignedGenesis, mac: bytes) -> SignedGenesis:
         """Store a genesis durably, and return it with this replica's signature.
 
-        Raises GenesisRefusedError.
+        Raises RequestError.
         """
         ...
 
@@ -243,7 +234,7 @@ class Host(Protocol):
         ...
 
     def invite(self, encoded: bytes, mac: bytes) -> None:
-        """Store an invitation durably. Raises GenesisRefusedError."""
+        """Store an invitation durably. Raises RequestError."""
         ...
 
     def order(self, order: AdminSwitch | SitesOrder) -> tuple[str, str] | None:

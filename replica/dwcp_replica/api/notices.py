@@ -10,7 +10,7 @@ from aiohttp import web
 
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.signing import SIGNATURE_BYTES
-from dwcp_replica.api.problems import BodyTooLargeError, Problems, read_body
+from dwcp_replica.api.problems import RequestError, read_body
 from dwcp_runtime.wire.notices import NONCE_HEADER, NOTICE_BYTES_MAX, put_signing_bytes
 
 KEPT_S: Final = 30.0
@@ -20,9 +20,8 @@ KEPT_S: Final = 30.0
 class NoticeHandler:
     """Keeps one notice in memory, without reading it."""
 
-    def __init__(self, site_key: bytes, problems: Problems) -> None:
+    def __init__(self, site_key: bytes) -> None:
         self._site_key = site_key
-        self._problems = problems
         self._notice = b""
         self._until_s = 0.0
         self._nonce = secrets.token_hex(16)
@@ -34,13 +33,10 @@ class NoticeHandler:
 
     async def put(self, request: web.Request) -> web.Response:
         """Replace the notice. Each nonce counts once, so nobody can put an old notice back."""
-        try:
-            body = await read_body(request, NOTICE_BYTES_MAX)
-        except BodyTooLargeError:
-            return self._problems.json(413, "too-large", "a notice has at most 32 KiB")
+        body = await read_body(request, NOTICE_BYTES_MAX)
         sig, notice = body[:SIGNATURE_BYTES], body[SIGNATURE_BYTES:]
         if not Ed25519Verifier.check(self._site_key, put_signing_bytes(self._nonce, notice), sig):
-            return self._problems.json(403, "permit", "sign the current nonce with the site's key")
+            raise RequestError(403, "permit", "sign the current nonce with the site's key")
         self._notice, self._until_s = notice, time.monotonic() + KEPT_S
         self._nonce = secrets.token_hex(16)
         return web.json_response({"status": "taken"})

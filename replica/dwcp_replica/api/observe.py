@@ -10,7 +10,7 @@ from aiohttp import web
 
 from dwcp_replica.api.host import STOPPING, Host
 from dwcp_replica.api.metrics import CONTENT_TYPE, ReplicaMetrics
-from dwcp_replica.api.problems import Problems
+from dwcp_replica.api.problems import RequestError
 from dwcp_runtime.probe_settings import QUERY
 from dwcp_runtime.readiness import KubeletProbes
 
@@ -21,9 +21,8 @@ NONCE_BYTES_MAX: Final = 64
 class ObserveHandler:
     """Serves the replica's health and status."""
 
-    def __init__(self, host: Host, problems: Problems, metrics: ReplicaMetrics) -> None:
+    def __init__(self, host: Host, metrics: ReplicaMetrics) -> None:
         self._host = host
-        self._problems = problems
         self._metrics = metrics
         self.kubelet = KubeletProbes(lambda: host.readiness() == STOPPING)
 
@@ -52,10 +51,10 @@ class ObserveHandler:
         try:
             nonce = bytes.fromhex(request.query.get("nonce", ""))
         except ValueError:
-            return self._problems.json(400, "nonce", "nonce is hexadecimal")
+            raise RequestError(400, "nonce", "nonce is hexadecimal") from None
         if len(nonce) > NONCE_BYTES_MAX:
             message = f"nonce has at most {NONCE_BYTES_MAX} bytes"
-            return self._problems.json(400, "nonce", message)
+            raise RequestError(400, "nonce", message)
         body = msgspec.json.encode(self._host.status())
         signature = self._host.sign_status(nonce + body)
         headers = {}

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Final, TypeVar
 
+import msgspec
 from aiohttp import web
 
 from dwcp.limits import transfer_ms
@@ -16,12 +17,32 @@ from dwcp_runtime.http_server import take_turn
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
+T = TypeVar("T")
 UPLOAD_S_MAX: Final = 30.0
 """The time for a body, in addition to the time for its bytes. It is also the longest pause."""
 
 
-class BodyTooLargeError(Exception):
+class RequestError(Exception):
+    """A request is refused. `Problems.middleware` counts it, and answers with this HTTP status."""
+
+    def __init__(self, status: int, reason: str, message: str) -> None:
+        super().__init__(message)
+        self.status = status
+        self.reason = reason
+
+
+def not_running(readiness: str | None) -> RequestError:
+    """The error of a replica that does not run, with its `Host.readiness`."""
+    return RequestError(
+        503, "not-running", f"this replica is not running: {readiness or 'starting'}"
+    )
+
+
+class BodyTooLargeError(RequestError):
     """The body of a request is longer than its limit."""
+
+    def __init__(self, bytes_max: int) -> None:
+        super().__init__(413, "too-large", f"this request may have at most {bytes_max} bytes")
 
 
 async def read_body(request: web.Request, bytes_max: int) -> bytes:
@@ -30,7 +51,7 @@ async def read_body(request: web.Request, bytes_max: int) -> bytes:
     Raises HTTPRequestTimeout. The port limits the memory of all bodies together.
     """
     if (request.content_length or 0) > bytes_max:
-        raise BodyTooLargeError
+        raise BodyTooLargeError(bytes_max)
     body = bytearray()
     try:
         # A caller that sends slowly must not hold its memory forever. The size is checked again,
@@ -41,11 +62,19 @@ async def read_body(request: web.Request, bytes_max: int) -> bytes:
                 ends_s = (limit.when() or 0) + transfer_ms(len(chunk)) / 1000
                 limit.reschedule(min(ends_s, asyncio.get_running_loop().time() + UPLOAD_S_MAX))
                 if len(body) > bytes_max:
-                    raise BodyTooLargeError
+                    raise BodyTooLargeError(bytes_max)
     except TimeoutError:
         raise web.HTTPRequestTimeout from None
     await take_turn(request, len(body))
     return bytes(body)
+
+
+async def read_message(request: web.Request, bytes_max: int, decode: Callable[[bytes], T]) -> T:
+    """The request's decoded body. Raises RequestError."""
+    try:
+        return decode(await read_body(request, bytes_max))
+    except msgspec.DecodeError as error:
+        raise RequestError(400, "malformed", f"not valid MessagePack here: {error}") from None
 
 
 class Problems:
@@ -54,24 +83,21 @@ class Problems:
     def __init__(self, metrics: ReplicaMetrics) -> None:
         self._metrics = metrics
 
-    def json(self, status: int, reason: str, message: str) -> web.Response:
+    def _json(self, status: int, reason: str, message: str) -> web.Response:
         """An error response; `reason` is a reason code."""
         self._metrics.refused(reason)
         return web.json_response({"error": reason, "message": message}, status=status)
 
-    def not_running(self, reason: str | None) -> web.Response:
-        """The error response of a replica that does not run, with its `Host.readiness`."""
-        message = f"this replica is not running: {reason or 'not running'}"
-        return self.json(503, "not-running", message)
-
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Give errors of the router (no such path, wrong method) the same form.
+        """Give our errors and those of the router (no such path, wrong method) the same form.
 
         A client may hang up at any time, even while its connection becomes a WebSocket.
         """
         try:
             return await handler(request)
+        except RequestError as error:
+            return self._json(error.status, error.reason, str(error))
         except ConnectionError:
             return web.Response()  # never sent, but aiohttp logs a traceback without it
         except web.HTTPException as error:
@@ -79,7 +105,7 @@ class Problems:
                 raise
             reason = error.reason.lower().replace(" ", "-")
             message = f"{request.method} {request.path}: {error.reason}"
-            response = self.json(error.status, reason, message)
+            response = self._json(error.status, reason, message)
             if "Allow" in error.headers:
                 response.headers["Allow"] = error.headers["Allow"]
             return response

@@ -18,7 +18,7 @@ from dwcp_replica.api.host import Host
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.notices import NoticeHandler
 from dwcp_replica.api.observe import ObserveHandler
-from dwcp_replica.api.problems import Problems
+from dwcp_replica.api.problems import Problems, RequestError
 from dwcp_runtime.addresses import is_same_host
 from dwcp_runtime.http_server import Handler, HttpServer, doubt, runner_of
 from dwcp_runtime.wire.notices import NOTICE_PATH
@@ -37,11 +37,11 @@ class ApiServer:
         site_key: bytes | None = None,
     ) -> None:
         self._host = host
-        problems = self._problems = Problems(metrics)
-        self._connect = ConnectHandler(host, problems, metrics, on_trace)
-        envelopes = EnvelopeHandler(host, problems)
-        bootstrap = BootstrapHandler(host, problems)
-        observe = ObserveHandler(host, problems, metrics)
+        problems = Problems(metrics)
+        self._connect = ConnectHandler(host, metrics, on_trace)
+        envelopes = EnvelopeHandler(host)
+        bootstrap = BootstrapHandler(host)
+        observe = ObserveHandler(host, metrics)
         self.kubelet = observe.kubelet
         app = web.Application(middlewares=[problems.middleware, self._guard])
         app.router.add_get("/healthz", observe.healthz)
@@ -54,20 +54,20 @@ class ApiServer:
         app.router.add_put("/dwcp/v1/genesis", bootstrap.put)
         app.router.add_put("/dwcp/v1/join", bootstrap.join)
         if site_key is not None:
-            notices = NoticeHandler(site_key, problems)
+            notices = NoticeHandler(site_key)
             app.router.add_get(NOTICE_PATH, notices.get)
             app.router.add_put(NOTICE_PATH, notices.put)
-        epochs = EpochsHandler(host, problems)
+        epochs = EpochsHandler(host)
         app.router.add_get("/dwcp/v1/epochs", epochs.get)
         app.router.add_post("/dwcp/v1/orders", epochs.post)
-        backup = BackupHandler(host, problems)
+        backup = BackupHandler(host)
         app.router.add_get("/dwcp/v1/backup", backup.get)
         app.router.add_get("/dwcp/v1/backup/documents", backup.documents)
         app.router.add_get("/dwcp/v1/backup/witness", backup.witness)
         app.router.add_post("/dwcp/v1/keys", epochs.keys)
         app.router.add_post("/dwcp/v1/envelopes", envelopes.post)
         app.router.add_get("/dwcp/v1/connect", self._connect.get)
-        self._documents = DocumentsHandler(host, problems, metrics)
+        self._documents = DocumentsHandler(host, metrics)
         self._documents.routes(app)
         app.router.add_route("*", "/v3/{path:.*}", problems.etcd_path)
         inside = web.Application()
@@ -89,7 +89,7 @@ class ApiServer:
                 message = (
                     "a site's member shows its metrics only on its own host: scrape them there"
                 )
-                return self._problems.json(403, "permission", message)
+                raise RequestError(403, "permission", message)
         return await handler(request)
 
     async def start(self, host: str, port: int, context: ssl.SSLContext) -> None:

@@ -31,7 +31,7 @@ from dwcp.wire.records import (
     version_problem,
 )
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH
-from dwcp_replica.api.host import GenesisRefusedError
+from dwcp_replica.api.problems import RequestError
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.faults import ForeignDirectory, GenesisConflict
 from dwcp_replica.node.config import NodeConfig
@@ -62,7 +62,7 @@ class MemberGenesis:
     def offer(self, offer: SignedGenesis, mac: bytes) -> SignedGenesis:
         """Check an offered genesis, sign it, store it durably; return what is stored now.
 
-        Raises GenesisRefusedError.
+        Raises RequestError.
         """
         # A genesis names its own admin key, so its signatures prove nothing yet. Without the token,
         # the first caller to reach a new replica could take it over.
@@ -70,36 +70,36 @@ class MemberGenesis:
         stored = self._directory.genesis
         # Signing a second genesis would let two clusters claim this member.
         if stored is not None and stored.record != offer.record:
-            raise GenesisRefusedError(
+            raise RequestError(
                 409,
                 "genesis-conflict",
                 "this member has another genesis already: "
                 "offer that one, or use a new member with an empty directory",
             )
         if fault := check_genesis(offer, self._verifier) or version_problem(offer.record.version):
-            raise GenesisRefusedError(400, "genesis-invalid", fault)
+            raise RequestError(400, "genesis-invalid", fault)
         if (fault := self._foreign_reason(offer.record)) is not None:
-            raise GenesisRefusedError(409, "genesis-foreign", fault)
+            raise RequestError(409, "genesis-foreign", fault)
         # The signature leaves only after it is stored, so a crash cannot make us sign another one.
         return self._store(self._signed(offer))
 
     def invite(self, encoded: bytes, mac: bytes) -> None:
         """Check an invitation to a running cluster, and store it durably.
 
-        Raises GenesisRefusedError.
+        Raises RequestError.
         """
         self._check_mac(b"join" + hashlib.sha256(encoded).digest(), mac)
         try:
             invitation = _decode_invitation(encoded)
         except msgspec.DecodeError as error:
             message = f"not valid MessagePack for an Invitation: {error}"
-            raise GenesisRefusedError(400, "malformed", message) from None
+            raise RequestError(400, "malformed", message) from None
         if self._directory.genesis is not None:
             if self._directory.genesis.record == invitation.genesis.record:
                 return  # invited before
-            raise GenesisRefusedError(409, "genesis-conflict", "this replica has another genesis")
+            raise RequestError(409, "genesis-conflict", "this replica has another genesis")
         if (fault := self._invitation_fault(invitation)) is not None:
-            raise GenesisRefusedError(409, "invitation", fault)
+            raise RequestError(409, "invitation", fault)
         if invitation.anchor is None and self._config.site_key is None:
             _log.warning("invitation-without-anchor")
         self._directory.store_invitation(encoded)
@@ -152,7 +152,7 @@ class MemberGenesis:
     def _check_mac(self, message: bytes, mac: bytes) -> None:
         token = self._config.token
         if token is None:
-            raise GenesisRefusedError(
+            raise RequestError(
                 403,
                 "token-mac",
                 "this member was started without --token-file, so it cannot authenticate a genesis",
@@ -161,9 +161,7 @@ class MemberGenesis:
         # Compared in constant time, so that the timing does not reveal the MAC.
         if not hmac.compare_digest(expected, mac):
             _log.warning("genesis-refused", extra={"reason": "token-mac"})
-            raise GenesisRefusedError(
-                403, "token-mac", "the token MAC does not match this member's token"
-            )
+            raise RequestError(403, "token-mac", "the token MAC does not match this member's token")
 
     def _is_our_cluster(self, record: EpochRecord) -> bool:
         """Each site chooses its own namespace."""
@@ -210,7 +208,7 @@ class MemberGenesis:
         try:
             stored = self._directory.store_genesis(signed)
         except GenesisConflict as conflict:
-            raise GenesisRefusedError(409, "genesis-conflict", str(conflict)) from None
+            raise RequestError(409, "genesis-conflict", str(conflict)) from None
         self._note_complete(stored)
         return stored
 

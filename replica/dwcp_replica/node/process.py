@@ -22,8 +22,9 @@ from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.records import EpochRecord, Identity, SignedGenesis, scope_of
 from dwcp.wire.sites import SitesOrder
 from dwcp.wire.status import EvidenceView, Phase, StatusView
-from dwcp_replica.api.host import STOPPING, GenesisRefusedError
+from dwcp_replica.api.host import STOPPING
 from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.api.problems import RequestError
 from dwcp_replica.api.server import ApiServer
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.durable.datadir import DataDirectory
@@ -360,24 +361,24 @@ class ReplicaProcess:
         return None if self._genesis is None else self._genesis.genesis
 
     def offer_genesis(self, offer: SignedGenesis, mac: bytes) -> SignedGenesis:
-        """Accept a genesis. Raises GenesisRefusedError."""
+        """Accept a genesis. Raises RequestError."""
         if self._genesis is None:
-            raise GenesisRefusedError(503, "refused", self.refusal or "starting")
+            raise RequestError(503, "refused", self.refusal or "starting")
         try:
             return self._genesis.offer(offer, mac)
         except LocalFault as fault:
             raise self._failed(fault) from fault
 
-    def _failed(self, fault: LocalFault) -> GenesisRefusedError:
+    def _failed(self, fault: LocalFault) -> RequestError:
         """The disk failed. Report it to the caller and end the process."""
         self._fault = fault
         self.stop()
-        return GenesisRefusedError(500, "disk", str(fault))
+        return RequestError(500, "disk", str(fault))
 
     def invite(self, encoded: bytes, mac: bytes) -> None:
-        """Accept an invitation. Raises GenesisRefusedError."""
+        """Accept an invitation. Raises RequestError."""
         if self._genesis is None:
-            raise GenesisRefusedError(503, "refused", self.refusal or "starting")
+            raise RequestError(503, "refused", self.refusal or "starting")
         try:
             self._genesis.invite(encoded, mac)
         except LocalFault as fault:

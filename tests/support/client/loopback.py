@@ -23,7 +23,6 @@ from dwcp.wire.reports import DiskReport
 from dwcp.wire.watch import Page, Pull
 from dwcp_replica.api.connect import ConnectHandler
 from dwcp_replica.api.metrics import ReplicaMetrics
-from dwcp_replica.api.problems import Problems
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.consensus.log.shares import KeyOwners, shares_of
 from dwcp_replica.node.clients.pending_pulls import PendingPulls
@@ -54,7 +53,7 @@ class LoopbackMember:
         self.asked = 0
         self.alter: Callable[[Reply], Reply] | None = None
         metrics = ReplicaMetrics()
-        self.handler = ConnectHandler(self, Problems(metrics), metrics)
+        self.handler = ConnectHandler(self, metrics)
         self.runner: web.AppRunner | None = None
         self.port = free_port()
         self.tls, self.certificate = server_tls(me)

@@ -36,7 +36,7 @@ from dwcp.wire.records import (
 from dwcp.wire.watch import Pull
 from dwcp_replica.api import connect
 from dwcp_replica.api.envelopes import decode_frame, decode_request
-from dwcp_replica.api.host import GenesisRefusedError
+from dwcp_replica.api.problems import RequestError
 from dwcp_replica.consensus.effects import FromPeer, MessageRefused
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.net import hello as peer_hello
@@ -331,7 +331,7 @@ def bootstrap(path: Path) -> list[Target]:
         mac = hmac.digest(TOKEN, b"genesis" + offer.record.hash(), hashlib.sha256)
         try:
             keeper.offer(offer, mac)
-        except GenesisRefusedError:
+        except RequestError:
             assert directory.genesis is None
             return "refused"
         raise AssertionError(f"taken: {offer}")
