@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import io
 import json
 import re
-import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import starmap
 from typing import Final
 
 import click
@@ -106,27 +105,17 @@ def table(
 
     Headings are printed in upper case. The columns from number `right_from` on are right-aligned.
     """
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
+    from rich.cells import cell_len
 
     lines = [] if headings is None else [[heading.upper() for heading in headings]]
     lines += ([cell_text(value) for value in row] for row in rows)
-    if not lines:
-        return ""
-    # rich pads each cell to the widest of its column. One long value in the last column would
-    # make every line that long, so that column is added afterwards.
-    ends = [line.pop() if right_from is None else "" for line in lines]
-    grid = Table.grid(padding=(0, 2))
-    for number in range(len(lines[0])):
-        is_right = right_from is not None and number >= right_from
-        grid.add_column(justify="right" if is_right else "left", no_wrap=True)
-    for line in lines:
-        grid.add_row(*(Text(cell) for cell in line))
-    out = io.StringIO()
-    Console(file=out, width=sys.maxsize, height=1, color_system=None).print(grid)
-    starts = out.getvalue().split("\n")[:-1]
-    return "\n".join(f"{start}  {end}".rstrip() for start, end in zip(starts, ends, strict=True))
+    widths = [max(map(cell_len, column)) for column in zip(*lines, strict=True)]
+
+    def padded(number: int, cell: str) -> str:
+        gap = " " * (widths[number] - cell_len(cell))
+        return gap + cell if right_from is not None and number >= right_from else cell + gap
+
+    return "\n".join("  ".join(starmap(padded, enumerate(line))).rstrip() for line in lines)
 
 
 def row_text(row: Mapping[str, object]) -> str:
