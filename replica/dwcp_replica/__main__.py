@@ -10,8 +10,9 @@ import signal
 import ssl
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
-from typing import Final, get_args
+from typing import Any, Final, get_args
 
 import click
 
@@ -37,18 +38,6 @@ SWITCH_INTERVAL_S: Final = 0.0005
 """How long a worker thread waits before the event loop must release the interpreter lock."""
 
 _log = logging.getLogger("dwcp_replica")
-
-
-class _AddressType(click.ParamType[Address]):
-    name = "host:port"
-
-    def convert(
-        self, value: str | Address, param: click.Parameter | None, ctx: click.Context | None
-    ) -> Address:
-        try:
-            return value if isinstance(value, Address) else Address.parse(value)
-        except ValueError as error:
-            self.fail(str(error), param, ctx)
 
 
 def _token(path: Path | None) -> bytes | None:
@@ -78,6 +67,7 @@ def _require(context: click.Context, _: click.Parameter, machines: list[tuple[st
         context.exit(EXIT_MACHINE)
 
 
+_address = partial(click.option, type=Address.parse, metavar="HOST:PORT")
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
@@ -100,8 +90,8 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
 @click.option("--name", required=True, help="Name of this member; never reused.")
 @click.option("--cluster", required=True, help="Name of the cluster.")
 @click.option("--namespace", required=True, help="Namespace of the cluster.")
-@click.option("--client-listen", type=_AddressType(), required=True, help="HOST:PORT for clients.")
-@click.option("--peer-listen", type=_AddressType(), required=True, help="HOST:PORT for members.")
+@_address("--client-listen", required=True, help="The address for clients.")
+@_address("--peer-listen", required=True, help="The address for members.")
 @click.option(
     "--token-file",
     type=_FILE,
@@ -128,7 +118,7 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
     help="For a URL: this member's tls.crt and tls.key, and the server's certificate as ca.crt.",
 )
 @click.option("--site-key", type=bytes.fromhex, metavar="HEX", help="Public key of its site.")
-@click.option("--metrics-listen", type=_AddressType(), help="HOST:PORT that serves only /metrics.")
+@_address("--metrics-listen", help="An address that serves only /metrics.")
 @click.option(
     "--require",
     type=(str, int),
@@ -139,43 +129,21 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
     help="Start only if this machine (MODULE:CLASS) has this version.",
 )
 def _command(
-    data: Path,
-    name: str,
-    cluster: str,
-    namespace: str,
-    client_listen: Address,
-    peer_listen: Address,
     token_file: Path | None,
     log_format: LogFormat,
-    log_bytes: int | None,
-    log_retention_bytes: int,
-    restore: str | None,
-    restore_tls: Path | None,
-    site_key: bytes | None,
-    metrics_listen: Address | None,
     client_tls_certificate: Path | None,
     client_tls_key: Path | None,
+    **fields: Any,
 ) -> int:
     """Run one replica of a DWCP cluster."""
     config = NodeConfig(
-        data=data,
-        name=name,
-        cluster=cluster,
-        namespace=namespace,
-        client_listen=client_listen,
-        peer_listen=peer_listen,
         token=_token(token_file),
         client_tls_files=_tls_files(client_tls_certificate, client_tls_key),
         stay_on_refusal=os.environ.get("DWCP_STAY_ON_REFUSAL") == "1",
-        is_copy=_is_restored_pod(namespace),
-        log_bytes=log_bytes,
-        log_retention_bytes=log_retention_bytes,
-        restore=restore,
-        restore_tls=restore_tls,
-        site_key=site_key,
-        metrics_listen=metrics_listen,
+        is_copy=_is_restored_pod(fields["namespace"]),
+        **fields,  # the other options are named like its fields
     )
-    configure_logging(log_format, replica=name)
+    configure_logging(log_format, replica=config.name)
     return _run(config)
 
 
