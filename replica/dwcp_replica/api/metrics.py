@@ -87,6 +87,15 @@ class ReplicaMetrics:
     def _counter(self, name: str, about: str, labels: tuple[str, ...] = ()) -> Counter:
         return Counter(f"dwcp_{name}", about, labels, registry=self.registry)
 
+    def _histogram(
+        self,
+        name: str,
+        about: str,
+        labels: tuple[str, ...] = (),
+        buckets: tuple[float, ...] = _COMMIT_BUCKETS_S,
+    ) -> Histogram:
+        return Histogram(f"dwcp_{name}", about, labels, registry=self.registry, buckets=buckets)
+
     def _make_progress(self) -> None:
         self.epoch = self._gauge("epoch", "Epoch in force.")
         self.clock_skew = self._gauge(
@@ -108,7 +117,7 @@ class ReplicaMetrics:
         self.stable_checkpoint = self._gauge("stable_checkpoint", "Highest stable checkpoint.")
         self.pending = self._gauge("pending_requests", "Requests that are not executed yet.")
         self.revision = self._gauge("store_revision", "Revision of the key store.")
-        self._declare_store()
+        self._make_store()
         self.pre_prepare_log_size = self._gauge(
             "pre_prepare_log_size", "Log entries above the stable checkpoint."
         )
@@ -197,9 +206,13 @@ class ReplicaMetrics:
     def _make_links(self) -> None:
         self._links = {
             "rtt_us": self._gauge("link_rtt_seconds", "Round trip to a member.", ("peer",)),
-            "jitter_us": self._gauge("link_jitter_seconds", "Its mean change.", ("peer",)),
+            "jitter_us": self._gauge(
+                "link_jitter_seconds", "Mean change of the round trip to a member.", ("peer",)
+            ),
             "loss": self._gauge("link_loss_ratio", "Share of segments sent again.", ("peer",)),
-            "rate_bps": self._gauge("link_rate_bits_per_second", "Achieved rate.", ("peer",)),
+            "rate_bps": self._gauge(
+                "link_rate_bits_per_second", "Rate achieved to a member.", ("peer",)
+            ),
         }
         self._peers = {
             "last_contact_ms": self._gauge(
@@ -213,12 +226,10 @@ class ReplicaMetrics:
             "1 while a member is suspected; see the status.",
             ("peer",),
         )
-        self.mode_latency = Histogram(
-            "dwcp_v3_mode_latency_seconds",
+        self.mode_latency = self._histogram(
+            "v3_mode_latency_seconds",
             "From an envelope's arrival here until it was executed here, by the mode that runs.",
             ("mode",),
-            buckets=_COMMIT_BUCKETS_S,
-            registry=self.registry,
         )
         self.reports = self._counter("network_reports", "Reports of its network sent to the log.")
         self.placements = self._counter(
@@ -245,7 +256,7 @@ class ReplicaMetrics:
             if value is not None:
                 gauge.labels(peer).set(value / 1e6 if name.endswith("_us") else value)
 
-    def _declare_store(self) -> None:
+    def _make_store(self) -> None:
         self.store_size = self._gauge("store_size_bytes", "Size of the store's data and history.")
         self.store_data = self._gauge("store_data_bytes", "Size of the store without its history.")
         self.store_quota = self._gauge("store_quota_bytes", "Quota of the store.")
@@ -295,19 +306,14 @@ class ReplicaMetrics:
         self._invalid = self._counter("rejected", "Invalid or forbidden requests.", ("reason",))
         self.queries = self._counter("queries", "Reads that bypass the log, by outcome.", ("got",))
         self.connections = self._gauge("client_connections", "Open client WebSockets.")
-        self.commit_seconds = Histogram(
-            "dwcp_commit_seconds",
-            "From an envelope's arrival here until it was executed here.",
-            buckets=_COMMIT_BUCKETS_S,
-            registry=self.registry,
+        self.commit_seconds = self._histogram(
+            "commit_seconds", "From an envelope's arrival here until it was executed here."
         )
 
-        self.phase_seconds = Histogram(
-            "dwcp_phase_seconds",
+        self.phase_seconds = self._histogram(
+            "phase_seconds",
             "From an entry's acceptance to its first certificate, and from there to final.",
             ("phase",),
-            buckets=_COMMIT_BUCKETS_S,
-            registry=self.registry,
         )
 
     def _make_process(self) -> None:
@@ -335,17 +341,15 @@ class ReplicaMetrics:
             "data_directory_refusals", "Processes refused this replica's directory since its start."
         )
         self.wal_damage = self._counter("wal_damage", "Damage found in the log.", ("kind",))
-        self.fsync_seconds = Histogram(
-            "dwcp_wal_fsync_seconds",
+        self.fsync_seconds = self._histogram(
+            "wal_fsync_seconds",
             "Writing and syncing one group of records.",
             buckets=_FSYNC_BUCKETS_S,
-            registry=self.registry,
         )
-        self.group_records = Histogram(
-            "dwcp_wal_group_records",
+        self.group_records = self._histogram(
+            "wal_group_records",
             "Records that shared one sync.",
             buckets=(1, 2, 4, 8, 16, 32, 64, 128, 256, 1024),
-            registry=self.registry,
         )
 
     def _make_documents(self) -> None:
@@ -357,11 +361,9 @@ class ReplicaMetrics:
         self.avg_sync_latency = self._gauge(
             "avg_sync_latency", "Mean duration of a document sync, in seconds."
         )
-        self.sync_latency_seconds = Histogram(
-            "dwcp_sync_latency_seconds",
+        self.sync_latency_seconds = self._histogram(
+            "sync_latency_seconds",
             "Time from noticing that a peer's version differs until both are in sync.",
-            buckets=_COMMIT_BUCKETS_S,
-            registry=self.registry,
         )
         self.conflict_count = self._gauge(
             "conflict_count", "Conflicts that were shown to somebody here, each once."
@@ -453,10 +455,16 @@ class ComponentCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """The samples for Prometheus."""
-        done = CounterMetricFamily(f"{_NAME}_operations", "Operations.", labels=["component"])
-        failed = CounterMetricFamily(f"{_NAME}_errors", "Refusals, failures.", labels=["component"])
+        done = CounterMetricFamily(
+            f"{_NAME}_operations", "Operations of a component.", labels=["component"]
+        )
+        failed = CounterMetricFamily(
+            f"{_NAME}_errors", "Refusals and failures of a component.", labels=["component"]
+        )
         took = HistogramMetricFamily(
-            f"{_NAME}_latency_seconds", "Of one operation.", labels=["component"]
+            f"{_NAME}_latency_seconds",
+            "Duration of one operation of a component.",
+            labels=["component"],
         )
         for component in self._components:
             labels = [component.name]
