@@ -11,10 +11,11 @@ from collections import abc
 from collections.abc import Callable
 from functools import cache, wraps
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, Protocol, TypeVar, Union, get_args, get_origin
 
 _Class = TypeVar("_Class", bound=type)
 _ALSO: Final[dict[type, tuple[type, ...]]] = {bytes: (bytearray, memoryview), float: (int,)}
+_PROTOCOL: Final[object] = Protocol
 _COLLECTIONS: Final = (abc.Sequence, abc.Collection, list, tuple, set, frozenset)
 
 
@@ -104,7 +105,7 @@ def _fits(value: Any, hint: Any) -> bool:
         items = parts if origin is tuple and ... not in parts else parts[:1]
         return is_collection and all(any(_fits(one, item) for item in items) for one in value)
     kind = origin or hint
-    if kind is Any or not isinstance(kind, type) or getattr(kind, "_is_protocol", False):
+    if kind is Any or not isinstance(kind, type) or _PROTOCOL in kind.__bases__:
         return True  # such as a type variable
     if isinstance(value, bool) and kind in (int, float):
         return False

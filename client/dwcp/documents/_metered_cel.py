@@ -14,11 +14,12 @@ import json
 import operator
 import re
 from collections.abc import Callable, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 import celpy
-from celpy import celtypes, evaluation
+import re2  # comes with cel-python
+from celpy import celtypes
 from celpy.adapter import CELJSONEncoder, json_to_cel
 from celpy.celparser import CELParseError
 from celpy.evaluation import CELEvalError, Evaluator
@@ -135,10 +136,13 @@ class _Metered(Evaluator):  # type: ignore[misc, unused-ignore]
         super().__init__(ast, activation=activation)
         self._steps = steps
 
-    def _visit_tree(self, tree: Any) -> Any:  # `visit` does not see most nodes
+    def visit_children(self, tree: Any) -> Any:  # the library's method bypasses `visit`
+        return [self.visit(one) if hasattr(one, "children") else one for one in tree.children]
+
+    def visit(self, tree: Any) -> Any:
         self._steps.take(1)
         self._steps.forget()
-        result = super()._visit_tree(tree)
+        result = super().visit(tree)
         self._steps.take_for(result)
         return result
 
@@ -166,6 +170,17 @@ class _Metered(Evaluator):  # type: ignore[misc, unused-ignore]
         return checked
 
 
+@cache
+def is_metered() -> bool:
+    """False if the installed library gets past `_Metered`, which would remove the limit."""
+    try:
+        # This stays within its steps only if the nodes inside the macro are not counted.
+        Expression("values.all(a, a == 0)", 300).evaluate([0] * 30)
+    except BadValue as error:
+        return "needs more" in str(error) and hasattr(Evaluator, "build_ss_macro_eval")
+    return False
+
+
 def _of_numbers(function: Callable[[Any, Any], Any], left: Any, right: Any) -> Any:
     """CEL has `*` and `%` only for numbers. Python would repeat or format a string."""
     if isinstance(left, str | bytes | list) or isinstance(right, str | bytes | list):
@@ -191,7 +206,6 @@ def _short(text: str) -> str:
 
 
 def _matches(steps: _Steps, text: str, pattern: str) -> Any:
-    re2 = vars(evaluation)["re2"]
     options = re2.Options()
     options.max_mem, options.log_errors, options.never_capture = PATTERN_BYTES_MAX, False, True
     steps.take(2 * len(pattern))

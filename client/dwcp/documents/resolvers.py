@@ -49,9 +49,11 @@ def cel_resolver(name: str, expression: str, steps_max: int = STEPS_MAX) -> Cust
     try:
         import celpy  # noqa: F401
 
-        from dwcp.documents._metered_cel import Expression
+        from dwcp.documents._metered_cel import Expression, is_metered
     except ImportError:
         raise ResolverError("CEL is not installed: pip install cel-python") from None
+    if not is_metered():
+        raise ResolverError("this version of cel-python is not supported: install 0.5")
     if len(expression.encode()) > EXPRESSION_MAX:
         raise ResolverError(f"a CEL expression has at most {EXPRESSION_MAX} bytes")
     try:

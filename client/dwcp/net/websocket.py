@@ -16,7 +16,7 @@ from typing import Final, cast
 from websockets.client import ClientProtocol
 from websockets.exceptions import PayloadTooBig
 from websockets.frames import Close, Frame, Opcode
-from websockets.protocol import State
+from websockets.protocol import Protocol, Side, State
 from websockets.uri import parse_uri
 
 from dwcp import system
@@ -63,6 +63,9 @@ class WebSocket(asyncio.Protocol):
 
         `trust` has the authorities to accept, or is the SHA-256 of the certificate.
         """
+        # It is not documented. Without this check, its absence would look like an outage.
+        if not hasattr(Protocol(Side.CLIENT), "parser_exc"):
+            raise RuntimeError("this version of websockets is not supported: install 16")
         with frame_rules.connecting():
             uri = parse_uri(url.replace("http", "ws", 1))
             self._core = ClientProtocol(uri, max_size=MAX_FRAME_BYTES)

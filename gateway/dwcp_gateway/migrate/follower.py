@@ -16,7 +16,7 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing, suppress
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -45,7 +45,7 @@ HISTORY_S: Final = 300.0
 BYTES_WAITING_MAX: Final = 16 * 1024 * 1024
 _PERMANENT: Final = (Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
 _log = logging.getLogger(__name__)
-_Changes: TypeAlias = "asyncio.Queue[pb.WatchResponse | Exception]"
+_Changes = ResponseQueue[pb.WatchResponse | Exception]
 
 
 class Position(msgspec.Struct, frozen=True):
@@ -206,7 +206,7 @@ class Follower:
             while True:
                 batch = [await self._waiting.get()]
                 while not self._waiting.empty():
-                    batch.append(self._waiting.get_nowait())
+                    batch.append(await self._waiting.get())
                 events: list[Event] = []
                 revision = 0
                 for answer in batch:

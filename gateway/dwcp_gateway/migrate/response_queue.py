@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final, TypeVar
+from typing import Final, Generic, TypeVar
 
 from google.protobuf.message import Message
 
@@ -13,24 +13,27 @@ OBJECT_BYTES: Final = 16 * 1024
 _Item = TypeVar("_Item")
 
 
-class ResponseQueue(asyncio.Queue[_Item]):
+class ResponseQueue(Generic[_Item]):
     """Is full from `bytes_max` on. Items must not change while they wait."""
 
     def __init__(self, bytes_max: int) -> None:
-        super().__init__()
-        self._room_bytes = bytes_max
+        self._items = asyncio.Queue[_Item]()
+        self._room_bytes, self._taken = bytes_max, asyncio.Event()
+        self.empty = self._items.empty
 
-    def full(self) -> bool:
-        """True if `put` has to wait."""
-        return self._room_bytes <= 0
-
-    def _put(self, item: _Item) -> None:
+    async def put(self, item: _Item) -> None:
+        """Add an item, as soon as the queue is not full."""
+        while self._room_bytes <= 0:
+            self._taken.clear()
+            await self._taken.wait()
         self._room_bytes -= size_bytes(item)
-        super()._put(item)
+        self._items.put_nowait(item)
 
-    def _get(self) -> _Item:
-        item = super()._get()
+    async def get(self) -> _Item:
+        """Take the oldest item. This waits only if the queue is empty."""
+        item = await self._items.get()
         self._room_bytes += size_bytes(item)
+        self._taken.set()
         return item
 
 

@@ -24,7 +24,7 @@ PROGRESS_S: Final = 0.05
 DRAIN_S: Final = 5.0
 """How long the old leader may take to deliver its remaining events."""
 
-_Answers = asyncio.Queue[pb.WatchResponse | Exception | None]
+_Answers = ResponseQueue[pb.WatchResponse | Exception | None]
 
 
 async def watch(

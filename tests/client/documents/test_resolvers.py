@@ -168,3 +168,15 @@ def test_without_the_package_the_message_says_what_to_install(
     monkeypatch.setitem(__import__("sys").modules, "celpy", None)
     with pytest.raises(ResolverError, match="pip install cel-python"):
         cel_resolver("any", "values[0]")
+
+
+@pytest.mark.parametrize("hook", ["visit", "visit_children", "sub_evaluator"])
+def test_a_library_that_bypasses_the_count_of_steps_is_refused(
+    hook: str, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    cel = pytest.importorskip("dwcp.documents._metered_cel")
+    monkeypatch.delattr(cel._Metered, hook)  # as if the library no longer called it
+    cel.is_metered.cache_clear()
+    request.addfinalizer(cel.is_metered.cache_clear)
+    with pytest.raises(ResolverError, match="not supported"):
+        cel_resolver("first", "values[0]")
