@@ -96,7 +96,7 @@ class Driver:
         self.releases: set[Callable[[], asyncio.Future[Answered]]] = set()
         """`close` calls each, and waits for the answer to the request that it has submitted."""
         self.advice = "Check `dwcp status`"
-        self._genesis = genesis
+        self.genesis, self.public_key = genesis, key.public_key
         self._deadline_ms = deadline_ms
         verifier, seed = Ed25519Verifier(), secrets.token_bytes(SEED_BYTES)
         self._core = SessionCore(genesis, key, verifier, limits, seed)
@@ -252,7 +252,7 @@ class Driver:
         from dwcp.documents._sync.hooks import Hooks
 
         return Hooks(
-            genesis=self._genesis,
+            genesis=self.genesis,
             signer=self._key,
             verifier=Ed25519Verifier(),
             checker=self._core.checker,
@@ -335,7 +335,7 @@ class Driver:
 
     def header_of(self, answered: Answered) -> Header:
         """The header of an answer."""
-        return Header(self._genesis.cluster_id, answered.revision, answered.index, answered.receipt)
+        return Header(self.genesis.cluster_id, answered.revision, answered.index, answered.receipt)
 
     def submit(
         self,
@@ -392,16 +392,6 @@ class Driver:
         lies = {m: f"{what} (a watch)" for m, what in self._watches.core.lies.items()}
         lies |= {m: lie.describe() for m, lie in self._core.lies.items()}
         return {names[m].name: lie for m, lie in sorted(lies.items())}
-
-    @property
-    def genesis(self) -> EpochRecord:
-        """The genesis record, which names the first members."""
-        return self._genesis
-
-    @property
-    def public_key(self) -> bytes:
-        """This client's public key."""
-        return self._key.public_key
 
     @property
     def record(self) -> EpochRecord:
@@ -584,9 +574,8 @@ class Driver:
 
     def _on_lie(self, member: int, description: str) -> None:
         name = self._core.checker.peers[member].name
-        if (
-            name not in self._reported_liars
-        ):  # one line per member, so that a liar cannot flood the log
+        # One line per member, so that a liar cannot flood the log.
+        if name not in self._reported_liars:
             self._reported_liars.add(name)
             _log.warning("member %s lied: it %s", name, description)
 

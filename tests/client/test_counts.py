@@ -181,7 +181,7 @@ def receipts(history: History) -> Count:
 
     yield say
     outbox.change_epoch(voters[1])
-    yield lambda: outbox.status(operation.hash()) == "safe"
+    yield lambda: not outbox.unsafe()
 
 
 def in_the_store(history: History, operation: FrontierVote | NetworkReport) -> Count:

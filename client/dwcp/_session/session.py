@@ -251,9 +251,8 @@ class SessionCore:
         receipt: bool = False,
     ) -> int:
         """Queue operations for one envelope. Returns a ticket. Raises Busy, Refused, TypeError."""
-        if (
-            operations and type(operations[0]) is TxnRequest
-        ):  # encoding it could be most of the work
+        # Encoding a transaction could be most of the work.
+        if operations and type(operations[0]) is TxnRequest:
             self.check_room(owner, now_ms)
         group = group_of(self._next_ticket, operations, timeout_ms)
         group.began_ms, group.owner, group.due_ms = now_ms, owner, wait_ms and now_ms + wait_ms

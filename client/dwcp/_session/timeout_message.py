@@ -3,24 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Protocol
 
 from dwcp._session.outcomes import TicketProgress
+from dwcp.net.connection import Connection, Incoming
 from dwcp.wire.records import Member
-
-
-class ConnectionState(Protocol):
-    """The state of a connection to a member, as needed for the message."""
-
-    member: int
-    up: bool
-    problem: str
 
 
 def describe_timeout(
     names: Sequence[Member],
     progress: TicketProgress,
-    connections: Iterable[ConnectionState],
+    connections: Iterable[Connection[Incoming]],
     deadline_ms: int,
 ) -> str:
     """Describe a request's progress, with the names of the members."""

@@ -27,6 +27,7 @@ from msgspec import Struct
 
 from dwcp import errors, rights
 from dwcp._watches.watch_core import Cancelled, Delivery, Denied, WatchCore
+from dwcp.keys import prefix_end
 from dwcp.results import WatchResponse
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import RangeRequest
@@ -424,8 +425,5 @@ def _common_interest(interests: Iterable[Interest]) -> Interest:
     end = ALL if None in ends else max(one for one in ends if one is not None)
     first = min(one.key for one in all_interests)
     prefix = _common_prefix(Interest(first, end))
-    after = prefix.rstrip(b"\xff")
     prev_kv = any(one.prev_kv for one in all_interests)
-    if not after:
-        return Interest(ALL, ALL, prev_kv=prev_kv)
-    return Interest(prefix, after[:-1] + bytes((after[-1] + 1,)), prev_kv=prev_kv)
+    return Interest(prefix or ALL, prefix_end(prefix), prev_kv=prev_kv)

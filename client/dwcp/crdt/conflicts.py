@@ -20,7 +20,7 @@ from dwcp.crdt.merge3 import MERGE_STEPS_MAX, merge3
 from dwcp.crdt.meter import Meter
 from dwcp.crdt.objects import MapObject, Object, Register
 from dwcp.crdt.transaction import Transaction
-from dwcp.crdt.values import Value, check_value, plain
+from dwcp.crdt.values import Value, checked_copy, plain
 
 Path = tuple[str, ...]
 RegisterKind = Literal["lww", "mv"]
@@ -156,9 +156,7 @@ class Custom:
 
     def resolve(self, conflict: Conflict) -> Value:
         """Call the function, and check that its result is JSON."""
-        value = self.function([plain(candidate.value) for candidate in conflict.candidates])
-        check_value(value)
-        return plain(value)
+        return checked_copy(self.function([plain(one.value) for one in conflict.candidates]))
 
 
 @dataclass(slots=True)

@@ -7,13 +7,13 @@ look like real data.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice, permutations, product
 from typing import Final, Literal
 
 from dwcp.crdt.conflicts import FALLBACK_ERRORS, Resolver
-from dwcp.crdt.values import BadValue, Value, canonical, check_value, plain
+from dwcp.crdt.values import BadValue, Value, canonical, checked_copy, plain
 
 TRIPLES_MAX: Final = 20_000
 
@@ -41,20 +41,15 @@ def check_resolver(resolver: Resolver, samples: Sequence[Value]) -> list[Violati
     - associative: resolving the values in groups gives the same result.
     """
     assert samples, "give at least one sample value"
-    laws: tuple[tuple[Law, Callable[[Resolver, Sequence[Value]], Iterator[Violation]]], ...] = (
-        ("idempotent", _idempotent),
-        ("commutative", _commutative),
-        ("associative", _associative),
-    )
     violations: dict[Law, Violation] = {}
-    for law, check in laws:
+    for check in (_idempotent, _commutative, _associative):
         try:
             violation = next(check(_checked(resolver), samples), None)
         except _NotTotal as failure:
             violations.setdefault("total", failure.violation)
             continue
         if violation is not None:
-            violations[law] = violation
+            violations[violation.law] = violation
     return list(violations.values())
 
 
@@ -69,12 +64,10 @@ def _checked(resolver: Resolver) -> Resolver:
 
     def resolve(values: Sequence[Value]) -> Value:
         try:
-            result = resolver([plain(value) for value in values])
-            check_value(result)
+            return checked_copy(resolver([plain(value) for value in values]))
         except (BadValue, *FALLBACK_ERRORS) as error:
             failure = Violation("total", tuple(values), (f"{type(error).__name__}: {error}",))
             raise _NotTotal(failure) from None
-        return plain(result)
 
     return resolve
 

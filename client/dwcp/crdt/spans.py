@@ -60,6 +60,15 @@ class Leaf:
         self.before: Leaf | None = None
         self.after: Leaf | None = None
 
+    def set_spans(self, spans: list[Span]) -> None:
+        """Replace the leaf's spans. The caller updates the nodes above it."""
+        self.spans, self.visible = spans, 0
+        self.lefts, self.rights = _shallowest(spans)
+        for span in spans:
+            span.leaf = self
+            if span.content is not None:
+                self.visible += span.length
+
 
 class Branch:
     """An inner node of the tree."""
@@ -128,13 +137,11 @@ class Spans:
 
     def following(self, span: Span) -> Span | None:
         """The next span, or None."""
-        leaf: Leaf | None = span.leaf
-        assert leaf is not None, "a span in use hangs in a leaf"
+        leaf = span.leaf
         index = leaf.spans.index(span) + 1
         if index < len(leaf.spans):
             return leaf.spans[index]
-        leaf = leaf.after
-        return None if leaf is None else leaf.spans[0]
+        return None if leaf.after is None else leaf.after.spans[0]
 
     def preceding(self, span: Span) -> Span | None:
         """The previous span, or None."""
@@ -183,12 +190,7 @@ class Spans:
         nodes: list[Any] = []
         for at in range(0, len(spans), LEAF_SPANS_MAX):
             leaf = Leaf() if nodes else self.first
-            leaf.spans = spans[at : at + LEAF_SPANS_MAX]
-            leaf.lefts, leaf.rights = _shallowest(leaf.spans)
-            for span in leaf.spans:
-                span.leaf = leaf
-                if span.content is not None:
-                    leaf.visible += span.length
+            leaf.set_spans(spans[at : at + LEAF_SPANS_MAX])
             if nodes:
                 leaf.before, nodes[-1].after = nodes[-1], leaf
             nodes.append(leaf)
@@ -260,15 +262,8 @@ class Spans:
     def _split_leaf(self, leaf: Leaf) -> None:
         new = Leaf()
         half = len(leaf.spans) // 2
-        new.spans = leaf.spans[half:]
-        del leaf.spans[half:]
-        for span in new.spans:
-            span.leaf = new
-            if span.content is not None:
-                new.visible += span.length
-        leaf.visible -= new.visible
-        leaf.lefts, leaf.rights = _shallowest(leaf.spans)
-        new.lefts, new.rights = _shallowest(new.spans)
+        new.set_spans(leaf.spans[half:])
+        leaf.set_spans(leaf.spans[:half])
         new.before, new.after = leaf, leaf.after
         if leaf.after is not None:
             leaf.after.before = new

@@ -102,9 +102,3 @@ class Store:
     def put(self, document: Document) -> None:
         """Add a document that was read from our own disk."""
         self._documents[document.name] = document
-
-    def restore(self, data: bytes) -> Document:
-        """Add a document from its dump. Raises msgspec.DecodeError if the dump is damaged."""
-        document = Document.restore(data, self._rules)
-        self._documents[document.name] = document
-        return document

@@ -23,7 +23,7 @@ from dwcp.crdt.document_state import BadEdit, DocumentState
 from dwcp.crdt.graph import Graph
 from dwcp.crdt.objects import Object, Register, SequenceObject, SetObject, builds_on
 from dwcp.crdt.sequence import ROOT_ELEMENT
-from dwcp.crdt.values import Value, check_text, check_value, plain
+from dwcp.crdt.values import Value, check_text, checked_copy
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.operations import (
     KEY_MAX,
@@ -58,12 +58,6 @@ def path_of(path: Path) -> tuple[str, ...]:
         if len(key) > KEY_MAX:
             raise BadEdit(f"a key has at most {KEY_MAX} characters, this one {len(key)}")
     return tuple(map(str.__str__, keys))  # without subclasses, as other replicas see them
-
-
-def _checked(value: Value) -> Value:
-    """Check a value and return a copy for the document. Raises BadValue."""
-    check_value(value)
-    return plain(value)
 
 
 class _Run:
@@ -170,7 +164,7 @@ class Transaction:
             >>> doc.view()
             {'window': {'size': [800, 600]}}
         """
-        keys, value = path_of(path), _checked(value)
+        keys, value = path_of(path), checked_copy(value)
         objects, _ = self._at(keys)
         register = self._state.find(keys, kind)
         over = register.writes if isinstance(register, Register) else ()
@@ -232,7 +226,7 @@ class Transaction:
             >>> doc.view()
             {'tags': ['draft']}
         """
-        keys, value = path_of(path), _checked(value)
+        keys, value = path_of(path), checked_copy(value)
         self._at(keys, kind)
         members = self._state.find(keys, kind)
         if isinstance(members, SetObject) and members.is_barred(value):
@@ -263,7 +257,7 @@ class Transaction:
             >>> doc.view()
             {'tags': ['urgent']}
         """
-        keys, value = path_of(path), _checked(value)
+        keys, value = path_of(path), checked_copy(value)
         self._at(keys, kind)
         members = self._state.find(keys, kind)
         if isinstance(members, SetObject) and (additions := members.additions(value)):
@@ -344,7 +338,7 @@ class Transaction:
             {'body': 'Hello world', 'sizes': [1, 2]}
         """
         kind: Literal["text", "list"] = "text" if isinstance(content, str) else "list"
-        run: Any = _checked(content) if kind == "text" else tuple(map(_checked, content))
+        run: Any = checked_copy(content) if kind == "text" else tuple(map(checked_copy, content))
         keys = path_of(path)
         length = self._length(keys, kind)
         if not 0 <= position <= length:

@@ -86,3 +86,9 @@ def plain(value: Value) -> Value:
             return {plain(key): plain(item) for key, item in value.items()}
         case _:
             return value  # `check_value` rejects it
+
+
+def checked_copy(value: Value) -> Value:
+    """Check a value and return a copy for the document. Raises BadValue."""
+    check_value(value)
+    return plain(value)

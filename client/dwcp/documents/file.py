@@ -150,11 +150,9 @@ class DocumentFile:
         """
         with self._transaction() as db:
             # Read under the lock: before a `replace`, the caller may take operations back.
-            encoded = ((name, msgspec.msgpack.encode(one)) for name, one in list(operations))
-            rows = [(name, data, zlib.crc32(data)) for name, data in encoded]
+            _insert(db, list(operations))
             heads = (_head(name, None, number) for name, number in (incarnations or {}).items())
             db.executemany("INSERT OR IGNORE INTO documents VALUES (?, ?, ?, ?)", heads)
-            db.executemany("INSERT INTO operations(name, operation, crc) VALUES (?, ?, ?)", rows)
             db.executemany("INSERT OR IGNORE INTO waiting VALUES (?)", [(h,) for h in waiting])
 
     def replace(
@@ -174,12 +172,7 @@ class DocumentFile:
             if dump.image or dump.incarnation:
                 row = _head(dump.name, dump.image, dump.incarnation)
                 db.execute("INSERT INTO documents VALUES (?, ?, ?, ?)", row)
-            for operation in dump.operations:
-                data = msgspec.msgpack.encode(operation)
-                db.execute(
-                    "INSERT INTO operations(name, operation, crc) VALUES (?, ?, ?)",
-                    (dump.name, data, zlib.crc32(data)),
-                )
+            _insert(db, ((dump.name, one) for one in dump.operations))
         # Only a checkpoint shortens the file. Without room for it, the next one does.
         with self._write_lock, suppress(sqlite3.Error):
             self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
@@ -226,6 +219,12 @@ class DocumentFile:
                 raise
 
 
+def _insert(db: sqlite3.Connection, operations: Iterable[tuple[str, Operation]]) -> None:
+    encoded = ((name, msgspec.msgpack.encode(one)) for name, one in operations)
+    rows = ((name, data, zlib.crc32(data)) for name, data in encoded)
+    db.executemany("INSERT INTO operations(name, operation, crc) VALUES (?, ?, ?)", rows)
+
+
 def _head(name: str, image: bytes | None, incarnation: int) -> _Head:
     return name, image, incarnation, zlib.crc32(image or b"", zlib.crc32(str(incarnation).encode()))
 
@@ -235,13 +234,11 @@ def _as_file_errors(path: Path) -> Iterator[None]:
     """Turn the errors of SQLite and of the file system into DocumentFileError."""
     try:
         yield
-    except sqlite3.Error as error:
+    except (sqlite3.Error, msgspec.DecodeError, OSError) as error:
         # SQLite reports a disk quota or a limit on file sizes only as a failed write. Unlike a
         # failed sync, that can be tried again.
         if getattr(error, "sqlite_errorcode", 0) in _NO_SPACE:
             raise DocumentFileFull(f"no disk space for documents in {path}") from error
-        raise DocumentFileError(f"the documents in {path} cannot be used: {error}") from error
-    except (msgspec.DecodeError, OSError) as error:
         raise DocumentFileError(f"the documents in {path} cannot be used: {error}") from error
 
 

@@ -7,6 +7,7 @@ answers `Busy` or `Rejected`.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable
 from functools import cached_property
 from typing import Annotated, Final, TypeVar
@@ -162,15 +163,8 @@ def reply_signing_bytes(scope: Scope, reply: Reply) -> bytes:
     """
     # The request's digest is signed, so that nobody can present this answer as that of another
     # request.
-    payload = b"".join(
-        (
-            reply.request,
-            reply.index.to_bytes(8, "big"),
-            reply.revision.to_bytes(8, "big"),
-            reply.epoch.to_bytes(8, "big"),
-            digest("results", reply.results),
-        )
-    )
+    numbers = struct.pack(">3Q", reply.index, reply.revision, reply.epoch)
+    payload = reply.request + numbers + digest("results", reply.results)
     return scope.signing_bytes("reply", payload)
 
 

@@ -35,9 +35,9 @@ class Batch(Struct, frozen=True, array_like=True):
 
 
 _decode_batch: Callable[[bytes], Batch] = canonical_decoder_of(Batch)
-_decode_batch_cached = lru_cache(maxsize=8)(_decode_batch)
 
 
+@lru_cache(maxsize=8)
 def decode_batch(body: bytes) -> Batch:
     """Decode the body of a log entry. Raises msgspec.DecodeError, which names the invalid field.
 
@@ -45,7 +45,7 @@ def decode_batch(body: bytes) -> Batch:
     arrives, when it enters the log, and when it is executed. The cached envelopes also keep their
     digests.
     """
-    return _decode_batch_cached(body)
+    return _decode_batch(body)
 
 
 def batch_digest(body: bytes) -> bytes:

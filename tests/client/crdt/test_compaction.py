@@ -392,8 +392,10 @@ def test_the_sessions_of_an_author_are_limited(monkeypatch: pytest.MonkeyPatch) 
         assert member.receive(operation).outcome == "known"
     assert member.view() == {"runs": 40}
     assert sizes[-1] == sizes[10]
-    assert outbox.compacted(Coverage()) == []
-    assert (len(outbox.compacted(member.graph.coverage)), outbox.doubtful) == (40, 35)
+    outbox.compacted(Coverage())
+    assert len(outbox.unsafe()) == 40
+    outbox.compacted(member.graph.coverage)
+    assert (outbox.unsafe(), outbox.doubtful) == ([], 35)
 
 
 @pytest.mark.parametrize("now_ms", [0, 1003])

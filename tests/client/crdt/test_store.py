@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.crdt import Store, StoreFull
+from dwcp.crdt import Document, Store, StoreFull
 from dwcp.wire.documents.operations import Operation
 from support.crdt.histories import edited
 from support.crdt.people import Members, document, rules, signers
@@ -45,5 +45,5 @@ class TestStore:
     def test_a_document_is_restored_from_its_dump(self) -> None:
         store, other = Store(rules()), Store(rules())
         store.receive(edited("a"))
-        other.restore(store.document("a").dump())
+        other.put(Document.restore(store.document("a").dump(), rules()))
         assert other.document("a").view() == {"key": 1}

@@ -64,7 +64,7 @@ class World:
         """Restart a member with its stored data and new connections."""
         store = Store(rules())
         for document in self.members[number].store:
-            store.restore(document.dump())
+            store.put(Document.restore(document.dump(), rules()))
         others = [other for other in range(self.count) if (number, other) in self.up]
         for other in others:
             self.cut(number, other)

@@ -31,11 +31,7 @@ class ImageDownload:
 
     def take(self, part: ImagePart) -> bytes | None:
         """Add a part. Returns the image once it is complete, otherwise None. Raises WrongImage."""
-        if (part.document, part.image, part.offset) != (
-            self._document,
-            self._image,
-            len(self._received),
-        ):
+        if ImageRequest(part.document, part.image, part.offset) != self.ask():
             return None  # the answer to an earlier request
         self._received += part.data
         if not part.data or len(self._received) > part.total:

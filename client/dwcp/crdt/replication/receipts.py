@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, Literal
+from typing import Final
 
 from dwcp.crdt.coverage import Coverage, dot_of
 from dwcp.errors import NotExecuted
@@ -23,8 +23,6 @@ from dwcp.wire.quorum import faulty_max
 from dwcp.wire.signing import SIGNATURE_BYTES, Scope, Signer, Verifier
 
 OUTBOX_MAX: Final = 10_000
-
-Status = Literal["local", "safe", "unknown"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,13 +69,11 @@ class Outbox:
     document: str
     voters: Voters
     verifier: Verifier
-    refused: int = 0
     doubtful: int = 0
     reported: int = 0
     """How many of the `doubtful` operations the application has been told about."""
     is_deleted: bool = False
     _waiting: dict[bytes, _Waiting] = field(default_factory=dict)
-    _safe: dict[bytes, None] = field(default_factory=dict)
 
     def add(self, operation: Operation) -> None:
         """Add an operation. Store the outbox durably before you send it. Raises OutboxFull."""
@@ -92,22 +88,17 @@ class Outbox:
             self.add(operation)
         self.doubtful += len(old) - len(new)
 
-    def compacted(self, coverage: Coverage) -> list[bytes]:
-        """Remove the operations that an agreed image covers, and return their hashes.
+    def compacted(self, coverage: Coverage) -> None:
+        """Remove the operations that an agreed image covers.
 
         They are safe, except for those of a forgotten session, which add to `doubtful`.
         """
-        gone = []
         for name, waiting in list(self._waiting.items()):
             dot = dot_of(waiting.operation.author, decode_operation_header(waiting.operation.body))
             if coverage.covers(dot):
-                gone.append(name)
                 del self._waiting[name]
-                if coverage.proves(dot):
-                    self._note_safe(name)
-                else:
+                if not coverage.proves(dot):
                     self.doubtful += 1
-        return gone
 
     def check_capacity(self) -> None:
         """Raise OutboxFull if too many operations wait already."""
@@ -116,29 +107,14 @@ class Outbox:
                 f"{OUTBOX_MAX} operations wait for receipts: connect to more members first"
             )
 
-    def status(self, operation: bytes) -> Status:
-        """`local` before d+1 receipts, and `safe` after.
-
-        `unknown` means that the operation was never here, or too long ago.
-        """
-        if operation in self._waiting:
-            return "local"
-        return "safe" if operation in self._safe else "unknown"
-
     def unsafe(self) -> list[Operation]:
         """The operations that have to be sent again, in the order in which they were made."""
         return [waiting.operation for waiting in self._waiting.values()]
 
     def receive(self, receipt: Receipt) -> bool:
-        """Count a receipt.
-
-        Returns True if it made the operation safe. Invalid ones add to `refused`.
-        """
-        if receipt.operation in self._safe:
-            return False
+        """Count a receipt, if it is valid. Returns True if it made the operation safe."""
         waiting = self._waiting.get(receipt.operation)
         if waiting is None or not self._valid(receipt):
-            self.refused += 1
             return False
         waiting.members.add(receipt.member)
         # A liar can confirm an operation and then lose it, and so can a zone that burns down. With
@@ -146,13 +122,7 @@ class Outbox:
         if len(waiting.members) <= self.voters.faults_max:
             return False
         del self._waiting[receipt.operation]
-        self._note_safe(receipt.operation)
         return True
-
-    def _note_safe(self, operation: bytes) -> None:
-        self._safe[operation] = None
-        if len(self._safe) > OUTBOX_MAX:
-            del self._safe[next(iter(self._safe))]
 
     def change_epoch(self, voters: Voters) -> None:
         """Count receipts of the new epoch's members. Operations that are already safe stay safe."""

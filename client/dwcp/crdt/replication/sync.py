@@ -103,12 +103,10 @@ def generate(document: Document, state: SyncState) -> SyncMessage | None:
     """Return the next message for this peer, or None if there is nothing to send."""
     _queue_new_operations(document, state)
     operations = _take_batch(document, state)
-    if operations:
-        summary = None if state.queue else _summary(document, state)
-        return SyncMessage(document.name, summary, operations, document.incarnation)
-    if not _needs_summary(document, state):
+    if not operations and not _needs_summary(document, state):
         return None
-    return SyncMessage(document.name, _summary(document, state), (), document.incarnation)
+    summary = None if state.queue else _summary(document, state)
+    return SyncMessage(document.name, summary, operations, document.incarnation)
 
 
 def receive(

@@ -34,12 +34,10 @@ def outbox() -> Outbox:
 def test_f_plus_one_receipts_make_an_operation_safe() -> None:
     box, operation = outbox(), edited()
     box.add(operation)
-    assert box.status(operation.hash()) == "local"
+    assert box.unsafe() == [operation]
     assert [box.receive(receipt(operation, member)) for member in (5, 0, 2)] == [False, False, True]
-    assert box.status(operation.hash()) == "safe"
     assert box.unsafe() == []
     assert not box.receive(receipt(operation, 3))
-    assert box.refused == 0
 
 
 def test_one_member_counts_once() -> None:
@@ -47,7 +45,6 @@ def test_one_member_counts_once() -> None:
     box.add(operation)
     for _ in range(5):
         assert not box.receive(receipt(operation, 1))
-    assert box.status(operation.hash()) == "local"
     assert box.unsafe() == [operation]
 
 
@@ -60,16 +57,14 @@ def test_an_invalid_receipt_does_not_count(changes: dict[str, object]) -> None:
     for member in (0, 1):
         box.receive(receipt(operation, member))
     assert not box.receive(receipt(operation, 2, **changes))
-    assert box.status(operation.hash()) == "local"
-    assert box.refused == 1
+    assert box.unsafe() == [operation]
 
 
 def test_a_receipt_for_another_operation_does_not_count() -> None:
     box, operation, other = outbox(), edited(), edited("notes2")
     box.add(operation)
-    assert not box.receive(receipt(other, 0))
-    assert box.refused == 1
-    assert box.status(other.hash()) == "unknown"
+    assert not any(box.receive(receipt(other, member)) for member in range(7))
+    assert box.unsafe() == [operation]
 
 
 def test_receipts_of_an_earlier_epoch_do_not_count() -> None:
@@ -82,7 +77,7 @@ def test_receipts_of_an_earlier_epoch_do_not_count() -> None:
     for member in (0, 1, 2):
         fresh = make_receipt("notes", operation.hash(), member, voters(epoch=5), MEMBERS[member])
         box.receive(fresh)
-    assert box.status(operation.hash()) == "safe"
+    assert box.unsafe() == []
 
 
 def test_the_outbox_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
