@@ -65,7 +65,7 @@ def _named(name: str) -> Any:
     home, _, last = name.rpartition(".")
     if last == "Candidate":
         return Candidate
-    homes = {"": dwcp if name in dwcp.__all__ else dwcp.Client, "crdt": crdt, "wire": operations}
+    homes = {"": dwcp if name in dir(dwcp) else dwcp.Client, "crdt": crdt, "wire": operations}
     return getattr((homes | {"machine": machine})[home], last)
 
 
@@ -83,7 +83,7 @@ VALUES: Final = tuple(cls for cls in CLASSES if hasattr(cls, "__match_args__"))
 ERRORS: Final = (
     *(
         one
-        for one in map(_named, dwcp.__all__)
+        for one in map(_named, dir(dwcp))
         if isinstance(one, type) and issubclass(one, Exception)
     ),
     crdt.BadEdit,
@@ -144,7 +144,7 @@ def client_page() -> Iterator[str]:
 
 
 def _heading(name: str) -> str:
-    is_method = name.islower() and name not in dwcp.__all__
+    is_method = name.islower() and name not in dir(dwcp)
     return f"Client.{name}" if is_method else name.removeprefix("wire.")
 
 
@@ -178,7 +178,7 @@ def _errors() -> Iterator[str]:
     )
     yield "```text\n" + (dwcp.errors.__doc__ or "").partition("\n\n")[2] + "```"
     for error in ERRORS:
-        home = "dwcp" if error.__name__ in dwcp.__all__ else "dwcp.crdt"
+        home = "dwcp" if error.__name__ in dir(dwcp) else "dwcp.crdt"
         yield f"### {error.__name__}"
         yield f"`{home}.{error.__name__}`, a subclass of `{error.__mro__[1].__name__}`."
         yield from _described(error)

@@ -10,180 +10,118 @@ need only a part of this package, start quickly.
 from importlib import import_module as _import_module
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from dwcp._session.operation_queue import Limits
-    from dwcp.client import Client
-    from dwcp.documents.doc import Change, Doc
-    from dwcp.documents.errors import DocumentFileError
-    from dwcp.errors import (
-        BadCluster,
-        BadReceipt,
-        BrokenAnswer,
-        Busy,
-        ClientClosed,
-        ClientFailed,
-        Compacted,
-        Conflict,
-        DocumentDeleted,
-        DWCPError,
-        Indeterminate,
-        LockLost,
-        NotAcquired,
-        NotEnoughReplies,
-        NotExecuted,
-        Refused,
-        Stale,
-        TimedOut,
-        TooLarge,
-    )
-    from dwcp.identity import Ed25519Signer, KeyFileError
-    from dwcp.keys import prefix_end
-    from dwcp.lease import Lease
-    from dwcp.receipts import VerifiedReceipt, verify_receipt
-    from dwcp.recipes.lock import Election, Lock
-    from dwcp.recipes.mirror import Mirror, Snapshot
-    from dwcp.results import (
-        DeleteResult,
-        DocumentList,
-        ExecuteResult,
-        Header,
-        LeaseResult,
-        LeasesResult,
-        LeaseTimeToLiveResult,
-        PutResult,
-        RangeResult,
-        StatusResult,
-        TxnResult,
-        WatchResponse,
-    )
-    from dwcp.scan import Scan
-    from dwcp.sync import SyncClient
-    from dwcp.txn import Condition, Delete, Get, Key, Op, Put, Txn
-    from dwcp.watch import Watch
-    from dwcp.wire.codes import Code
-    from dwcp.wire.documents.strategies import DocumentSettings, StrategyRule
-    from dwcp.wire.operations import (
-        Access,
-        Compare,
-        DeleteRangeRequest,
-        Failure,
-        Grant,
-        KeyValue,
-        PutRequest,
-        RangeRequest,
-        TxnRequest,
-    )
-    from dwcp.wire.records import EpochRecord, SignedGenesis
-    from dwcp.wire.watch import WatchEvent
+if TYPE_CHECKING:  # `as` tells type checkers that a name is public
+    from dwcp._session.operation_queue import Limits as Limits
+    from dwcp.client import Client as Client
+    from dwcp.documents.doc import Change as Change
+    from dwcp.documents.doc import Doc as Doc
+    from dwcp.documents.errors import DocumentFileError as DocumentFileError
+    from dwcp.errors import BadCluster as BadCluster
+    from dwcp.errors import BadReceipt as BadReceipt
+    from dwcp.errors import BrokenAnswer as BrokenAnswer
+    from dwcp.errors import Busy as Busy
+    from dwcp.errors import ClientClosed as ClientClosed
+    from dwcp.errors import ClientFailed as ClientFailed
+    from dwcp.errors import Compacted as Compacted
+    from dwcp.errors import Conflict as Conflict
+    from dwcp.errors import DocumentDeleted as DocumentDeleted
+    from dwcp.errors import DWCPError as DWCPError
+    from dwcp.errors import Indeterminate as Indeterminate
+    from dwcp.errors import LockLost as LockLost
+    from dwcp.errors import NotAcquired as NotAcquired
+    from dwcp.errors import NotEnoughReplies as NotEnoughReplies
+    from dwcp.errors import NotExecuted as NotExecuted
+    from dwcp.errors import Refused as Refused
+    from dwcp.errors import Stale as Stale
+    from dwcp.errors import TimedOut as TimedOut
+    from dwcp.errors import TooLarge as TooLarge
+    from dwcp.identity import Ed25519Signer as Ed25519Signer
+    from dwcp.identity import KeyFileError as KeyFileError
+    from dwcp.keys import prefix_end as prefix_end
+    from dwcp.lease import Lease as Lease
+    from dwcp.receipts import VerifiedReceipt as VerifiedReceipt
+    from dwcp.receipts import verify_receipt as verify_receipt
+    from dwcp.recipes.lock import Election as Election
+    from dwcp.recipes.lock import Lock as Lock
+    from dwcp.recipes.mirror import Mirror as Mirror
+    from dwcp.recipes.mirror import Snapshot as Snapshot
+    from dwcp.results import DeleteResult as DeleteResult
+    from dwcp.results import DocumentList as DocumentList
+    from dwcp.results import ExecuteResult as ExecuteResult
+    from dwcp.results import Header as Header
+    from dwcp.results import LeaseResult as LeaseResult
+    from dwcp.results import LeasesResult as LeasesResult
+    from dwcp.results import LeaseTimeToLiveResult as LeaseTimeToLiveResult
+    from dwcp.results import PutResult as PutResult
+    from dwcp.results import RangeResult as RangeResult
+    from dwcp.results import StatusResult as StatusResult
+    from dwcp.results import TxnResult as TxnResult
+    from dwcp.results import WatchResponse as WatchResponse
+    from dwcp.scan import Scan as Scan
+    from dwcp.sync import SyncClient as SyncClient
+    from dwcp.txn import Condition as Condition
+    from dwcp.txn import Delete as Delete
+    from dwcp.txn import Get as Get
+    from dwcp.txn import Key as Key
+    from dwcp.txn import Op as Op
+    from dwcp.txn import Put as Put
+    from dwcp.txn import Txn as Txn
+    from dwcp.watch import Watch as Watch
+    from dwcp.wire.codes import Code as Code
+    from dwcp.wire.documents.strategies import DocumentSettings as DocumentSettings
+    from dwcp.wire.documents.strategies import StrategyRule as StrategyRule
+    from dwcp.wire.operations import Access as Access
+    from dwcp.wire.operations import Compare as Compare
+    from dwcp.wire.operations import DeleteRangeRequest as DeleteRangeRequest
+    from dwcp.wire.operations import Failure as Failure
+    from dwcp.wire.operations import Grant as Grant
+    from dwcp.wire.operations import KeyValue as KeyValue
+    from dwcp.wire.operations import PutRequest as PutRequest
+    from dwcp.wire.operations import RangeRequest as RangeRequest
+    from dwcp.wire.operations import TxnRequest as TxnRequest
+    from dwcp.wire.records import EpochRecord as EpochRecord
+    from dwcp.wire.records import SignedGenesis as SignedGenesis
+    from dwcp.wire.watch import WatchEvent as WatchEvent
 
-__all__ = [
-    "Access",
-    "BadCluster",
-    "BadReceipt",
-    "BrokenAnswer",
-    "Busy",
-    "Change",
-    "Client",
-    "ClientClosed",
-    "ClientFailed",
-    "Code",
-    "Compacted",
-    "Compare",
-    "Condition",
-    "Conflict",
-    "DWCPError",
-    "Delete",
-    "DeleteRangeRequest",
-    "DeleteResult",
-    "Doc",
-    "DocumentDeleted",
-    "DocumentFileError",
-    "DocumentList",
-    "DocumentSettings",
-    "Ed25519Signer",
-    "Election",
-    "EpochRecord",
-    "ExecuteResult",
-    "Failure",
-    "Get",
-    "Grant",
-    "Header",
-    "Indeterminate",
-    "Key",
-    "KeyFileError",
-    "KeyValue",
-    "Lease",
-    "LeaseResult",
-    "LeaseTimeToLiveResult",
-    "LeasesResult",
-    "Limits",
-    "Lock",
-    "LockLost",
-    "Mirror",
-    "NotAcquired",
-    "NotEnoughReplies",
-    "NotExecuted",
-    "Op",
-    "Put",
-    "PutRequest",
-    "PutResult",
-    "RangeRequest",
-    "RangeResult",
-    "Refused",
-    "Scan",
-    "SignedGenesis",
-    "Snapshot",
-    "Stale",
-    "StatusResult",
-    "StrategyRule",
-    "SyncClient",
-    "TimedOut",
+_NAMES = {
+    "dwcp._session.operation_queue": "Limits",
+    "dwcp.client": "Client",
+    "dwcp.documents.doc": "Change Doc",
+    "dwcp.documents.errors": "DocumentFileError",
+    "dwcp.errors": "BadCluster BadReceipt BrokenAnswer Busy ClientClosed ClientFailed "
+    "Compacted Conflict DocumentDeleted DWCPError Indeterminate LockLost "
+    "NotAcquired NotEnoughReplies NotExecuted Refused Stale TimedOut "
     "TooLarge",
-    "Txn",
-    "TxnRequest",
-    "TxnResult",
-    "VerifiedReceipt",
-    "Watch",
-    "WatchEvent",
-    "WatchResponse",
-    "prefix_end",
-    "verify_receipt",
-]
-
-_HOMES = (
-    "dwcp.wire.codes",
-    "dwcp.errors",
-    "dwcp.keys",
-    "dwcp.results",
-    "dwcp.wire.operations",
-    "dwcp.wire.records",
-    "dwcp.identity",
-    "dwcp.scan",
-    "dwcp.txn",
-    "dwcp._session.operation_queue",
-    "dwcp.client",
-    "dwcp.lease",
-    "dwcp.recipes.lock",
-    "dwcp.recipes.mirror",
-    "dwcp.watch",
-    "dwcp.wire.watch",
-    "dwcp.wire.documents.strategies",
-    "dwcp.receipts",
-    "dwcp.documents.errors",
-    "dwcp.documents.doc",
-    "dwcp.sync",
-)
-
+    "dwcp.identity": "Ed25519Signer KeyFileError",
+    "dwcp.keys": "prefix_end",
+    "dwcp.lease": "Lease",
+    "dwcp.receipts": "VerifiedReceipt verify_receipt",
+    "dwcp.recipes.lock": "Election Lock",
+    "dwcp.recipes.mirror": "Mirror Snapshot",
+    "dwcp.results": "DeleteResult DocumentList ExecuteResult Header LeaseResult "
+    "LeasesResult LeaseTimeToLiveResult PutResult RangeResult "
+    "StatusResult TxnResult WatchResponse",
+    "dwcp.scan": "Scan",
+    "dwcp.sync": "SyncClient",
+    "dwcp.txn": "Condition Delete Get Key Op Put Txn",
+    "dwcp.watch": "Watch",
+    "dwcp.wire.codes": "Code",
+    "dwcp.wire.documents.strategies": "DocumentSettings StrategyRule",
+    "dwcp.wire.operations": "Access Compare DeleteRangeRequest Failure Grant KeyValue PutRequest "
+    "RangeRequest TxnRequest",
+    "dwcp.wire.records": "EpochRecord SignedGenesis",
+    "dwcp.wire.watch": "WatchEvent",
+}
+_HOMES = {name: module for module, names in _NAMES.items() for name in names.split()}
 
 if not TYPE_CHECKING:  # type checkers would accept any name, even a misspelled one
+    __all__ = sorted(_HOMES)  # noqa: PLE0605
 
     def __getattr__(name: str) -> object:
-        if name in __all__:
-            for home in map(_import_module, _HOMES):
-                if hasattr(home, name):
-                    return globals().setdefault(name, getattr(home, name))
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        if name not in _HOMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return globals().setdefault(name, getattr(_import_module(_HOMES[name]), name))
 
 
 def __dir__() -> list[str]:
-    return __all__
+    return sorted(_HOMES)

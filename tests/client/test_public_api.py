@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import doctest
 import inspect
+import re
 from pathlib import Path
 from typing import Any
 
@@ -81,6 +82,6 @@ def test_the_package_shows_exactly_the_listed_names() -> None:
     assert dir(dwcp) == dwcp.__all__
     for name in dwcp.__all__:
         assert getattr(dwcp, name).__name__ == name
-        assert source.count(name) >= 2, f"{name} is not imported for type checkers"
+    assert sorted(re.findall(r"import (\w+) as \1$", source, re.MULTILINE)) == dwcp.__all__
     with pytest.raises(AttributeError, match="no attribute 'Nothing'"):
         _ = dwcp.Nothing  # type: ignore[attr-defined]
