@@ -17,7 +17,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import ipaddress
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Collection
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -46,8 +46,6 @@ HEADERS: Final = {
     "X-Frame-Options": "DENY",
 }
 _SAFE: Final = ("GET", "HEAD")
-
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 def page_headers(page: bytes) -> dict[str, str]:

@@ -42,7 +42,7 @@ from dwcp_console import keys
 from dwcp_console.actions import Action
 from dwcp_console.documents import DocumentEdit, document_names
 from dwcp_console.evidence import proofs
-from dwcp_console.guard import HEADERS, Handler, end_session, page_headers, refusal, set_session
+from dwcp_console.guard import HEADERS, end_session, page_headers, refusal, set_session
 from dwcp_console.history import SPANS_S
 from dwcp_console.monitor import Monitor
 from dwcp_console.site import Site, method_of
@@ -50,7 +50,7 @@ from dwcp_console.users import users
 from dwcp_gateway.auth.tokens import SESSION_S
 from dwcp_gateway.backend import Backend, code_of
 from dwcp_gateway.backends import PUBLIC_METHODS
-from dwcp_runtime.http_server import trust
+from dwcp_runtime.http_server import Handler, trust
 
 PREFIX: Final = "/console"
 BODY_BYTES_MAX: Final = 4 * 1024 * 1024

@@ -68,13 +68,11 @@ async def users(backend: Backend) -> Users:
         raise errors.Refused(Code.PERMISSION_DENIED, ONLY_ADMINS_SEE)
     record, store = backend.client.record, backend.accounts
     clients = await asyncio.gather(*(_client(backend, one) for one in record.clients))
-    if store is not None and store.has_file:
-        accounts, problem, in_file = store.current(), "", True
+    in_file = store is not None and store.has_file
+    if store is not None and in_file:
+        accounts, problem = store.current(), ""
     else:
-        (accounts, problem), in_file = (
-            await read_accounts(backend.client, backend.timeout_ms),
-            False,
-        )
+        accounts, problem = await read_accounts(backend.client, backend.timeout_ms)
     rows = tuple(
         UserRow(name, user.roles, user.client, user.password != "")
         for name, user in sorted(accounts.users.items())

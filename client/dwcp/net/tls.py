@@ -37,6 +37,7 @@ def fingerprint(certificate: bytes) -> aiohttp.Fingerprint:
 
 def file_stamp(path: Path) -> FileStamp:
     """A stamp that changes whenever the file changes. Raises OSError."""
+    # Kubernetes updates a Secret's file by replacing a link, which changes the inode.
     status = path.stat()
     return status.st_ino, status.st_size, status.st_mtime_ns
 

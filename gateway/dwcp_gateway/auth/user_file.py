@@ -15,6 +15,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
+from dwcp.net.tls import file_stamp
 from dwcp_gateway.auth.accounts import Accounts, User
 from dwcp_gateway.auth.passwords import BadHashError, check_hash
 
@@ -76,13 +77,13 @@ class UserFile:
 
     def __init__(self, path: Path, clients: Collection[str]) -> None:
         self._path, self._clients = path, clients
-        self._version = self._current_version()
+        self._version = file_stamp(self._path)
         self._accounts = self._read()
 
     def accounts(self) -> Accounts:
         """The file's users. While the file is invalid, the previous users stay in effect."""
         try:
-            if (version := self._current_version()) != self._version:
+            if (version := file_stamp(self._path)) != self._version:
                 self._version = version
                 self._accounts = self._read()
         except (BadUsersError, OSError, UnicodeDecodeError) as error:
@@ -93,8 +94,3 @@ class UserFile:
         # Always enabled: an empty file must lock everybody out, not let everybody in.
         users = read_users(self._path.read_text("utf-8"), self._clients)
         return Accounts(enabled=True, users=users)
-
-    def _current_version(self) -> tuple[int, int, int]:
-        # Kubernetes updates a Secret's file by replacing a link, which changes the inode.
-        stat = self._path.stat()
-        return stat.st_ino, stat.st_size, stat.st_mtime_ns

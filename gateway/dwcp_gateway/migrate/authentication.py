@@ -12,20 +12,10 @@ from dwcp import errors
 from dwcp.wire.codes import Code
 from dwcp_gateway.migrate.stores import FIRST_KEY, MigrationError, Store
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_gateway.services.methods import METHODS
 
-CHANGES: Final = {
-    "Auth.AuthEnable",
-    "Auth.AuthDisable",
-    "Auth.UserAdd",
-    "Auth.UserDelete",
-    "Auth.UserChangePassword",
-    "Auth.UserGrantRole",
-    "Auth.UserRevokeRole",
-    "Auth.RoleAdd",
-    "Auth.RoleDelete",
-    "Auth.RoleGrantPermission",
-    "Auth.RoleRevokePermission",
-}
+_READS: Final = ("Authenticate", "AuthStatus", "Get", "List")
+CHANGES: Final = {one for one in METHODS if one.startswith("Auth.") and not one.endswith(_READS)}
 NOT_COPIED: Final = (
     "a roll-back would undo this change of users or roles: make it in etcd and in DWCP directly, "
     "or run `dwcp migrate finish` first"

@@ -19,6 +19,7 @@ from dwcp_gateway.migrate.follower import Follower
 from dwcp_gateway.migrate.roles import Roles
 from dwcp_gateway.migrate.stores import ALL_AFTER, OWN_KEYS, Store, header_of
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_gateway.services.ranges import is_filtered
 
 WAIT_S: Final = 1.0
 """How long a read waits for DWCP before etcd answers it."""
@@ -102,9 +103,6 @@ def _is_plain(request: pb.RangeRequest) -> bool:
         or request.keys_only
         or request.count_only
         or request.sort_target != pb.RangeRequest.KEY
-        or request.min_mod_revision
-        or request.max_mod_revision
-        or request.min_create_revision
-        or request.max_create_revision
+        or is_filtered(request)
         or (everything and request.key <= OWN_KEYS)
     )

@@ -14,7 +14,6 @@ same when it restores a snapshot with --bump-revision and --mark-compacted:
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -24,8 +23,8 @@ from dwcp import errors
 from dwcp.wire.codes import Code
 from dwcp_gateway.proto import election_pb2
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_gateway.services.watches import COMPACTED
 
-COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
 _FIELDS: Final = {
     "revision",
     "create_revision",
@@ -95,11 +94,7 @@ class Revisions:
             if field in ("create_revision", "mod_revision"):
                 asked = getattr(compare, field)
                 setattr(compare, field, self._compared(asked, compare.result))
-        self._operations(request.success)
-        self._operations(request.failure)
-
-    def _operations(self, operations: Iterable[pb.RequestOp]) -> None:
-        for operation in operations:
+        for operation in (*request.success, *request.failure):
             match operation.WhichOneof("request"):
                 case "request_range":
                     self._range(operation.request_range)

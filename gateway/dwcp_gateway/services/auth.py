@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Final
+
+from google.protobuf.message import Message
 
 from dwcp.wire.codes import Code
 from dwcp_gateway.auth.account_store import NOT_ENABLED, AccountStore
@@ -42,16 +45,29 @@ async def _change(backend: Backend, change: Change) -> int:
     return await _store(backend).change(checked, backend.rights.owner)
 
 
-async def enable(backend: Backend, _m: pb.AuthEnableRequest) -> pb.AuthEnableResponse:
-    """Auth.AuthEnable."""
-    revision = await _change(backend, Accounts.enable)
-    return pb.AuthEnableResponse(header=backend.header(revision))
+def _changing(
+    answer: Callable[..., Message], change: Callable[..., Accounts], *fields: str
+) -> Callable[[Backend, Message], Awaitable[Message]]:
+    """A method that calls `change` with the accounts, and with these fields of its request."""
+
+    async def handle(backend: Backend, m: Message) -> Message:
+        values = [getattr(m, name) for name in fields]
+        revision = await _change(backend, lambda now: change(now, *values))
+        return answer(header=backend.header(revision))
+
+    return handle
 
 
-async def disable(backend: Backend, _m: pb.AuthDisableRequest) -> pb.AuthDisableResponse:
-    """Auth.AuthDisable."""
-    revision = await _change(backend, Accounts.disable)
-    return pb.AuthDisableResponse(header=backend.header(revision))
+enable = _changing(pb.AuthEnableResponse, Accounts.enable)
+disable = _changing(pb.AuthDisableResponse, Accounts.disable)
+user_delete = _changing(pb.AuthUserDeleteResponse, Accounts.delete_user, "name")
+user_grant = _changing(pb.AuthUserGrantRoleResponse, Accounts.grant_role, "user", "role")
+user_revoke = _changing(pb.AuthUserRevokeRoleResponse, Accounts.revoke_role, "name", "role")
+role_add = _changing(pb.AuthRoleAddResponse, Accounts.add_role, "name")
+role_delete = _changing(pb.AuthRoleDeleteResponse, Accounts.delete_role, "role")
+role_revoke = _changing(
+    pb.AuthRoleRevokePermissionResponse, Accounts.revoke, "role", "key", "range_end"
+)
 
 
 async def status(backend: Backend, _m: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
@@ -109,12 +125,6 @@ async def user_list(backend: Backend, _m: pb.AuthUserListRequest) -> pb.AuthUser
     return pb.AuthUserListResponse(header=backend.header(backend.newest), users=names)
 
 
-async def user_delete(backend: Backend, m: pb.AuthUserDeleteRequest) -> pb.AuthUserDeleteResponse:
-    """Auth.UserDelete."""
-    revision = await _change(backend, lambda now: now.delete_user(m.name))
-    return pb.AuthUserDeleteResponse(header=backend.header(revision))
-
-
 async def user_password(
     backend: Backend, m: pb.AuthUserChangePasswordRequest
 ) -> pb.AuthUserChangePasswordResponse:
@@ -126,22 +136,6 @@ async def user_password(
     return pb.AuthUserChangePasswordResponse(header=backend.header(revision))
 
 
-async def user_grant(
-    backend: Backend, m: pb.AuthUserGrantRoleRequest
-) -> pb.AuthUserGrantRoleResponse:
-    """Auth.UserGrantRole."""
-    revision = await _change(backend, lambda now: now.grant_role(m.user, m.role))
-    return pb.AuthUserGrantRoleResponse(header=backend.header(revision))
-
-
-async def user_revoke(
-    backend: Backend, m: pb.AuthUserRevokeRoleRequest
-) -> pb.AuthUserRevokeRoleResponse:
-    """Auth.UserRevokeRole."""
-    revision = await _change(backend, lambda now: now.revoke_role(m.name, m.role))
-    return pb.AuthUserRevokeRoleResponse(header=backend.header(revision))
-
-
 async def _hash(backend: Backend, password: str, hashed: str) -> str:
     """The hash to store. As in etcd, a password takes precedence over a bcrypt hash."""
     if hashed and not password:
@@ -150,12 +144,6 @@ async def _hash(backend: Backend, password: str, hashed: str) -> str:
 
 
 # --- roles -----------------------------------------------------------------------------------
-
-
-async def role_add(backend: Backend, m: pb.AuthRoleAddRequest) -> pb.AuthRoleAddResponse:
-    """Auth.RoleAdd."""
-    revision = await _change(backend, lambda now: now.add_role(m.name))
-    return pb.AuthRoleAddResponse(header=backend.header(revision))
 
 
 async def role_get(backend: Backend, m: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
@@ -174,12 +162,6 @@ async def role_list(backend: Backend, _m: pb.AuthRoleListRequest) -> pb.AuthRole
     return pb.AuthRoleListResponse(header=backend.header(backend.newest), roles=names)
 
 
-async def role_delete(backend: Backend, m: pb.AuthRoleDeleteRequest) -> pb.AuthRoleDeleteResponse:
-    """Auth.RoleDelete."""
-    revision = await _change(backend, lambda now: now.delete_role(m.role))
-    return pb.AuthRoleDeleteResponse(header=backend.header(revision))
-
-
 async def role_grant(
     backend: Backend, m: pb.AuthRoleGrantPermissionRequest
 ) -> pb.AuthRoleGrantPermissionResponse:
@@ -192,14 +174,6 @@ async def role_grant(
     permission = Permission(m.perm.key, m.perm.range_end, kind != "WRITE", kind != "READ")
     revision = await _change(backend, lambda now: now.grant(m.name, permission))
     return pb.AuthRoleGrantPermissionResponse(header=backend.header(revision))
-
-
-async def role_revoke(
-    backend: Backend, m: pb.AuthRoleRevokePermissionRequest
-) -> pb.AuthRoleRevokePermissionResponse:
-    """Auth.RoleRevokePermission."""
-    revision = await _change(backend, lambda now: now.revoke(m.role, m.key, m.range_end))
-    return pb.AuthRoleRevokePermissionResponse(header=backend.header(revision))
 
 
 def _own_roles(backend: Backend) -> tuple[str, ...]:

@@ -8,8 +8,8 @@ Numbers are little-endian. (bbolt's page.go, bucket.go and meta.go, format versi
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Sequence
-from typing import IO, Final
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import IO, Final, TypeVar
 
 PAGE_BYTES: Final = 4096
 _MAGIC: Final = 0xED0CDAED
@@ -23,8 +23,8 @@ _BRANCH_ELEMENT: Final = struct.Struct("<IIQ")
 _META_BODY: Final = struct.Struct("<IIIIQQQQQ")
 _BUCKET_BODY: Final = struct.Struct("<QQ")
 _ELEMENT_BYTES: Final = 16
-_COUNT_MAX: Final = 0xFFFE
 
+_T = TypeVar("_T")
 Pair = tuple[bytes, bytes]
 
 
@@ -47,20 +47,12 @@ class _Writer:
 
     def write_tree(self, pairs: Iterable[Pair], flags: int) -> int:
         """Write a B+ tree, and return its root page."""
-        level: list[tuple[bytes, int]] = []
-        leaf: list[Pair] = []
-        used = _HEADER.size
-        for key, value in pairs:
-            size = _ELEMENT_BYTES + len(key) + len(value)
-            if leaf and (used + size > PAGE_BYTES or len(leaf) >= _COUNT_MAX):
-                level.append((leaf[0][0], self._leaf(leaf, flags)))
-                leaf, used = [], _HEADER.size
-            leaf.append((key, value))
-            used += size
-        if leaf or not level:
-            level.append((leaf[0][0] if leaf else b"", self._leaf(leaf, flags)))
+        leaves = _by_page(pairs, lambda pair: len(pair[0]) + len(pair[1]), count_min=1)
+        level = [(leaf[0][0] if leaf else b"", self._leaf(leaf, flags)) for leaf in leaves]
         while len(level) > 1:
-            level = self._branches(level)
+            # With one child per branch, the tree would grow forever.
+            branches = _by_page(level, lambda child: len(child[0]), count_min=2)
+            level = [(children[0][0], self._branch(children)) for children in branches]
         return level[0][1]
 
     def finish(self, root: int) -> None:
@@ -75,22 +67,6 @@ class _Writer:
             )  # the root, its sequence, the free list, the pages in use, the transaction
             meta = _HEADER.pack(number, _META, 0, 0) + body + struct.pack("<Q", _fnv64a(body))
             self._file.write(meta.ljust(PAGE_BYTES, b"\0"))
-
-    def _branches(self, below: list[tuple[bytes, int]]) -> list[tuple[bytes, int]]:
-        """Write the parent level, in as few pages as possible."""
-        level: list[tuple[bytes, int]] = []
-        part: list[tuple[bytes, int]] = []
-        used = _HEADER.size
-        for key, page in below:
-            size = _ELEMENT_BYTES + len(key)
-            # with one child per branch, the tree would grow forever
-            if len(part) > 1 and used + size > PAGE_BYTES:
-                level.append((part[0][0], self._branch(part)))
-                part, used = [], _HEADER.size
-            part.append((key, page))
-            used += size
-        level.append((part[0][0], self._branch(part)))
-        return level
 
     def _leaf(self, pairs: list[Pair], flags: int) -> int:
         elements, data = bytearray(), bytearray()
@@ -115,6 +91,19 @@ class _Writer:
         self._file.write(data.ljust(pages * PAGE_BYTES, b"\0"))
         self._next += pages
         return number
+
+
+def _by_page(items: Iterable[_T], size: Callable[[_T], int], count_min: int) -> Iterator[list[_T]]:
+    """Split elements into as few pages as possible. Without any, there is one empty page."""
+    page: list[_T] = []
+    used = _HEADER.size
+    for item in items:
+        if len(page) >= count_min and used + _ELEMENT_BYTES + size(item) > PAGE_BYTES:
+            yield page
+            page, used = [], _HEADER.size
+        page.append(item)
+        used += _ELEMENT_BYTES + size(item)
+    yield page
 
 
 def _fnv64a(data: bytes) -> int:

@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 
 from dwcp import errors
 from dwcp.recipes import lock_queue
+from dwcp.results import Header
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
     DeleteRangeRequest,
@@ -96,18 +97,17 @@ async def proclaim(backend: Backend, m: election.ProclaimRequest) -> election.Pr
     _check_leader(m)
     # without any lease, the leader would stay forever
     put = PutRequest(m.leader.key, m.value, m.leader.lease or await _new_lease(backend))
-    revision = await _put_if_leader(backend, m.leader, put)
-    return election.ProclaimResponse(header=backend.header(revision))
+    header, done = await _if_leader(backend, m.leader, put)
+    if not done.succeeded:
+        raise errors.Refused(Code.UNKNOWN, NOT_LEADER)
+    return election.ProclaimResponse(header=backend.header(header.revision))
 
 
 @_with_unknown_code
 async def resign(backend: Backend, m: election.ResignRequest) -> election.ResignResponse:
     """Election.Resign: deletes the candidate's key if it still exists."""
     _check_leader(m)
-    gone = DeleteRangeRequest(m.leader.key)
-    header, _ = await backend.ask(
-        TxnRequest((lock_queue.created_at(m.leader.key, m.leader.rev),), (gone,)), TxnResponse
-    )
+    header, _ = await _if_leader(backend, m.leader, DeleteRangeRequest(m.leader.key))
     return election.ResignResponse(header=backend.header(header.revision))
 
 
@@ -133,6 +133,13 @@ async def observe(
 def _check_leader(m: election.ProclaimRequest | election.ResignRequest) -> None:
     if not m.HasField("leader"):
         raise errors.Refused(Code.UNKNOWN, NO_LEADER_KEY)
+
+
+async def _if_leader(
+    backend: Backend, held: election.LeaderKey, operation: PutRequest | DeleteRangeRequest
+) -> tuple[Header, TxnResponse]:
+    is_held = lock_queue.created_at(held.key, held.rev)
+    return await backend.ask(TxnRequest((is_held,), (operation,)), TxnResponse)
 
 
 async def _new_lease(backend: Backend) -> int:
@@ -162,12 +169,3 @@ async def _acquire(
         # the caller has left: its key must not block the others until its lease expires
         await backend.ask(DeleteRangeRequest(own.key), DeleteRangeResponse)
         raise
-
-
-async def _put_if_leader(backend: Backend, held: election.LeaderKey, put: PutRequest) -> int:
-    header, done = await backend.ask(
-        TxnRequest((lock_queue.created_at(held.key, held.rev),), (put,)), TxnResponse
-    )
-    if not done.succeeded:
-        raise errors.Refused(Code.UNKNOWN, NOT_LEADER)
-    return header.revision

@@ -61,7 +61,7 @@ class _Pages(Generic[_Part]):
 
 def is_list(asked: RangeRequest) -> bool:
     """True for a range whose answer is its first keys in ascending order."""
-    if not asked.range_end or asked.count_only or _is_filtered(asked):
+    if not asked.range_end or asked.count_only or is_filtered(asked):
         return False
     return asked.sort_target == "KEY" and asked.sort_order != "DESCEND"
 
@@ -77,7 +77,7 @@ async def read_list(backend: Backend, asked: RangeRequest) -> list[bytes]:
 async def read_range(backend: Backend, asked: RangeRequest) -> tuple[Header, RangeResponse]:
     """A range's answer, however large. Raises errors.DWCPError."""
     # With a limit or a filter, the members can usually pick a small answer out of a large range.
-    is_selective = asked.limit > 0 or asked.count_only or _is_filtered(asked)
+    is_selective = asked.limit > 0 or asked.count_only or is_filtered(asked)
     if is_selective or not asked.range_end:
         try:
             return await backend.ask(asked, RangeResponse)
@@ -183,7 +183,8 @@ class _Varints(dict[int, bytes]):
         return encoded
 
 
-def _is_filtered(asked: RangeRequest) -> bool:
+def is_filtered(asked: RangeRequest | pb.RangeRequest) -> bool:
+    """True if a range asks only for keys with certain revisions."""
     return bool(
         asked.min_mod_revision
         or asked.max_mod_revision
