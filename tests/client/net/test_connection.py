@@ -357,3 +357,9 @@ def test_a_connection_lives_while_bytes_arrive(monkeypatch: pytest.MonkeyPatch) 
         assert seen.messages == [BUSY]
 
     converse(script, check)
+
+
+async def test_a_library_without_parser_errors_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("websockets.protocol.Protocol.__init__", lambda *_: None)
+    with pytest.raises(RuntimeError, match="websockets is not supported"):
+        await websocket.WebSocket().connect("https://127.0.0.1:1", bytes(32))
