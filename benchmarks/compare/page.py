@@ -33,6 +33,7 @@ def generated(root: Path, runs: Runs) -> dict[Path, str]:
     run, shown = runs.get("etcd"), {"expect": _expect, "loads": _loads, "large": _large}
     blocks: dict[str, dict[str, Iterable[str]]] = {
         PERFORMANCE: {name: lines(run) if run else () for name, lines in shown.items()},
+        "README.md": {"figures": _summary(run) if run else ()},
         "docs/reference/sizing.md": {"cpu": _cpu(runs)},
         "benchmarks/README.md": {"marks": _marks(runs)},
     }
@@ -96,6 +97,18 @@ def _judged(run: Run, case: str) -> tuple[str, str]:
     if mark is None:
         return shown, "none"
     return shown, f"{mark}, {'reached' if ratio is not None and ratio <= mark else 'missed'}"
+
+
+def _summary(run: Run) -> Iterator[str]:
+    yield from _head(f"on one machine with {run['cores']} cores", "DWCP", "etcd")
+    for words, case, field, form in (
+        ("a single write", "lone", "p50_ms", "{:.1f} ms"),
+        (run["cases"]["puts"][0], "puts", "per_second", "{:,.0f} a second"),
+        (run["cases"]["pages"][0], "pages", "seconds", "{:.2f} s"),
+    ):
+        both = (_median(run, field, system=name, case=case) for name in (GATEWAY, ETCD))
+        failed = " (calls failed)" if _has_failed(run, case) else ""
+        yield _row(words + failed, *map(form.format, both))
 
 
 def _expect(run: Run) -> Iterator[str]:

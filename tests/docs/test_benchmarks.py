@@ -39,6 +39,11 @@ def test_a_page_that_is_older_than_its_data_is_noticed(results: ModuleType) -> N
     assert stale(results, runs) == {"performance.md", "README.md"}
 
 
+def test_the_readme_follows_the_data_of_the_performance_page(results: ModuleType) -> None:
+    runs = results.load() | {"etcd": invented(results, p50_ms=7)}
+    assert "| 7.0 ms | 1.0 ms |" in results.page.generated(ROOT, runs)[ROOT / "README.md"]
+
+
 def invented(results: ModuleType, **ours: float) -> dict[str, Any]:
     """A run in which all of etcd's figures are 1, and all marks are 2."""
     page = results.page
