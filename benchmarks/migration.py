@@ -1,6 +1,6 @@
 """Moving from etcd under load: lost and repeated writes, pauses, and roll-backs.
 
-    PYTHONPATH=tests python benchmarks/migration.py --write docs/how-to
+    PYTHONPATH=tests python benchmarks/migration.py
 
 One etcd 3.6 is filled with keys. `dwcp migrate proxy` copies them to three replicas, and then
 serves a steady load while the leader changes: reads move over in steps, DWCP takes over, etcd takes
@@ -28,7 +28,6 @@ from compare.systems import Dwcp
 from dwcp_gateway.migrate.channel import Channel
 from dwcp_gateway.migrate.stores import RemoteStore
 from dwcp_sim.command import commit
-from dwcp_sim.page import rewritten
 from support.gateway.etcd import etcd_server
 from support.migrate.etcd import write
 from support.migrate.load import Load
@@ -157,14 +156,10 @@ def main() -> None:
     parser.add_argument("--keys", type=int, default=100_000)
     parser.add_argument("--rate", type=int, default=1000, help="Writes a second.")
     parser.add_argument("--seconds", type=float, default=4.0, help="After each step.")
-    parser.add_argument("--write", type=Path, help="Put the result into migrate.md there.")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
         result = asyncio.run(run(options, Path(directory)))
     print(f"\n{result}")
-    if options.write is not None:
-        page = options.write / "migrate.md"
-        page.write_text(rewritten(page.read_text(), "migrate", result))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The tests that assurance.md, security.md and growth.md name for their claims exist."""
+"""The tests that assurance.md and growth.md name for their claims exist."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ pytestmark = pytest.mark.lint
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = (ROOT / "docs" / "design" / "assurance.md").read_text()
-SECURITY = (ROOT / "docs" / "concepts" / "security.md").read_text()
 GROWTH = (ROOT / "docs" / "reference" / "growth.md").read_text()
 NAMED = re.compile(r"`(tests/[\w/]+\.py)::(test_\w+)`")
 ABSENT = "not there yet"
@@ -37,7 +36,7 @@ def defined_in(path: str) -> frozenset[str]:
 
 
 def named() -> Iterator[tuple[str, str]]:
-    for match in NAMED.finditer(PAGE + SECURITY + GROWTH):
+    for match in NAMED.finditer(PAGE + GROWTH):
         yield match[1], match[2]
 
 
@@ -59,9 +58,8 @@ def test_every_row_names_a_test_or_says_what_is_absent(table: str) -> None:
     print(f"{table}: {len(table_rows)} rows, {len(absent)} say what is not there yet: {absent}")
 
 
-@pytest.mark.parametrize("page", [SECURITY, GROWTH], ids=["security", "growth"])
-def test_every_row_of_a_page_names_a_test(page: str) -> None:
-    lines = [line for line in page.splitlines() if line.startswith("| ")]
+def test_every_row_about_growth_names_a_test() -> None:
+    lines = [line for line in GROWTH.splitlines() if line.startswith("| ")]
     assert lines
     assert [row for row in lines if not (NAMED.search(row) or row.endswith("| test |"))] == []
 
