@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
 from dwcp._arguments import check_created, checked
-from dwcp._client.admin_calls import AdminCalls
+from dwcp._client.calls import Calls
 from dwcp._client.drivers import Drivers
 from dwcp._session.operation_queue import Limits
 from dwcp.directory import CLIENT_KEY_FILE, ClientFiles, read_directory, verified_genesis
@@ -35,7 +35,7 @@ DOCUMENTS_FILE: Final = "documents.db"
 
 
 @checked
-class Client(AdminCalls):
+class Client(Calls):
     """A connection to a whole cluster. It accepts only answers that enough members have signed.
 
     Create a client with `from_directory` or `connect`, in `async with` or at module level. It

@@ -22,14 +22,13 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 import msgspec
 
 from dwcp import errors, rights, tracing
-from dwcp._session.deadlines import Deadlines
+from dwcp._session.deadlines import Deadlines, describe_timeout
 from dwcp._session.epoch_follower import Confirmations, EpochFollower, revoked
 from dwcp._session.in_flight import Output
 from dwcp._session.operation_queue import GROUP_BYTES_MAX, Limits, checked_value
 from dwcp._session.outcomes import Broken, Declined, Shed, TicketOutcome, Unknown, Waiter
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.session import SessionCore
-from dwcp._session.timeout_message import describe_timeout
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.limits import Owner
 from dwcp.net import place

@@ -7,11 +7,10 @@
     monitor.py    polls the members, and updates the connected browsers
     keys.py       browses, edits and watches keys, with the rights of the signed-in user
     documents.py  documents that several browser windows edit together
-    users.py      clients, users and roles with their rights, for administrators
+    users.py      who is signed in; clients, users and roles with their rights
     evidence.py   proofs that members lied, for the browser to check
     actions.py    the messages for changes of the cluster
     site.py       what differs between a gateway and Kubernetes
-    session.py    who is signed in, and what they may do
     guard.py      keeps other web sites' pages out
     server.py     the routes
     standalone.py the console without a gateway, on Kubernetes

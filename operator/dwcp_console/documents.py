@@ -41,7 +41,7 @@ from dwcp.keys import prefix_end
 from dwcp.wire.codes import Code
 from dwcp.wire.documents.operations import NAME_MAX
 from dwcp.wire.operations import PutRequest, RangeRequest
-from dwcp_console.session import session_of
+from dwcp_console.users import session_of
 from dwcp_gateway.backend import Backend
 
 TOO_OLD: Final = "your version of the document is too old"

@@ -15,8 +15,7 @@ from dwcp_console.documents import Documents
 from dwcp_console.guard import COOKIE
 from dwcp_console.maintenance import Maintenance
 from dwcp_console.monitor import Monitor, Status
-from dwcp_console.session import Session, session_of
-from dwcp_console.users import ONLY_ADMINS_SEE
+from dwcp_console.users import ONLY_ADMINS_SEE, Session, session_of
 from dwcp_gateway.auth.rights import NEEDS, Need
 from dwcp_gateway.auth.tokens import SESSION_S, caller_of
 from dwcp_gateway.backend import Backend

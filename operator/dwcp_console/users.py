@@ -1,24 +1,74 @@
-"""Who may do what: the cluster's clients, and etcd's users and roles.
+"""Who may do what: the signed-in user, the cluster's clients, and etcd's users and roles.
 
-Only administrators see this. It has names, public keys and rights, and never a password's hash.
+The page hides what its user may not do. Only administrators see the names, public keys and rights
+of others, and nobody sees a password's hash.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec import Struct
 
 from dwcp import errors
 from dwcp.wire.codes import Code
+from dwcp.wire.operations import Grant
 from dwcp.wire.records import ClientIdentity
-from dwcp_console.session import Right, rights_of, session_of
 from dwcp_gateway.auth.account_store import read_accounts
-from dwcp_gateway.auth.accounts import ROOT, Accounts
+from dwcp_gateway.auth.accounts import ROOT, Accounts, Permission
 from dwcp_gateway.backend import Backend
 
 ONLY_ADMINS_SEE: Final = "only administrators can see users and their rights"
+
+
+class Right(Struct, frozen=True, rename="camel"):
+    """A user's permissions for the keys in [key, range_end)."""
+
+    key: bytes
+    range_end: bytes
+    read: bool
+    write: bool
+
+
+class Session(Struct, frozen=True, rename="camel"):
+    """Who is signed in, and as which client of which cluster. `rights` is None for all rights.
+
+    `signs_in`: users must sign in. Otherwise anyone who can reach the gateway acts as its client.
+    """
+
+    cluster: str
+    user: str
+    client: str
+    signs_in: bool
+    admin: bool
+    rights: tuple[Right, ...] | None
+
+
+async def session_of(backend: Backend) -> Session:
+    """The session of a user. Raises errors.DWCPError."""
+    record, key = backend.client.record, backend.client.public_key
+    client = next((one.name for one in record.clients if one.key == key), "")
+    access = await backend.client.access(key, timeout_ms=backend.timeout_ms)
+    rights = None if access is None else rights_of(access.grants)
+    admin = access is None or access.admin
+    user = backend.rights.user()
+    name = None if backend.rights.client_name else user  # else the page shows the client
+    if name is not None and backend.accounts is not None:
+        accounts = backend.accounts.current()
+        if not accounts.is_root(name):
+            roles = accounts.user(name).roles
+            rights = rights_of(one for role in roles for one in accounts.role(role))
+            admin = False
+    # Each site has its own namespace.
+    cluster = record.cluster if record.has_sites else f"{record.namespace}/{record.cluster}"
+    return Session(cluster, name or "", client, user is not None, admin, rights)
+
+
+def rights_of(grants: Iterable[Grant | Permission]) -> tuple[Right, ...]:
+    """A client's grants or a role's permissions, in one form."""
+    return tuple(Right(one.key, one.range_end, one.read, one.write) for one in grants)
 
 
 class ClientRow(Struct, frozen=True, rename="camel"):

@@ -202,7 +202,7 @@ def finish(control: tuple[str, int]) -> None:
 
 @if_interrupted("The proxy continues a step that has begun: see `dwcp migrate status`.")
 def _ask(control: tuple[str, int], method: str, path: str) -> dict[str, Any]:
-    from dwcp_gateway.migrate.control import NoProxyError, StepRefusedError, ask_proxy
+    from dwcp_gateway.migrate.endpoints import NoProxyError, StepRefusedError, ask_proxy
 
     with exit_on(EXIT_ADDRESS, NoProxyError), exit_on(EXIT_REFUSED, StepRefusedError):
         return ask_proxy(control, method, path)
@@ -236,7 +236,7 @@ def _describe(state: dict[str, Any]) -> Iterator[str]:
 
 
 def _copy(sides: Sides) -> None:
-    from dwcp_gateway.migrate.single_copy import copy_once
+    from dwcp_gateway.migrate.follower import copy_once
 
     terminal = sys.stderr.isatty()
 

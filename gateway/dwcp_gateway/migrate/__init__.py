@@ -8,10 +8,9 @@ cut-over the two change roles, and at a roll-back they change again.
 | `endpoints`, `channel`, `stores` | where the two stores are; gRPC calls; one interface for both |
 | `authentication` | refuses steps that would drop authentication |
 | `key_copy`, `leases` | make the follower's keys and leases equal to the leader's |
-| `follower` | applies the leader's changes to the follower, each exactly once |
-| `single_copy` | copies once, without a proxy |
+| `follower` | applies the leader's changes to the follower, with or without a proxy |
 | `proxy`, `roles` | serve etcd's API in front of both stores, and change their roles |
 | `reads` | reads that DWCP answers before it leads |
 | `revisions`, `watches` | revisions and watches that continue when the roles change |
-| `server`, `control` | the proxy's two ports, and the client of its control port |
+| `server` | the proxy's two ports |
 """

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
@@ -29,6 +30,11 @@ PAGE_KEYS: Final = 1000
 PROGRESS_NOTIFY_MS: Final = 2000
 """A compaction can add a revision without events. The follower learns of it only in this way."""
 PAGE_BYTES: Final = 4 * 1024 * 1024
+
+OBJECT_BYTES: Final = 16 * 1024
+"""The least that an item counts, so that their number is limited, too."""
+
+_Item = TypeVar("_Item")
 
 
 class MigrationError(Exception):
@@ -206,3 +212,32 @@ async def pages(
         revision = revision or page.header.revision
         key = page.kvs[-1].key + b"\0"
         limit = min(PAGE_KEYS, max(1, limit * PAGE_BYTES // max(page.ByteSize(), 1)))
+
+
+class ResponseQueue(Generic[_Item]):
+    """Is full from `bytes_max` on. Items must not change while they wait."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._items = asyncio.Queue[_Item]()
+        self._room_bytes, self._taken = bytes_max, asyncio.Event()
+        self.empty = self._items.empty
+
+    async def put(self, item: _Item) -> None:
+        """Add an item, as soon as the queue is not full."""
+        while self._room_bytes <= 0:
+            self._taken.clear()
+            await self._taken.wait()
+        self._room_bytes -= size_bytes(item)
+        self._items.put_nowait(item)
+
+    async def get(self) -> _Item:
+        """Take the oldest item. This waits only if the queue is empty."""
+        item = await self._items.get()
+        self._room_bytes += size_bytes(item)
+        self._taken.set()
+        return item
+
+
+def size_bytes(item: object) -> int:
+    """How much an item counts against a limit."""
+    return max(item.ByteSize() if isinstance(item, Message) else 0, OBJECT_BYTES)

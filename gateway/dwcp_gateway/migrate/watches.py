@@ -14,8 +14,8 @@ from contextlib import aclosing, suppress
 from typing import Final
 
 from dwcp import errors
-from dwcp_gateway.migrate.response_queue import ResponseQueue, size_bytes
 from dwcp_gateway.migrate.roles import Roles
+from dwcp_gateway.migrate.stores import ResponseQueue, size_bytes
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.watches import EVERY_WATCH
 

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from dwcp_gateway.migrate.response_queue import OBJECT_BYTES
 from dwcp_gateway.migrate.revisions import Revisions
 from dwcp_gateway.migrate.roles import Roles
+from dwcp_gateway.migrate.stores import OBJECT_BYTES
 from dwcp_gateway.migrate.watches import BYTES_WAITING_MAX, watch
 from dwcp_gateway.proto import rpc_pb2 as pb
 

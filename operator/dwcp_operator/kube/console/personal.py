@@ -18,8 +18,8 @@ from aiohttp import web
 
 from dwcp import errors
 from dwcp.wire.codes import Code
-from dwcp_console.session import Session
 from dwcp_console.standalone import serve
+from dwcp_console.users import Session
 from dwcp_operator.kube.api import CLUSTER, KubeApi
 from dwcp_operator.kube.console.actions import refusals
 from dwcp_operator.kube.console.site import KubeSite, User, row_of

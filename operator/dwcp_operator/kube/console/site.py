@@ -33,8 +33,8 @@ from dwcp_console.documents import Documents
 from dwcp_console.guard import COOKIE
 from dwcp_console.maintenance import Backup, Certificate, Maintenance
 from dwcp_console.monitor import Monitor
-from dwcp_console.session import Session, session_of
 from dwcp_console.site import method_of
+from dwcp_console.users import Session, session_of
 from dwcp_gateway.auth.rights import Need, need_of
 from dwcp_gateway.auth.tokens import SESSION_S
 from dwcp_gateway.backend import Backend
