@@ -25,7 +25,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 import aiohttp
 from compare.systems import Dwcp
 
-from dwcp_gateway.migrate.channel import Channel
+from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.migrate.stores import RemoteStore
 from dwcp_sim.command import commit
 from support.gateway.etcd import etcd_server
@@ -116,7 +116,7 @@ async def run(options: argparse.Namespace, place: Path) -> str:
     dwcp = Dwcp(place / "dwcp", "raft", "Crash", members=3)
     try:
         async with etcd_server(place) as etcd, aiohttp.ClientSession() as http:
-            channel = Channel([etcd.url])
+            channel = GrpcChannel([etcd.url])
             pairs = ((f"key/{n:07}", VALUE) for n in range(options.keys))
             await write(RemoteStore("etcd", channel), pairs)
             await channel.close()

@@ -38,7 +38,7 @@ from dwcp.driver import driver_of
 from dwcp.wire.operations import RangeResponse, TxnResponse
 from dwcp_gateway.grpc.framing import framed
 from dwcp_gateway.grpc.http2_headers import header_block
-from dwcp_gateway.migrate.channel import Channel, _head
+from dwcp_gateway.migrate.channel import GrpcChannel, _head
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import messages
 from dwcp_runtime.event_loop import EventLoop
@@ -69,7 +69,7 @@ def requests(kind: str) -> list:
 class ThroughGateway:
     """Calls over gRPC. grpcio would need more processor time than the gateway."""
 
-    def __init__(self, channel: Channel, kind: str) -> None:
+    def __init__(self, channel: GrpcChannel, kind: str) -> None:
         self._channel, self._requests = channel, cycle(map(framed, requests(kind)))
         self._head = _head(f"/etcdserverpb.KV/{'Txn' if kind == 'writes' else 'Range'}", "")
         self._head += header_block((b"grpc-timeout", b"%dS" % DEADLINE_S))
@@ -118,7 +118,7 @@ async def open_route(stack: AsyncExitStack, cluster: Local, kind: str, through: 
         gateway = await asyncio.create_subprocess_exec(*command, stdout=subprocess.DEVNULL)
         stack.push_async_callback(gateway.wait)
         stack.callback(gateway.terminate)
-        stack.push_async_callback((channel := Channel([address])).close)
+        stack.push_async_callback((channel := GrpcChannel([address])).close)
         route = ThroughGateway(channel, kind)
     async with asyncio.timeout(30):
         while (await timed(route))[0] != "in time":

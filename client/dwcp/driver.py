@@ -52,7 +52,7 @@ if TYPE_CHECKING:  # loaded when a program uses them: most never do
     import aiohttp
 
     from dwcp.documents._sync.hooks import Hooks
-    from dwcp.documents._sync.synchronizer import Documents
+    from dwcp.documents._sync.synchronizer import Synchronizer
     from dwcp.documents.doc import Doc
     from dwcp.tracing.client_spans import ClientSpans
 
@@ -121,7 +121,7 @@ class Driver:
         self._watches = Subscriptions(checker, self._send_pull, self._history, self._on_lie)
         self.has_waiter = self._watches.has_waiter
         self._document_file, self._via = document_file, None if via is None else frozenset(via)
-        self._documents: Documents | None = None
+        self._documents: Synchronizer | None = None
         self._claimed_session: int | None = None
         self._reported_liars: set[str] = set()
         self._waiters: dict[int, Waiter] = {}
@@ -217,7 +217,7 @@ class Driver:
 
     def doc(self, name: str) -> Doc:
         """Open a document. See Client.doc."""
-        from dwcp.documents._sync.synchronizer import Documents
+        from dwcp.documents._sync.synchronizer import Synchronizer
         from dwcp.documents.doc import Doc
 
         self.start()
@@ -225,7 +225,7 @@ class Driver:
             problem = "a document's name must be valid Unicode of 1 to 256 characters"
             raise errors.Refused(Code.INVALID_ARGUMENT, problem)
         if self._documents is None:
-            self._documents = Documents(self._hooks(), self._document_file, self._via)
+            self._documents = Synchronizer(self._hooks(), self._document_file, self._via)
         self._documents.open(name)
         return Doc(self._documents, name)
 

@@ -37,7 +37,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Calls:
+class CallCounts:
     """The calls of one method. The library's own metrics would take three locks for each."""
 
     started: int = 0
@@ -60,7 +60,7 @@ class GatewayMetrics(Collector):
 
     def __init__(self) -> None:
         self.registry = new_registry()
-        self.calls: defaultdict[Method, Calls] = defaultdict(Calls)
+        self.calls: defaultdict[Method, CallCounts] = defaultdict(CallCounts)
         self._in_bytes = self._out_bytes = self._leader = 0
         self.registry.register(self)
         self.tls = TlsMonitor(self.registry)

@@ -17,7 +17,7 @@ class Action(Struct, frozen=True):
     basis: str = ""
 
 
-class Offer(Struct, frozen=True):
+class ActionOffer(Struct, frozen=True):
     """An action, its possible values, and the current one. `refusal` says why it is unavailable."""
 
     kind: Kind
@@ -26,7 +26,7 @@ class Offer(Struct, frozen=True):
     refusal: str = ""
 
 
-class Preview(Struct, frozen=True):
+class ActionPreview(Struct, frozen=True):
     """The YAML that an action would write, if any, and the planned steps."""
 
     resource: str
@@ -38,10 +38,10 @@ class Preview(Struct, frozen=True):
 class Actions(Protocol):
     """One user's actions on one cluster. All methods raise errors.Refused."""
 
-    async def offers(self) -> list[Offer]:
+    async def offers(self) -> list[ActionOffer]:
         """The actions to show."""
 
-    async def preview(self, action: Action) -> Preview:
+    async def preview(self, action: Action) -> ActionPreview:
         """What the action would do. Changes nothing."""
 
     async def apply(self, action: Action) -> str:

@@ -80,7 +80,7 @@ class DocumentView(Struct, frozen=True, rename="camel"):
     fields: tuple[Field, ...]
 
 
-class Splice(Struct, frozen=True, tag="splice"):
+class SpliceEdit(Struct, frozen=True, tag="splice"):
     """Replace `remove` characters from position `at` on, as counted in `version`."""
 
     path: Path
@@ -90,20 +90,20 @@ class Splice(Struct, frozen=True, tag="splice"):
     insert: str
 
 
-class Assign(Struct, frozen=True, tag="assign"):
+class AssignEdit(Struct, frozen=True, tag="assign"):
     """Write a value. This also ends a conflict."""
 
     path: Path
     value: Any
 
 
-class Make(Struct, frozen=True, tag="make"):
+class MakeEdit(Struct, frozen=True, tag="make"):
     """Add an empty text."""
 
     path: Path
 
 
-class Remove(Struct, frozen=True, tag="remove"):
+class RemoveEdit(Struct, frozen=True, tag="remove"):
     """Remove everything at a path."""
 
     path: Path
@@ -113,7 +113,7 @@ class DocumentEdit(Struct, frozen=True):
     """An edit of the document with this name."""
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_MAX)]
-    edit: Splice | Assign | Make | Remove
+    edit: SpliceEdit | AssignEdit | MakeEdit | RemoveEdit
 
 
 class Names(Struct, frozen=True):
@@ -172,7 +172,7 @@ async def _may_read(backend: Backend, name: str) -> bool:
     return True
 
 
-class Documents:
+class OpenDocuments:
     """The documents that are open in browsers, by client and name."""
 
     def __init__(self) -> None:
@@ -277,7 +277,7 @@ class OpenDocument:
         finally:
             self.windows -= 1
 
-    async def edit(self, edit: Splice | Assign | Make | Remove) -> int:
+    async def edit(self, edit: SpliceEdit | AssignEdit | MakeEdit | RemoveEdit) -> int:
         """Apply an edit, and return its version once d+1 members have stored it."""
         try:
             with self.doc.edit() as transaction:
@@ -292,19 +292,21 @@ class OpenDocument:
         await self.doc.safe(self._backend.timeout_ms)
         return version
 
-    def _apply(self, transaction: Transaction, edit: Splice | Assign | Make | Remove) -> None:
+    def _apply(
+        self, transaction: Transaction, edit: SpliceEdit | AssignEdit | MakeEdit | RemoveEdit
+    ) -> None:
         match edit:
-            case Splice():
+            case SpliceEdit():
                 self._splice(transaction, edit)
-            case Assign(path, value):
+            case AssignEdit(path, value):
                 register = self.doc.document.find(path, "mv")
                 transaction.set(path, value, "lww" if register is None else "mv")
-            case Make(path):
+            case MakeEdit(path):
                 transaction.make(path, "text")
-            case Remove(path):
+            case RemoveEdit(path):
                 transaction.remove(path)
 
-    def _splice(self, transaction: Transaction, edit: Splice) -> None:
+    def _splice(self, transaction: Transaction, edit: SpliceEdit) -> None:
         texts = self._texts.get(edit.version)
         if texts is None:
             raise errors.Refused(Code.OUT_OF_RANGE, TOO_OLD)

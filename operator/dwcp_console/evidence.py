@@ -15,7 +15,7 @@ from dwcp_console.monitor import PATIENCE_S, Epochs
 from dwcp_runtime.wire.log import DoubleVote, Evidence, Fork
 
 
-class Statement(Struct, frozen=True, rename="camel"):
+class SignedStatement(Struct, frozen=True, rename="camel"):
     """What a member signed: the exact bytes, and its signature."""
 
     message: bytes
@@ -27,7 +27,7 @@ class Proof(Struct, frozen=True, rename="camel"):
 
     member: str
     key: bytes
-    statements: tuple[Statement, Statement]
+    statements: tuple[SignedStatement, SignedStatement]
 
 
 async def proofs(cluster: Epochs) -> list[Proof]:
@@ -44,18 +44,20 @@ async def proofs(cluster: Epochs) -> list[Proof]:
 
 def statements(
     genesis: EpochRecord, record: EpochRecord, proof: Evidence
-) -> tuple[Statement, Statement]:
+) -> tuple[SignedStatement, SignedStatement]:
     """The two contradicting statements of a proof."""
     scope = scope_of(genesis, record)
 
-    def proposal(header: Header) -> Statement:
-        return Statement(header.signing_bytes(scope), header.sig)
+    def proposal(header: Header) -> SignedStatement:
+        return SignedStatement(header.signing_bytes(scope), header.sig)
 
     match proof:
         case DoubleVote():
             first = vote_signing_bytes(scope, proof.kind, proof.first, proof.first_state)
             second = vote_signing_bytes(scope, proof.kind, proof.second, proof.second_state)
-            return Statement(first, proof.first_sig), Statement(second, proof.second_sig)
+            return SignedStatement(first, proof.first_sig), SignedStatement(
+                second, proof.second_sig
+            )
         case Fork():
             return proposal(proof.first), proposal(proof.other[-1])
         case _:

@@ -49,7 +49,7 @@ class _Ring:
             self._sums, self._weights_ms, self._length_ms = {}, Counter(), 0
 
 
-class History:
+class ChartHistory:
     """The figures of one cluster and of its members. Times are those of a monotonic clock."""
 
     def __init__(self) -> None:

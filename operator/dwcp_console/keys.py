@@ -84,7 +84,7 @@ class Listing(Struct, frozen=True, rename="camel"):
     rows: tuple[Row | FolderRow, ...]
 
 
-class Entry(Struct, frozen=True, rename="camel"):
+class KeyDetails(Struct, frozen=True, rename="camel"):
     """A key with its whole value, None if it doesn't exist, and its changes, newest first.
 
     `more` is true if older changes are left out. `compacted` is the revision before which changes
@@ -122,7 +122,7 @@ class LeaseRow(Struct, frozen=True, rename="camel"):
     """Its key in a lock or an election, whose value names the program."""
 
 
-class Leases(Struct, frozen=True):
+class LeaseList(Struct, frozen=True):
     """The leases that expire first, and the number of all that the user may see."""
 
     count: int
@@ -141,11 +141,11 @@ async def listing(backend: Backend, prefix: bytes, start: bytes, *, folders: boo
     return Listing(prefix, header.revision, page.count, page.following, rows)
 
 
-async def entry(backend: Backend, key: bytes) -> Entry:
+async def entry(backend: Backend, key: bytes) -> KeyDetails:
     """One key and its history."""
     _, answer = await backend.ask(HistoryRequest(key, HISTORY_MAX), HistoryResponse)
     kv = answer.kv or KeyValue(key, create_revision=0, mod_revision=0, version=0)
-    return Entry(
+    return KeyDetails(
         key,
         kv.value if kv.version else None,
         kv.create_revision,
@@ -181,11 +181,11 @@ async def edit(backend: Backend, wanted: Edit) -> int:
     return header.revision
 
 
-async def leases(backend: Backend) -> Leases:
+async def leases(backend: Backend) -> LeaseList:
     """The leases whose keys the user may read, in order of expiry."""
     _, listed = await backend.ask(LeaseLeasesRequest(), LeaseLeasesResponse)
     rows = await asyncio.gather(*(_lease(backend, one) for one in listed.leases[:LEASES_MAX]))
-    return Leases(len(listed.leases) - rows.count(None), tuple(filter(None, rows)))
+    return LeaseList(len(listed.leases) - rows.count(None), tuple(filter(None, rows)))
 
 
 async def _lease(backend: Backend, lease: int) -> LeaseRow | None:

@@ -18,7 +18,7 @@ class Backup(Struct, frozen=True, rename="camel"):
     size_bytes: int
 
 
-class Certificate(Struct, frozen=True, rename="camel"):
+class CertificateExpiry(Struct, frozen=True, rename="camel"):
     """When a certificate expires, and from when on its renewal is overdue, in RFC 3339."""
 
     name: str
@@ -36,5 +36,5 @@ class Maintenance(Struct, frozen=True, rename="camel", kw_only=True):
     backup: Backup | None = None
     backups_unknown: str = "This gateway cannot see the cluster's backups."
     failing_backups: tuple[str, ...] = ()
-    certificates: tuple[Certificate, ...] = ()
+    certificates: tuple[CertificateExpiry, ...] = ()
     pinned: bool = False

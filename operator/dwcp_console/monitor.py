@@ -16,9 +16,9 @@ from dwcp.net.member_client import MemberClient, MemberError
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.status import StatusView
-from dwcp_console.history import Charts, History
+from dwcp_console.history import ChartHistory, Charts
 from dwcp_console.overview import Observation, Overview, overview
-from dwcp_console.timeline import Event, Timeline
+from dwcp_console.timeline import Timeline, TimelineEvent
 from dwcp_runtime.waiting import wait_at_most
 
 POLL_S: Final = 0.5
@@ -52,7 +52,7 @@ class Epochs(Protocol):
         """Fetch the records up to this epoch soon."""
 
 
-class Update(Struct, frozen=True, rename="camel", omit_defaults=True):
+class OverviewUpdate(Struct, frozen=True, rename="camel", omit_defaults=True):
     """Everything that the overview, or a member's page, shows.
 
     `places` has the node and the zone of each member, if Kubernetes tells them. `sites` and
@@ -62,7 +62,7 @@ class Update(Struct, frozen=True, rename="camel", omit_defaults=True):
     at_ms: int
     overview: Overview
     charts: Charts
-    events: list[Event]
+    events: list[TimelineEvent]
     conditions: tuple[dict[str, Any], ...]
     mode_reason: str
     places: dict[str, tuple[str | None, str | None]]
@@ -81,7 +81,7 @@ class Monitor:
         self._last_contact_s: dict[str, float] = {}
         self._asking: dict[str, asyncio.Task[None]] = {}
         self._timeline = Timeline()
-        self._history = History()
+        self._history = ChartHistory()
         self._watchers = 0
         self._wake = asyncio.Event()
         self._polled = asyncio.Event()
@@ -99,7 +99,7 @@ class Monitor:
                 await wait_at_most(max(0.05, pause_s), self._wake.wait())
 
     async def watch(self, span_s: int, member: str) -> AsyncIterator[bytes]:
-        """The newest Update as JSON, then each later one. For the arguments, see History.charts."""
+        """The newest update as JSON, then each later one. For the arguments, see `charts`."""
         self._watchers += 1
         if self._watchers == 1:
             self._wake.set()
@@ -154,11 +154,11 @@ class Monitor:
         self._polled.set()
         self._polled = asyncio.Event()
 
-    async def _update(self, current: Overview, span_s: int, member: str) -> Update:
+    async def _update(self, current: Overview, span_s: int, member: str) -> OverviewUpdate:
         status = await self._status()
         # The operator's status may still be about the mode before.
         mode, _, reason = status.get("modeReason", "").partition(": ")
-        return Update(
+        return OverviewUpdate(
             at_ms=_now_ms(),
             overview=current,
             charts=self._history.charts(span_s, member, time.monotonic()),

@@ -83,7 +83,7 @@ class LinkRow(Struct, frozen=True, rename="camel"):
     loss: float | None
 
 
-class Agreed(Struct, frozen=True, rename="camel"):
+class AgreedValues(Struct, frozen=True, rename="camel"):
     """The values on which f+1 members agree. All others are None.
 
     `commit_ms` is the exception: only the leader measures it.
@@ -110,7 +110,7 @@ class Overview(Struct, frozen=True, rename="camel", kw_only=True):
     protocol: str
     quorum: int
     tolerates: str
-    agreed: Agreed
+    agreed: AgreedValues
     members: tuple[MemberRow, ...]
     links: tuple[LinkRow, ...]
 
@@ -138,12 +138,12 @@ def overview(record: EpochRecord, observations: Mapping[str, Observation]) -> Ov
     )
 
 
-def agree(record: EpochRecord, reports: Sequence[StatusView]) -> Agreed:
+def agree(record: EpochRecord, reports: Sequence[StatusView]) -> AgreedValues:
     """Find the values on which f+1 of these reports agree."""
     f = liars(len(record.members), record.trust)
     reports = [r for r in reports if r.epoch is not None]
     if len(reports) <= f:
-        return Agreed()
+        return AgreedValues()
     # The newest counts, not the most frequent: a liar could side with a member that lags.
     terms = ((r.epoch, r.view or 0, r.primary or "") for r in reports if r.active)
     newest: tuple[Any, ...] = max(agreed_values(terms, f), default=(None, None, None))
@@ -152,7 +152,7 @@ def agree(record: EpochRecord, reports: Sequence[StatusView]) -> Agreed:
     commit_ms = next((r.modes.commit_ms for r in reports if r.name == leader and r.modes), None)
     rtts = (r.modes.network.rtt_us or 0 for r in reports if r.modes is not None)
     accused = (name for r in reports for name in {one.member for one in r.evidence})
-    return Agreed(
+    return AgreedValues(
         epoch=epoch or max(agreed_values((r.epoch or 0 for r in reports), f), default=None),
         term=term,
         leader=leader,
@@ -178,7 +178,9 @@ def _suspected(record: EpochRecord, reports: Sequence[StatusView]) -> dict[str, 
     return {name: _SUSPICIONS[why] for name, why in agreed_values(claims, f) if why in _SUSPICIONS}
 
 
-def _row(member: Member, observed: Observation, agreed: Agreed, suspicion: str | None) -> MemberRow:
+def _row(
+    member: Member, observed: Observation, agreed: AgreedValues, suspicion: str | None
+) -> MemberRow:
     report = observed.report
     row = MemberRow(
         name=member.name,

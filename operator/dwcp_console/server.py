@@ -45,7 +45,7 @@ from dwcp_console.evidence import proofs
 from dwcp_console.guard import HEADERS, end_session, page_headers, refusal, set_session
 from dwcp_console.history import SPANS_S
 from dwcp_console.monitor import Monitor
-from dwcp_console.site import Site, method_of
+from dwcp_console.site import ConsoleHost, method_of
 from dwcp_console.users import users
 from dwcp_gateway.auth.tokens import SESSION_S
 from dwcp_gateway.backend import Backend, code_of
@@ -94,7 +94,7 @@ _decode_revoke: Callable[[bytes], Revoke] = json_decoder_of(Revoke)
 class Console:
     """The console's HTTP handlers."""
 
-    def __init__(self, site: Site) -> None:
+    def __init__(self, site: ConsoleHost) -> None:
         self._site = site
         self._backend = site.backend
         self._documents = site.documents

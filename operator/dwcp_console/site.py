@@ -11,11 +11,11 @@ from aiohttp import web
 from dwcp import errors
 from dwcp.wire.codes import Code
 from dwcp_console.actions import Actions
-from dwcp_console.documents import Documents
+from dwcp_console.documents import OpenDocuments
 from dwcp_console.guard import COOKIE
 from dwcp_console.maintenance import Maintenance
 from dwcp_console.monitor import Monitor, Status
-from dwcp_console.users import ONLY_ADMINS_SEE, Session, session_of
+from dwcp_console.users import ONLY_ADMINS_SEE, UserSession, session_of
 from dwcp_gateway.auth.rights import NEEDS, Need
 from dwcp_gateway.auth.tokens import SESSION_S, caller_of
 from dwcp_gateway.backend import Backend
@@ -31,12 +31,12 @@ def method_of(request: web.Request) -> str:
     return f"Console.{name if is_api else 'page'}"
 
 
-class Site(Protocol):
+class ConsoleHost(Protocol):
     """The console's host. Methods with a request check its user, and raise errors.Refused."""
 
     kubernetes: bool
     """Whether users sign in with a Kubernetes token, and choose among several clusters."""
-    documents: Documents
+    documents: OpenDocuments
 
     def host_names(self) -> Collection[str]:
         """The host names by which the console may be opened without TLS."""
@@ -53,7 +53,7 @@ class Site(Protocol):
     def sign_out(self, request: web.Request) -> None:
         """Forget the session."""
 
-    async def session(self, request: web.Request) -> Session:
+    async def session(self, request: web.Request) -> UserSession:
         """Who is signed in."""
 
     async def clusters(self, request: web.Request) -> Sequence[object]:
@@ -72,7 +72,7 @@ class Site(Protocol):
         """The user's actions, which change the cluster."""
 
 
-class GatewaySite:
+class GatewayHost:
     """One cluster, with the gateway's users. Without `actions`, it changes nothing."""
 
     kubernetes = False
@@ -88,7 +88,7 @@ class GatewaySite:
         self._backends = backends
         self._monitor = Monitor(backends.own.driver, status)
         self._actions = actions
-        self.documents = Documents()
+        self.documents = OpenDocuments()
 
     def host_names(self) -> Collection[str]:
         """The name in --advertise."""
@@ -109,7 +109,7 @@ class GatewaySite:
     def sign_out(self, request: web.Request) -> None:
         """Tokens are signed, so the gateway has nothing to forget."""
 
-    async def session(self, request: web.Request) -> Session:
+    async def session(self, request: web.Request) -> UserSession:
         """The user, and the rights of the user's client."""
         return await session_of(await self.backend(request))
 

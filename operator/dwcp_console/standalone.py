@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from aiohttp import web
 
 from dwcp_console.server import BODY_BYTES_MAX, PREFIX, Console
-from dwcp_console.site import Site
+from dwcp_console.site import ConsoleHost
 from dwcp_gateway.process import stop_on_signal
 from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
 from dwcp_runtime.http_server import CONSOLE_LINE_BYTES_MAX, HttpServer, redirect_to, runner_of
@@ -16,7 +16,7 @@ from dwcp_runtime.metrics import metrics_response, new_registry
 
 
 async def serve(
-    opened_site: AbstractAsyncContextManager[Site],
+    opened_site: AbstractAsyncContextManager[ConsoleHost],
     port: int,
     tls: TlsFiles | None,
     on_ready: Callable[[int], None],

@@ -20,7 +20,7 @@ EPOCHS_MAX: Final = 64
 PROTOCOLS: Final = {"raft": "Raft", "pbft": "PBFT"}
 
 
-class Event(Struct, frozen=True, rename="camel"):
+class TimelineEvent(Struct, frozen=True, rename="camel"):
     """Something that happened. `at_ms` is Unix time, or None if it was before the console began."""
 
     at_ms: int | None
@@ -34,7 +34,7 @@ class Timeline:
     """The newest events of one cluster."""
 
     def __init__(self) -> None:
-        self._events: list[Event] = []
+        self._events: list[TimelineEvent] = []
         self._epoch: int | None = None
         self._began_ms: dict[int, int] = {}
         self._leader: tuple[int | None, int | None, str] | None = None
@@ -51,7 +51,7 @@ class Timeline:
             sources = [(event.kind, event.members) for event in self._events]
             del self._events[sources.index(Counter(sources).most_common(1)[0][0])]
 
-    def events(self, records: Sequence[EpochRecord]) -> list[Event]:
+    def events(self, records: Sequence[EpochRecord]) -> list[TimelineEvent]:
         """All events, the oldest first. `records` are those of the verified chain."""
         epochs = [
             event
@@ -70,11 +70,11 @@ class Timeline:
             self._began_ms = {n: time_ms for n, time_ms in times.items() if time_ms is not None}
             self._epoch = newest
 
-    def _of_epoch(self, before: EpochRecord, record: EpochRecord) -> Iterator[Event]:
+    def _of_epoch(self, before: EpochRecord, record: EpochRecord) -> Iterator[TimelineEvent]:
         first, last = before.epoch + 1, record.epoch - 1
         if first <= last:  # a chain drops only records that changed neither members nor clients
             which = f"Epoch {first}" if first == last else f"Epochs {first} to {last}"
-            yield Event(self._began_ms.get(first), "epoch", f"{which} had the same members")
+            yield TimelineEvent(self._began_ms.get(first), "epoch", f"{which} had the same members")
         old, new = ({member.name: member for member in one.members} for one in (before, record))
         joined, left = [n for n in new if n not in old], [n for n in old if n not in new]
         renewed = [n for n in new if n in old and new[n].identity != old[n].identity]
@@ -89,29 +89,33 @@ class Timeline:
         size = "1 member" if len(new) == 1 else f"{len(new)} members"
         text = f"Epoch {record.epoch} began with {PROTOCOLS[record.protocol]} and {size}"
         text += f": {'; '.join(changes)}" if changes else ""
-        yield Event(self._began_ms.get(record.epoch), "epoch", text, (*joined, *left, *renewed))
+        yield TimelineEvent(
+            self._began_ms.get(record.epoch), "epoch", text, (*joined, *left, *renewed)
+        )
 
-    def _of_cluster(self, current: Overview, at_ms: int) -> Iterator[Event]:
+    def _of_cluster(self, current: Overview, at_ms: int) -> Iterator[TimelineEvent]:
         agreed = current.agreed
         # Only forwards: while the newest members do not answer, the others may agree on the past.
         if agreed.leader and (self._leader or ()) < (agreed.epoch, agreed.term, agreed.leader):
             verb = "became the leader" if self._leader else "was the leader when this console began"
             text = f"{agreed.leader} {verb} (epoch {agreed.epoch}, term {agreed.term})"
             self._leader = agreed.epoch, agreed.term, agreed.leader
-            yield Event(at_ms, "leader", text, (agreed.leader,))
+            yield TimelineEvent(at_ms, "leader", text, (agreed.leader,))
         if agreed.mode and self._mode not in (None, agreed.mode):
-            yield Event(at_ms, "mode", f"The mode changed from {self._mode} to {agreed.mode}")
+            yield TimelineEvent(
+                at_ms, "mode", f"The mode changed from {self._mode} to {agreed.mode}"
+            )
         self._mode = agreed.mode or self._mode
 
-    def _of_members(self, current: Overview, at_ms: int) -> Iterator[Event]:
+    def _of_members(self, current: Overview, at_ms: int) -> Iterator[TimelineEvent]:
         convicted = self._convicted | {*current.agreed.convicted}
         for member in current.members:
             name, was = member.name, self._states.get(member.name, "unknown")
             is_first_vote = (was, member.state) == ("unknown", "voting")
             if member.state not in (was, "unknown") and not is_first_vote:
-                yield Event(at_ms, "member", _state_text(member), (name,))
+                yield TimelineEvent(at_ms, "member", _state_text(member), (name,))
             if name in convicted - self._convicted:
-                yield Event(at_ms, "evidence", f"{name} is proven to have lied", (name,))
+                yield TimelineEvent(at_ms, "evidence", f"{name} is proven to have lied", (name,))
         self._states = {member.name: member.state for member in current.members}
         self._convicted = convicted & self._states.keys()
 

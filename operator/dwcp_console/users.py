@@ -32,7 +32,7 @@ class Right(Struct, frozen=True, rename="camel"):
     write: bool
 
 
-class Session(Struct, frozen=True, rename="camel"):
+class UserSession(Struct, frozen=True, rename="camel"):
     """Who is signed in, and as which client of which cluster. `rights` is None for all rights.
 
     `signs_in`: users must sign in. Otherwise anyone who can reach the gateway acts as its client.
@@ -46,7 +46,7 @@ class Session(Struct, frozen=True, rename="camel"):
     rights: tuple[Right, ...] | None
 
 
-async def session_of(backend: Backend) -> Session:
+async def session_of(backend: Backend) -> UserSession:
     """The session of a user. Raises errors.DWCPError."""
     record, key = backend.client.record, backend.client.public_key
     client = next((one.name for one in record.clients if one.key == key), "")
@@ -63,7 +63,7 @@ async def session_of(backend: Backend) -> Session:
             admin = False
     # Each site has its own namespace.
     cluster = record.cluster if record.has_sites else f"{record.namespace}/{record.cluster}"
-    return Session(cluster, name or "", client, user is not None, admin, rights)
+    return UserSession(cluster, name or "", client, user is not None, admin, rights)
 
 
 def rights_of(grants: Iterable[Grant | Permission]) -> tuple[Right, ...]:

@@ -12,11 +12,11 @@ import pytest
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.documents._sync.synchronizer import Documents
+from dwcp.documents._sync.synchronizer import Synchronizer
 from dwcp.documents.doc import Doc
 from dwcp.driver import driver_of
 from dwcp_console import documents
-from dwcp_console.documents import Assign, OpenDocument, Splice
+from dwcp_console.documents import AssignEdit, OpenDocument, SpliceEdit
 from dwcp_gateway.backend import Backend
 from support.client.documents import cluster
 from support.client.members import Members
@@ -36,14 +36,15 @@ def test_a_window_shows_a_plain_dict_with_its_later_changes() -> None:
 async def test_a_keystroke_that_crosses_a_compaction_lands_where_it_was_typed() -> None:
     members = Members()
     client = Client.connect(members.genesis, members.client)
-    doc = Doc(Documents(driver_of(client)._hooks(), None, None), "notes")
+    doc = Doc(Synchronizer(driver_of(client)._hooks(), None, None), "notes")
     backend: Any = None
     window = OpenDocument(backend, doc, b"documents/notes")
 
     def splice(version: int, at: int, remove: int, insert: str) -> int:
         with doc.edit() as edit:
             window._apply(
-                edit, Splice(path=("body",), version=version, at=at, remove=remove, insert=insert)
+                edit,
+                SpliceEdit(path=("body",), version=version, at=at, remove=remove, insert=insert),
             )
         return window._record_version()
 
@@ -69,13 +70,13 @@ async def test_documents_are_dropped_at_the_limit_and_no_edit_is_lost(
     monkeypatch.setattr(documents, "OPEN_MAX", 4)
     monkeypatch.setattr(documents, "SYNC_MS", 60_000)
     async with cluster(tmp_path) as members, members.client(0) as client, asyncio.timeout(120):
-        backend, console = Backend(client, 60_000), documents.Documents()
+        backend, console = Backend(client, 60_000), documents.OpenDocuments()
         first = await console.open(backend, "a")
         window, copy = first.versions(backend), weakref.ref(first.doc._owner)
         await anext(window)
         for name in "bcd":
             await console.open(backend, name)
-        editing = asyncio.create_task(first.edit(Assign(("x",), 1)))
+        editing = asyncio.create_task(first.edit(AssignEdit(("x",), 1)))
         await asyncio.sleep(0)
         await console.open(backend, "e")
         await editing
@@ -83,7 +84,7 @@ async def test_documents_are_dropped_at_the_limit_and_no_edit_is_lost(
         del first, window, editing
 
         again = await console.open(backend, "a")
-        await again.edit(Assign(("y",), 2))
+        await again.edit(AssignEdit(("y",), 2))
         async for change in again.doc.changes():
             if change.view == {"x": 1, "y": 2}:
                 break

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp_console.history import SAMPLES_MAX, SPANS_S, History
+from dwcp_console.history import SAMPLES_MAX, SPANS_S, ChartHistory
 from dwcp_console.overview import Overview
 from support.console.reports import NAMES, overview_of, report
 
@@ -12,7 +12,7 @@ def at_revision(*revisions: int) -> Overview:
 
 
 def test_every_span_is_covered_by_a_bounded_number_of_samples() -> None:
-    history, now_s = History(), 1
+    history, now_s = ChartHistory(), 1
     for step_s in [300] * 600 + [5] * 800 + [1] * 400:
         now_s += step_s
         history.note(at_revision(*[10 * now_s] * 4), now_s)
@@ -25,7 +25,7 @@ def test_every_span_is_covered_by_a_bounded_number_of_samples() -> None:
 
 
 def test_neither_a_liar_nor_an_outage_causes_a_peak() -> None:
-    history = History()
+    history = ChartHistory()
     polls = [(90, 90, 90), (90, 90, 90, 10**9), (90, 1), (92, 92, 92), (92, 1, 1), (96, 96, 96)]
     for number, revisions in enumerate(polls, 1):
         history.note(at_revision(*revisions), 2 * number)

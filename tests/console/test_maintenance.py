@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp_console.maintenance import Backup, Certificate
+from dwcp_console.maintenance import Backup, CertificateExpiry
 from dwcp_operator.kube.console.site import maintenance_of
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.resource.access import CertificateStatus
@@ -34,6 +34,6 @@ def test_the_last_backup_is_the_newest_of_this_very_cluster() -> None:
     ]
     shown = maintenance_of(raw, backups)
     assert (shown.backup, shown.failing_backups) == (Backup(DAYS[1], 1, 100), ("weekly",))
-    assert shown.certificates == (Certificate("ca.crt in tls", DAYS[3], DAYS[2]),)
+    assert shown.certificates == (CertificateExpiry("ca.crt in tls", DAYS[3], DAYS[2]),)
     assert (shown.pinned, shown.backups_unknown) == (False, "")
     assert "right to list" in maintenance_of(raw, None).backups_unknown

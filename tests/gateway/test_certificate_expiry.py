@@ -22,7 +22,7 @@ from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.health import probes_runner
 from dwcp_gateway.http.server import JsonServer
-from dwcp_gateway.migrate.channel import Channel, tls_context
+from dwcp_gateway.migrate.channel import GrpcChannel, tls_context
 from dwcp_gateway.port import open_port
 from dwcp_gateway.proto import rpc_pb2
 from dwcp_runtime.certificates import TlsFiles
@@ -135,7 +135,9 @@ async def test_a_migration_uses_a_renewed_client_certificate(tmp_path: Path) -> 
     authority = Authority(tmp_path)
     pair, trusted = authority.issue("proxy", days=-0.5), tmp_path / "ca.crt"
     async with serving(replace(authority.issue("gateway"), authority=trusted)) as ports:
-        channel = Channel([ports.url], partial(tls_context, trusted, pair.certificate, pair.key))
+        channel = GrpcChannel(
+            [ports.url], partial(tls_context, trusted, pair.certificate, pair.key)
+        )
         with pytest.raises(errors.DWCPError):
             await channel.call("KV.Range", rpc_pb2.RangeRequest(key=b"k"))
         authority.issue("proxy")

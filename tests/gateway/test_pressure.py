@@ -214,13 +214,13 @@ async def test_an_event_for_many_streams_is_not_kept_beyond_the_memory_limit(
     monkeypatch: pytest.MonkeyPatch, encoding: str
 ) -> None:
     monkeypatch.setattr(listener, "TRUSTED", replace(listener.TRUSTED, held_bytes=3_000_000))
-    queued, answer = [], http2.Connection.answer
+    queued, answer = [], http2.Http2Connection.answer
 
     def count(connection: Any, stream: Any, head: bytes, data: bytes, tail: bytes) -> None:
         queued.append(len(data))
         answer(connection, stream, head, data, tail)
 
-    monkeypatch.setattr(http2.Connection, "answer", count)
+    monkeypatch.setattr(http2.Http2Connection, "answer", count)
     async with running() as gateway, raw_client(gateway) as client:
         await open_watches(client, 100, encoding)
         await gateway.client.put(b"k", bytes(500_000))

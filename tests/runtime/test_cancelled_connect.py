@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from dwcp.net.websocket import WebSocket
-from dwcp_gateway.migrate.channel import Channel
+from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.proto import rpc_pb2
 from dwcp_runtime.event_loop import EventLoop
 from dwcp_runtime.frame_socket import dial
@@ -36,7 +36,7 @@ async def to_peer(url: str) -> None:
 
 
 async def to_etcd(url: str) -> None:
-    channel = Channel([url])
+    channel = GrpcChannel([url])
     try:
         await channel.call("KV.Range", rpc_pb2.RangeRequest(key=b"a"))
     finally:

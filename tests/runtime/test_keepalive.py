@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from dwcp.net.http import open_session
-from dwcp_gateway.migrate.channel import Channel
+from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_runtime.event_loop import EventLoop
 from support.gateway.harness import running
@@ -34,7 +34,7 @@ def idle_times_s(url: str, end: str) -> list[int]:
 def test_a_port_and_our_clients_on_any_event_loop() -> None:
     async def check() -> None:
         async with running() as gateway, open_session() as http:
-            channel = Channel([gateway.url], timeout_s=20)
+            channel = GrpcChannel([gateway.url], timeout_s=20)
             await channel.call("KV.Put", pb.PutRequest(key=b"k"))
             async with http.ws_connect(f"{gateway.url}/v3/watch"):
                 assert idle_times_s(gateway.url, "laddr") == [15, 15]

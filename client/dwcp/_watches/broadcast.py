@@ -26,7 +26,7 @@ import msgspec
 from msgspec import Struct
 
 from dwcp import errors, rights
-from dwcp._watches.watch_core import Cancelled, Delivery, Denied, WatchCore
+from dwcp._watches.watch_core import Cancelled, Delivery, WatchCore, WatchEnded
 from dwcp.keys import prefix_end
 from dwcp.results import WatchResponse
 from dwcp.wire.codes import Code
@@ -170,7 +170,7 @@ def _filtered(
     return WatchResponse(response.revision, tuple(events)) if events else None
 
 
-class Stream:
+class EventStream:
     """A watch on the cluster, identified by `number`, and its subscribers."""
 
     def __init__(self, number: int, interest: Interest, position: int) -> None:
@@ -245,8 +245,8 @@ class Streams:
 
     def __init__(self, core: WatchCore) -> None:
         self._core = core
-        self._streams: dict[int, Stream] = {}
-        self._stream_of: dict[Subscriber, Stream] = {}
+        self._streams: dict[int, EventStream] = {}
+        self._stream_of: dict[Subscriber, EventStream] = {}
         self._progress_wanted: dict[Subscriber, int] = {}
         """The open progress requests of subscribers that are on no stream at the moment."""
         self._common_from: float = 0
@@ -296,7 +296,7 @@ class Streams:
         if stream is not None:
             self._core.request_progress(stream.number, revision)
 
-    def take(self, update: Delivery | Cancelled | Denied, now_s: float) -> None:
+    def take(self, update: Delivery | Cancelled | WatchEnded, now_s: float) -> None:
         """Pass the core's output for a stream to its subscribers."""
         stream = self._streams.get(update.watch)
         if stream is None:
@@ -318,17 +318,17 @@ class Streams:
                         subscriber.fail(failure)
                     else:
                         self.add(subscriber)
-            case Denied():
+            case WatchEnded():
                 self._denied(stream, update)
 
     # --- inside ------------------------------------------------------------------------------
 
-    def _find(self, subscriber: Subscriber) -> Stream | None:
+    def _find(self, subscriber: Subscriber) -> EventStream | None:
         wanted, position = subscriber.interest, subscriber.position
         streams = self._streams.values()
         return next((stream for stream in streams if stream.can_serve(wanted, position)), None)
 
-    def _open(self, interest: Interest, position: int, *, resumes: bool = True) -> Stream:
+    def _open(self, interest: Interest, position: int, *, resumes: bool = True) -> EventStream:
         number = self._core.add(
             interest.key,
             interest.range_end,
@@ -337,7 +337,7 @@ class Streams:
             prev_kv=interest.prev_kv,
             resumes=resumes,
         )
-        stream = self._streams[number] = Stream(number, interest, position)
+        stream = self._streams[number] = EventStream(number, interest, position)
         return stream
 
     def _limit_streams(self) -> None:
@@ -350,7 +350,7 @@ class Streams:
         interest = _common_interest(stream.interest for stream in fresh)
         self._merge(self._open(interest, min(stream.position for stream in fresh)))
 
-    def _join(self, stream: Stream, subscriber: Subscriber) -> None:
+    def _join(self, stream: EventStream, subscriber: Subscriber) -> None:
         self._stream_of[subscriber] = stream
         stream.join(subscriber)
         if subscriber in self._progress_wanted:
@@ -367,7 +367,7 @@ class Streams:
             if not stream.subscribers:
                 self._end(stream)
 
-    def _hold(self, stream: Stream, subscriber: Subscriber) -> None:
+    def _hold(self, stream: EventStream, subscriber: Subscriber) -> None:
         """Pause a slow consumer's stream, or detach the consumer if the stream is shared."""
         if self._stream_of.get(subscriber) is not stream:
             return
@@ -377,7 +377,7 @@ class Streams:
             stream.paused = True
             self._core.pause(stream.number, paused=True)
 
-    def _merge(self, newest: Stream) -> None:
+    def _merge(self, newest: EventStream) -> None:
         """Merge other streams into this one, or this one into another."""
         for other in list(self._streams.values()):
             if other is newest or newest.number not in self._streams:
@@ -388,7 +388,7 @@ class Streams:
                         self._join(wide, subscriber)
                     break
 
-    def _dissolve(self, stream: Stream) -> list[Subscriber]:
+    def _dissolve(self, stream: EventStream) -> list[Subscriber]:
         """End a stream and return its subscribers."""
         subscribers = list(stream.subscribers)
         for subscriber in subscribers:
@@ -396,11 +396,11 @@ class Streams:
         self._end(stream)
         return subscribers
 
-    def _end(self, stream: Stream) -> None:
+    def _end(self, stream: EventStream) -> None:
         if self._streams.pop(stream.number, None) is not None:
             self._core.remove(stream.number)
 
-    def _denied(self, stream: Stream, denied: Denied) -> None:
+    def _denied(self, stream: EventStream, denied: WatchEnded) -> None:
         """Fail the watches that need all that was denied. The others may still get their part."""
         subscribers = self._dissolve(stream)
         whole = (stream.interest.key, stream.interest.range_end)

@@ -93,7 +93,7 @@ class Cancelled(Struct, frozen=True):
     compact_revision: int
 
 
-class Denied(Struct, frozen=True):
+class WatchEnded(Struct, frozen=True):
     """The watch cannot deliver `revision`, and has ended."""
 
     watch: int
@@ -106,7 +106,7 @@ class WatchOutput(Struct):
     """What the shell must do, in field order."""
 
     send: list[tuple[int, Pull]] = field(default_factory=list)
-    updates: list[Delivery | Cancelled | Denied] = field(default_factory=list)
+    updates: list[Delivery | Cancelled | WatchEnded] = field(default_factory=list)
     liars: list[tuple[int, str]] = field(default_factory=list)
 
     def __bool__(self) -> bool:
@@ -410,7 +410,7 @@ class WatchCore:
             self._end(watch, code, message.message or message.reason)
 
     def _end(self, watch: _Watch, code: Code, message: str) -> None:
-        self._out.updates.append(Denied(watch.number, watch.delivered + 1, code, message))
+        self._out.updates.append(WatchEnded(watch.number, watch.delivered + 1, code, message))
         self.remove(watch.number)
 
     def _take(self, watch: _Watch, member: int, claims: _Claims, page: Page) -> None:

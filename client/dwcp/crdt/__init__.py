@@ -3,7 +3,7 @@
 Every edit is a signed operation. Replicas that received the same operations hold the same document,
 in whatever order the operations arrived. docs/concepts/documents.md explains the idea.
 
-- `Document` is one replica of a document, and `Store` holds many of them.
+- `Document` is one replica of a document, and `DocumentStore` holds many of them.
 - `Operation` is the unit that replicas exchange, and `sync` finds out which ones the other side
   lacks.
 - `conflicts` and `Resolutions` show concurrent values according to a strategy. `check_resolver`
@@ -33,7 +33,7 @@ from dwcp.crdt.history import Resolutions, show
 from dwcp.crdt.replication import sync
 from dwcp.crdt.replication.receipts import Outbox, OutboxFull, Voters, make_receipt
 from dwcp.crdt.resolver_check import Violation, check_resolver
-from dwcp.crdt.store import Store, StoreFull, document_of
+from dwcp.crdt.store import DocumentStore, StoreFull, document_of
 from dwcp.crdt.transaction import Transaction
 from dwcp.crdt.values import BadValue
 from dwcp.wire.documents.operations import Operation
@@ -45,6 +45,7 @@ __all__ = [
     "Conflict",
     "Custom",
     "Document",
+    "DocumentStore",
     "LastWriteWins",
     "Manual",
     "MultiValue",
@@ -56,7 +57,6 @@ __all__ = [
     "Refused",
     "Resolutions",
     "Rules",
-    "Store",
     "StoreFull",
     "Strategies",
     "ThreeWayMerge",

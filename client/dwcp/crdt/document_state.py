@@ -30,7 +30,7 @@ from dwcp.wire.documents.operations import (
     ROOT,
     Add,
     Assign,
-    Delete,
+    DeleteElements,
     Discard,
     Edit,
     Element,
@@ -109,7 +109,7 @@ class DocumentState:
                 case Insert():
                     self._check_insert(edit, names, inserted[edit.path, edit.kind])
                     inserted[edit.path, edit.kind] += len(edit.content)
-                case Delete():
+                case DeleteElements():
                     self._check_delete(edit, names, inserted[edit.path, edit.kind])
                 case _:
                     pass
@@ -130,7 +130,7 @@ class DocumentState:
             return
         self._check_elements(edit, names, own, reference, offset + 1)
 
-    def _check_delete(self, edit: Delete, names: Sequence[int], own: int) -> None:
+    def _check_delete(self, edit: DeleteElements, names: Sequence[int], own: int) -> None:
         if not edit.ranges:
             raise BadEdit("a deletion needs at least one range")
         for reference, offset, count in edit.ranges:
@@ -139,7 +139,12 @@ class DocumentState:
             self._check_elements(edit, names, own, reference, offset + count)
 
     def _check_elements(
-        self, edit: Insert | Delete, names: Sequence[int], own: int, reference: int, needed: int
+        self,
+        edit: Insert | DeleteElements,
+        names: Sequence[int],
+        own: int,
+        reference: int,
+        needed: int,
     ) -> None:
         """Check that an operation inserted at least `needed` elements into this edit's sequence."""
         _check_references((reference,), names)
@@ -183,13 +188,13 @@ class DocumentState:
     def _apply_one(self, edit: Edit, names: Sequence[int]) -> None:
         assert not isinstance(edit, Remove), "removals are applied first"
         item = self.object_at(edit.path, edit.kind)
-        if not isinstance(edit, (Discard, Delete)):  # these never bring back a removed key
+        if not isinstance(edit, (Discard, DeleteElements)):  # these never bring back a removed key
             item.touch(names[0])
         match edit, item:
             case Insert(), SequenceObject(elements=elements):
                 parent, right = _place(elements, edit, names)
                 elements.insert(names[0], parent, edit.content, right=right)
-            case Delete(), SequenceObject(elements=elements):
+            case DeleteElements(), SequenceObject(elements=elements):
                 self._delete(elements, edit, names)
             case Assign(), Register():
                 item.assign(names[0], edit.value, [names[k] for k in edit.over])
@@ -200,7 +205,9 @@ class DocumentState:
             case Discard(), SetObject():
                 item.discard(names[0], edit.value, [names[k] for k in edit.over])
 
-    def _delete(self, elements: ElementSequence, edit: Delete, names: Sequence[int]) -> None:
+    def _delete(
+        self, elements: ElementSequence, edit: DeleteElements, names: Sequence[int]
+    ) -> None:
         for reference, offset, count in edit.ranges:
             if (first := _element(elements, (reference, offset), names)) is not None:
                 # A reference by dot is not checked, and must stay within its operation.

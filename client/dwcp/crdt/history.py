@@ -50,7 +50,7 @@ class Resolution:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class StrategyResult:
     """A strategy's result for a conflict."""
 
     value: Value
@@ -93,7 +93,9 @@ class Resolutions:
     history: deque[Resolution] = field(default_factory=lambda: deque(maxlen=HISTORY_MAX))
     effects: dict[str, StrategyStats] = field(default_factory=dict)
     queue: dict[tuple[str, Path], Conflict] = field(default_factory=dict)
-    _known: dict[tuple[str, Path], tuple[frozenset[bytes], Answer]] = field(default_factory=dict)
+    _known: dict[tuple[str, Path], tuple[frozenset[bytes], StrategyResult]] = field(
+        default_factory=dict
+    )
     _first_seen_ms: dict[tuple[str, Path], int] = field(default_factory=OrderedDict)
     _counted: dict[tuple[str, Path], frozenset[bytes]] = field(default_factory=OrderedDict)
 
@@ -127,7 +129,7 @@ class Resolutions:
         custom = islice(((s, c) for s, c in asked if isinstance(s, Custom)), KNOWN_MAX)
         return [(s, c) for s, c in custom if not self._cached(c)]
 
-    def remember(self, strategy: Strategy, conflict: Conflict, answer: Answer) -> None:
+    def remember(self, strategy: Strategy, conflict: Conflict, answer: StrategyResult) -> None:
         """Store the result of `answer_of`."""
         key = (conflict.document, conflict.path)
         if self.strategies.of(*key) is not strategy:
@@ -137,7 +139,7 @@ class Resolutions:
         while len(self._known) > KNOWN_MAX:
             del self._known[next(iter(self._known))]
 
-    def _cached(self, conflict: Conflict) -> Answer | None:
+    def _cached(self, conflict: Conflict) -> StrategyResult | None:
         known = self._known.get((conflict.document, conflict.path))
         return known[1] if known is not None and known[0] == _values(conflict) else None
 
@@ -205,14 +207,14 @@ class Resolutions:
                 del notes[next(iter(notes))]
 
 
-def answer_of(strategy: Strategy, conflict: Conflict) -> Answer:
+def answer_of(strategy: Strategy, conflict: Conflict) -> StrategyResult:
     """Ask a strategy. If it fails or leaves the conflict to people, use the last write."""
     try:
-        return Answer(strategy.resolve(conflict), "resolved")
+        return StrategyResult(strategy.resolve(conflict), "resolved")
     except Unresolved:
-        return Answer(LastWriteWins().resolve(conflict), "waiting")
+        return StrategyResult(LastWriteWins().resolve(conflict), "waiting")
     except (BadValue, *FALLBACK_ERRORS):
-        return Answer(LastWriteWins().resolve(conflict), "failed")
+        return StrategyResult(LastWriteWins().resolve(conflict), "failed")
 
 
 def _values(conflict: Conflict) -> frozenset[bytes]:

@@ -17,7 +17,7 @@ from dwcp.crdt.spans import SPAN_ELEMENTS_MAX
 from dwcp.crdt.values import BadValue
 from dwcp.wire.documents.operations import (
     MAX_DEPTH,
-    Delete,
+    DeleteElements,
     Insert,
     OperationBody,
     decode_operation_body,
@@ -92,7 +92,7 @@ def decode_metered(data: bytes) -> OperationBody:
         steps += KEY_STEPS * len(edit.path)
         if isinstance(edit, Insert):
             steps += SPAN_STEPS
-        elif isinstance(edit, Delete):
+        elif isinstance(edit, DeleteElements):
             steps += SPAN_STEPS * sum(1 + count // SPAN_ELEMENTS_MAX for _, _, count in edit.ranges)
     meter.charge(steps)
     return body

@@ -26,7 +26,7 @@ class StoreFull(NotExecuted):
     """The limit of documents is reached. Remove some, or raise the limit on all replicas."""
 
 
-class Store:
+class DocumentStore:
     """Documents by name. The first operation of an authorized author creates a document."""
 
     def __init__(self, rules: Rules, documents_max: int = DOCUMENTS_MAX) -> None:

@@ -31,7 +31,7 @@ from dwcp.wire.documents.operations import (
     ROOT,
     Add,
     Assign,
-    Delete,
+    DeleteElements,
     Discard,
     Edit,
     Increment,
@@ -94,8 +94,8 @@ class _Cut:
                 return
         self.ranges.append((reference, offset, count))
 
-    def edit(self) -> Delete:
-        return Delete(self.path, self.kind, tuple(self.ranges))
+    def edit(self) -> DeleteElements:
+        return DeleteElements(self.path, self.kind, tuple(self.ranges))
 
 
 @checked

@@ -12,7 +12,7 @@ from dwcp import errors
 from dwcp._arguments import checked
 from dwcp.crdt import Conflict, Document, Transaction, conflict_at, conflicts, settle, show
 from dwcp.crdt.values import Value
-from dwcp.documents._sync.synchronizer import FOLLOW_MS, Documents
+from dwcp.documents._sync.synchronizer import FOLLOW_MS, Synchronizer
 from dwcp.net import place
 from dwcp.wire.codes import Code
 from dwcp.wire.documents.gossip import MAY_NOT_READ
@@ -44,14 +44,14 @@ class Doc:
         name: The document's name.
     """
 
-    def __init__(self, owner: Documents, name: str) -> None:
+    def __init__(self, owner: Synchronizer, name: str) -> None:
         self.name = name
         self._documents = owner
         self._outbox = owner.outbox(name)
         self._doubtful = self._outbox.reported
 
     @property
-    def _owner(self) -> Documents:
+    def _owner(self) -> Synchronizer:
         place.check(self._documents.place)
         return self._documents
 

@@ -26,7 +26,7 @@ from typing import Final
 import msgspec
 
 from dwcp import system
-from dwcp.crdt import Document, Operation, Rules, Store
+from dwcp.crdt import Document, DocumentStore, Operation, Rules
 from dwcp.crdt.document import Dump
 from dwcp.documents.errors import DocumentFileBusy, DocumentFileError, DocumentFileFull
 from dwcp.wire.documents.operations import decode_operation
@@ -55,7 +55,7 @@ _NO_SPACE: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQL
 class Loaded:
     """A file's contents. `damaged` rows were skipped. `waiting` is the outbox, by hash."""
 
-    store: Store
+    store: DocumentStore
     damaged: int
     waiting: frozenset[bytes]
 
@@ -86,7 +86,7 @@ class DocumentFile:
 
     def load(self, rules: Rules) -> Loaded:
         """All documents. Raises DocumentFileError."""
-        store, damaged = Store(rules), 0
+        store, damaged = DocumentStore(rules), 0
         with _as_file_errors(self.path):
             rows = self._db.execute("SELECT name, image, incarnation, crc FROM documents")
             heads = {row[0]: row for row in rows}
@@ -110,7 +110,7 @@ class DocumentFile:
             others = db.execute("SELECT name FROM clusters WHERE genesis != ?", (genesis,))
             return {name for (name,) in others}
 
-    def _load_one(self, store: Store, rules: Rules, name: str, head: _Head | None) -> int:
+    def _load_one(self, store: DocumentStore, rules: Rules, name: str, head: _Head | None) -> int:
         """Load one document into the store. Returns the number of damaged rows."""
         _, image, incarnation, _ = head = head or _head(name, None, 0)
         if damaged := int(head != _head(name, image, incarnation)):

@@ -66,7 +66,7 @@ class StartingError(MemberError):
     """A member cannot sign its status yet, because it has no genesis."""
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     """A complete response."""
 
     headers: Mapping[str, str]
@@ -156,7 +156,7 @@ class MemberClient:
         accepted: Iterable[int] = range(200, 300),
         bytes_max: float = BRIEF_BYTES_MAX,
         sink: Callable[[bytes], object] | None = None,
-    ) -> Answer:
+    ) -> HttpResponse:
         """Send a request, and read the answer. A status that is not `accepted` is a refusal.
 
         `sink` gets the body piece by piece instead. Its errors, such as a full disk, are not the
@@ -188,7 +188,7 @@ class MemberClient:
         if is_refusal:
             text = body.decode(errors="replace")
             raise MemberError(f"{self.name} answers {response.status}", text, response.status)
-        return Answer(response.headers, bytes(body))
+        return HttpResponse(response.headers, bytes(body))
 
 
 @contextmanager

@@ -34,7 +34,7 @@ NO_ANSWER: Final = (errors.TimedOut, errors.Busy, errors.Indeterminate)
 _Response = TypeVar("_Response")
 
 
-class Store(Protocol):
+class QueueBackend(Protocol):
     """Access to the cluster: a client's driver, or a gateway's backend."""
 
     async def ask(self, operation: Operation, kind: type[_Response]) -> tuple[Header, _Response]:
@@ -51,7 +51,7 @@ def created_at(key: bytes, revision: int) -> Compare:
     return Compare(key, "CREATE", create_revision=revision)
 
 
-async def join(store: Store, name: bytes, lease: int, value: bytes) -> KeyValue:
+async def join(store: QueueBackend, name: bytes, lease: int, value: bytes) -> KeyValue:
     """Add a lease to the queue, and return its key. If it is there already, update its value."""
     key = b"%s/%x" % (name, lease)
     put, read = PutRequest(key, value, lease), RangeRequest(key, keys_only=True)
@@ -63,7 +63,7 @@ async def join(store: Store, name: bytes, lease: int, value: bytes) -> KeyValue:
     return own.kvs[0]
 
 
-async def position(store: Store, name: bytes, own: KeyValue) -> tuple[int, KeyValue | None]:
+async def position(store: QueueBackend, name: bytes, own: KeyValue) -> tuple[int, KeyValue | None]:
     """The store's revision, and the key before `own`: `own` if it is first, None if it is gone."""
     request = RangeRequest(
         *_interval(name),
@@ -82,14 +82,14 @@ async def position(store: Store, name: bytes, own: KeyValue) -> tuple[int, KeyVa
     return header.revision, others[0] if others else own
 
 
-async def first(store: Store, name: bytes) -> tuple[int, KeyValue | None]:
+async def first(store: QueueBackend, name: bytes) -> tuple[int, KeyValue | None]:
     """The store's revision, and the oldest key in the queue."""
     request = RangeRequest(*_interval(name), limit=1, sort_order="ASCEND", sort_target="CREATE")
     header, page = await store.ask(request, RangeResponse)
     return header.revision, page.kvs[0] if page.kvs else None
 
 
-async def observe(store: Store, name: bytes) -> AsyncIterator[tuple[int, KeyValue | None]]:
+async def observe(store: QueueBackend, name: bytes) -> AsyncIterator[tuple[int, KeyValue | None]]:
     """Yield the result of `first`, now and whenever the oldest key or its value has changed."""
     revision, shown = await first(store, name)
     yield revision, shown
@@ -101,7 +101,9 @@ async def observe(store: Store, name: bytes) -> AsyncIterator[tuple[int, KeyValu
             yield revision, shown
 
 
-async def wait_for_change(store: Store, key: bytes, range_end: bytes = b"", *, after: int) -> bool:
+async def wait_for_change(
+    store: QueueBackend, key: bytes, range_end: bytes = b"", *, after: int
+) -> bool:
     """Wait until keys may have changed after a revision. Returns True if it saw a deletion.
 
     It also returns if a compaction has removed the events, so the caller has to read again.

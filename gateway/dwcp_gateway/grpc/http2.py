@@ -101,7 +101,7 @@ class Work(Protocol):
 class Stream:
     """One call: the received part of its request, and the unsent part of its answer."""
 
-    connection: Connection
+    connection: Http2Connection
     number: int
     headers: dict[bytes, bytes]
     held_bytes: int = 0
@@ -194,7 +194,7 @@ class Stream:
             self.wake()
 
 
-class Connection(asyncio.Protocol):
+class Http2Connection(asyncio.Protocol):
     """Reads frames and sends answers. `accept` gets each new stream."""
 
     def __init__(self, accept: Callable[[Stream], None], *, is_client: bool = False) -> None:

@@ -37,7 +37,7 @@ from dwcp_gateway.grpc.framing import (
     prefix_of,
     timeout_s,
 )
-from dwcp_gateway.grpc.http2 import CANCEL, Connection, Stream
+from dwcp_gateway.grpc.http2 import CANCEL, Http2Connection, Stream
 from dwcp_gateway.grpc.http2_headers import header_block
 from dwcp_gateway.grpc.http_bridge import Http1, HttpBridge
 from dwcp_gateway.json_mapping import BadMessageError
@@ -87,7 +87,7 @@ class RpcServer:
         self._methods = {method.path.encode(): method for method in served}
         self._connections: set[_RpcConnection] = set()
 
-    def connection(self, http1: Http1) -> Connection:
+    def connection(self, http1: Http1) -> Http2Connection:
         """Create the protocol object for a new connection. `http1` serves what is not gRPC."""
         connection = _RpcConnection(partial(self._accept, http1), self._connections)
         connection.on_refusal = self.metrics.refusals.count
@@ -328,7 +328,7 @@ class _Call:
         return stream.answer(b"", b"", _OK)
 
 
-class _RpcConnection(Connection):
+class _RpcConnection(Http2Connection):
     """A connection that is registered with its server while it is open."""
 
     def __init__(self, accept: Any, connections: set[_RpcConnection]) -> None:

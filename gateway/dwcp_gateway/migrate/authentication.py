@@ -10,7 +10,7 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.wire.codes import Code
-from dwcp_gateway.migrate.stores import FIRST_KEY, MigrationError, Store
+from dwcp_gateway.migrate.stores import FIRST_KEY, EtcdApi, MigrationError
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import METHODS
 
@@ -30,7 +30,7 @@ _HOW: Final = {
 }
 
 
-async def check_protected(leader: Store, follower: Store) -> None:
+async def check_protected(leader: EtcdApi, follower: EtcdApi) -> None:
     """Refuse a follower that is open while the leader isn't. Raises MigrationError, DWCPError."""
     if await _needs_login(leader) and not await _needs_login(follower):
         raise MigrationError(
@@ -39,7 +39,7 @@ async def check_protected(leader: Store, follower: Store) -> None:
         )
 
 
-async def check_cut_over(etcd: Store, dwcp: Store) -> None:
+async def check_cut_over(etcd: EtcdApi, dwcp: EtcdApi) -> None:
     """Refuse unless DWCP lets in the same users as etcd. Raises MigrationError, DWCPError."""
     in_dwcp = await _users(dwcp)  # first, because this makes a gateway read its users again
     await check_protected(etcd, dwcp)
@@ -57,7 +57,7 @@ async def check_cut_over(etcd: Store, dwcp: Store) -> None:
         )
 
 
-async def _needs_login(store: Store) -> bool:
+async def _needs_login(store: EtcdApi) -> bool:
     """Try a read without a token. Auth.AuthStatus needs root, and ignores a user file's `*`."""
     try:
         await store.call("KV.Range", pb.RangeRequest(key=FIRST_KEY, count_only=True), "")
@@ -69,7 +69,7 @@ async def _needs_login(store: Store) -> bool:
     return False
 
 
-async def _users(store: Store) -> set[str] | None:
+async def _users(store: EtcdApi) -> set[str] | None:
     """The names of a store's users, or None if the migration may not list them."""
     try:
         return set((await store.call("Auth.UserList", pb.AuthUserListRequest())).users)

@@ -22,7 +22,7 @@ from dwcp.system import abort_transport
 from dwcp.wire.codes import Code
 from dwcp_gateway.auth.tokens import TOO_MANY_REQUESTS
 from dwcp_gateway.grpc.framing import ANSWER_BYTES_MAX, PREFIX, framed, message_end
-from dwcp_gateway.grpc.http2 import CANCEL, NO_TRAILERS, Connection, Stream
+from dwcp_gateway.grpc.http2 import CANCEL, NO_TRAILERS, Http2Connection, Stream
 from dwcp_gateway.grpc.http2_headers import (
     DATA,
     END_HEADERS,
@@ -93,7 +93,7 @@ class Call(Stream):
         self.receive(b"", ended=True)
 
 
-class ClientConnection(Connection):
+class ClientConnection(Http2Connection):
     """A connection on which this side makes the calls."""
 
     def __init__(self) -> None:
@@ -161,7 +161,7 @@ class ClientConnection(Connection):
             stream.fail(errors.Indeterminate("the connection was lost before the answer"))
 
 
-class Channel:
+class GrpcChannel:
     """Calls to the first of several endpoints that can be reached.
 
     `endpoints` are URLs or HOST:PORT. `timeout_s` limits a call with one answer. `tls` is called

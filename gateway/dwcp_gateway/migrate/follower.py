@@ -25,14 +25,14 @@ from dwcp.wire.codes import Code
 from dwcp_gateway.migrate import key_copy
 from dwcp_gateway.migrate.authentication import check_protected
 from dwcp_gateway.migrate.endpoints import Sides
-from dwcp_gateway.migrate.leases import Leases
+from dwcp_gateway.migrate.leases import LeaseCopier
 from dwcp_gateway.migrate.stores import (
     ALL_AFTER,
     FIRST_KEY,
     OWN_KEYS,
+    EtcdApi,
     MigrationError,
     ResponseQueue,
-    Store,
     header_of,
     one,
     open_stores,
@@ -65,7 +65,7 @@ class _ChangedError(Exception):
     """The follower has changed unexpectedly, so all keys must be compared."""
 
 
-async def prepare(leader: Store, follower: Store) -> None:
+async def prepare(leader: EtcdApi, follower: EtcdApi) -> None:
     """Check that one store may follow the other, and mark it. Raises MigrationError, DWCPError."""
     cluster = (await header_of(leader)).cluster_id
     stored = await follower.call("KV.Range", pb.RangeRequest(key=POSITION))
@@ -91,8 +91,8 @@ class Follower:
     own_revision: the follower's revision with the same keys
     """
 
-    def __init__(self, leader: Store, follower: Store) -> None:
-        self.leases = Leases(leader, follower, lambda revision: self.revision >= revision)
+    def __init__(self, leader: EtcdApi, follower: EtcdApi) -> None:
+        self.leases = LeaseCopier(leader, follower, lambda revision: self.revision >= revision)
         self.progress = key_copy.CopyProgress()
         self.revision = 0
         self.own_revision = 0

@@ -15,8 +15,8 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.wire.codes import Code
-from dwcp_gateway.migrate.leases import Leases
-from dwcp_gateway.migrate.stores import ALL_AFTER, FIRST_KEY, OWN_KEYS, Store, header_of, pages
+from dwcp_gateway.migrate.leases import LeaseCopier
+from dwcp_gateway.migrate.stores import ALL_AFTER, FIRST_KEY, OWN_KEYS, EtcdApi, header_of, pages
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.proto.kv_pb2 import KeyValue
 
@@ -46,7 +46,9 @@ class CopyProgress:
         )
 
 
-async def copy_keys(leader: Store, follower: Store, leases: Leases, progress: CopyProgress) -> int:
+async def copy_keys(
+    leader: EtcdApi, follower: EtcdApi, leases: LeaseCopier, progress: CopyProgress
+) -> int:
     """Make the follower's keys equal to the leader's at one revision, which is returned.
 
     Raises errors.DWCPError; with code OUT_OF_RANGE if the leader compacts that revision meanwhile.
@@ -71,7 +73,7 @@ async def copy_keys(leader: Store, follower: Store, leases: Leases, progress: Co
 
 
 async def _differences(
-    wanted: Iterable[KeyValue], current: Iterable[KeyValue], leases: Leases
+    wanted: Iterable[KeyValue], current: Iterable[KeyValue], leases: LeaseCopier
 ) -> AsyncIterator[pb.RequestOp]:
     """The operations that make `current` equal to `wanted`."""
     left = {kv.key: kv for kv in current if not kv.key.startswith(OWN_KEYS)}
@@ -124,7 +126,7 @@ class Digest:
         return (self.keys, self.sha256) == (other.keys, other.sha256)
 
 
-async def digest(store: Store, revision: int = 0) -> Digest:
+async def digest(store: EtcdApi, revision: int = 0) -> Digest:
     """The digest of a store at a revision; 0 is the newest. Raises errors.DWCPError."""
     sha256, keys = hashlib.sha256(), 0
     async for page in pages(store, revision):
@@ -139,7 +141,7 @@ async def digest(store: Store, revision: int = 0) -> Digest:
     return Digest(revision, keys, sha256.hexdigest())
 
 
-async def is_empty(store: Store) -> bool:
+async def is_empty(store: EtcdApi) -> bool:
     """True if a store has no keys. Raises errors.DWCPError."""
     request = pb.RangeRequest(key=FIRST_KEY, range_end=ALL_AFTER, count_only=True)
     return bool((await store.call("KV.Range", request)).count == 0)

@@ -16,7 +16,7 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.wire.codes import Code
-from dwcp_gateway.migrate.stores import Store, first, header_of
+from dwcp_gateway.migrate.stores import EtcdApi, first, header_of
 from dwcp_gateway.proto import rpc_pb2 as pb
 
 ROUND_S: Final = 0.5
@@ -38,10 +38,10 @@ class _Copy:
     """The leader's revision at which the lease had ended, or 0."""
 
 
-class Leases:
+class LeaseCopier:
     """Copies the leader's leases. `reached` says whether the follower has reached a revision."""
 
-    def __init__(self, leader: Store, follower: Store, reached: Callable[[int], bool]) -> None:
+    def __init__(self, leader: EtcdApi, follower: EtcdApi, reached: Callable[[int], bool]) -> None:
         self._leader, self._follower = leader, follower
         self._reached = reached
         self._copies: dict[int, _Copy] = {}
@@ -109,7 +109,7 @@ class Leases:
             copy.ends_s = now_s + copy.ttl_s
         copy.check_s = now_s + min(CHECK_S_MAX, copy.ttl_s / 4, (copy.ends_s - now_s) / 2)
 
-    async def _time_to_live(self, store: Store, id_: int) -> pb.LeaseTimeToLiveResponse:
+    async def _time_to_live(self, store: EtcdApi, id_: int) -> pb.LeaseTimeToLiveResponse:
         request = pb.LeaseTimeToLiveRequest(ID=id_)
         lease: pb.LeaseTimeToLiveResponse = await store.call("Lease.LeaseTimeToLive", request)
         return lease

@@ -31,7 +31,7 @@ from dwcp_gateway.migrate.follower import Follower, Position, prepare
 from dwcp_gateway.migrate.reads import MovedReads
 from dwcp_gateway.migrate.revisions import Revisions
 from dwcp_gateway.migrate.roles import LEADER, LeaderRecord, Roles
-from dwcp_gateway.migrate.stores import MigrationError, Store, first, header_of
+from dwcp_gateway.migrate.stores import EtcdApi, MigrationError, first, header_of
 from dwcp_gateway.presence import Presence
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import WRITES
@@ -66,7 +66,7 @@ class Proxy:
     `address` is the URL at which clients reach the proxy.
     """
 
-    def __init__(self, etcd: Store, dwcp: Store, address: str = "") -> None:
+    def __init__(self, etcd: EtcdApi, dwcp: EtcdApi, address: str = "") -> None:
         self.presence = Presence()
         self.presence.address = address
         self.roles = Roles(etcd, dwcp, Revisions())
@@ -408,7 +408,7 @@ class Proxy:
             self._following = None
 
 
-async def _compact(store: Store, revision: int) -> pb.ResponseHeader:
+async def _compact(store: EtcdApi, revision: int) -> pb.ResponseHeader:
     """Compact the future leader, whose revisions so far no client has seen.
 
     It then refuses clients' old revisions (revisions.py). Returns its newest header.
@@ -422,7 +422,7 @@ async def _compact(store: Store, revision: int) -> pb.ResponseHeader:
     return header
 
 
-async def _until_answered(work: Any, store: Store) -> Any:
+async def _until_answered(work: Any, store: EtcdApi) -> Any:
     """Repeat a call until the store has answered it. Raises errors.Refused."""
     while True:
         try:

@@ -17,7 +17,7 @@ from typing import Final
 from dwcp import errors
 from dwcp_gateway.migrate.follower import Follower
 from dwcp_gateway.migrate.roles import Roles
-from dwcp_gateway.migrate.stores import ALL_AFTER, OWN_KEYS, Store, header_of
+from dwcp_gateway.migrate.stores import ALL_AFTER, OWN_KEYS, EtcdApi, header_of
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.ranges import is_filtered
 
@@ -82,13 +82,13 @@ class MovedReads:
         self.moved += 1
         return answer  # type: ignore[no-any-return]
 
-    async def _newest(self, leader: Store) -> int:
+    async def _newest(self, leader: EtcdApi) -> int:
         """The leader's revision now. Reads that begin at the same time share one request."""
         if self._next is None:
             self._next = asyncio.create_task(self._ask(leader, self._last))
         return await asyncio.shield(self._next)
 
-    async def _ask(self, leader: Store, before: asyncio.Task[int] | None) -> int:
+    async def _ask(self, leader: EtcdApi, before: asyncio.Task[int] | None) -> int:
         if before is not None:
             await asyncio.wait([before])
         self._last, self._next = self._next, None

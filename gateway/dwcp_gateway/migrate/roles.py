@@ -13,7 +13,7 @@ from typing import Final, Literal
 import msgspec
 
 from dwcp_gateway.migrate.revisions import Revisions
-from dwcp_gateway.migrate.stores import OWN_KEYS, Store
+from dwcp_gateway.migrate.stores import OWN_KEYS, EtcdApi
 
 LEADER: Final = OWN_KEYS + b"leader"
 Name = Literal["etcd", "DWCP"]
@@ -32,8 +32,8 @@ class LeaderRecord(msgspec.Struct, frozen=True):
 class Roles:
     """The stores in their roles, from one change to the next."""
 
-    leader: Store
-    follower: Store
+    leader: EtcdApi
+    follower: EtcdApi
     revisions: Revisions
     moved: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when the roles have changed again. Then these are obsolete."""

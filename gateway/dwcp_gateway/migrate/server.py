@@ -93,7 +93,7 @@ def servers(proxy: Proxy) -> tuple[web.AppRunner, RpcServer]:
     return http.runner(), rpc
 
 
-class Status(msgspec.Struct, frozen=True):
+class MigrationStatus(msgspec.Struct, frozen=True):
     """The status of a migration.
 
     leader: the store that answers writes, `etcd` or `DWCP`
@@ -118,7 +118,7 @@ class Status(msgspec.Struct, frozen=True):
     pause_ms: int
 
 
-async def status(proxy: Proxy) -> Status:
+async def status(proxy: Proxy) -> MigrationStatus:
     """The current status."""
     follower, reads = proxy.follower, proxy.reads
     newest, problem = follower.revision, follower.problem
@@ -128,7 +128,7 @@ async def status(proxy: Proxy) -> Status:
     except (errors.DWCPError, TimeoutError):
         problem = f"{proxy.roles.leader.name} doesn't answer"
     following = follower.revision > 0
-    return Status(
+    return MigrationStatus(
         leader=proxy.roles.leader.name,
         finished=proxy.finished,
         following=following,

@@ -15,7 +15,7 @@ from dwcp.wire.codes import Code
 from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.backends import Backends, open_backends
-from dwcp_gateway.migrate.channel import INVALID_TOKEN, Channel, tls_context
+from dwcp_gateway.migrate.channel import INVALID_TOKEN, GrpcChannel, tls_context
 from dwcp_gateway.migrate.endpoints import Endpoint, Sides
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import STREAMS, UNARY
@@ -45,7 +45,7 @@ class BadTlsFilesError(Exception):
     """The TLS files of an endpoint cannot be used."""
 
 
-class Store(Protocol):
+class EtcdApi(Protocol):
     """Answers etcd's methods, named Service.Method. Both functions raise errors.DWCPError.
 
     `token` is the caller's, empty for a caller without one, and None for the migration's own calls.
@@ -75,7 +75,7 @@ class RemoteStore:
     def __init__(
         self,
         name: str,
-        channel: Channel,
+        channel: GrpcChannel,
         user: tuple[str, str] | None = None,
         *,
         has_certificate: bool = False,
@@ -89,7 +89,7 @@ class RemoteStore:
     async def call(
         self, method: str, request: Message, token: str | None = None, *, limited: bool = True
     ) -> Any:
-        """See Store."""
+        """See EtcdApi."""
         if token is not None or self._user is None:
             return await self._channel.call(method, request, self._sent(token), limited=limited)
         if not self._token:
@@ -105,7 +105,7 @@ class RemoteStore:
     async def stream(
         self, method: str, requests: AsyncIterator[Message], token: str | None = None
     ) -> AsyncGenerator[Any, None]:
-        """See Store."""
+        """See EtcdApi."""
         if token is None and self._user is not None:
             await self._log_in()
             token = self._token
@@ -134,14 +134,14 @@ class LocalStore:
     async def call(
         self, method: str, request: Message, token: str | None = None, *, limited: bool = True
     ) -> Any:
-        """See Store. The client has its own time limit."""
+        """See EtcdApi. The client has its own time limit."""
         del limited
         return await UNARY[method][0](await self._backend(method, token), request)
 
     async def stream(
         self, method: str, requests: AsyncIterator[Message], token: str | None = None
     ) -> AsyncGenerator[Any, None]:
-        """See Store."""
+        """See EtcdApi."""
         backend = await self._backend(method, token)
         async with aclosing(STREAMS[method][0](backend, requests)) as answers:
             async for answer in answers:
@@ -154,7 +154,7 @@ class LocalStore:
 
 
 @asynccontextmanager
-async def open_stores(sides: Sides) -> AsyncIterator[tuple[Store, Store]]:
+async def open_stores(sides: Sides) -> AsyncIterator[tuple[EtcdApi, EtcdApi]]:
     """Connect to etcd and to DWCP. Raises BadTlsFilesError, errors.BadCluster."""
     async with AsyncExitStack() as stack:
 
@@ -164,7 +164,7 @@ async def open_stores(sides: Sides) -> AsyncIterator[tuple[Store, Store]]:
                 tls()
             except OSError as error:
                 raise BadTlsFilesError(f"can't use the TLS files: {error}") from None
-            channel = Channel(endpoint.urls, tls)
+            channel = GrpcChannel(endpoint.urls, tls)
             stack.push_async_callback(channel.close)
             has_certificate = endpoint.cert is not None
             return RemoteStore(name, channel, endpoint.user, has_certificate=has_certificate)
@@ -182,7 +182,7 @@ async def one(request: Message) -> AsyncGenerator[Message, None]:
     yield request
 
 
-async def first(store: Store, method: str, request: Message, token: str | None = None) -> Any:
+async def first(store: EtcdApi, method: str, request: Message, token: str | None = None) -> Any:
     """The first answer of a method that streams. Raises errors.DWCPError."""
     async with aclosing(store.stream(method, one(request), token)) as answers:
         async for answer in answers:
@@ -190,7 +190,7 @@ async def first(store: Store, method: str, request: Message, token: str | None =
     raise errors.Indeterminate(f"{method} ended without an answer")
 
 
-async def header_of(store: Store) -> pb.ResponseHeader:
+async def header_of(store: EtcdApi) -> pb.ResponseHeader:
     """The store's current header. Its revision includes every acknowledged write."""
     answer = await store.call("KV.Range", pb.RangeRequest(key=FIRST_KEY, count_only=True))
     header: pb.ResponseHeader = answer.header
@@ -198,7 +198,7 @@ async def header_of(store: Store) -> pb.ResponseHeader:
 
 
 async def pages(
-    store: Store, revision: int = 0, key: bytes = FIRST_KEY, end: bytes = ALL_AFTER
+    store: EtcdApi, revision: int = 0, key: bytes = FIRST_KEY, end: bytes = ALL_AFTER
 ) -> AsyncGenerator[pb.RangeResponse, None]:
     """All keys of an interval at one revision. `count` of a page includes the keys after it."""
     limit = PAGE_KEYS

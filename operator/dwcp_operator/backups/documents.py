@@ -17,7 +17,7 @@ from pathlib import Path
 from tempfile import NamedTemporaryFile
 from typing import Final
 
-from dwcp.crdt import Document, Rules, Store
+from dwcp.crdt import Document, DocumentStore, Rules
 from dwcp.crdt.store import DOCUMENTS_MAX
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp_operator.backups.replay import Replay
@@ -53,12 +53,12 @@ FORGED: Final = frozenset({"signature", "author", "document", "malformed", "budg
 """No honest member has an operation that is refused for these reasons, whatever its image."""
 
 
-def union(sources: Collection[tuple[bytes, Source]], replay: Replay) -> Store:
+def union(sources: Collection[tuple[bytes, Source]], replay: Replay) -> DocumentStore:
     """Merge everything valid. Each source comes with its member's key.
 
     A source is read up to its first error or forgery.
     """
-    store = Store(replay.importer.documents.rules)
+    store = DocumentStore(replay.importer.documents.rules)
     follow_log(store, replay.importer.frontiers)
     images = _Images(store, replay)
     # A liar's image can take any time and memory, so one without a proof is the last resort.
@@ -77,7 +77,7 @@ def union(sources: Collection[tuple[bytes, Source]], replay: Replay) -> Store:
 class _Images:
     """The ways in which a document of `store` gets its image from a member's holding."""
 
-    def __init__(self, store: Store, replay: Replay) -> None:
+    def __init__(self, store: DocumentStore, replay: Replay) -> None:
         self._store = store
         self._documents, self._frontiers = replay.importer.documents, replay.importer.frontiers
         self._holders: defaultdict[tuple[str, bytes], set[bytes]] = defaultdict(set)
@@ -117,7 +117,7 @@ class _Images:
                 self._store.put(attested)
 
 
-def _merge(store: Store, _key: bytes, holding: Holding) -> None:
+def _merge(store: DocumentStore, _key: bytes, holding: Holding) -> None:
     _receive(store.find(holding.name), holding)
 
 

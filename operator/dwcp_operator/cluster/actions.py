@@ -17,7 +17,7 @@ from dwcp.wire.codes import Code
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import SIZES
 from dwcp.wire.records import Mode
-from dwcp_console.actions import Action, Offer, Preview
+from dwcp_console.actions import Action, ActionOffer, ActionPreview
 from dwcp_operator.cluster.changes import (
     Change,
     ChangeError,
@@ -66,15 +66,15 @@ def change_of(action: Action) -> Change:
     return Replace((action.value,)) if action.kind == "replace" else HandOver()
 
 
-def offers_of(now: Resource) -> list[Offer]:
+def offers_of(now: Resource) -> list[ActionOffer]:
     """The actions that change the resource, each with the reason if its check fails."""
     sizes, replicas = tuple(map(str, SIZES[now.spec["trust"]])), now.spec["replicas"]
     mode = now.spec.get("policy", now.spec).get("mode", "Auto")
     return [
-        Offer("scale", sizes, str(replicas), _refusal(Scale(replicas), now)),
-        Offer("replace", tuple(now.own_members), "", _refusal(Replace(()), now)),
-        Offer("hand-over", (), now.leader, _refusal(HandOver(), now)),
-        Offer("mode", ("Auto", *get_args(Mode)), mode, _refusal(SetMode(mode), now)),
+        ActionOffer("scale", sizes, str(replicas), _refusal(Scale(replicas), now)),
+        ActionOffer("replace", tuple(now.own_members), "", _refusal(Replace(()), now)),
+        ActionOffer("hand-over", (), now.leader, _refusal(HandOver(), now)),
+        ActionOffer("mode", ("Auto", *get_args(Mode)), mode, _refusal(SetMode(mode), now)),
     ]
 
 
@@ -120,7 +120,7 @@ class ClusterView:
             refuse("the cluster has changed since the preview. Nothing was written: preview again")
         return patch
 
-    def preview(self, action: Action) -> Preview:
+    def preview(self, action: Action) -> ActionPreview:
         """What the operator would do with the patched resource. Raises errors.Refused."""
         patch = self.patch(action)
         after = DWCPCluster.model_validate(patched(self._resource.raw, patch))
@@ -134,7 +134,7 @@ class ClusterView:
         expected = forecast(wanted, self.observed)
         warnings = tuple(_warnings(expected.remaining))
         words = tuple(map(_words, expected.steps))
-        return Preview(yaml.safe_dump(patch), words, warnings, self._basis(patch))
+        return ActionPreview(yaml.safe_dump(patch), words, warnings, self._basis(patch))
 
     def _basis(self, patch: Tree) -> str:
         known = [self.cluster.spec.manifest(), self.cluster.metadata.annotations, patch]

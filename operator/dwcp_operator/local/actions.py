@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from dwcp.net.http import http_session
-from dwcp_console.actions import Action, Offer, Preview
+from dwcp_console.actions import Action, ActionOffer, ActionPreview
 from dwcp_operator.cluster.actions import (
     APPLIED,
     BACKUP_STEPS,
@@ -36,14 +36,14 @@ class LocalActions:
             refuse(str(error))
         self._backups = self._layout.root / "backups"
 
-    async def offers(self) -> list[Offer]:
+    async def offers(self) -> list[ActionOffer]:
         """All actions."""
-        return [*offers_of(read(self._layout)), Offer("backup")]
+        return [*offers_of(read(self._layout)), ActionOffer("backup")]
 
-    async def preview(self, action: Action) -> Preview:
+    async def preview(self, action: Action) -> ActionPreview:
         """Local backups have no resource."""
         if action.kind == "backup":
-            return Preview("", (*BACKUP_STEPS, f"saving the backup in {self._backups}"))
+            return ActionPreview("", (*BACKUP_STEPS, f"saving the backup in {self._backups}"))
         return (await self._view()).preview(action)
 
     async def apply(self, action: Action) -> str:

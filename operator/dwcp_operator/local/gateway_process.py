@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from aiohttp import web
 
-from dwcp_console.actions import Action, Offer, Preview
-from dwcp_console.maintenance import LAST_BACKUP_FILE, Backup, Certificate, Maintenance
+from dwcp_console.actions import Action, ActionOffer, ActionPreview
+from dwcp_console.maintenance import LAST_BACKUP_FILE, Backup, CertificateExpiry, Maintenance
 from dwcp_console.server import PREFIX, Console
-from dwcp_console.site import GatewaySite
+from dwcp_console.site import GatewayHost
 from dwcp_gateway import process
 from dwcp_gateway.backend import PROGRESS_NOTIFY_MS
 from dwcp_gateway.backends import Backends
@@ -55,7 +55,7 @@ def run(options: process.Options, *, actions: bool) -> int:
     def mount(backends: Backends) -> dict[str, web.Application]:
         status = partial(_read_status, data_dir)
         maintenance = partial(_read_maintenance, data_dir, options.tls)
-        site = GatewaySite(backends, status, _Actions(data_dir) if actions else None, maintenance)
+        site = GatewayHost(backends, status, _Actions(data_dir) if actions else None, maintenance)
         return {PREFIX: Console(site).application()}
 
     return process.run(options, mount, _print_addresses)
@@ -71,10 +71,10 @@ class _Actions:
     def __init__(self, data_dir: Path) -> None:
         self._data_dir = data_dir
 
-    async def offers(self) -> list[Offer]:
+    async def offers(self) -> list[ActionOffer]:
         return await (await asyncio.to_thread(self._open)).offers()
 
-    async def preview(self, action: Action) -> Preview:
+    async def preview(self, action: Action) -> ActionPreview:
         return await (await asyncio.to_thread(self._open)).preview(action)
 
     async def apply(self, action: Action) -> str:
@@ -108,7 +108,9 @@ def _read_maintenance(data_dir: Path, tls: TlsFiles | None) -> Maintenance:
     for name, (path, is_authority) in files.items():
         with suppress(OSError):
             if one := validity_of(path.read_bytes(), time.time(), is_authority=is_authority):
-                certificates.append(Certificate(name, *map(time_text, (one.end_s, one.renew_by_s))))
+                certificates.append(
+                    CertificateExpiry(name, *map(time_text, (one.end_s, one.renew_by_s)))
+                )
     if not (data_dir / "status.json").exists():  # a client's directory
         return Maintenance(certificates=tuple(certificates))
     backup = None

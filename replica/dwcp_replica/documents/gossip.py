@@ -16,7 +16,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from dwcp.crdt import Operation, Store, document_of
+from dwcp.crdt import DocumentStore, Operation, document_of
 from dwcp.crdt.replication.exchanges import DocumentUpdate, Exchanges, Link
 from dwcp.crdt.replication.image_transfer import Images
 from dwcp.wire.documents.gossip import (
@@ -49,7 +49,7 @@ class Gossip:
     """
 
     def __init__(
-        self, store: Store, draw: Callable[[int], int], wake: Callable[[Link], None]
+        self, store: DocumentStore, draw: Callable[[int], int], wake: Callable[[Link], None]
     ) -> None:
         self.store = store
         self.parts = Parts()
@@ -100,7 +100,7 @@ class Gossip:
             self._open.pop(name, None)
 
     def reset(self, name: str, incarnation: int) -> None:
-        """See Store.reset. The document's clients get a summary, which makes them ask the log."""
+        """See DocumentStore.reset. Its clients get a summary, which makes them ask the log."""
         self.store.reset(name, incarnation)
         self.parts.remove(name)
         self.exchanges.reset(name)

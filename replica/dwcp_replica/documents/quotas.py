@@ -16,10 +16,10 @@ from typing import Final
 
 import msgspec
 
-from dwcp.crdt import BadValue, Document, Operation, Store, document_of
+from dwcp.crdt import BadValue, Document, DocumentStore, Operation, document_of
 from dwcp.crdt.document import OPERATION_BYTES
 from dwcp.crdt.meter import OverBudget, decode_metered
-from dwcp.wire.documents.operations import Add, Delete, Discard, Edit, Make, Remove
+from dwcp.wire.documents.operations import Add, DeleteElements, Discard, Edit, Make, Remove
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_runtime.wire.volume import MIB, documents_file_bytes
 
@@ -49,7 +49,7 @@ class Quotas:
     refusal = FULL
     """Why `fitting` leaves an operation out."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: DocumentStore) -> None:
         self._store = store
         self._documents: dict[str, Counter[bytes]] = {}
         self._authors: Counter[bytes] = Counter()
@@ -127,7 +127,7 @@ class Quotas:
         for operation in reversed(operations):
             kinds = _kinds_of_edits(operation, self._store.find(document_of(operation) or ""))
             # A new document takes room, even if its only edit is a removal.
-            frees = kinds and kinds <= {Remove, Delete, Discard}
+            frees = kinds and kinds <= {Remove, DeleteElements, Discard}
             limits.append(REMOVALS if frees and document_of(operation) in self._sizes else limit)
             if kinds == {Remove}:
                 limit = max(limit, BEFORE_REMOVAL)

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from itertools import chain, zip_longest
 from typing import Final
 
-from dwcp.crdt import Document, Operation, Store, document_of
+from dwcp.crdt import Document, DocumentStore, Operation, document_of
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.document import DOCUMENT_BYTES, OPERATION_BYTES
 from dwcp.crdt.image import bytes_by_payer, content_bytes
@@ -50,7 +50,7 @@ class SiteQuotas(Quotas):
         "one: remove content that the site wrote, or change the policy's prefixes"
     )
 
-    def __init__(self, store: Store, authors: EpochAuthors) -> None:
+    def __init__(self, store: DocumentStore, authors: EpochAuthors) -> None:
         self._owners = authors
         self._bills: dict[str, _Bill] = {}
         self.by_site: Counter[str] = Counter()

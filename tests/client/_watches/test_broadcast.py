@@ -256,7 +256,7 @@ def test_an_event_does_not_replace_a_requested_progress_notification() -> None:
     class Consumer:
         interest, position, take = Interest(b"k", b""), 1, responses.append
 
-    stream, consumer = broadcast.Stream(1, Consumer.interest, 1), Consumer()
+    stream, consumer = broadcast.EventStream(1, Consumer.interest, 1), Consumer()
     stream.join(consumer)
     stream.progress_wanted[consumer] = 1
     stream.deliver(WatchResponse(2, (WatchEvent("PUT", KeyValue(b"k", 2, 2, 1, b"v")),)), 0.0)

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from dwcp._watches import watch_core
-from dwcp._watches.watch_core import EMPTY_PAGES_MAX, TOO_MANY_LIARS, Delivery, Denied
+from dwcp._watches.watch_core import EMPTY_PAGES_MAX, TOO_MANY_LIARS, Delivery, WatchEnded
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import KeyValue
 from dwcp.wire.watch import LAST, WatchEvent
@@ -251,7 +251,7 @@ def test_too_many_liars_end_a_watch_and_the_next_one_asks_everybody() -> None:
     for member in (0, 1):
         page = world.signed_page(member, asked[member], changed(b"a"), upto=(2, LAST))
         world.core.received(member, page)
-    assert world.core.poll().updates == [Denied(world.watch, 1, Code.INTERNAL, TOO_MANY_LIARS)]
+    assert world.core.poll().updates == [WatchEnded(world.watch, 1, Code.INTERNAL, TOO_MANY_LIARS)]
     assert world.core.lies.keys() == {0, 1}
     world.core.add(b"k", b"", 1)
     assert set(world.pulls()) == {0, 1, 2, 3}

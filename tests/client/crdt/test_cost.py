@@ -29,7 +29,7 @@ from dwcp.crdt import (
 from dwcp.crdt.history import KNOWN_MAX
 from dwcp.crdt.objects import SequenceObject
 from dwcp.crdt.spans import SPAN_ELEMENTS_MAX
-from dwcp.wire.documents.operations import Assign, Delete, Make, Remove
+from dwcp.wire.documents.operations import Assign, DeleteElements, Make, Remove
 from support.crdt.costly import (
     SHAPES,
     History,
@@ -110,7 +110,7 @@ class TestBudget:
             left_siblings(40_000)[0],
             [Assign(T, "lww", [0] * 500_000)],
             [Make(("",) * 32, "map")] * 4_000,
-            [Delete(T, "text", ((0, 0, 2**31),))],
+            [DeleteElements(T, "text", ((0, 0, 2**31),))],
         ],
         ids=["edits", "values", "paths", "ranges"],
     )

@@ -18,7 +18,7 @@ from dwcp.wire.documents.operations import (
     MAX_HEADS,
     Add,
     Assign,
-    Delete,
+    DeleteElements,
     Discard,
     Edit,
     Increment,
@@ -147,12 +147,12 @@ class TestRefused:
             Insert(("other",), "text", (1, 0), right=True, content="a"),
             Insert(TEXT, "list", (1, 0), right=True, content=("a",)),
             Insert(TEXT, "text", (9, 0), right=True, content="a"),
-            Delete(TEXT, "text", ()),
-            Delete(TEXT, "text", ((1, 0, 4),)),
-            Delete(TEXT, "text", ((1, 3, 1),)),
-            Delete(TEXT, "text", ((1, 0, 0),)),
-            Delete(TEXT, "text", ((-1, 0, 1),)),
-            Delete(TEXT, "text", ((0, 0, 1),)),
+            DeleteElements(TEXT, "text", ()),
+            DeleteElements(TEXT, "text", ((1, 0, 4),)),
+            DeleteElements(TEXT, "text", ((1, 3, 1),)),
+            DeleteElements(TEXT, "text", ((1, 0, 0),)),
+            DeleteElements(TEXT, "text", ((-1, 0, 1),)),
+            DeleteElements(TEXT, "text", ((0, 0, 1),)),
         ],
         ids=repr,
     )
@@ -299,7 +299,7 @@ class TestEquivocation:
         first = forge(0, Insert(TEXT, "text", (-1, 0), right=True, content="yes"))
         second = forge(0, Insert(TEXT, "text", (-1, 0), right=True, content="no"))
         third = forge(0, Increment(("c",), "g-counter", 2))
-        after = forge(1, Delete(TEXT, "text", ((1, 1, 2),)), past=(first, second))
+        after = forge(1, DeleteElements(TEXT, "text", ((1, 1, 2),)), past=(first, second))
         views = []
         for order in permutations((first, second, third, after)):
             replica = document()
@@ -444,7 +444,7 @@ class TestEditing:
                 transaction.delete("text", position)
         assert transaction.operation is not None
         body = msgspec.msgpack.decode(transaction.operation.body, type=OperationBody)
-        assert [type(edit) for edit in body.edits] == [Insert, Delete]
+        assert [type(edit) for edit in body.edits] == [Insert, DeleteElements]
         assert replica.view() == {"text": "letter"}
 
     def test_subclasses_of_json_types_are_stored_as_json(self) -> None:

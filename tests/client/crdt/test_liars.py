@@ -18,7 +18,7 @@ from dwcp.crdt.pending_operations import HELD_PER_AUTHOR_MAX
 from dwcp.crdt.replication.sync import SyncState, generate, receive
 from dwcp.wire.documents.operations import (
     Assign,
-    Filter,
+    BloomFilter,
     Increment,
     Insert,
     Operation,
@@ -135,7 +135,7 @@ class Campaign:
             self.random.randbytes(32),
             (*self.random.choices(known, k=3), self.random.randbytes(32)),
             tuple(self.random.choices(known, k=2)),
-            Filter(self.random.randbytes(40), self.random.randint(1, 16), 5),
+            BloomFilter(self.random.randbytes(40), self.random.randint(1, 16), 5),
             (self.random.choice(known), self.random.randbytes(32)),
             victim.graph.state(),
             retry=bool(self.random.getrandbits(1)),

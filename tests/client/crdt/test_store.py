@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.crdt import Document, Store, StoreFull
+from dwcp.crdt import Document, DocumentStore, StoreFull
 from dwcp.wire.documents.operations import Operation
 from support.crdt.histories import edited
 from support.crdt.people import Members, document, rules, signers
@@ -13,21 +13,21 @@ from support.crdt.people import Members, document, rules, signers
 
 class TestStore:
     def test_an_operation_is_applied_to_its_own_document(self) -> None:
-        store = Store(rules())
+        store = DocumentStore(rules())
         for name in ("b", "a"):
             assert store.receive(edited(name)).outcome == "applied"
         assert [stored.name for stored in store] == ["a", "b"]
         assert store.document("a").view() == {"key": 1}
 
     def test_a_refused_operation_creates_no_document(self) -> None:
-        store = Store(rules())
+        store = DocumentStore(rules())
         bad = msgspec.structs.replace(edited("a"), sig=bytes(64))
         assert store.receive(bad).reason == "signature"
         assert store.receive(Operation(b"k" * 32, b"\xff", bytes(64))).reason == "malformed"
         assert len(store) == 0
 
     def test_an_operation_of_a_future_epoch_makes_no_document(self) -> None:
-        ahead, store = document(members=Members(newest=5)), Store(rules())
+        ahead, store = document(members=Members(newest=5)), DocumentStore(rules())
         with ahead.edit(signers(8)[0], epoch=5) as transaction:
             transaction.set("key", 1)
         assert transaction.operation is not None
@@ -35,7 +35,7 @@ class TestStore:
         assert len(store) == 0
 
     def test_the_number_of_documents_is_bounded(self) -> None:
-        store = Store(rules(), documents_max=1)
+        store = DocumentStore(rules(), documents_max=1)
         store.receive(edited("a"))
         assert store.receive(edited("b")).reason == "store-full"
         with pytest.raises(StoreFull):
@@ -43,7 +43,7 @@ class TestStore:
         assert "a" in store
 
     def test_a_document_is_restored_from_its_dump(self) -> None:
-        store, other = Store(rules()), Store(rules())
+        store, other = DocumentStore(rules()), DocumentStore(rules())
         store.receive(edited("a"))
         other.put(Document.restore(store.document("a").dump(), rules()))
         assert other.document("a").view() == {"key": 1}

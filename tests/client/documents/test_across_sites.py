@@ -9,7 +9,7 @@ import pytest
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.crdt import Operation, Refused
-from dwcp.documents._sync.synchronizer import Documents
+from dwcp.documents._sync.synchronizer import Synchronizer
 from dwcp.documents.strategies import choose
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp.wire.documents.strategies import Ranked, StrategyRule
@@ -27,7 +27,7 @@ PARIS, OHIO, PERTH = 0, 1, 3
 
 async def test_a_client_builds_only_on_edits_that_all_honest_members_will_accept() -> None:
     hooks = Client.connect(GENESIS, key("paris"))._driver._hooks()
-    documents = Documents(hooks, None, None)
+    documents = Synchronizer(hooks, None, None)
     documents.store.reset("all/notes", 1)
     documents._open.add("all/notes")
 

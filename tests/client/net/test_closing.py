@@ -21,7 +21,7 @@ import uvloop
 
 from dwcp.net.http import SLICE_BYTES, open_session
 from dwcp.net.websocket import WebSocket
-from dwcp_gateway.migrate.channel import Channel
+from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_runtime import self_signed
 from dwcp_runtime.event_loop import EventLoop
 from dwcp_runtime.frame_socket import dial
@@ -83,11 +83,11 @@ async def cancelled_websocket(url: str) -> None:
 
 
 async def cancelled_channel(url: str) -> None:
-    await Channel([url], cancelling)._connected()
+    await GrpcChannel([url], cancelling)._connected()
 
 
 async def closed_channel(url: str) -> None:
-    channel = Channel([url], lambda: calling_after_handshake(lambda: None))
+    channel = GrpcChannel([url], lambda: calling_after_handshake(lambda: None))
     await channel._connected()
     await channel.close()
 

@@ -16,7 +16,7 @@ from dwcp import errors
 from dwcp.wire.codes import Code
 from dwcp_console.documents import OpenDocument
 from dwcp_console.server import Console
-from dwcp_console.site import GatewaySite
+from dwcp_console.site import GatewayHost
 from dwcp_gateway.auth import tokens
 from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.proto import rpc_pb2 as pb
@@ -77,7 +77,7 @@ async def test_every_route_of_the_console_is_checked(tmp_path: Path, *, file: bo
     async with cluster(tmp_path) as members:
         gateway = await members.gateway(file=file)
         root, ann = await gateway.enable()
-        console = Console(GatewaySite(gateway.backends, no_status, None))
+        console = Console(GatewayHost(gateway.backends, no_status, None))
         for route in console.application().router.routes():
             assert route.resource is not None
             _, is_api, name = route.resource.canonical.partition("/api/")

@@ -12,7 +12,7 @@ from dwcp.limits import Owner
 from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc import http2
-from dwcp_gateway.migrate.channel import Channel
+from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import METHODS, UNARY
 from support.gateway.guarded import cluster
@@ -39,7 +39,7 @@ async def test_a_refused_call_may_be_retried_and_is_counted(method: str, code: i
             assert await call.details() == "etcdserver: too many requests"
             url = backend.presence.address
             assert (await post(f"{url}/v3/{UNARY[method][1]}", key="aw=="))[1]["code"] == code
-            migration = Channel([url])
+            migration = GrpcChannel([url])
             with pytest.raises(errors.Busy):
                 await migration.call(method, pb.RangeRequest(key=b"k"))
             await migration.close()

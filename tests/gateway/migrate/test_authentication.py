@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from dwcp import errors
 from dwcp_cli.group import dwcp as command
 from dwcp_gateway.backends import open_backends
-from dwcp_gateway.migrate.channel import Channel
+from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.migrate.endpoints import Endpoint, Sides
 from dwcp_gateway.migrate.proxy import Proxy
 from dwcp_gateway.migrate.server import servers
@@ -69,7 +69,7 @@ async def migration(place: Path) -> AsyncIterator[Migration]:
     async with etcd_server(place) as server, cluster(place) as members:
         etcd = Etcdctl(program, server.url)
         await run(etcd, "put secret/db x", *ADD_ROOT, *ADD_ANN, "auth enable")
-        channel = Channel([server.url])
+        channel = GrpcChannel([server.url])
         members.stack.push_async_callback(channel.close)
         source = RemoteStore("etcd", channel, ("root", "root"))
         target = LocalStore(await open_backends(members.stack, place, WAIT_S * 1000, None))

@@ -13,7 +13,7 @@ from dwcp.driver import driver_of
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
-from dwcp_gateway.migrate.channel import Channel
+from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.migrate.stores import one
 from dwcp_gateway.port import open_port
 from dwcp_gateway.proto import rpc_pb2 as pb
@@ -26,24 +26,26 @@ WATCH = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
 
 
 @pytest.fixture
-async def client(gateway: Running) -> AsyncIterator[Channel]:
+async def client(gateway: Running) -> AsyncIterator[GrpcChannel]:
     """Its first endpoint cannot be reached."""
-    opened = Channel([f"127.0.0.1:{free_port()}", gateway.url], timeout_s=20)
+    opened = GrpcChannel([f"127.0.0.1:{free_port()}", gateway.url], timeout_s=20)
     yield opened
     await opened.close()
 
 
-async def test_a_refusal_keeps_its_code_and_text(client: Channel) -> None:
+async def test_a_refusal_keeps_its_code_and_text(client: GrpcChannel) -> None:
     with pytest.raises(errors.Refused, match=r"^etcdserver: requested lease not found$") as raised:
         await client.call("Lease.LeaseRevoke", pb.LeaseRevokeRequest(ID=5))
     assert raised.value.code == Code.NOT_FOUND
 
 
-async def test_a_token_with_forbidden_characters_is_replaced(client: Channel) -> None:
+async def test_a_token_with_forbidden_characters_is_replaced(client: GrpcChannel) -> None:
     assert (await client.call("KV.Put", PUT, "é\n")).header.revision == 2
 
 
-async def test_closing_a_stream_ends_it_in_the_server(gateway: Running, client: Channel) -> None:
+async def test_closing_a_stream_ends_it_in_the_server(
+    gateway: Running, client: GrpcChannel
+) -> None:
     async with aclosing(client.stream("Watch.Watch", one(WATCH))) as answers:
         assert (await anext(answers)).created
         await client.call("KV.Put", PUT)
@@ -51,7 +53,7 @@ async def test_closing_a_stream_ends_it_in_the_server(gateway: Running, client: 
     await until(lambda: not driver_of(gateway.client)._watches.core._watches, what="the watch ends")
 
 
-async def test_an_error_of_the_requests_reaches_the_reader(client: Channel) -> None:
+async def test_an_error_of_the_requests_reaches_the_reader(client: GrpcChannel) -> None:
     async def requests() -> AsyncIterator[pb.WatchRequest]:
         yield WATCH
         raise LookupError
@@ -62,7 +64,7 @@ async def test_an_error_of_the_requests_reaches_the_reader(client: Channel) -> N
 
 async def test_a_stream_that_the_server_ends_stops_reading_requests(gateway: Running) -> None:
     port, backends = free_port(), Backends(gateway.backend)
-    client, stopped = Channel([f"127.0.0.1:{port}"]), asyncio.Event()
+    client, stopped = GrpcChannel([f"127.0.0.1:{port}"]), asyncio.Event()
 
     async def requests() -> AsyncIterator[pb.WatchRequest]:
         try:
@@ -83,7 +85,7 @@ async def test_a_stream_that_the_server_ends_stops_reading_requests(gateway: Run
 
 async def test_the_channel_reconnects_when_the_server_is_back(gateway: Running) -> None:
     port, backends = free_port(), Backends(gateway.backend)
-    client = Channel([f"127.0.0.1:{port}"])
+    client = GrpcChannel([f"127.0.0.1:{port}"])
     for _ in range(2):
         with pytest.raises((errors.NotExecuted, errors.Indeterminate)):
             await client.call("KV.Put", PUT)

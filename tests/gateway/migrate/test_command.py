@@ -14,7 +14,7 @@ import aiohttp
 import pytest
 
 from dwcp.client import Client
-from dwcp_gateway.migrate.channel import Channel
+from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.migrate.stores import RemoteStore
 from dwcp_gateway.proto import rpc_pb2 as pb
 from support.client.processes import dwcp, process_cluster
@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(6
 
 async def test_all_steps_of_a_migration_work_from_the_command_line(tmp_path: Path) -> None:
     async with process_cluster(tmp_path) as (_, directory), etcd_server(tmp_path) as server:
-        channel = Channel([server.url])
+        channel = GrpcChannel([server.url])
         etcd = RemoteStore("etcd", channel)
         await write(etcd, ((f"k/{n:03}", str(n)) for n in range(300)))
         code, out, problem = await dwcp(directory, "migrate", "--from", server.url)
@@ -88,7 +88,7 @@ async def test_a_copy_continues_after_crashes(tmp_path: Path) -> None:
                 await asyncio.wait_for(anext(watch), 120)
             copy.send_signal(signal.SIGSTOP)
 
-        channel = Channel([server.url])
+        channel = GrpcChannel([server.url])
         etcd = RemoteStore("etcd", channel)
         await write(etcd, ((f"k/{n:05}", str(n)) for n in range(count)))
         options = ("--from", server.url, "--data", str(directory))

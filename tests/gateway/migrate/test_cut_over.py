@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from dwcp_gateway.backends import Backends
-from dwcp_gateway.migrate.channel import Channel
+from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.migrate.proxy import Proxy
 from dwcp_gateway.migrate.stores import LocalStore, MigrationError, RemoteStore
 from dwcp_gateway.proto import rpc_pb2 as pb
@@ -21,7 +21,7 @@ async def test_no_write_is_lost_by_a_cut_over_or_a_roll_back(
     for name in ("CATCH_UP_S", "PAUSE_S", "ROLL_BACK_S", "FOLLOW_S"):  # the machine may be busy
         monkeypatch.setattr(f"dwcp_gateway.migrate.proxy.{name}", 60)
     async with running() as source, running(accounts=True) as target, asyncio.timeout(60):
-        channel = Channel([source.url], timeout_s=60)
+        channel = GrpcChannel([source.url], timeout_s=60)
         etcd, dwcp = RemoteStore("etcd", channel), LocalStore(Backends(target.backend))
         await write(etcd, [("before", "x")])
         async with Proxy(etcd, dwcp) as proxy:

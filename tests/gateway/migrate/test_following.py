@@ -12,7 +12,7 @@ import pytest
 from dwcp.wire.operations import MAX_KEY_BYTES
 from dwcp_gateway.migrate.follower import Follower, prepare
 from dwcp_gateway.migrate.key_copy import digest
-from dwcp_gateway.migrate.stores import MigrationError, Store, first, header_of
+from dwcp_gateway.migrate.stores import EtcdApi, MigrationError, first, header_of
 from dwcp_gateway.proto import rpc_pb2 as pb
 from support.migrate.etcd import Both, both, read, write
 
@@ -21,7 +21,7 @@ WAIT_S = 30
 
 
 @asynccontextmanager
-async def following(leader: Store, follower: Store) -> AsyncIterator[Follower]:
+async def following(leader: EtcdApi, follower: EtcdApi) -> AsyncIterator[Follower]:
     await prepare(leader, follower)
     running = Follower(leader, follower)
     task = asyncio.create_task(running.run())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dwcp.crdt import Store
+from dwcp.crdt import DocumentStore
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp_replica.documents import Gossip
 from dwcp_replica.documents.catch_up import ASK_MS, DocumentCatchUp
@@ -14,7 +14,9 @@ from support.crdt.people import document, rules
 
 
 def test_a_learner_catches_up_with_a_document_that_is_never_equal() -> None:
-    member, learner = (Gossip(Store(rules()), lambda _: 0, lambda _: None) for _ in range(2))
+    member, learner = (
+        Gossip(DocumentStore(rules()), lambda _: 0, lambda _: None) for _ in range(2)
+    )
     catch_up, notes = DocumentCatchUp(learner), document("notes")
     member.deliver(write(notes, "a"))
     member.connect(1)

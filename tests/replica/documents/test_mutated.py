@@ -8,7 +8,7 @@ from random import Random
 import msgspec
 import pytest
 
-from dwcp.crdt import Store
+from dwcp.crdt import DocumentStore
 from dwcp.crdt.replication.image_transfer import ImageDownload
 from dwcp.wire.documents.frontiers import image_digest
 from dwcp.wire.documents.gossip import encode_gossip
@@ -68,7 +68,7 @@ def test_mutated_messages_change_no_document(
     genuine_frames: dict[str, list[bytes]], kind: str
 ) -> None:
     frames, draw = genuine_frames[kind], Random(SEED)
-    member = Gossip(Store(rules()), draw.randrange, lambda _link: None)
+    member = Gossip(DocumentStore(rules()), draw.randrange, lambda _link: None)
     member.connect(1)
     decoded = 0
     for turn in range(FRAMES):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp.crdt import Operation, Store
+from dwcp.crdt import DocumentStore, Operation
 from dwcp.wire.documents.operations import Discard, Make, Remove
 from dwcp.wire.documents.strategies import DocumentSettings, StrategiesSetRequest
 from dwcp_replica.documents.quotas import Quotas
@@ -14,7 +14,7 @@ from support.crdt.people import document, rules, signers
 
 
 def test_deleted_edits_no_longer_count_towards_the_quota() -> None:
-    store = Store(rules())
+    store = DocumentStore(rules())
     notes, plans = store.document("notes"), store.document("plans")
     for number, replica in enumerate((notes, notes, plans)):
         with replica.edit(signers(2)[0], epoch=0) as edit:
@@ -27,7 +27,7 @@ def test_deleted_edits_no_longer_count_towards_the_quota() -> None:
 
 
 def test_only_the_operations_that_fit_the_quota_are_accepted() -> None:
-    replica, quotas = document(), Quotas(Store(rules()))
+    replica, quotas = document(), Quotas(DocumentStore(rules()))
     operations: list[Operation] = []
     for author in (0, 0, 1):
         with replica.edit(signers(2)[author], epoch=0) as edit:
@@ -49,7 +49,7 @@ def limited(author_bytes: int) -> KeyStore:
 
 
 def test_a_full_share_still_takes_removals_and_some_edits_of_members() -> None:
-    notes, quotas = document("notes"), Quotas(Store(rules()))
+    notes, quotas = document("notes"), Quotas(DocumentStore(rules()))
     insertion = write(notes, "text")
     with notes.edit(signers(4)[0], epoch=0) as edit:
         edit.remove("body")
@@ -74,7 +74,7 @@ def test_removals_that_add_content_get_no_room_above_the_share() -> None:
     """Otherwise one client could use up that room for good, and nobody could remove anything."""
     removal = operation([Remove(("body",))])
     discard = operation([Discard(("set",), "2p-set", "x" * 100)])
-    quotas = Quotas(Store(rules()))
+    quotas = Quotas(DocumentStore(rules()))
     quotas.used_bytes = quotas.share_bytes * 9 // 8
     assert quotas.fitting([removal], from_member=False) == (), "it would create a document"
     quotas.measure(document("notes"))
@@ -82,7 +82,7 @@ def test_removals_that_add_content_get_no_room_above_the_share() -> None:
 
 
 def test_a_full_share_takes_the_removal_of_a_maps_last_key_but_no_new_map() -> None:
-    notes, store = document("notes"), Store(rules())
+    notes, store = document("notes"), DocumentStore(rules())
     with notes.edit(signers(1)[0], epoch=0) as edit:
         edit.set(("map", "key"), 1)
     store.document("notes").receive(edit.operation)

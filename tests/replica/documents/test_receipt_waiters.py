@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp.crdt import Store
+from dwcp.crdt import DocumentStore
 from dwcp.wire.documents.gossip import CLAIMS_MAX, Claim
 from dwcp.wire.documents.operations import Receipt
 from dwcp_replica.documents import Gossip
@@ -25,7 +25,7 @@ class Member:
     def __init__(self) -> None:
         self.held: set[bytes] = set()
         self.sent: list[tuple[int, Receipt]] = []
-        self.gossip = Gossip(Store(rules()), lambda _n: 0, lambda _link: None)
+        self.gossip = Gossip(DocumentStore(rules()), lambda _n: 0, lambda _link: None)
         self.claims = ReceiptWaiters(
             self.gossip, self.make, lambda link, r: self.sent.append((link, r))
         )

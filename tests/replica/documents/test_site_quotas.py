@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.crdt import Operation, Store, document_of
+from dwcp.crdt import DocumentStore, Operation, document_of
 from dwcp.crdt.image import bytes_by_payer
 from dwcp.wire.documents.frontiers import Frontier
 from dwcp.wire.documents.operations import SyncMessage
@@ -118,7 +118,7 @@ async def test_neither_new_keys_nor_compaction_nor_a_restart_free_a_share(
     assert 1 < notes.size_bytes / member.quotas.site_bytes < 1.4
     assert shares(member, "ohio") < 0.1
     used = member.quotas.by_site
-    member.quotas = SiteQuotas(Store(member._rules), member.authors)
+    member.quotas = SiteQuotas(DocumentStore(member._rules), member.authors)
     await member.load()
     assert member.quotas.by_site == used
 

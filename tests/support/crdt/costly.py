@@ -16,7 +16,7 @@ from dwcp.wire.documents.operations import (
     MAX_DEPTH,
     Add,
     Assign,
-    Delete,
+    DeleteElements,
     Edit,
     Increment,
     Insert,
@@ -89,18 +89,18 @@ def siblings_of_a_left_chain(size: int) -> History:
 
 
 def cuts_of_deleted_text(size: int) -> History:
-    deleted: list[Edit] = [text("x" * 25 * size), Delete(T, "text", ((0, 0, 25 * size),))]
+    deleted: list[Edit] = [text("x" * 25 * size), DeleteElements(T, "text", ((0, 0, 25 * size),))]
     return [deleted, [child(1, at + 1, right=False) for at in range(size)]]
 
 
 def deleting_fragments_again(size: int) -> History:
     fragments = left_siblings(size)[0]
-    return [fragments, [Delete(T, "text", ((1, 0, min(size, 1000)),) * size)]]
+    return [fragments, [DeleteElements(T, "text", ((1, 0, min(size, 1000)),) * size)]]
 
 
 def deleting_scattered(size: int) -> History:
     ranges = tuple((1, 2 * at, 1) for at in shuffled(size))
-    return [[text("x" * 2 * size)], [Delete(T, "text", ranges)]]
+    return [[text("x" * 2 * size)], [DeleteElements(T, "text", ranges)]]
 
 
 def removing_again(size: int) -> History:

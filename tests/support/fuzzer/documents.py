@@ -24,7 +24,7 @@ from dwcp.wire.documents.operations import (
     MAX_HEADS,
     MAX_OPERATION_BYTES,
     ROOT,
-    Delete,
+    DeleteElements,
     Edit,
     Insert,
     Kind,
@@ -43,7 +43,7 @@ AUTHORS: Final = ("one", "two", "three")
 PATHS: Final = (("a",), ("a",), ("a",), ("a", "b"), ("b",), ("a",) * 32)
 OTHER_KINDS: Final = tuple(kind for kind in get_args(Kind) if kind not in ("text", "list"))
 STEPS: Final = 60
-FREQUENT: Final = (*EDITS, Insert, Insert, Delete)
+FREQUENT: Final = (*EDITS, Insert, Insert, DeleteElements)
 EXPRESSIONS: Final = (
     "values[0]",
     "values + values",

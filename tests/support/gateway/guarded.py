@@ -19,7 +19,7 @@ from dwcp.net.http import Connector
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Access, Grant
 from dwcp_console.server import PREFIX, Console
-from dwcp_console.site import GatewaySite
+from dwcp_console.site import GatewayHost
 from dwcp_gateway.auth import passwords
 from dwcp_gateway.backends import Backends, open_backends
 from dwcp_gateway.grpc.rpc import RpcServer
@@ -132,7 +132,7 @@ class Cluster:
             signer(client).save(directory / "client.key")
         users = None if file is False else directory / "users"
         backends = await open_backends(self.stack, directory, TIMEOUT_MS, users)
-        console = Console(GatewaySite(backends, no_status, None)).application()
+        console = Console(GatewayHost(backends, no_status, None)).application()
         runner = JsonServer(backends, GatewayMetrics(), {PREFIX: console}).runner()
         rpc = RpcServer(backends, GatewayMetrics())
         port = await self.stack.enter_async_context(open_port(runner, rpc, "127.0.0.1", 0, tls))

@@ -13,7 +13,7 @@ from random import Random
 
 import msgspec
 
-from dwcp.crdt import Document, Operation, Store
+from dwcp.crdt import Document, DocumentStore, Operation
 from dwcp_replica.documents import Gossip
 from dwcp_runtime.wire.gossip import GossipMessage, decode_frame
 from support.crdt.people import rules
@@ -49,9 +49,9 @@ class World:
     def __post_init__(self) -> None:
         self.random = Random(self.seed)
         for number in range(self.count):
-            self.add(number, Store(rules()))
+            self.add(number, DocumentStore(rules()))
 
-    def add(self, number: int, store: Store) -> None:
+    def add(self, number: int, store: DocumentStore) -> None:
         wake = lambda link, me=number: self.at(0, lambda: self.pump((me, link)))  # noqa: E731
         member = Gossip(store, self.random.randrange, wake)
         if number < len(self.members):
@@ -62,7 +62,7 @@ class World:
 
     def restart(self, number: int) -> None:
         """Restart a member with its stored data and new connections."""
-        store = Store(rules())
+        store = DocumentStore(rules())
         for document in self.members[number].store:
             store.put(Document.restore(document.dump(), rules()))
         others = [other for other in range(self.count) if (number, other) in self.up]

@@ -9,7 +9,7 @@ from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass, field
 
 from dwcp import errors
-from dwcp_gateway.migrate.channel import Channel
+from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.migrate.stores import one
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.proto.kv_pb2 import KeyValue
@@ -68,7 +68,7 @@ class Load:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Send load to the proxy while the block runs, then wait for all answers."""
-        writer, watcher = Channel([self.address], timeout_s=20), Channel([self.address])
+        writer, watcher = GrpcChannel([self.address], timeout_s=20), GrpcChannel([self.address])
         watching = asyncio.create_task(self._watch(watcher))
         async with asyncio.timeout(REST_S):
             await self.changed.wait()  # the watch is established
@@ -90,7 +90,7 @@ class Load:
     def __post_init__(self) -> None:
         self._calls: set[asyncio.Task[None]] = set()
 
-    async def _pace(self, channel: Channel) -> None:
+    async def _pace(self, channel: GrpcChannel) -> None:
         loop = asyncio.get_running_loop()
         began_s, read = loop.time(), 0
         while True:
@@ -111,7 +111,7 @@ class Load:
     def _key(self, number: int) -> bytes:
         return PREFIX + b"%06d" % (number % self.keys)
 
-    async def _write(self, channel: Channel, number: int) -> None:
+    async def _write(self, channel: GrpcChannel, number: int) -> None:
         began_s = asyncio.get_running_loop().time()
         request = pb.PutRequest(key=self._key(number), value=b"%d" % number)
         try:
@@ -122,13 +122,13 @@ class Load:
             self.acknowledged.add(number)
             self.latencies_s.append(asyncio.get_running_loop().time() - began_s)
 
-    async def _read(self, channel: Channel, number: int) -> None:
+    async def _read(self, channel: GrpcChannel, number: int) -> None:
         try:
             await channel.call("KV.Range", pb.RangeRequest(key=self._key(number)))
         except errors.DWCPError:
             self.failed += 1
 
-    async def _watch(self, channel: Channel) -> None:
+    async def _watch(self, channel: GrpcChannel) -> None:
         """Watch like an etcd client: reconnect after an error, and reread after a compaction."""
         start = 0
         while True:
@@ -144,7 +144,7 @@ class Load:
                 await asyncio.sleep(TICK_S)
 
     async def _answers(
-        self, channel: Channel, start: int
+        self, channel: GrpcChannel, start: int
     ) -> AsyncGenerator[pb.WatchResponse, None]:
         """Yield watch responses until the watch is compacted. Raises errors.DWCPError."""
         create = pb.WatchCreateRequest(key=PREFIX, range_end=PREFIX_END, start_revision=start)
@@ -157,7 +157,7 @@ class Load:
                 if not answer.created or not start:
                     yield answer
 
-    async def _list(self, channel: Channel) -> int:
+    async def _list(self, channel: GrpcChannel) -> int:
         """Read all keys. Returns the revision to watch from."""
         request = pb.RangeRequest(key=PREFIX, range_end=PREFIX_END)
         listed = await channel.call("KV.Range", request)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from dwcp.wire.documents.operations import MAX_FILTER_BYTES, Filter
+from dwcp.wire.documents.operations import MAX_FILTER_BYTES, BloomFilter
 
 BITS_PER_ENTRY: Final = 10
 PROBES: Final = 7
@@ -25,7 +25,7 @@ def _steps(name: bytes, salt: int) -> tuple[int, int]:
     return (first * 0xBF58476D1CE4E5B9) & _MASK, second | 1
 
 
-def filter_of(names: Iterable[bytes], salt: int) -> Filter:
+def filter_of(names: Iterable[bytes], salt: int) -> BloomFilter:
     """Make a filter of these hashes, at most ENTRIES_MAX."""
     entries = list(names)
     assert len(entries) <= ENTRIES_MAX, f"{len(entries)} entries do not fit a filter"
@@ -38,10 +38,10 @@ def filter_of(names: Iterable[bytes], salt: int) -> Filter:
             at = place % size
             bits[at >> 3] |= 1 << (at & 7)
             place += step
-    return Filter(bytes(bits), PROBES, salt)
+    return BloomFilter(bytes(bits), PROBES, salt)
 
 
-def may_hold(filter_: Filter, name: bytes) -> bool:
+def may_hold(filter_: BloomFilter, name: bytes) -> bool:
     """Whether the filter may contain this hash. False is certain, True is only probable."""
     size = len(filter_.bits) * 8
     if not size:

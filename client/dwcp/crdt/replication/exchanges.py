@@ -23,7 +23,7 @@ from typing import Final
 from dwcp.crdt.document import Document
 from dwcp.crdt.replication import sync
 from dwcp.crdt.replication.sync import SyncState
-from dwcp.crdt.store import Store
+from dwcp.crdt.store import DocumentStore
 from dwcp.limits import Backoff, transfer_ms
 from dwcp.wire.documents.gossip import Processed, encode_gossip
 from dwcp.wire.documents.operations import SyncMessage
@@ -96,7 +96,7 @@ class DocumentUpdate:
 class Exchanges:
     """All exchanges about all documents. It calls `wake` for links that have something to send."""
 
-    def __init__(self, store: Store, wake: Callable[[Link], None]) -> None:
+    def __init__(self, store: DocumentStore, wake: Callable[[Link], None]) -> None:
         self.store = store
         self.counts: Counter[str] = Counter()
         self.convergence_ms: deque[int] = deque(maxlen=CONVERGENCES_MAX)

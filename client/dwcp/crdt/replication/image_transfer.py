@@ -9,7 +9,7 @@ from __future__ import annotations
 from weakref import WeakKeyDictionary
 
 from dwcp.crdt.document import Document
-from dwcp.crdt.store import Store
+from dwcp.crdt.store import DocumentStore
 from dwcp.wire.documents.frontiers import image_digest
 from dwcp.wire.documents.gossip import IMAGE_PART_BYTES, ImagePart, ImageRequest
 
@@ -49,7 +49,7 @@ class ImageDownload:
 class Images:
     """Answers requests for the images of stored documents."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: DocumentStore) -> None:
         self._store = store
         self._known: WeakKeyDictionary[Document, tuple[bytes, bytes]] = WeakKeyDictionary()
 

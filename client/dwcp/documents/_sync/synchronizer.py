@@ -21,7 +21,7 @@ from typing import Any, Final
 import msgspec
 
 from dwcp import errors
-from dwcp.crdt import Operation, Outbox, Resolutions, Rules, Store, Voters
+from dwcp.crdt import DocumentStore, Operation, Outbox, Resolutions, Rules, Voters
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.replication import sync
 from dwcp.crdt.replication.exchanges import Exchanges
@@ -82,7 +82,7 @@ FOLLOW_S: Final = 60.0
 _log = logging.getLogger("dwcp")
 
 
-class Documents:
+class Synchronizer:
     """The documents of one client. They use separate connections to the members in `via`."""
 
     def __init__(self, hooks: Hooks, path: Path | None, via: frozenset[str] | None) -> None:
@@ -108,7 +108,7 @@ class Documents:
         )
         self._file = None if path is None else DocumentFile(path)
         loaded = None if self._file is None else self._file.load(rules)
-        self.store = Store(rules) if loaded is None else loaded.store
+        self.store = DocumentStore(rules) if loaded is None else loaded.store
         self.exchanges = Exchanges(self.store, self._send_pending)
         self._via = via
         self._connections: dict[int, Connection[ReplicaGossip]] = {}

@@ -116,7 +116,7 @@ class Insert(Struct, frozen=True, array_like=True, tag="ins"):
     after: Element | None = None
 
 
-class Delete(Struct, frozen=True, array_like=True, tag="del"):
+class DeleteElements(Struct, frozen=True, array_like=True, tag="del"):
     """Delete elements of a sequence."""
 
     path: Path
@@ -137,7 +137,7 @@ class Make(Struct, frozen=True, array_like=True, tag="make"):
     kind: Kind
 
 
-Edit = Assign | Increment | Add | Discard | Insert | Delete | Remove | Make
+Edit = Assign | Increment | Add | Discard | Insert | DeleteElements | Remove | Make
 
 
 class OperationHeader(Struct, frozen=True, array_like=True):
@@ -202,7 +202,7 @@ class Receipt(Struct, frozen=True, array_like=True, tag="receipt"):
     sig: Signature
 
 
-class Filter(Struct, frozen=True, array_like=True):
+class BloomFilter(Struct, frozen=True, array_like=True):
     """A Bloom filter over operation hashes. Each operation sets `probes` bits."""
 
     bits: Annotated[bytes, Meta(max_length=MAX_FILTER_BYTES)]
@@ -224,7 +224,7 @@ class Summary(Struct, frozen=True, array_like=True):
     state: Hash
     heads: Annotated[tuple[Hash, ...], Meta(max_length=MAX_HEADS)]
     since: Annotated[tuple[Hash, ...], Meta(max_length=MAX_HEADS)]
-    filter: Filter
+    filter: BloomFilter
     need: Annotated[tuple[Hash, ...], Meta(max_length=MAX_NEEDED)]
     seen: Hash
     retry: bool

@@ -14,7 +14,7 @@ import yaml
 from dwcp import errors
 from dwcp.net.http import http_session
 from dwcp.wire.codes import Code
-from dwcp_console.actions import Action, Offer, Preview
+from dwcp_console.actions import Action, ActionOffer, ActionPreview
 from dwcp_operator.cluster.actions import (
     APPLIED,
     BACKUP_STEPS,
@@ -102,7 +102,7 @@ class KubeActions:
         self._namespace: str = raw["metadata"]["namespace"]
         self._name: str = raw["metadata"]["name"]
 
-    async def offers(self) -> list[Offer]:
+    async def offers(self) -> list[ActionOffer]:
         """All actions; those that Kubernetes would refuse say which right is missing."""
         with refusals():
             offers = offers_of(Resource(self._raw))
@@ -111,14 +111,14 @@ class KubeActions:
                 offers = [msgspec.structs.replace(one, refusal=refusal) for one in offers]
             return [*offers, await self._backup_offer()]
 
-    async def preview(self, action: Action) -> Preview:
+    async def preview(self, action: Action) -> ActionPreview:
         """Preview an action. A dry run checks rights and admission policies early."""
         with refusals():
             if action.kind == "backup":
                 body = await self._backup(action.value)
                 await self._api.create(body, dry_run=True)
                 start = f"starting a Pod that mounts {action.value}"
-                return Preview(yaml.safe_dump(body), (start, *BACKUP_STEPS))
+                return ActionPreview(yaml.safe_dump(body), (start, *BACKUP_STEPS))
             view = await observe(self._api, self._raw)
             await self._api.merge(self._raw, view.patch(action), dry_run=True)
             return view.preview(action)
@@ -150,13 +150,13 @@ class KubeActions:
                 raise
             await self._patch(fresh, patch, retries - 1)
 
-    async def _backup_offer(self) -> Offer:
+    async def _backup_offer(self) -> ActionOffer:
         if not await self._api.may("create", BACKUP, self._namespace):
-            return Offer("backup", refusal="You need the right to create DWCPBackups.")
+            return ActionOffer("backup", refusal="You need the right to create DWCPBackups.")
         claims = (claim["metadata"] for claim in await self._api.list(CLAIM, self._namespace))
         names = tuple(one["name"] for one in claims if CLUSTER_LABEL not in one.get("labels", {}))
         refusal = "" if names else "Create a PersistentVolumeClaim for backups first."
-        return Offer("backup", names, refusal=refusal)
+        return ActionOffer("backup", names, refusal=refusal)
 
     async def _backup(self, claim: str) -> Object:
         offer = await self._backup_offer()

@@ -19,7 +19,7 @@ from aiohttp import web
 from dwcp import errors
 from dwcp.wire.codes import Code
 from dwcp_console.standalone import serve
-from dwcp_console.users import Session
+from dwcp_console.users import UserSession
 from dwcp_operator.kube.api import CLUSTER, KubeApi
 from dwcp_operator.kube.console.actions import refusals
 from dwcp_operator.kube.console.site import KubeSite, User, row_of
@@ -38,7 +38,7 @@ class PersonalSite(KubeSite):
         del request, name, password
         raise errors.Refused(Code.INVALID_ARGUMENT, "this console needs no sign-in")
 
-    async def session(self, request: web.Request) -> Session:
+    async def session(self, request: web.Request) -> UserSession:
         """The rights of the client whose Secret the user may read."""
         return msgspec.structs.replace(await super().session(request), signs_in=False)
 

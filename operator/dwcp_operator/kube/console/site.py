@@ -29,12 +29,12 @@ from dwcp.net.member_client import clients_of, follow_chain
 from dwcp.wire.codes import Code
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord
-from dwcp_console.documents import Documents
+from dwcp_console.documents import OpenDocuments
 from dwcp_console.guard import COOKIE
-from dwcp_console.maintenance import Backup, Certificate, Maintenance
+from dwcp_console.maintenance import Backup, CertificateExpiry, Maintenance
 from dwcp_console.monitor import Monitor
 from dwcp_console.site import method_of
-from dwcp_console.users import Session, session_of
+from dwcp_console.users import UserSession, session_of
 from dwcp_gateway.auth.rights import Need, need_of
 from dwcp_gateway.auth.tokens import SESSION_S
 from dwcp_gateway.backend import Backend
@@ -112,7 +112,7 @@ class KubeSite:
         self._users: dict[str, User] = {}
         self._watched: dict[str, _Watched] = {}
         self._backends: dict[tuple[bytes | None, ...], tuple[Backend, float]] = {}
-        self.documents = Documents()
+        self.documents = OpenDocuments()
 
     def host_names(self) -> Collection[str]:
         """None: without TLS, the console is reached through a forwarded port."""
@@ -166,12 +166,12 @@ class KubeSite:
         """Forget the user's token."""
         self._users.pop(request.cookies.get(COOKIE, ""), None)
 
-    async def session(self, request: web.Request) -> Session:
+    async def session(self, request: web.Request) -> UserSession:
         """The user, and the rights of the client whose Secret the user may read."""
         user, cluster = self._user(request), request.query.get("cluster", "")
         backend = await self._find_backend(request) if cluster else None
         if backend is None:
-            return Session(cluster, user.name, "", signs_in=True, admin=False, rights=())
+            return UserSession(cluster, user.name, "", signs_in=True, admin=False, rights=())
         return msgspec.structs.replace(await session_of(backend), user=user.name, signs_in=True)
 
     async def clusters(self, request: web.Request) -> Sequence[object]:
@@ -279,7 +279,7 @@ def maintenance_of(raw: Object, backups: Sequence[Object] | None) -> Maintenance
         backups_unknown="You need the right to list DWCPBackups." if backups is None else "",
         failing_backups=tuple(backup for backup, one in own.items() if one.get("failures")),
         certificates=tuple(
-            Certificate(f"{one['file']} in {one['secret']}", one["expires"], one["renewBy"])
+            CertificateExpiry(f"{one['file']} in {one['secret']}", one["expires"], one["renewBy"])
             for one in status.get("certificates", ())
         ),
         pinned=not (raw["spec"].get("tls") or {}).get("secretName"),

@@ -25,10 +25,10 @@ import msgspec
 
 from dwcp.crdt import (
     Document,
+    DocumentStore,
     Operation,
     Resolutions,
     Rules,
-    Store,
     Voters,
     document_of,
     make_receipt,
@@ -108,7 +108,7 @@ class MemberDocuments:
             self._file = DocumentFile(path)
         except DocumentFileError as error:
             raise ForeignDirectory(str(error)) from error
-        self.store = Store(self._rules)
+        self.store = DocumentStore(self._rules)
         self.ages: dict[str, Marks] = {}
         self._sinks: dict[Link, Sink] = {}
         self.gossip = Gossip(self.store, _RANDOM.randrange, self._wake)

@@ -22,7 +22,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.crdt import Document, Operation, Rules, Store, document_of
+from dwcp.crdt import Document, DocumentStore, Operation, Rules, document_of
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.documents.operations import MAX_HEADS, decode_operation
@@ -150,7 +150,7 @@ def covers(document: Document, held: HeldVersion) -> bool:
     return document.compactions > held.compactions
 
 
-def is_current(holding: Holding, store: Store) -> bool:
+def is_current(holding: Holding, store: DocumentStore) -> bool:
     """True if a member's document is one that exists in the store, and was not deleted since."""
     incarnation = store.find(holding.name).incarnation
     return holding.name in store and all(
@@ -158,7 +158,7 @@ def is_current(holding: Holding, store: Store) -> bool:
     )
 
 
-def follow_log(store: Store, frontiers: Mapping[str, Frontier]) -> None:
+def follow_log(store: DocumentStore, frontiers: Mapping[str, Frontier]) -> None:
     """Create and delete documents, so that the store has those of a state."""
     for name in {*store.names(), *frontiers}:
         incarnation = frontiers[name].incarnation if name in frontiers else 0
@@ -178,7 +178,7 @@ class DocumentImporter:
         self.chain = chain
         self._authors = EpochAuthors(chain.records)
         self.rules = Rules(chain.genesis.hash(), verifier, self._authors)
-        self.store = Store(self.rules)
+        self.store = DocumentStore(self.rules)
         self._parts: list[BackupPart] = []
         self._logged: list[DocumentRequest] = []
         self.at_ms: int | None = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.crdt import Store
+from dwcp.crdt import DocumentStore
 from dwcp.crdt.replication import exchanges as exchanges_module
 from dwcp.crdt.replication.exchanges import RETRY_MS, WINDOW_BYTES, Exchanges
 from dwcp.limits import transfer_ms
@@ -20,8 +20,8 @@ class Pair:
 
     def __init__(self) -> None:
         self.woken: list[int] = []
-        self.a = Exchanges(Store(rules()), self.woken.append)
-        self.b = Exchanges(Store(rules()), self.woken.append)
+        self.a = Exchanges(DocumentStore(rules()), self.woken.append)
+        self.b = Exchanges(DocumentStore(rules()), self.woken.append)
         self.a.add(A_TO_B)
         self.b.add(B_TO_A)
 

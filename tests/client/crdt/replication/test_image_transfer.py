@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from dwcp.crdt import Store
+from dwcp.crdt import DocumentStore
 from dwcp.crdt.replication.image_transfer import ImageDownload, Images, WrongImage
 from dwcp.documents import fetch_image
 from dwcp.wire.documents.frontiers import image_digest
@@ -51,7 +51,7 @@ def test_a_download_that_is_not_the_agreed_image_is_refused(lie: ImagePart) -> N
 
 def test_a_document_serves_only_its_current_image() -> None:
     whole = merged(history(5))
-    store = Store(document()._rules)
+    store = DocumentStore(document()._rules)
     store.put(whole)
     images = Images(store)
     image = whole.image_input(whole.heads).image()

@@ -20,7 +20,7 @@ from dwcp.crdt.replication.sync import (
 from dwcp.wire.documents.gossip import encode_gossip
 from dwcp.wire.documents.operations import (
     MAX_NEEDED,
-    Filter,
+    BloomFilter,
     Operation,
     OperationBody,
     Summary,
@@ -212,7 +212,7 @@ class TestLiars:
 
     def test_a_liars_full_filter_does_not_affect_honest_peers(self) -> None:
         a, b = branches(5, 3, 3)
-        full = Filter(b"\xff" * 100, 1, 0)
+        full = BloomFilter(b"\xff" * 100, 1, 0)
         liar = SyncState()
         receive(a, liar, self.summary(b, filter=full, heads=(b"u" * 32,)))
         generate(a, liar)
@@ -226,7 +226,7 @@ class TestLiars:
             {"heads": tuple(bytes([n, n]) * 16 for n in range(200))},
             {"since": (b"z" * 32,)},
             {"need": tuple(n.to_bytes(32, "big") for n in range(MAX_NEEDED))},
-            {"filter": Filter(b"", 16, 2**63 - 1)},
+            {"filter": BloomFilter(b"", 16, 2**63 - 1)},
             {"state": b"s" * 32},
         ],
     )

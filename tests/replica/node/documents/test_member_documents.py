@@ -20,7 +20,7 @@ from dwcp.crdt.coverage import Coverage, author_of
 from dwcp.crdt.replication import sync
 from dwcp.crdt.replication.receipts import Voters
 from dwcp.crdt.replication.sync import SyncState, generate
-from dwcp.documents._sync.synchronizer import Documents
+from dwcp.documents._sync.synchronizer import Synchronizer
 from dwcp.documents.doc import Doc
 from dwcp.driver import driver_of
 from dwcp.wire.documents.frontiers import Frontier
@@ -157,7 +157,7 @@ async def test_a_member_accepts_no_forged_edit_from_mutated_frames(
 async def test_a_client_accepts_no_forged_edit_or_receipt_from_mutated_frames(kind: str) -> None:
     """One member's frames cannot mark an edit as safe, or create content that nobody wrote."""
     client = Client.connect(MEMBERS.genesis, MEMBERS.client)
-    documents = Documents(driver_of(client)._hooks(), None, None)
+    documents = Synchronizer(driver_of(client)._hooks(), None, None)
     doc = Doc(documents, "notes")
     documents.store.reset("notes", 1)
     documents._open.add("notes")

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from dwcp.net.member_client import Answer, MemberError, checked_genesis
+from dwcp.net.member_client import HttpResponse, MemberError, checked_genesis
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.records import (
     Identity,
@@ -31,12 +31,12 @@ class Canned(Probe):
         self._body = body
         self._sign = sign
 
-    async def request(self, _method: str, path: str, *_data: Any, **_ignored: Any) -> Answer:
+    async def request(self, _method: str, path: str, *_data: Any, **_ignored: Any) -> HttpResponse:
         headers = {}
         if self._sign is not None:
             nonce = bytes.fromhex(path.partition("nonce=")[2])
             headers["DWCP-Signature"] = self._sign(nonce + self._body)
-        return Answer(headers, self._body)
+        return HttpResponse(headers, self._body)
 
 
 def at_once(work: Coroutine[Any, Any, Any]) -> Any:
