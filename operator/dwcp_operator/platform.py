@@ -4,28 +4,92 @@
 raise ActionError: the loop reports it and tries again in the next round.
 """
 
-from collections.abc import Awaitable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Protocol
 
-from dwcp.identity import Ed25519Signer
-from dwcp_operator.cluster_state import (
-    AdminKeys,
-    ClientKey,
-    ClusterState,
-    MemberContact,
-    ServedBackup,
-)
-from dwcp_operator.plan.observation import MemberObserved
+from dwcp.wire.records import Origin
+from dwcp_operator.plan.observation import MemberObserved, Node, Source
 from dwcp_operator.plan.placement import Place
 from dwcp_operator.plan.steps import WaitFor
-from dwcp_operator.resource.cluster import ClusterStatus
+from dwcp_operator.resource.access import GatewayStatus
+from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.resource.pods import PodTemplate
+from dwcp_operator.secret_store import (
+    SecretStore,
+)
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventKind, EventReason
+from dwcp_runtime.expiry import Validity
 
 
-class Platform(Protocol):
+@dataclass(frozen=True, slots=True)
+class StoredGenesis:
+    """The genesis as stored at `place`, and the copy for clients once it is published."""
+
+    place: str
+    record: bytes
+    epochs: bytes | None = None
+    published: bytes | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClusterState:
+    """What a platform stores about one cluster, except for its keys."""
+
+    cluster: DWCPCluster
+    cluster_id: str
+    """32 hex digits that never change."""
+    status: ClusterStatus | None
+    """The status that was written last."""
+    genesis: StoredGenesis | None
+    members: tuple[str, ...]
+    """The members that this platform runs."""
+    joining: tuple[str, ...]
+    """Replicas that will become members."""
+    orphans: tuple[str, ...]
+    """Replicas that run and are neither members nor joining."""
+    retained: Mapping[str, str] = field(default_factory=dict)
+    """The volumes of replicas that are neither members nor joining, by the replica's name."""
+    is_adopted: bool = False
+    """Whether an earlier resource has created the cluster."""
+    is_recovered: bool = False
+    """Whether the volumes of an earlier cluster supply the first state."""
+    concerns: tuple[Concern, ...] = ()
+    """Problems that only the platform can see."""
+    storage_size: str | None = None
+    """The largest size that was requested for a volume."""
+    gateway: GatewayStatus | None = None
+    certificates: Mapping[tuple[str, str], Validity] = field(default_factory=dict)
+    """The certificates in use, by the name of their Secret and file."""
+    refusals: tuple[str, ...] = ()
+    """Why the platform refuses the resource's image or templates."""
+    nodes: tuple[Node, ...] = ()
+    """The nodes that may have room for a new member."""
+
+
+@dataclass(frozen=True, slots=True)
+class MemberContact:
+    """How to reach a replica."""
+
+    peer_address: str
+    client_url: str
+    """The two addresses for epoch records. They never change."""
+    current_url: str | None
+    """Where its client API can be reached right now."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServedBackup:
+    """The backup that the cluster starts from: its server's state, its origin, and any problem."""
+
+    state: Source = Source.ABSENT
+    origin: Origin | None = None
+    problem: str = ""
+
+
+class Platform(SecretStore, Protocol):
     """One cluster on its platform."""
 
     @property
@@ -81,7 +145,7 @@ class Platform(Protocol):
         """The member's volume and process."""
 
     def contact(self, name: str) -> MemberContact:
-        """The member's addresses and token."""
+        """The member's addresses."""
 
     async def ensure_volume(self, name: str) -> None:
         """Create the member's volume, or grow it to the size in the resource."""
@@ -113,43 +177,10 @@ class Platform(Protocol):
     async def allow_drain(self, *, is_allowed: bool) -> bool:
         """Say whether a site's node may be drained now. True if that must be withdrawn soon."""
 
-    # --- keys and genesis ------------------------------------------------------------------------
-
-    def site_key(self) -> Ed25519Signer:
-        """The key of spec.site. Raises StoreError."""
-
-    def site_public_key(self) -> bytes:
-        """Its public key, which may outlast the private one. Raises StoreError."""
-
-    def admin_keys(self) -> AdminKeys:
-        """The admin's keys. Raises StoreError."""
-
-    async def create_next_admin_key(self) -> None:
-        """Store a successor of the admin key, and the annotation that asks for it."""
-
-    async def promote_admin_key(self) -> None:
-        """Replace the admin key with its successor, in one step."""
-
-    def client_keys(self) -> Mapping[str, ClientKey]:
-        """The existing keys of the clients that the resource names. Raises StoreError."""
+    # --- genesis ---------------------------------------------------------------------------------
 
     def authority(self) -> bytes | None:
         """The authority (PEM) of the members' certificates; None if the records pin them."""
-
-    def has_keys(self, *, tokens: bool) -> bool:
-        """Whether the admin's key and all client keys exist, and with `tokens` every token."""
-
-    async def create_keys(self) -> None:
-        """Create the missing keys and tokens."""
-
-    async def restore_client_keys(self, named: Mapping[str, bytes]) -> None:
-        """Restore lost keys from copies, if `named` has their public keys."""
-
-    async def replace_client_key(self, client: str) -> None:
-        """Give a client a new key."""
-
-    async def remove_client(self, client: str) -> None:
-        """Remove the keys and files of a client that was revoked."""
 
     def genesis_on_volume(self, name: str) -> bytes | None:
         """The genesis on the member's volume, if the platform can read volumes."""
@@ -157,7 +188,7 @@ class Platform(Protocol):
     async def store_genesis(self, record: bytes, epochs: bytes | None) -> None:
         """Store the genesis. Raises ActionError if there is one already."""
 
-    async def publish(self, files: Mapping[str, bytes], clients: Collection[str]) -> bool:
+    async def publish(self, files: Mapping[str, bytes], clients: Sequence[str]) -> bool:
         """Give these clients their key and `files`. Returns True if anything changed."""
 
     # --- starting from a backup ------------------------------------------------------------------

@@ -14,9 +14,13 @@ from dwcp_operator.admin.directory import load_genesis
 from dwcp_operator.admin.errors import AdminError
 from dwcp_operator.backups.download import make_permit
 from dwcp_operator.errors import StoreError, UnreadableError
-from dwcp_operator.kube.credentials import admin_of, site_of
+from dwcp_operator.kube.credentials import as_secret
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS, data_of
 from dwcp_operator.kube.snapshot import subject_of
+from dwcp_operator.secret_store import (
+    ADMIN,
+    SITE,
+)
 
 
 @click.command(help=local.help)
@@ -39,10 +43,9 @@ def audit(cluster: KubeCluster, **arguments: object) -> None:
 @exit_on(EXIT_NO_CLUSTER, StoreError, UnreadableError, AdminError)
 def _permit(cluster: KubeCluster, data_dir: Path) -> bytes:
     subject = subject_of(cluster.raw)
-    if version := cluster.raw.get("status", {}).get("policy", {}).get("version", 0):
-        key = site_of(cluster.get(f"secrets/{subject.site_secret}"))
-    else:
-        key = admin_of(cluster.get(f"secrets/{subject.admin_secret}")).key
+    version = cluster.raw.get("status", {}).get("policy", {}).get("version", 0)
+    name = SITE if version else ADMIN
+    key = as_secret(subject, name, cluster.get(f"secrets/{subject.secret(name)}")).key()
     return make_permit(load_genesis(data_dir).record, key, version)
 
 

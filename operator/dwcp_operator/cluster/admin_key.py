@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
-from contextlib import suppress
 from itertools import pairwise
 from typing import Final
 
@@ -19,9 +18,9 @@ import msgspec
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member
 from dwcp_operator.cluster.genesis import Genesis, old_keys
+from dwcp_operator.cluster.keys import AdminKeys, Keyring
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.probe import post_to_all
-from dwcp_operator.cluster_state import AdminKeys
 from dwcp_operator.errors import StoreError
 from dwcp_operator.plan.observation import Volume
 from dwcp_operator.platform import Platform
@@ -40,6 +39,7 @@ class AdminKey:
 
     def __init__(self, platform: Platform, genesis: Genesis, observer: Observer) -> None:
         self._platform = platform
+        self._keyring = Keyring(platform)
         self._genesis = genesis
         self._observer = observer
         self._own: deque[bytes | ClientIdentity | str] = deque(maxlen=4 * CLIENTS_MAX)
@@ -57,16 +57,16 @@ class AdminKey:
         chain, platform = self._chain(), self._platform
         if chain is None or not (self.pending() or self._is_requested(self._stored())):
             return
-        admin, keys = self._genesis.admin_key(), platform.admin_keys()
-        if admin.public_key != keys.key.public_key:
-            await platform.promote_admin_key()
+        admin, keys = self._genesis.admin_key(), self._keyring.admin()
+        if keys.successor is not None and keys.successor.public_key == admin.public_key:
+            await self._keyring.promote_admin()
             note = f"the new admin key counts since epoch {chain.current.admin_epoch}"
             await platform.report(EventReason.ADMIN_KEY_CHANGED, f"{note}; the old one is erased")
         elif votes:
             if keys.successor is None:
-                await platform.create_next_admin_key()
+                await self._keyring.create_next_admin()
             # Only a key that was read back is ordered. If it were lost, so would the cluster be.
-            if (successor := platform.admin_keys().successor) is not None:
+            if (successor := self._keyring.admin().successor) is not None:
                 order = msgspec.msgpack.encode(admin_key_order(chain, admin, successor))
                 await post_to_all(self._observer.probes(), "/dwcp/v1/orders", order)
 
@@ -120,19 +120,17 @@ class AdminKey:
         signers = () if keys is None else (keys.key, keys.successor)
         own: set[bytes | ClientIdentity | str] = {*joining}
         own |= {signer.public_key for signer in signers if signer is not None}
-        with suppress(StoreError):  # reported by the step that needs them
-            clients = self._platform.client_keys().items()
-            own |= {ClientIdentity(name, key.signer.public_key) for name, key in clients}
+        own |= {ClientIdentity(n, key.public_key) for n, key in self._keyring.clients().items()}
         self._own.extend(own.difference(self._own))
 
     def _is_requested(self, keys: AdminKeys | None) -> bool:
         asked = self._platform.state.cluster.admin_key_rotation
-        return bool(asked) and (keys is None or asked != keys.requested)
+        return bool(asked) and (keys is None or asked != keys.request)
 
     def _stored(self) -> AdminKeys | None:
         """None if the key is missing or damaged. It may be kept offline on purpose."""
         try:
-            return self._platform.admin_keys()
+            return self._keyring.admin()
         except StoreError:
             return None
 

@@ -11,16 +11,15 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 
 import msgspec
 
 from dwcp.client import Client
 from dwcp.errors import BadCluster
-from dwcp.identity import KeyFileError
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.probe import post_to_all
 from dwcp_operator.cluster.rights import (
@@ -30,12 +29,12 @@ from dwcp_operator.cluster.rights import (
     describe_rights,
     wanted_rights,
 )
-from dwcp_operator.errors import ActionError, StoreError
+from dwcp_operator.errors import ActionError
 from dwcp_operator.plan.desired_state import rollout
 from dwcp_operator.plan.differences import setting_changes
 from dwcp_operator.plan.settings import protocol_for, settings_of
 from dwcp_operator.platform import Platform
-from dwcp_operator.resource.access import AccessStatus, rotation_annotation, rotations
+from dwcp_operator.resource.access import AccessStatus, rotation_annotation
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.event_reasons import EventReason
 from dwcp_operator.status.grouping import listed
@@ -81,6 +80,7 @@ class Clients:
 
     def __init__(self, platform: Platform, genesis: Genesis, observer: Observer) -> None:
         self._platform = platform
+        self._keyring = Keyring(platform)
         self._genesis = genesis
         self._observer = observer
         self._rights = RightsReconciler()
@@ -111,27 +111,28 @@ class Clients:
 
     async def create_keys(self) -> None:
         """Create the keys that are missing, were revoked, or that an annotation asks to replace."""
-        await self._platform.restore_client_keys(self._genesis.own_clients(self._chain.current))
-        cluster, keys = self._platform.state.cluster, self._platform.client_keys()
+        for name, public_key in self._lost().items():
+            await self._keyring.restore_client(name, public_key)
+        cluster, lost = self._platform.state.cluster, self._lost()
         self._removed -= {*cluster.spec.clients}
-        lost = self._lost()
         for name in cluster.spec.clients:
-            key, asked = keys.get(name), rotations(cluster.metadata.annotations, name)
-            if name in lost and _replacement(lost[name]) not in asked.values():
+            secret = self._keyring.client_secret(name)
+            asked = cluster.metadata.annotations.get(secret.name.annotation)
+            if name in lost and asked != _replacement(lost[name]):
                 continue  # a new key would cut off the applications that still have the old one
-            # A client may have been revoked because its key leaked, so that key never returns.
-            is_good = key is not None and not is_revoked(self._chain, key.signer.public_key)
-            if not is_good or key is None or not asked.items() <= key.requested.items():
-                await self._platform.replace_client_key(name)
+            if not self._has_usable_key(name) or asked not in (None, secret.request):
+                await self._keyring.replace_client(name)
+
+    def _has_usable_key(self, name: str) -> bool:
+        """A client may have been revoked because its key leaked, so that key never returns."""
+        key = self._keyring.client_secret(name).valid_key()
+        return key is not None and not is_revoked(self._chain, key.public_key)
 
     def _lost(self) -> dict[str, bytes]:
         """The public keys of wanted clients for which the platform has no usable key."""
-        keys, wanted = self._platform.client_keys(), self._platform.state.cluster.spec.clients
-        usable = {
-            n for n, key in keys.items() if not is_revoked(self._chain, key.signer.public_key)
-        }
+        wanted = self._platform.state.cluster.spec.clients
         named = self._genesis.own_clients(self._chain.current)
-        return {name: named[name] for name in wanted if name in named and name not in usable}
+        return {n: named[n] for n in wanted if n in named and not self._has_usable_key(n)}
 
     def concerns(self) -> Iterator[Concern]:
         """The clients whose keys are lost."""
@@ -139,21 +140,20 @@ class Clients:
         stored = self._platform.state.genesis
         if not self._genesis.published or known is None or stored is None:
             return
-        with suppress(StoreError):  # reported by the step that needs them
-            if not known.is_current:  # as in a hibernated cluster, after a restart of the operator
-                if stored.published is None or not self._platform.has_keys(tokens=False):
-                    advice = "restore them, or start the members so that they can be repaired"
-                    message = f"keys or files of the clients are missing: {advice}"
-                    yield Concern(EventReason.SECRET_MISSING, "Secret missing", message)
-            elif lost := self._lost():
-                asked = (f"{rotation_annotation(n)}={_replacement(k)}" for n, k in lost.items())
-                yield Concern(
-                    EventReason.SECRET_MISSING,
-                    "Client key lost",
-                    f"the operator has no key for the client {listed([*lost])}: restore it from a "
-                    "copy. For a new key, which cuts off those who use the old one, set the "
-                    f"annotation {' '.join(asked)}",
-                )
+        if not known.is_current:  # as in a hibernated cluster, after a restart of the operator
+            if stored.published is None or self._keyring.missing(tokens=False):
+                advice = "restore them, or start the members so that they can be repaired"
+                message = f"keys or files of the clients are missing: {advice}"
+                yield Concern(EventReason.SECRET_MISSING, "Secret missing", message)
+        elif lost := self._lost():
+            asked = (f"{rotation_annotation(n)}={_replacement(k)}" for n, k in lost.items())
+            yield Concern(
+                EventReason.SECRET_MISSING,
+                "Client key lost",
+                f"the operator has no key for the client {listed([*lost])}: restore it from a "
+                "copy. For a new key, which cuts off those who use the old one, set the "
+                f"annotation {' '.join(asked)}",
+            )
 
     async def order(self, *, settled: bool) -> None:
         """Order an epoch that matches the resource. `settled` means that rights are already set.
@@ -182,7 +182,7 @@ class Clients:
         """Remove the keys of revoked clients, once for each client."""
         former = {name for one in self._chain.records for name in self._genesis.own_clients(one)}
         for name in sorted(former - {*self._platform.state.cluster.spec.clients} - self._removed):
-            await self._platform.remove_client(name)
+            await self._keyring.remove_client(name)
             self._removed.add(name)
 
     # --- rights ----------------------------------------------------------------------------------
@@ -247,9 +247,9 @@ class Clients:
         if standing is not None and not (standing.is_admin or standing.listed):
             raise BadCluster("this site is not part of the cluster")
         try:
-            key = self._platform.client_keys().get(name)
+            key = self._keyring.client_secret(name).valid_key()
             pem = self._platform.authority()
-        except (ActionError, KeyFileError) as error:
+        except ActionError as error:
             raise BadCluster(str(error)) from None
         if key is None or name in self._lost():
             raise BadCluster(f"there is no key for the client {name}")
@@ -259,13 +259,11 @@ class Clients:
         except (UnicodeDecodeError, ssl.SSLError) as error:
             raise BadCluster(f"ca.crt for the members' certificates is damaged: {error}") from None
         records = tuple(self._chain.shortest())
-        return Client.connect(
-            self._genesis.signed, key.signer, authority=authority, records=records
-        )
+        return Client.connect(self._genesis.signed, key, authority=authority, records=records)
 
     def _keys(self) -> dict[str, bytes]:
         """The public keys that the clients are to have. A lost key stays in force."""
-        keys = {name: key.signer.public_key for name, key in self._platform.client_keys().items()}
+        keys = {name: key.public_key for name, key in self._keyring.clients().items()}
         keys |= self._lost()
         return {n: keys[n] for n in self._platform.state.cluster.spec.clients if n in keys}
 

@@ -6,11 +6,11 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Final
 
-from dwcp.identity import KeyFileError
 from dwcp.net.member_client import MemberError
 from dwcp_operator.cluster.admin_key import AdminKey
 from dwcp_operator.cluster.clients import Clients
 from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.member_changes import MemberChanges
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer
@@ -25,7 +25,7 @@ from dwcp_operator.platform import Platform
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventReason
 
-FAILURES: Final = (ActionError, MemberError, KeyFileError, OSError)
+FAILURES: Final = (ActionError, MemberError, OSError)
 """Errors that fail only one step. The next round retries it."""
 
 
@@ -36,6 +36,7 @@ class Executor:
         self, platform: Platform, genesis: Genesis, observer: Observer, metrics: OperatorMetrics
     ) -> None:
         self._platform = platform
+        self._keyring = Keyring(platform)
         self._genesis = genesis
         self._observer = observer
         self._metrics = metrics
@@ -86,7 +87,7 @@ class Executor:
         platform, report = self._platform, self._platform.report
         match step:
             case steps.EnsureKeys():
-                await platform.create_keys()
+                await self._keyring.create_missing()
                 await report(EventReason.KEYS_CREATED, "created keys and one-time tokens")
             case steps.CreateVolume(member):
                 await platform.ensure_volume(member)
@@ -166,7 +167,7 @@ class Executor:
                 probe = self._observer.probe(member)
                 if probe is not None:
                     await self._platform.keep_volume(member)
-                    token = self._platform.contact(member).token
+                    token = self._keyring.token(member)
                     genesis.collect(await probe.deliver(genesis.signed, token))
             case steps.CompleteGenesis():
                 await genesis.publish()

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
 
 import msgspec
 
@@ -32,13 +31,15 @@ from dwcp.wire.records import (
     start_hash,
 )
 from dwcp.wire.signing import ZERO_HASH
+from dwcp_operator.cluster.keys import Keyring, site_public_key
 from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.plan.observation import GenesisHeld, Membership
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import ClusterStatus, MembershipStatus
-
-TOKEN_BYTES: Final = 32
+from dwcp_operator.secret_store import (
+    SITE,
+)
 
 
 class Genesis:
@@ -46,6 +47,7 @@ class Genesis:
 
     def __init__(self, platform: Platform) -> None:
         self._platform = platform
+        self._keyring = Keyring(platform)
         self.signed: SignedGenesis | None = None
         self.chain: RecordChain | None = None
         """The epoch records that were verified so far."""
@@ -63,7 +65,7 @@ class Genesis:
                 cluster=cluster.metadata.name,
                 name=site.name,
                 address=site.address,
-                key=self._platform.site_public_key(),
+                key=site_public_key(self._platform.secret(SITE), self._platform.state.status),
                 wanted=cluster.spec.policy.encoded() if cluster.spec.policy else None,
             )
         if stored is None:
@@ -156,7 +158,7 @@ class Genesis:
     def admin_key(self) -> Ed25519Signer:
         """The admin key of the current record. Raises StoreError if the platform lacks it."""
         assert self.chain is not None, "there is a genesis"
-        key = self._platform.admin_keys().find(self.chain.current.admin)
+        key = self._keyring.admin().find(self.chain.current.admin)
         if key is None:
             raise StoreError("the stored admin key is not the one in force")
         return key
@@ -179,7 +181,7 @@ class Genesis:
 
         Raises ActionError when one was stored before.
         """
-        admin = self._platform.admin_keys().key
+        admin = self._keyring.admin().key
         record = self._record(identities, admin.public_key)
         signed = SignedGenesis(
             record=record,
@@ -192,7 +194,7 @@ class Genesis:
         await self._store(signed, RecordChain(record, Ed25519Verifier()))
 
     def _record(self, identities: Mapping[str, Identity], admin: bytes) -> EpochRecord:
-        cluster, keys = self._platform.state.cluster, self._platform.client_keys()
+        cluster, keys = self._platform.state.cluster, self._keyring.clients()
         spec, cluster_id = cluster.spec, bytes.fromhex(self._platform.state.cluster_id)
         members = (member_of(identities[name], self._platform) for name in cluster.member_names)
         version = min(CLUSTER_VERSION, *(one.cluster_version for one in identities.values()))
@@ -204,7 +206,7 @@ class Genesis:
             protocol=spec.settings.modes.protocol,
             trust=spec.trust,
             members=tuple(members),
-            clients=tuple(ClientIdentity(c, keys[c].signer.public_key) for c in spec.clients),
+            clients=tuple(ClientIdentity(c, keys[c].public_key) for c in spec.clients),
             admin=admin,
             encoded_settings=spec.settings.encoded(version),
             start_index=0,
@@ -223,7 +225,7 @@ class Genesis:
         # A genesis names its own admin key, so a lying member can sign a valid one. Only our key
         # shows that it is the genesis that we created: a record names only a key that has signed.
         admins = (signed.record.admin, chain.current.admin)
-        if problem is None and not any(map(self._platform.admin_keys().find, admins)):
+        if problem is None and not any(map(self._keyring.admin().find, admins)):
             problem = "another admin key signed it"
         if problem is not None:
             raise StoreError(f"a member holds a genesis that is not this cluster's: {problem}")
@@ -263,8 +265,8 @@ class Genesis:
         if self.chain.certified:
             files[EPOCHS_FILE] = records_file(self.chain.shortest())
         named = self.own_clients(self.chain.current)
-        keys = self._platform.client_keys()
-        clients = [name for name, key in keys.items() if named.get(name) == key.signer.public_key]
+        keys = self._keyring.clients()
+        clients = [name for name, key in keys.items() if named.get(name) == key.public_key]
         changed = await self._platform.publish(files, clients)
         self.published = True
         return changed

@@ -15,6 +15,7 @@ from dwcp.net.member_client import MemberError
 from dwcp.wire.epoch_chain import Invitation, RecordChain
 from dwcp.wire.records import Member
 from dwcp_operator.cluster.genesis import Genesis, member_of
+from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.probe import next_key, post_to_all
 from dwcp_operator.platform import Platform
@@ -31,7 +32,7 @@ class MemberChanges:
 
     async def invite(self, member: str) -> None:
         """Invite a new replica to the cluster. Raises ActionError, MemberError."""
-        signed, token = self._genesis.signed, self._platform.contact(member).token
+        signed, token = self._genesis.signed, Keyring(self._platform).token(member)
         assert signed is not None, "there is a cluster to join"
         probe = self._observer.probe(member)
         if probe is None or token is None:

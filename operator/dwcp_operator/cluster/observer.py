@@ -17,6 +17,7 @@ from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import Identity, Member, SignedGenesis, is_complete
 from dwcp.wire.status import StatusView
 from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.polls import Polls
 from dwcp_operator.cluster.probe import NEARBY_S_MAX, Probe, remote_probe
 from dwcp_operator.plan.backoff import restart_delay_ms
@@ -52,6 +53,7 @@ class Observer:
 
     def __init__(self, platform: Platform, genesis: Genesis, http: aiohttp.ClientSession) -> None:
         self._platform = platform
+        self._keyring = Keyring(platform)
         self._genesis = genesis
         self._http = http
         self.identities: dict[str, Identity] = {}
@@ -118,7 +120,7 @@ class Observer:
             self.problems["backup"] = backup.problem
         return Observed(
             source=backup.state,
-            keys=self._platform.has_keys(tokens=not signed),
+            keys=signed or not self._keyring.missing(tokens=True),
             genesis=self._genesis.held(),
             members=tuple(members),
             membership=self._genesis.membership(),
@@ -225,7 +227,7 @@ class Observer:
         report: Report | None = None
         try:
             if probe is not None and signed is not None:
-                shown = await probe.identity(self._platform.contact(name).token, None)
+                shown = await probe.identity(self._keyring.token(name), None)
                 self.identities[name], identity = shown, shown.identity
                 report = _learner_report(await probe.status(signed.record, identity))
         except MemberError:
@@ -308,7 +310,7 @@ class Observer:
         if seen is not None and signed is None:
             # Our copy is lost, and perhaps the token too. The signatures authenticate this genesis.
             return None, seen, None
-        token = self._platform.contact(name).token
+        token = self._keyring.token(name)
         self.identities[name] = shown = await probe.identity(token, known_key)
         return shown.identity, seen, None
 

@@ -37,6 +37,7 @@ from dwcp.wire.sites import (
 from dwcp.wire.status import plain
 from dwcp_operator.cluster.clients import is_revoked
 from dwcp_operator.cluster.genesis import Genesis, member_of
+from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.other_sites import OtherSites
 from dwcp_operator.cluster.polls import Polls
@@ -75,6 +76,7 @@ class SiteAgent:
         self, platform: Platform, genesis: Genesis, observer: Observer, http: aiohttp.ClientSession
     ) -> None:
         self._platform = platform
+        self._keyring = Keyring(platform)
         self._genesis = genesis
         self._observer = observer
         self._others = OtherSites(http)
@@ -194,7 +196,7 @@ class SiteAgent:
             silent = ", ".join(one.name for one in standing.record.members if one.name not in ready)
             return replace(notice, obstacle=plain(f"it waits to see {silent or 'a quorum'} vote"))
         try:
-            key = self._genesis.admin_key() if standing.is_admin else self._platform.site_key()
+            key = self._genesis.admin_key() if standing.is_admin else self._keyring.site()
         except StoreError as error:
             return replace(notice, obstacle=plain(str(error)))
         approval = Approval(
@@ -222,10 +224,10 @@ class SiteAgent:
     def _clients(self, standing: Standing) -> Iterator[SiteClient]:
         spec, chain = self._platform.state.cluster.spec, self._genesis.chain
         known = {one.name: one for one in standing.listed.clients} if standing.listed else {}
-        for name, key in self._platform.client_keys().items():  # a lost key stays in force
-            if chain is None or not is_revoked(chain, key.signer.public_key):
-                proof = key.signer.sign(client_claim(standing.name, name))
-                known[name] = SiteClient(name, key.signer.public_key, proof)
+        for name, key in self._keyring.clients().items():  # a lost key stays in force
+            if chain is None or not is_revoked(chain, key.public_key):
+                proof = key.sign(client_claim(standing.name, name))
+                known[name] = SiteClient(name, key.public_key, proof)
         rights = {entry.client: (entry.read, entry.write) for entry in spec.access or ()}
         for name in filter(known.__contains__, spec.clients):
             yield SiteClient(name, known[name].key, known[name].proof, *rights.get(name, ()))
@@ -244,7 +246,7 @@ class SiteAgent:
             policy=policy.hash(),
             expires_ms=expires_ms,
             **content._asdict(),
-        ).signed(standing.genesis or ZERO_HASH, self._platform.site_key())
+        ).signed(standing.genesis or ZERO_HASH, self._keyring.site())
 
     def _change_list(self, notices: Notices, wanted: ListContent) -> Iterator[WaitFor]:
         policy, before = notices.standing.agreed, notices.standing.listed
@@ -293,7 +295,7 @@ class SiteAgent:
         """Publish what `observe` has prepared. Raises ActionError."""
         if (notices := self.notices) is None:
             return
-        standing, key = notices.standing, self._platform.site_key()
+        standing, key = notices.standing, self._keyring.site()
         notice = notices.heard[standing.key].notice
         assert notice is not None, "our own"
         signed = sign_notice(notice, key)

@@ -25,7 +25,7 @@ from dwcp_operator.errors import RefusedError, StoreError, UnreadableError
 from dwcp_operator.kube.admission import Admission
 from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, POD, SECRET, ApiError
 from dwcp_operator.kube.causes import cause_of
-from dwcp_operator.kube.credentials import admin_of, site_of
+from dwcp_operator.kube.credentials import as_secret
 from dwcp_operator.kube.member_state import container_exit, has_ended, is_terminating
 from dwcp_operator.kube.objects import backup as build
 from dwcp_operator.kube.objects.names import Object, Subject
@@ -41,6 +41,10 @@ from dwcp_operator.resource.backups import (
     BackupStatus,
     BackupTaken,
     DWCPBackup,
+)
+from dwcp_operator.secret_store import (
+    ADMIN,
+    SITE,
 )
 from dwcp_runtime.wire.backup import Permit
 
@@ -251,12 +255,9 @@ class BackupReconciler:
 
     async def _key(self, subject: Subject, status: Object) -> Ed25519Signer:
         """The key that permits backups. Raises StoreError."""
-        is_site = "version" in status.get("policy", {})
-        name, owner = (subject.site_secret, "site") if is_site else (subject.admin_secret, "admin")
-        secret = await self._writer.api.get(SECRET, self._namespace, name)
-        if secret is None:
-            raise StoreError(f"the Secret {name} with the {owner}'s key is missing: restore it")
-        return site_of(secret) if is_site else admin_of(secret).key
+        name = SITE if "version" in status.get("policy", {}) else ADMIN
+        held = await self._writer.api.get(SECRET, self._namespace, subject.secret(name))
+        return as_secret(subject, name, held).key()
 
     async def _admit(self, subject: Subject, wanted: DWCPBackup) -> None:
         """Raise RefusedError unless the Pod's template and volumes are allowed."""

@@ -12,7 +12,7 @@ from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.kube.admission import Admission
 from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, SECRET, SERVICE, ApiError, Kind
 from dwcp_operator.kube.certificate_authority import Authority, authority, renewed, utc
-from dwcp_operator.kube.credentials import given_secret, mounted_keys
+from dwcp_operator.kube.credentials import given_secret, secret_in
 from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.lost_secrets import TLS_KEYS, is_being_issued
 from dwcp_operator.kube.objects import gateway as build
@@ -24,6 +24,9 @@ from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.access import Gateway, GatewayStatus
 from dwcp_operator.resource.services import NAMES_MAX
+from dwcp_operator.secret_store import (
+    SecretId,
+)
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.event_reasons import EventKind, EventReason
 from dwcp_runtime.addresses import join_address
@@ -201,12 +204,15 @@ class Gateways:
             given_secret(snapshot, name, "spec.gateway.tls", TLS_KEYS)
         await Admission.of(self._writer.api, self._settings, snapshot).gateway()
         # Names can coincide: the client "client" of the cluster web, and the cluster web-client.
-        keys, clients = mounted_keys(snapshot), build.clients(subject, asked)
-        if not all(client in keys for client in clients):
+        clients = build.clients(subject, asked)
+        mounted = {c: secret_in(snapshot, SecretId("published", c)) for c in clients}
+        if not all(secret.valid_key() for secret in mounted.values()):
             return
         is_new = snapshot.find(DEPLOYMENT, subject.gateway_name) is None
         # Gateways read keys only at startup, so another key must give another Pod template.
-        annotations = {f"client-key.dwcp.dev/{c}": keys[c].signer.public_key.hex() for c in clients}
+        annotations = {
+            f"client-key.dwcp.dev/{c}": mounted[c].key().public_key.hex() for c in clients
+        }
         body = build.deployment(subject, asked, self._settings, annotations)
         self._applied = (await self._writer.ensure(snapshot, body))["metadata"]
         if is_new:

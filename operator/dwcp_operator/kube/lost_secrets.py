@@ -1,14 +1,14 @@
-"""Finds Secrets that are missing or damaged, repairs those that can be derived, reports the rest.
+"""Finds Secrets that are missing or damaged, and reports those that cannot be repaired.
 
 The operator may not watch Secrets, so it asks for each by name. The Secrets that clients mount are
 repaired when they are published (platform.py), and the gateways' certificates when they are renewed
-(gateways.py).
+(gateways.py). cluster/keys.py restores the keys of clients.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Final
 
 from cryptography import x509
@@ -16,6 +16,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from dwcp_gateway.auth.user_file import BadUsersError, read_users
+from dwcp_operator.cluster.keys import admin_keys
 from dwcp_operator.errors import StoreError
 from dwcp_operator.kube import credentials
 from dwcp_operator.kube.api import CERTIFICATE, POD, SECRET, KubeApi
@@ -25,7 +26,10 @@ from dwcp_operator.kube.objects.gateway import clients
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.pod import mounts_token
 from dwcp_operator.kube.snapshot import Snapshot
-from dwcp_operator.kube.writer import Writer
+from dwcp_operator.secret_store import (
+    ADMIN,
+    SITE,
+)
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.event_reasons import EventReason
 
@@ -46,9 +50,6 @@ def _version(secret: Object | None) -> str | None:
     return None if secret is None else str(secret["metadata"]["resourceVersion"])
 
 
-# --- reports -------------------------------------------------------------------------------------
-
-
 def concerns(snapshot: Snapshot, *, begun: bool) -> Iterator[Concern]:
     """The Secrets that only the user can bring back. `begun`: the keys were in use."""
     for message in (*(_admin_problem(snapshot) if begun else ()), *_given_problems(snapshot)):
@@ -58,9 +59,9 @@ def concerns(snapshot: Snapshot, *, begun: bool) -> Iterator[Concern]:
 def _admin_problem(snapshot: Snapshot) -> Iterator[str]:
     try:
         if snapshot.subject.has_other_sites:
-            credentials.site_key(snapshot)
+            credentials.secret_in(snapshot, SITE).key()
         else:
-            credentials.admin_of(credentials.admin_secret(snapshot))
+            admin_keys(credentials.secret_in(snapshot, ADMIN))
     except StoreError as error:
         yield (
             f"{error}. Until then, members, clients and settings cannot change, and no backup is "
@@ -127,48 +128,6 @@ def _tls_problem(snapshot: Snapshot, name: str | None, field: str) -> str | None
         f"the Secret {name}, which {field} names, is damaged: tls.crt, tls.key and ca.crt must be "
         "a certificate, its key and its authority, in PEM"
     )
-
-
-# --- repairs -------------------------------------------------------------------------------------
-
-
-async def restore_client_keys(
-    writer: Writer, snapshot: Snapshot, named: Mapping[str, bytes]
-) -> list[Object]:
-    """Restore lost keys from the Secrets that clients mount, and return the new Secrets.
-
-    `named` are the public keys in force. No other key is taken over: whoever may write a mounted
-    Secret could otherwise choose a client's key. Raises ActionError.
-    """
-    subject, held = snapshot.subject, credentials.client_keys(snapshot)
-    copies = {
-        name: key
-        for name, key in credentials.mounted_keys(snapshot).items()
-        if key.signer.public_key == named.get(name)
-    }
-    bodies = []
-    if not credentials.has_initial_keys(snapshot):
-        keys = {**held, **copies}
-        # With a key missing, an immutable Secret would be in the way of the user's copy.
-        if keys.keys() >= named.keys() & {*subject.cluster.spec.clients}:
-            seeds = {name: key.signer.seed for name, key in keys.items()}
-            asked = {k: v for key in keys.values() for k, v in key.requested.items()}
-            bodies.append(_with_annotations(secrets.client_keys(subject, seeds), asked))
-            held = {**keys, **held}
-    for name, copy in copies.items():
-        is_held = name in held and held[name].signer.public_key == copy.signer.public_key
-        if not is_held and credentials.own_key(snapshot, name) is None:
-            body = secrets.client_key(subject, name, copy.signer.seed)
-            bodies.append(_with_annotations(body, copy.requested))
-    for body in bodies:
-        if (damaged := snapshot.find(SECRET, body["metadata"]["name"])) is not None:
-            await writer.delete(damaged)
-    return [await writer.create(body) for body in bodies]
-
-
-def _with_annotations(secret: Object, rotations: Mapping[str, str]) -> Object:
-    """The resource's annotations may ask for a newer key than the one that is restored."""
-    return {**secret, "metadata": {**secret["metadata"], "annotations": {**rotations}}}
 
 
 def lost_tokens(snapshot: Snapshot) -> Iterator[tuple[str, Object]]:

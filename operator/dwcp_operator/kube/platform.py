@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import secrets as random
 import time
-from collections.abc import Awaitable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
@@ -13,18 +12,9 @@ import aiohttp
 from pydantic import ValidationError
 
 from dwcp.directory import AUTHORITY_FILE, CLIENT_KEY_FILE, EPOCHS_FILE, GENESIS_FILE
-from dwcp.identity import Ed25519Signer
-from dwcp_operator.cluster.genesis import TOKEN_BYTES
+from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
-from dwcp_operator.cluster_state import (
-    AdminKeys,
-    ClientKey,
-    ClusterState,
-    MemberContact,
-    ServedBackup,
-    StoredGenesis,
-)
 from dwcp_operator.errors import ActionError, RefusedError, StoreError, UndecidedError
 from dwcp_operator.kube import credentials, lost_secrets, recovery, restore, sites, takeover
 from dwcp_operator.kube.admission import Admission
@@ -71,8 +61,18 @@ from dwcp_operator.plan.change import never_joined
 from dwcp_operator.plan.observation import MemberObserved, Volume
 from dwcp_operator.plan.placement import Place
 from dwcp_operator.plan.steps import WaitFor, WaitReason
+from dwcp_operator.platform import (
+    ClusterState,
+    MemberContact,
+    ServedBackup,
+    StoredGenesis,
+)
 from dwcp_operator.resource.cluster import ClusterStatus, Condition
 from dwcp_operator.resource.pods import PodTemplate
+from dwcp_operator.secret_store import (
+    Secret,
+    SecretId,
+)
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventKind, EventReason
@@ -157,6 +157,7 @@ class KubePlatform:
             cluster_id=snapshot.subject.cluster_id,
             status=snapshot.status,
             genesis=self._genesis(),
+            members=snapshot.subject.members,
             joining=snapshot.subject.joining,
             orphans=snapshot.orphans,
             retained=snapshot.retained,
@@ -283,7 +284,7 @@ class KubePlatform:
         for member, member_pod in lost_secrets.lost_tokens(snapshot):
             yield f"token of {member}", self._renew_token(member, member_pod, begun=seen.begun)
         for member in self._named - {*subject.everyone, *snapshot.orphans}:
-            yield f"token of {member}", self._delete_secret(subject.token_secret(member))
+            yield f"token of {member}", self.delete_secret(SecretId("token", member))
         self._named = {*subject.everyone, *snapshot.orphans}
         abandoned = never_joined(seen.observed)
         for member in (*subject.everyone, *snapshot.retained):
@@ -310,9 +311,9 @@ class KubePlatform:
     async def _renew_token(self, member: str, member_pod: Object, *, begun: bool) -> None:
         """A Pod cannot start without its token, and reads it only when it starts."""
         name = self._subject.token_secret(member)
-        await self._delete_secret(name)
+        await self.delete_secret(SecretId("token", member))
         if begun and member in self._subject.members:
-            await self._create_token(member)  # its value no longer matters
+            await Keyring(self).ensure_token(member)  # its value no longer matters
             await self.report(EventReason.SECRET_RESTORED, f"created the Secret {name} again")
         else:
             await self._writer.delete(member_pod)  # its successor gets a new token
@@ -364,14 +365,12 @@ class KubePlatform:
 
     def contact(self, name: str) -> MemberContact:
         """The member's addresses. Records use DNS names, and the operator uses the Pod's IP."""
-        subject, url = self._subject, sites.client_url(self._current, name)
+        url = sites.client_url(self._current, name)
         running = self._current.find(POD, name)
-        token = self._current.find(SECRET, subject.token_secret(name))
         return MemberContact(
             peer_address=url and peer_address(url),
             client_url=url,
             current_url=None if running is None else pod_url(running, CLIENT_PORT),
-            token=None if token is None else secrets.data_of(token).get(secrets.TOKEN),
         )
 
     def genesis_on_volume(self, name: str) -> bytes | None:
@@ -422,8 +421,8 @@ class KubePlatform:
         await self._admission(self._current).member(template)
         if self._would_wait(name):
             return
-        if not published and self._current.find(SECRET, subject.token_secret(name)) is None:
-            await self._create_token(name)
+        if not published:
+            await Keyring(self).ensure_token(name)
         subject = replace(subject, next_members=next_members)
         body = self._pod(subject, name, template, with_token=not published)
         body = self._places.pinned(body, self.member(name), place)
@@ -486,121 +485,45 @@ class KubePlatform:
         if existing and is_running:
             await self._writer.delete(existing)
         if name not in subject.everyone:  # second, or the kubelet might fail to mount it again
-            await self._delete_secret(subject.token_secret(name))
+            await self.delete_secret(SecretId("token", name))
         return is_running
 
-    # --- keys ------------------------------------------------------------------------------------
+    # --- secrets ---------------------------------------------------------------------------------
 
-    def site_key(self) -> Ed25519Signer:
-        """The site's key. Raises StoreError if it is missing."""
-        return credentials.site_key(self._current)
+    def secret(self, name: SecretId) -> Secret:
+        """The Secret in the snapshot."""
+        return credentials.secret_in(self._current, name)
 
-    def site_public_key(self) -> bytes:
-        """Its public key. Raises StoreError."""
-        return sites.public_key(self._current)
+    async def put_secret(
+        self, name: SecretId, files: Mapping[str, bytes], request: str | None = None
+    ) -> None:
+        """Write the Secret in one request. That fails if it was created or changed since `read`."""
+        if held := self._current.find(SECRET, self._subject.secret(name)):
+            await self._patch(held, secrets.replacing_patch(held, name, files, request))
+        else:
+            created = await self._writer.create(secrets.named(self._subject, name, files, request))
+            self._remember(self._current.with_object(created))
 
-    def admin_keys(self) -> AdminKeys:
-        """The admin's keys. Raises StoreError if they are missing."""
-        return credentials.admin_of(credentials.admin_secret(self._current))
+    async def delete_secret(self, name: SecretId) -> None:
+        """Read the Secret again, since the snapshot lacks those of former members and clients."""
+        subject = self._subject
+        held = await self._writer.api.get(SECRET, subject.namespace, subject.secret(name))
+        if held is not None and is_ours(subject, held):
+            await self._writer.delete(held)
+            self._remember(self._current.without_object(held))
 
-    async def create_next_admin_key(self) -> None:
-        """Add a new key to the admin's Secret."""
-        secret, seed = credentials.admin_secret(self._current), Ed25519Signer.generate().seed
-        asked = self.state.cluster.admin_key_rotation
-        await self._patch(secret, secrets.next_admin_patch(secret, seed, asked))
-
-    async def promote_admin_key(self) -> None:
-        """Overwrite the admin key in its Secret with the next one."""
-        secret = credentials.admin_secret(self._current)
-        await self._patch(secret, secrets.promotion_patch(secret))
+    def _published_files(self) -> Mapping[str, bytes]:
+        return self.secret(SecretId("published", self._subject.cluster.spec.clients[0])).files
 
     async def _patch(self, existing: Object, patch: Object) -> None:
         self._remember(self._current.with_object(await self._writer.merge(existing, patch)))
 
-    def client_keys(self) -> Mapping[str, ClientKey]:
-        """The clients' keys, except for those that are missing or damaged."""
-        return credentials.client_keys(self._current)
-
-    async def restore_client_keys(self, named: Mapping[str, bytes]) -> None:
-        """Restore lost keys from the Secrets that clients mount."""
-        for secret in await lost_secrets.restore_client_keys(self._writer, self._current, named):
-            name = secret["metadata"]["name"]
-            self._remember(self._current.with_object(secret))
-            note = f"restored the Secret {name} from the Secrets that clients mount"
-            await self.report(EventReason.SECRET_RESTORED, note)
-
-    def _first_secrets(self) -> list[str]:
-        admin = [] if self._subject.cluster.spec.site else [self._subject.admin_secret]
-        return [*admin, self._subject.client_keys_secret]
-
-    def has_keys(self, *, tokens: bool) -> bool:
-        """Whether all Secrets with keys, and with `tokens` those with tokens, exist."""
-        subject = self._subject
-        names = self._first_secrets()
-        names += [subject.token_secret(m) for m in subject.members] if tokens else []
-        there = all(self._current.find(SECRET, name) is not None for name in names)
-        return there and self.client_keys().keys() >= {*subject.cluster.spec.clients}
-
-    async def create_keys(self) -> None:
-        """Create the keys and tokens that are missing; what exists stays.
-
-        Raises ApiError, and StoreError when the keys of adopted volumes are missing.
-        """
-        subject, snapshot = self._subject, self._current
-        missing = [name for name in self._first_secrets() if snapshot.find(SECRET, name) is None]
-        # The adopted genesis names the old keys. New keys would have no rights in it.
-        if missing and subject.adopted_id is not None:
-            raise StoreError(
-                f"the Secret {missing[0]} is missing, which was kept with the volumes of cluster "
-                f"id {subject.cluster_id}: restore it, nobody else can read or write them"
-            )
-        was_started = snapshot.status is not None and snapshot.status.membership is not None
-        if missing and (was_started or credentials.mounted_keys(snapshot)):
-            raise StoreError(f"the Secret {missing[0]} of a running cluster is missing: restore it")
-        if subject.admin_secret in missing:
-            await self._writer.create(secrets.admin(subject, Ed25519Signer.generate().seed))
-        if subject.client_keys_secret in missing:
-            seeds = {c: Ed25519Signer.generate().seed for c in subject.cluster.spec.clients}
-            await self._writer.create(secrets.client_keys(subject, seeds))
-        else:  # a client was added to the resource meanwhile
-            for client in {*subject.cluster.spec.clients} - self.client_keys().keys():
-                await self.replace_client_key(client)
-        for member in subject.members:
-            if snapshot.find(SECRET, subject.token_secret(member)) is None:
-                await self._create_token(member)
-
-    async def _create_token(self, member: str) -> None:
-        value = random.token_hex(TOKEN_BYTES)
-        await self._writer.create(secrets.token(self._subject, member, value))
-
-    async def replace_client_key(self, client: str) -> None:
-        """Create a Secret with a new key for the client, and delete its previous one."""
-        subject, objects = self._subject, dict(self._current.objects)
-        place = (SECRET.kind, subject.client_key_secret(client))
-        if place in objects:
-            await self._writer.delete(objects.pop(place))
-        seed = Ed25519Signer.generate().seed
-        objects[place] = await self._writer.create(secrets.client_key(subject, client, seed))
-        self._remember(replace(self._current, objects=objects))
-
-    async def remove_client(self, client: str) -> None:
-        """Remove the Secrets of a revoked client."""
-        subject = self._subject
-        for name in (subject.client_secret(client), subject.client_key_secret(client)):
-            await self._delete_secret(name)
-
-    async def _delete_secret(self, name: str) -> None:
-        secret = await self._writer.api.get(SECRET, self._subject.namespace, name)
-        if secret is not None and is_ours(self._subject, secret):
-            await self._writer.delete(secret)
-
     def authority(self) -> bytes | None:
         """`ca.crt` of the user's Secret, or else the clients' copy. Raises StoreError."""
-        subject, name = self._subject, self._subject.tls_secret
+        name = self._subject.tls_secret
         if name is None:
             return None
-        first = self._current.find(SECRET, subject.client_secret(subject.cluster.spec.clients[0]))
-        copy = secrets.data_of(first).get(AUTHORITY_FILE) if first else None
+        copy = self._published_files().get(AUTHORITY_FILE)
         if copy and lost_secrets.members_tls_problem(self._current):
             return copy
         data = credentials.given_secret(self._current, name, "spec.tls", (AUTHORITY_FILE,))
@@ -619,13 +542,11 @@ class KubePlatform:
             record, epochs = stored.get(genesis.RECORD, b""), stored.get(genesis.RECORDS)
         else:
             return None
-        first = self._current.find(SECRET, subject.client_secret(subject.cluster.spec.clients[0]))
-        read_by_clients = secrets.data_of(first) if first else {}
         return StoredGenesis(
             place=f"the ConfigMap {subject.genesis_map}",
             record=record,
             epochs=epochs,
-            published=read_by_clients.get(secrets.GENESIS),
+            published=self._published_files().get(secrets.GENESIS),
         )
 
     async def store_genesis(self, record: bytes, epochs: bytes | None) -> None:
@@ -644,28 +565,23 @@ class KubePlatform:
         await self._writer.merge(kept, patch)
         return True
 
-    async def publish(self, files: Mapping[str, bytes], clients: Collection[str]) -> bool:
+    async def publish(self, files: Mapping[str, bytes], clients: Sequence[str]) -> bool:
         """Create or update the Secrets that clients mount, the first client's last.
 
         Raises ActionError. If the epoch records do not fit, everything else is still updated.
         """
-        authority, snapshot = self.authority(), self._current
+        authority = self.authority()
         shared = {**files, **({} if authority is None else {AUTHORITY_FILE: authority})}
         epochs_bytes = len(shared.get(EPOCHS_FILE, b""))
         if epochs_bytes > EPOCHS_BYTES_MAX:
             del shared[EPOCHS_FILE]
         changed = await self._keep_records(files[GENESIS_FILE], shared.get(EPOCHS_FILE))
-        for name, key in reversed(credentials.client_keys(snapshot).items()):
-            if name not in clients:
-                continue  # no epoch names it yet
-            data = {**shared, CLIENT_KEY_FILE: secrets.key_text(key.signer.seed)}
-            held = snapshot.find(SECRET, self._subject.client_secret(name))
-            if held is None:
-                body = secrets.client(self._subject, name, data, key.requested)
-                await self._writer.create(body)
-                changed = True
-            elif (patch := secrets.client_patch(held, data, key.requested)) is not None:
-                await self._writer.merge(held, patch)
+        for client in reversed(clients):
+            key = self.secret(SecretId("client", client))
+            copy = self.secret(SecretId("published", client))
+            wanted = {**copy.files, **shared, CLIENT_KEY_FILE: key.files[CLIENT_KEY_FILE]}
+            if (wanted, key.request) != (copy.files, copy.request):
+                await self.put_secret(copy.name, wanted, key.request)
                 changed = True
         if epochs_bytes > EPOCHS_BYTES_MAX:
             raise ActionError(

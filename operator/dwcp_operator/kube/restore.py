@@ -13,7 +13,6 @@ from dwcp.net.member_client import BRIEF_BYTES_MAX, MemberClient, MemberError
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.records import Origin
 from dwcp_operator.cluster.probe import NEARBY_S_MAX
-from dwcp_operator.cluster_state import ServedBackup
 from dwcp_operator.errors import StoreError
 from dwcp_operator.kube import recovery
 from dwcp_operator.kube.api import POD, POLICY, SECRET, SERVICE
@@ -26,6 +25,7 @@ from dwcp_operator.kube.snapshot import Snapshot, is_ours
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.plan.observation import Source
 from dwcp_operator.plan.settings import restore_problem
+from dwcp_operator.platform import ServedBackup
 from dwcp_runtime.certificates import pinning_context
 from dwcp_runtime.self_signed import make_certificate_pem, make_key_pem
 

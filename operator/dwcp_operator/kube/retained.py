@@ -146,7 +146,8 @@ async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Re
         return replace(retained, obstacle=problem)
     last = records[-1]
     obstacle = _difference(old, last)
-    for name in (old.client_keys_secret, *([old.site_secret] if last.has_sites else [])):
+    first_key = old.client_key_secret(old.cluster.spec.clients[0])
+    for name in (first_key, *([old.site_secret] if last.has_sites else [])):
         if not obstacle and await api.get(SECRET, old.namespace, name) is None:
             obstacle = f"the Secret {name} is missing"
     if foreign := sorted(name for name in volumes if not old.has_named(name)):

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Iterator
 from contextlib import suppress
 
-from dwcp.identity import Ed25519Signer
-from dwcp_operator.errors import ActionError, RefusedError, StoreError
+from dwcp_operator.cluster.keys import site_public_key
+from dwcp_operator.errors import ActionError, RefusedError
 from dwcp_operator.kube import credentials
 from dwcp_operator.kube.api import BUDGET, CONFIG_MAP, POD, SECRET, SERVICE
 from dwcp_operator.kube.objects import secrets
@@ -20,6 +20,10 @@ from dwcp_operator.kube.snapshot import Snapshot
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.site import first_policy_problem
 from dwcp_operator.resource.sites import slot_urls
+from dwcp_operator.secret_store import (
+    SITE,
+    new_key,
+)
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Reason
 from dwcp_runtime.wire.site_rules import is_address
@@ -38,24 +42,18 @@ async def prepared(writer: Writer, snapshot: Snapshot) -> Snapshot:
     if (records and records[-1].has_sites) or (shown and shown.version):
         return snapshot  # the policy names its key, so a new one would only hide the loss
     if snapshot.find(SECRET, subject.site_secret) is None and not subject.cluster.paused:
-        with suppress(TakenError):  # `public_key` says what to do
-            body = secrets.site(subject, Ed25519Signer.generate().seed)
+        with suppress(TakenError):  # `_public_key` says what to do
+            body = secrets.named(subject, SITE, {SITE.file: new_key()})
             snapshot = snapshot.with_object(await writer.create(body))
     is_creator = records is not None and records[0].cluster_id.hex() == subject.cluster_id
-    key = public_key(snapshot)
+    key = _public_key(snapshot)
     if problem := first_policy_problem(spec, key, has_begun=bool(records), is_creator=is_creator):
         raise RefusedError(problem)
     return snapshot
 
 
-def public_key(snapshot: Snapshot) -> bytes:
-    """The site's public key. Members restart even if the Secret is lost. Raises StoreError."""
-    try:
-        return credentials.site_key(snapshot).public_key
-    except StoreError:
-        if snapshot.status is None or snapshot.status.policy is None:
-            raise
-        return bytes.fromhex(snapshot.status.policy.key)
+def _public_key(snapshot: Snapshot) -> bytes:
+    return site_public_key(credentials.secret_in(snapshot, SITE), snapshot.status)
 
 
 def client_url(snapshot: Snapshot, member: str) -> str:
@@ -82,7 +80,7 @@ def exposure(snapshot: Snapshot, member: str) -> Exposure | None:
     free = (url for url in slot_urls(site.address) if all(abs(port_of(url) - p) > 1 for p in taken))
     if not (url := client_url(snapshot, member) or next(free, "")):
         raise ActionError(f"all ports of {site.address} are in use: replace fewer members at once")
-    return Exposure(url, public_key(snapshot).hex())
+    return Exposure(url, _public_key(snapshot).hex())
 
 
 def must_restart(snapshot: Snapshot, member: str) -> bool:
@@ -92,7 +90,7 @@ def must_restart(snapshot: Snapshot, member: str) -> bool:
         return False
     allowed = (subject.urls[member],) if member in subject.urls else slot_urls(site.address)
     held = Exposure.of(pod)
-    return held.url not in allowed or held.key != public_key(snapshot).hex()
+    return held.url not in allowed or held.key != _public_key(snapshot).hex()
 
 
 def is_budget_open(snapshot: Snapshot) -> bool:

@@ -88,6 +88,10 @@ class Snapshot:
         """The snapshot with an object that we have just written."""
         return replace(self, objects={**self.objects, _key(written): written})
 
+    def without_object(self, deleted: Object) -> Snapshot:
+        """The snapshot without an object that we have just deleted."""
+        return replace(self, objects={k: o for k, o in self.objects.items() if k != _key(deleted)})
+
     @property
     def orphans(self) -> tuple[str, ...]:
         """Member Pods that belong to neither current nor joining members.
@@ -243,7 +247,7 @@ def _given(subject: Subject) -> list[str]:
 
 def _wanted_by_name(subject: Subject) -> list[tuple[Kind, str]]:
     """Secrets and ConfigMaps are read by name: the operator may not list them."""
-    wanted = [(SECRET, subject.admin_secret), (SECRET, subject.client_keys_secret)]
+    wanted = [(SECRET, subject.admin_secret)]
     wanted += [(SECRET, subject.site_secret)] if subject.cluster.spec.site else []
     for client in subject.cluster.spec.clients:
         wanted += [

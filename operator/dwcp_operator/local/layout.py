@@ -38,6 +38,9 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_operator.resource.sites import origin_line, policy_line
+from dwcp_operator.secret_store import (
+    new_key,
+)
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.files import DRAFTS, replace_file, write_once
 
@@ -541,7 +544,7 @@ def _prepare_site(layout: Layout, spec: ClusterSpec) -> None:
     """Create the site's key, and compute the policy's origin. Raises RefusedChangeError."""
     if spec.site is None:
         return
-    write_once(layout.site_key, Ed25519Signer.generate().seed.hex().encode() + b"\n")
+    write_once(layout.site_key, new_key())
     if spec.policy and spec.policy.origin and spec.restore and not layout.record.exists():
         _take_backup(layout, spec)
 

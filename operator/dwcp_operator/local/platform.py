@@ -7,10 +7,9 @@ the only one that writes cluster.json and status.json; commands change the manif
 from __future__ import annotations
 
 import os
-import secrets
 import shutil
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -18,19 +17,10 @@ from typing import Final
 import msgspec
 
 from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
-from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.records import Origin
-from dwcp_operator.cluster.genesis import TOKEN_BYTES
-from dwcp_operator.cluster_state import (
-    AdminKeys,
-    ClientKey,
-    ClusterState,
-    MemberContact,
-    ServedBackup,
-    StoredGenesis,
-)
-from dwcp_operator.errors import ActionError, StoreError, UnreadableError
+from dwcp_operator.cluster.keys import Keyring, site_public_key
+from dwcp_operator.errors import ActionError, UnreadableError
 from dwcp_operator.local import ports
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.layout import ClusterFile, Layout, MemberPorts, open_layout, store_cluster
@@ -40,9 +30,13 @@ from dwcp_operator.local.status_file import read_status, write_status
 from dwcp_operator.plan.change import never_joined
 from dwcp_operator.plan.observation import MemberObserved, Source, Volume
 from dwcp_operator.plan.steps import WaitFor
-from dwcp_operator.resource.access import rotations
+from dwcp_operator.platform import (
+    ClusterState,
+    MemberContact,
+    ServedBackup,
+    StoredGenesis,
+)
 from dwcp_operator.resource.cluster import (
-    ROTATE_ADMIN_KEY_ANNOTATION,
     ClusterStatus,
     DWCPCluster,
     Storage,
@@ -57,6 +51,13 @@ from dwcp_operator.resource.pods import (
 )
 from dwcp_operator.resource.rules import duration_ms
 from dwcp_operator.resource.sites import inside_url, slot_ports, slot_urls
+from dwcp_operator.secret_store import (
+    MISSING,
+    NEXT_ADMIN_FILE,
+    SITE,
+    Secret,
+    SecretId,
+)
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.event_reasons import EventKind, EventReason
@@ -110,13 +111,15 @@ class LocalPlatform:
     @property
     def state(self) -> ClusterState:
         """The current state. Its manifest lacks the fields that apply only to Kubernetes."""
-        everyone = self._everyone()
+        members = self._cluster.member_names if self._members is None else self._members
+        everyone = (*members, *self._joining)
         stopped = (m.name for m in self._file.stopped if m.name not in everyone)
         return ClusterState(
             cluster=self._cluster,
             cluster_id=self._file.cluster_id,
             status=self.status,
             genesis=self._stored_genesis,
+            members=members,
             joining=self._joining,
             orphans=tuple(m.name for m in self._file.members if m.name not in everyone),
             retained={name: str(self._layout.volume(name)) for name in stopped},
@@ -223,10 +226,6 @@ class LocalPlatform:
         del urls, used  # cluster.json has the addresses
         self._members, self._joining = members, joining
 
-    def _everyone(self) -> tuple[str, ...]:
-        members = self._cluster.member_names if self._members is None else self._members
-        return (*members, *self._joining)
-
     def _ports(self, name: str) -> MemberPorts | None:
         return next((m for m in (*self._file.members, *self._file.stopped) if m.name == name), None)
 
@@ -277,12 +276,10 @@ class LocalPlatform:
 
     def contact(self, name: str) -> MemberContact:
         """The member's ports on localhost. It has none until its volume is created."""
-        place, token = self._ports(name), _read(self._layout.token(name))
-        token = None if token is None else token.strip()
-        if place is None:
-            return MemberContact("", "", None, token)
+        if (place := self._ports(name)) is None:
+            return MemberContact("", "", None)
         url = place.client_url
-        return MemberContact(place.peer_address, url, inside_url(url), token)
+        return MemberContact(place.peer_address, url, inside_url(url))
 
     def genesis_on_volume(self, name: str) -> bytes | None:
         """The genesis in the member's directory."""
@@ -326,11 +323,11 @@ class LocalPlatform:
             stopped = _without(self._file.stopped, name)
             self._store(members=(*self._file.members, place), stopped=stopped)
         if not published:
-            self._create_token(name)
+            await Keyring(self).ensure_token(name)
         command = member_command(self._layout, self._file, place)
         command += template.arguments()
         if site is not None:
-            command += ["--site-key", self.site_key().public_key.hex()]
+            command += ["--site-key", site_public_key(self.secret(SITE), self.status).hex()]
         if self._layout.token(name).exists():
             command += ["--token-file", str(self._layout.token(name))]
         if self._layout.origin.exists() and name not in self._joining:
@@ -375,83 +372,45 @@ class LocalPlatform:
                     log.unlink()
                 self._emit(f"deleted the directory and the logs of the former member {old.name}")
 
-    # --- keys ------------------------------------------------------------------------------------
+    # --- secrets ---------------------------------------------------------------------------------
 
-    def _key_files(self) -> dict[str, Path]:
-        names = self._cluster.spec.clients
-        return {name: self._layout.client_key(i, name) for i, name in enumerate(names)}
+    def _paths(self, name: SecretId) -> dict[str, Path]:
+        layout, is_first = self._layout, name.owner == self._cluster.spec.clients[0]
+        match name.kind:
+            case "admin":  # in this order, a reader cannot miss a key that is being promoted
+                return {NEXT_ADMIN_FILE: layout.next_admin_key, name.file: layout.admin_key}
+            case "site":
+                return {name.file: layout.site_key}
+            case "client":
+                return {name.file: layout.client_key(0 if is_first else 1, name.owner)}
+            case "token":
+                return {name.file: layout.token(name.owner)}
+        return {}  # clients read the data directory itself, so nothing is published
 
-    def _first_keys(self) -> list[Path]:
-        admin = [] if self._cluster.spec.site else [self._layout.admin_key]
-        return [*admin, *self._key_files().values()]
+    def secret(self, name: SecretId) -> Secret:
+        """Read the secret's files. Its request is in cluster.json."""
+        paths, request = self._paths(name), self._file.key_requests.get(name.annotation)
+        files = {file: data for file, path in paths.items() if (data := _read(path)) is not None}
+        return Secret(name, str(paths.get(name.file)), files, request, "" if files else MISSING)
 
-    def site_key(self) -> Ed25519Signer:
-        """The site's key. Raises StoreError if it is missing."""
-        return _load(self._layout.site_key)
+    async def put_secret(
+        self, name: SecretId, files: Mapping[str, bytes], request: str | None = None
+    ) -> None:
+        """Write the files that differ, then remove the others, then store the request."""
+        paths, before = self._paths(name), self.secret(name)
+        for file, data in files.items() - before.files.items():
+            make_directory(paths[file].parent, 0o700)
+            replace_file(paths[file], data)
+        for file in before.files.keys() - files.keys():
+            sync_directory(paths[file].parent)  # a killed writer may not have synced the new files
+            paths[file].unlink()
+            sync_directory(paths[file].parent)
+        if request not in (None, before.request):
+            self._store(key_requests={**self._file.key_requests, name.annotation: request})
 
-    def site_public_key(self) -> bytes:
-        """Its public key. Raises StoreError."""
-        return self.site_key().public_key
-
-    def admin_keys(self) -> AdminKeys:
-        """The admin's keys. Raises StoreError if they are missing."""
-        following = self._layout.next_admin_key
-        successor = _load(following) if following.exists() else None
-        requested = self._file.key_requests.get(ROTATE_ADMIN_KEY_ANNOTATION, "")
-        return AdminKeys(_load(self._layout.admin_key), successor, requested)
-
-    async def create_next_admin_key(self) -> None:
-        """Write a new key. A crash before the request is stored causes one more rotation."""
-        write_once(self._layout.next_admin_key, _new_key())
-        asked = {ROTATE_ADMIN_KEY_ANNOTATION: self._cluster.admin_key_rotation}
-        self._store(key_requests={**self._file.key_requests, **asked})
-
-    async def promote_admin_key(self) -> None:
-        """Rename the next key's file."""
-        self._layout.next_admin_key.replace(self._layout.admin_key)
-        sync_directory(self._layout.root)
-
-    def client_keys(self) -> Mapping[str, ClientKey]:
-        """The clients' keys. Raises StoreError if one is damaged."""
-        return {
-            name: ClientKey(_load(path), rotations(self._file.key_requests, name))
-            for name, path in self._key_files().items()
-            if path.exists()
-        }
-
-    def has_keys(self, *, tokens: bool) -> bool:
-        """Whether all key files, and with `tokens` all tokens, exist."""
-        needed = self._first_keys()
-        needed += [self._layout.token(name) for name in self._everyone()] if tokens else []
-        return all(path.exists() for path in needed)
-
-    async def create_keys(self) -> None:
-        """Create the keys and tokens that are missing; what exists stays."""
-        for path in self._first_keys():
-            make_directory(path.parent, 0o700)
-            write_once(path, _new_key())
-        for name in self._everyone():
-            self._create_token(name)
-
-    def _create_token(self, name: str) -> None:
-        path = self._layout.token(name)
-        make_directory(path.parent, 0o700)
-        write_once(path, secrets.token_hex(TOKEN_BYTES).encode())
-
-    async def restore_client_keys(self, named: Mapping[str, bytes]) -> None:
-        """Do nothing: a data directory has no second copy of a key."""
-
-    async def replace_client_key(self, client: str) -> None:
-        """Write another key, and remember which annotation asked for it."""
-        path = self._key_files()[client]
-        make_directory(path.parent, 0o700)
-        replace_file(path, _new_key())
-        asked = rotations(self._cluster.metadata.annotations, client)
-        self._store(key_requests={**self._file.key_requests, **asked})
-
-    async def remove_client(self, client: str) -> None:
-        """Remove the key file of a revoked client."""
-        self._layout.client_key(1, client).unlink(missing_ok=True)
+    async def delete_secret(self, name: SecretId) -> None:
+        """Remove the secret's files."""
+        await self.put_secret(name, {})
 
     def authority(self) -> bytes | None:
         """None: the epoch records pin the members' certificates."""
@@ -473,7 +432,7 @@ class LocalPlatform:
         if epochs is not None:
             replace_file(self._layout.epochs, epochs, mode=PUBLIC)
 
-    async def publish(self, files: Mapping[str, bytes], clients: Collection[str]) -> bool:
+    async def publish(self, files: Mapping[str, bytes], clients: Sequence[str]) -> bool:
         """Write what clients read into the data directory; their keys are there already."""
         del clients
         write_once(self._layout.genesis, files[GENESIS_FILE], mode=PUBLIC)
@@ -510,18 +469,6 @@ def _read(path: Path) -> bytes | None:
         return path.read_bytes()
     except FileNotFoundError:
         return None
-
-
-def _load(path: Path) -> Ed25519Signer:
-    try:
-        return Ed25519Signer.load(path)
-    except KeyFileError as error:
-        raise StoreError(str(error)) from None
-
-
-def _new_key() -> bytes:
-    """A key file's content."""
-    return Ed25519Signer.generate().seed.hex().encode() + b"\n"
 
 
 def _ms_since(moment_s: float) -> int:

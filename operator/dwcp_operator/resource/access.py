@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Annotated, Final, Self
 
 from pydantic import Field, model_validator
@@ -162,12 +162,6 @@ def gateway_problem(
 def rotation_annotation(client: str) -> str:
     """The annotation that rotates this client's key when it changes."""
     return f"rotate-client.dwcp.dev/{client}"
-
-
-def rotations(annotations: Mapping[str, str], *clients: str) -> dict[str, str]:
-    """The key rotation annotations of these clients."""
-    names = {rotation_annotation(client) for client in clients}
-    return {name: value for name, value in annotations.items() if name in names}
 
 
 class AccessStatus(Model):

@@ -53,7 +53,7 @@ def wait_only_retained(cluster: Cluster, cluster_id: str) -> None:
     name, tag = cluster.name, cluster_id[:8]
     retained = {
         "PersistentVolumeClaim": [f"{name}-{i}-{tag}" for i in range(4)],
-        "Secret": [f"{name}-{tag}-admin", f"{name}-{tag}-clients"],
+        "Secret": [f"{name}-{tag}-admin", f"{name}-{tag}-key-default"],
         "ConfigMap": [f"{name}-{tag}-genesis"],
     }
 

@@ -126,7 +126,7 @@ def stuck(sandbox: Sandbox) -> Iterator[str]:
 def test_deleted_secrets_are_repaired_or_reported_within_a_minute(cluster: Cluster) -> None:
     sandbox, tag = cluster.sandbox, cluster.status()["clusterId"][:8]
     admin = sandbox.get("secret", f"source-{tag}-admin", cluster.where)
-    derived = [f"source-{tag}-clients", "source-gateway-tls"]
+    derived = [f"source-{tag}-key-default", "source-gateway-tls"]
     keys = sandbox.get("secret", derived[0], cluster.where)["data"]
     sandbox.kubectl("delete", "secret", admin["metadata"]["name"], *derived, cluster.where)
     began = time.monotonic()

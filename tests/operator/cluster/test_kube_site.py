@@ -14,7 +14,7 @@ from dwcp_operator.kube import sites
 from dwcp_operator.kube.objects.site import Exposure, service
 from dwcp_operator.kube.snapshot import Snapshot
 from support.kube.apiserver import ApiServer, serving
-from support.kube.genesis_setup import platform_of, reconciler
+from support.kube.genesis_setup import platform_of, reconciler, refreshed
 from support.kube.rounds import condition, rounds, status_of
 from support.kube.subjects import UID, resource, subject
 
@@ -108,7 +108,9 @@ async def test_a_key_that_the_policy_names_is_not_replaced_if_it_is_lost() -> No
         platform = platform_of(api)
         await platform.read()
         assert name not in server.names("secrets")
-        assert platform.site_public_key().hex() == status_of(server)["policy"]["key"]
+        standing = (await refreshed(platform)).standing
+        assert standing is not None
+        assert standing.key.hex() == status_of(server)["policy"]["key"]
 
 
 def test_the_record_decides_where_a_member_is() -> None:

@@ -18,7 +18,7 @@ from dwcp_operator.cluster.admin_key import FOREIGN_CHANGES_MAX, AdminKey
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.errors import StoreError
-from dwcp_operator.kube.api import KubeApi
+from dwcp_operator.kube.api import ApiError, KubeApi
 from dwcp_operator.kube.objects import secrets
 from dwcp_operator.resource.cluster import (
     ROTATE_ADMIN_KEY_ANNOTATION,
@@ -169,3 +169,25 @@ async def test_an_old_request_for_new_keys_does_not_hide_a_thiefs_key() -> None:
         assert await stage.concerns() == {}
         stage.begin_epoch(members=(replace(first, identity=b"t" * 32), *others))
         assert f"member {first.name} in epoch 2" in (await stage.concerns())["AdminKeyMisused"]
+
+
+async def test_a_promotion_that_has_left_the_new_key_in_both_files_is_finished() -> None:
+    async with staged() as stage:
+        stage.ask("1")
+        await stage.order()
+        stage.hand_over(new := stage.stored()["admin.next.key"])
+        data = stage.server.objects["secrets", "shop", f"demo-{UID[:8]}-admin"]["data"]
+        data["admin.key"] = data["admin.next.key"]
+        await (await stage.operator()).round(votes=True)
+        assert {name: key.seed for name, key in stage.stored().items()} == {"admin.key": new.seed}
+
+
+async def test_an_operator_with_an_old_snapshot_cannot_overwrite_the_next_key() -> None:
+    async with staged() as stage:
+        stage.ask("1")
+        late = await stage.operator()
+        await stage.order()
+        ordered = stage.stored()["admin.next.key"].seed
+        with pytest.raises(ApiError, match="has been modified"):
+            await late.round(votes=True)
+        assert stage.stored()["admin.next.key"].seed == ordered

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from copy import deepcopy
 
 import aiohttp
 import msgspec
@@ -14,6 +15,7 @@ from dwcp.wire.epoch_chain import CertifiedRecord, read_records, successor
 from dwcp.wire.records import ClientIdentity
 from dwcp_operator.cluster.clients import Clients
 from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import KubeApi
@@ -53,14 +55,14 @@ class Stage:
 
     def key(self, client: str) -> bytes:
         """The public key that was made for a client."""
-        return self.platform.client_keys()[client].signer.public_key
+        return Keyring(self.platform).clients()[client].public_key
 
     def begin_epoch(self) -> None:
         """Simulate the members executing the order."""
         assert self.genesis.chain is not None
         record = self.genesis.chain.current
         clients = tuple(
-            ClientIdentity(name, self.key(name)) for name in self.platform.client_keys()
+            ClientIdentity(name, self.key(name)) for name in Keyring(self.platform).clients()
         )
         following = msgspec.structs.replace(record, epoch=record.epoch + 1, clients=clients)
         self.genesis.chain.add(CertifiedRecord(following, 0, ()))
@@ -68,7 +70,7 @@ class Stage:
     def key_in(self, secret: str) -> bytes:
         """The public key in the Secret that a client mounts."""
         data = secrets.data_of(self.server.objects["secrets", "shop", secret])
-        return Ed25519Signer(bytes.fromhex(data[secrets.CLIENT_KEY].decode().strip())).public_key
+        return Ed25519Signer(bytes.fromhex(data["client.key"].decode().strip())).public_key
 
 
 async def test_a_client_has_its_secret_when_an_epoch_names_its_key() -> None:
@@ -113,7 +115,7 @@ async def test_records_that_do_not_fit_into_a_secret_are_reported() -> None:
 
 
 async def test_a_revoked_client_loses_its_secrets_and_its_name_gets_another_key() -> None:
-    """Revokes a genesis client (whose keys are stored together), then a client added later."""
+    """Revokes a genesis client, then a client added later."""
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         stage = Stage(server, api, http)
         await stage.begin()
@@ -125,7 +127,7 @@ async def test_a_revoked_client_loses_its_secrets_and_its_name_gets_another_key(
             await stage.clients.order(settled=True)
             names = server.names("secrets")
             assert not names & {"demo-client-batch", f"demo-{UID[:8]}-key-batch"}
-            assert {"demo-client", f"demo-{UID[:8]}-clients"} <= names
+            assert {"demo-client", f"demo-{UID[:8]}-key-app"} <= names
 
             await stage.ask_for("app", "batch")
             stage.begin_epoch()
@@ -165,9 +167,9 @@ async def test_a_key_created_after_the_annotation_is_not_rotated_again() -> None
         server.put("dwcpclusters", wanted)
         platform = platform_of(api)
         await platform.read()
-        await platform.create_keys()
+        await Keyring(platform).create_missing()
         await platform.read()
-        assert platform.client_keys()["app"].requested == {rotation_annotation("app"): "1"}
+        assert Keyring(platform).client_secret("app").request == "1"
 
 
 async def test_a_client_added_before_the_genesis_gets_a_key() -> None:
@@ -176,8 +178,34 @@ async def test_a_client_added_before_the_genesis_gets_a_key() -> None:
         for clients in (["app"], ["app", "web"]):
             server.put("dwcpclusters", resource(clients=clients))
             await platform.read()
-            assert not platform.has_keys(tokens=True)
-            await platform.create_keys()
+            assert Keyring(platform).missing(tokens=True)
+            await Keyring(platform).create_missing()
             await platform.read()
-            assert platform.has_keys(tokens=True)
-            assert [*platform.client_keys()] == clients
+            assert not Keyring(platform).missing(tokens=True)
+            assert [*Keyring(platform).clients()] == clients
+
+
+async def test_a_secret_of_another_owner_is_not_used_changed_or_deleted() -> None:
+    async with serving() as (server, api):
+        _, platform = await published(server, api)
+        place = ("secrets", "shop", f"demo-{UID[:8]}-key-batch")
+        server.objects[place]["metadata"]["ownerReferences"] = [{"uid": "x", "controller": True}]
+        before = deepcopy(server.objects[place])
+        await platform.read()
+        keyring = Keyring(platform)
+        assert [*keyring.clients()] == ["app"]
+        with pytest.raises(ActionError, match="does not belong to this cluster"):
+            await keyring.replace_client("batch")
+        await keyring.remove_client("batch")
+        assert server.objects[place] == before
+
+
+@pytest.mark.parametrize("lost", ["admin", "key-app", "key-batch"])
+async def test_a_key_that_is_lost_with_the_genesis_is_not_created_again(lost: str) -> None:
+    async with serving() as (server, api):
+        await published(server, api)
+        del server.objects["secrets", "shop", f"demo-{UID[:8]}-{lost}"]
+        del server.objects["configmaps", "shop", f"demo-{UID[:8]}-genesis"]
+        await (platform := platform_of(api)).read()
+        with pytest.raises(ActionError, match=f"{lost} of an existing cluster is missing"):
+            await Keyring(platform).create_missing()

@@ -20,11 +20,14 @@ from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.snapshot import Snapshot, read
 from dwcp_operator.kube.writer import Writer
+from dwcp_operator.secret_store import (
+    SecretId,
+)
 from support.kube.apiserver import ApiServer, serving
 from support.kube.subjects import resource, subject
 
 NAMES = {"demo-client", "demo-gateway-ca", "demo-gateway-client", "demo-gateway-tls"}
-KEY = {secrets.CLIENT_KEY: b"11" * 32}
+KEY = {"client.key": b"11" * 32}
 
 
 class Stage:
@@ -54,7 +57,9 @@ class Stage:
     def change(self, **spec: Any) -> None:
         self.server.put("dwcpclusters", resource(**spec))
         for client in spec.get("clients", ["default"]):
-            self.server.put("secrets", secrets.client(subject(**spec), client, KEY))
+            self.server.put(
+                "secrets", secrets.named(subject(**spec), SecretId("published", client), KEY)
+            )
 
     def secret(self, name: str) -> dict[str, bytes]:
         return secrets.data_of(self.server.objects["secrets", "shop", name])
@@ -166,8 +171,10 @@ async def test_gateways_restart_when_one_of_their_keys_changes(client: str, rest
     users = {"secretName": "people", "clients": ["web"]}
     async with stage(clients=["default", "web", "job"], gateway={"users": users}) as cluster:
         templates = []
-        for files in (KEY, KEY | {secrets.EPOCHS: b"later"}, {secrets.CLIENT_KEY: b"22" * 32}):
-            cluster.server.put("secrets", secrets.client(subject(), client, files))
+        for files in (KEY, KEY | {secrets.EPOCHS: b"later"}, {"client.key": b"22" * 32}):
+            cluster.server.put(
+                "secrets", secrets.named(subject(), SecretId("published", client), files)
+            )
             await cluster.round()
             deployment = cluster.server.objects["deployments", "shop", "demo-gateway"]
             templates.append(str(deployment["spec"]["template"]))
@@ -233,13 +240,6 @@ async def test_the_certificate_follows_the_extra_names_and_the_load_balancer() -
         del cluster.server.objects["services", "shop", "demo-gateway"]["status"]
         await cluster.round()
         assert covered() == inside
-
-
-def test_a_clients_secret_is_patched_only_with_missing_data() -> None:
-    secret: dict[str, Any] = {"metadata": {"resourceVersion": "7"}, "data": {"client.key": "eA=="}}
-    patch = secrets.client_patch(secret, {"ca.crt": b"x"})
-    assert patch == {"metadata": {"resourceVersion": "7"}, "data": {"ca.crt": "eA=="}}
-    assert secrets.client_patch({**secret, "data": {"ca.crt": "eA=="}}, {"ca.crt": b"x"}) is None
 
 
 async def test_pods_that_the_quota_refuses_are_reported_with_the_field_to_set() -> None:

@@ -15,6 +15,7 @@ from dwcp.wire.records import (
     start_hash,
 )
 from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.reconciler import USED_NAMES_MAX, newest_names
 from dwcp_operator.errors import StoreError
 from dwcp_operator.kube.objects import secrets
@@ -43,7 +44,7 @@ async def test_the_genesis_has_the_settings_of_the_resource() -> None:
         server.put("dwcpclusters", resource(clients=["app"], tls={}, **spec))
         platform = platform_of(api)
         await platform.read()
-        await platform.create_keys()
+        await Keyring(platform).create_missing()
         genesis = await refreshed(platform)
         await genesis.create(IDENTITIES)
         assert genesis.signed is not None
@@ -100,6 +101,20 @@ async def test_a_lost_client_secret_is_made_again_with_the_same_key() -> None:
         assert genesis.published, "the cluster does not count as new"
         await genesis.publish()
         assert server.objects["secrets", "shop", "demo-client"]["data"] == lost["data"]
+
+
+async def test_a_clients_secret_is_written_only_if_it_lacks_something() -> None:
+    async with serving() as (server, api):
+        genesis, platform = await published(server, api)
+        place = ("secrets", "shop", "demo-client")
+        server.objects[place]["data"]["users-own"] = "eA=="
+        whole = {**server.objects[place]["data"]}
+        await platform.read()
+        assert not await genesis.publish()
+        del server.objects[place]["data"]["client.key"]
+        await platform.read()
+        assert await genesis.publish()
+        assert server.objects[place]["data"] == whole
 
 
 async def test_a_genesis_of_another_admin_or_cluster_is_not_adopted() -> None:

@@ -19,7 +19,7 @@ from support.kube.subjects import UID, resource, subject
 
 pytestmark = pytest.mark.slow
 
-ADMIN, KEYS = f"demo-{UID[:8]}-admin", f"demo-{UID[:8]}-clients"
+ADMIN, KEY = f"demo-{UID[:8]}-admin", f"demo-{UID[:8]}-key-batch"
 
 
 class Stage:
@@ -77,7 +77,10 @@ async def test_a_lost_admin_key_is_reported_and_never_replaced(stage: Stage) -> 
 
 
 async def test_client_keys_and_their_copies_repair_each_other(stage: Stage) -> None:
-    before = {name: deepcopy(stage.secret(name)["data"]) for name in (KEYS, "demo-client")}
+    before = {
+        name: deepcopy(stage.secret(name)["data"])
+        for name in (KEY, "demo-client", "demo-client-batch")
+    }
     for name, data in before.items():
         for damaged in (None, dict.fromkeys(data, "eA==")):
             lost = stage.delete(name)
@@ -97,17 +100,16 @@ async def test_a_new_operator_does_not_take_a_cluster_without_that_copy_for_new(
 
 
 async def test_a_key_without_a_true_copy_is_replaced_only_on_request(stage: Stage) -> None:
-    stage.delete(KEYS)
-    forged = secrets.client(subject(), "default", {"client.key": secrets.key_text(bytes(32))})
-    stage.secret("demo-client-batch")["data"] = forged["data"]
+    stage.delete(KEY)
+    forged = secrets.encoded({"client.key": b"00" * 32})
+    stage.secret("demo-client-batch")["data"] = forged
     message = await stage.degraded()
     assert "no key for the client batch:" in message
-    own = subject().client_key_secret("batch")
-    assert not {KEYS, own} & stage.server.names("secrets")
+    assert KEY not in stage.server.names("secrets")
     name, _, value = message.rpartition(" ")[2].partition("=")
     stage.server.objects["dwcpclusters", "shop", "demo"]["metadata"]["annotations"] = {name: value}
     assert "no key" not in await stage.degraded()
-    assert stage.secret(own)["data"] != forged["data"]
+    assert stage.secret(KEY)["data"] != forged
 
 
 async def test_the_users_secrets_are_reported(stage: Stage) -> None:

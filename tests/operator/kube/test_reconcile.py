@@ -53,7 +53,7 @@ async def test_a_new_resource_gets_keys_volumes_and_pods() -> None:
         assert server.names("persistentvolumeclaims") == {f"demo-{i}-{tag}" for i in range(4)}
         assert server.names("secrets") == {
             f"demo-{tag}-admin",
-            f"demo-{tag}-clients",
+            f"demo-{tag}-key-default",
             *(f"demo-{i}-{tag}-token" for i in range(4)),
         }
         assert server.names("services") == {"demo", "demo-members"}

@@ -181,7 +181,11 @@ async def test_the_backup_in_an_old_manifest_is_not_restored_again(shop: Namespa
     [
         ({"trust": "Crash", "replicas": 3}, None, "its spec.trust was Byzantine"),
         ({"clients": ["other"]}, None, "it has no client other"),
-        ({}, ("secrets", f"demo-{TAG}-clients"), f"the Secret demo-{TAG}-clients is missing"),
+        (
+            {},
+            ("secrets", f"demo-{TAG}-key-default"),
+            f"the Secret demo-{TAG}-key-default is missing",
+        ),
         ({}, ("configmaps", f"demo-{TAG}-genesis"), f"demo-{TAG}-genesis is missing"),
         ({}, (CLAIMS, f"demo-4-{TAG}"), "3 original, 0 copied, 1 missing"),
     ],

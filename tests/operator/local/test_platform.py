@@ -13,6 +13,7 @@ from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import SignedGenesis, check_genesis, is_complete
 from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.errors import ActionError, StoreError, UnreadableError
 from dwcp_operator.local.layout import Layout, apply, open_layout, prepare
 from dwcp_operator.local.member_processes import MemberProcesses
@@ -21,6 +22,9 @@ from dwcp_operator.plan.observation import Desired, Membership, Observed, Volume
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.manifest import load_manifest
+from dwcp_operator.secret_store import (
+    ADMIN,
+)
 from dwcp_operator.status.conditions import situation
 from support.kube.genesis_setup import IDENTITIES, SIGNERS, signed_by_all
 
@@ -52,7 +56,7 @@ async def genesis_of(layout: Layout) -> Genesis:
 
 
 async def created(layout: Layout) -> Genesis:
-    await (await platform_of(layout)).create_keys()
+    await Keyring(await platform_of(layout)).create_missing()
     genesis = await genesis_of(layout)
     await genesis.create(IDENTITIES)
     return genesis
@@ -69,15 +73,15 @@ async def upkeep(platform: LocalPlatform, *members: str, former: str = "demo-0")
 
 async def test_keys_are_created_once_and_only_their_owner_can_read_them(layout: Layout) -> None:
     platform = await platform_of(layout)
-    assert not platform.has_keys(tokens=True)
-    await platform.create_keys()
-    assert platform.has_keys(tokens=True)
+    assert Keyring(platform).missing(tokens=True)
+    await Keyring(platform).create_missing()
+    assert not Keyring(platform).missing(tokens=True)
     paths = [layout.admin_key, layout.client_key(0, "app"), layout.client_key(1, "batch")]
     paths += [layout.token(name) for name in SIGNERS]
     before = [p.read_bytes() for p in paths]
     assert len(set(before)) == len(before)
     assert all(p.stat().st_mode & 0o777 == 0o600 for p in paths)
-    await platform.create_keys()
+    await Keyring(platform).create_missing()
     assert [p.read_bytes() for p in paths] == before
     assert layout.client_key(0, "app").name == "client.key"
 
@@ -148,7 +152,7 @@ async def test_a_lost_genesis_is_adopted_only_with_the_same_admin_key(layout: La
     layout.admin_key.unlink()
     fresh = await genesis_of(layout)
     assert fresh.held() is None
-    await (await platform_of(layout)).create_keys()
+    await Keyring(await platform_of(layout)).create_missing()
     with pytest.raises(StoreError, match="another admin"):
         await fresh.adopt(shown, chain)
     assert not layout.record.exists()
@@ -242,12 +246,31 @@ async def test_a_rotated_client_key_records_its_annotation(layout: Layout) -> No
     name = rotation_annotation("batch")
     apply(layout, load_manifest(TEXT % (f", annotations: {{{name}: a}}", "app, batch")))
     platform = await platform_of(layout)
-    before = platform.client_keys()["batch"]
-    assert before.requested == {}
-    await platform.replace_client_key("batch")
-    after = (await platform_of(layout)).client_keys()["batch"]
-    assert after.requested == {name: "a"}
-    assert after.signer.public_key != before.signer.public_key
+    before = Keyring(platform).client_secret("batch")
+    assert before.request is None
+    await Keyring(platform).replace_client("batch")
+    after = Keyring(await platform_of(layout)).client_secret("batch")
+    assert after.request == "a"
+    assert after.key().public_key != before.key().public_key
+
+
+async def test_a_promotion_that_cannot_be_written_keeps_both_admin_keys(
+    layout: Layout, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full_disk(_source: object, _target: object) -> None:
+        raise OSError(errno.ENOSPC, "no space")
+
+    keyring = Keyring(platform := await platform_of(layout))
+    await keyring.create_missing()
+    await keyring.create_next_admin()
+    both = platform.secret(ADMIN).files
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "replace", full_disk)
+        with pytest.raises(OSError, match="no space"):
+            await keyring.promote_admin()
+    assert platform.secret(ADMIN).files == both
+    await keyring.promote_admin()
+    assert platform.secret(ADMIN).files == {"admin.key": both["admin.next.key"]}
 
 
 async def test_the_quota_follows_from_the_size_of_the_storage(tmp_path: Path) -> None:

@@ -168,8 +168,8 @@ def merged(before: Object, patch: Object) -> Object:
     for key, value in patch.items():
         if value is None:
             after.pop(key, None)
-        elif isinstance(value, dict) and isinstance(after.get(key), dict):
-            after[key] = merged(after[key], value)
+        elif isinstance(value, dict):
+            after[key] = merged(after[key] if isinstance(after.get(key), dict) else {}, value)
         else:
             after[key] = value
     return after

@@ -19,6 +19,7 @@ from dwcp.wire.records import (
     scope_of,
 )
 from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.kube.api import KubeApi
@@ -74,7 +75,7 @@ async def with_keys(server: ApiServer, api: KubeApi) -> tuple[Genesis, KubePlatf
     server.put("dwcpclusters", resource(clients=["app", "batch"]))
     platform = platform_of(api)
     await platform.read()
-    await platform.create_keys()
+    await Keyring(platform).create_missing()
     return await refreshed(platform), platform
 
 

@@ -25,7 +25,6 @@ from dwcp_operator.cluster.actions import (
 )
 from dwcp_operator.cluster.changes import Resource, new_backup
 from dwcp_operator.cluster.metrics import OperatorMetrics
-from dwcp_operator.cluster_state import MemberContact, StoredGenesis
 from dwcp_operator.errors import UnreadableError
 from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, ApiError, KubeApi
 from dwcp_operator.kube.events import Events
@@ -34,6 +33,7 @@ from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import KubePlatform, Settings
 from dwcp_operator.kube.snapshot import read_without_secrets
 from dwcp_operator.kube.writer import Writer
+from dwcp_operator.platform import MemberContact, StoredGenesis
 
 _CODES: Final = {
     400: Code.INVALID_ARGUMENT,

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import base64
-
 from dwcp_operator.kube.objects.names import Object, Subject, manifest
-from dwcp_operator.kube.objects.secrets import data_of
+from dwcp_operator.kube.objects.secrets import data_of, encoded
 
 RECORD = "record.msgpack"
 RECORDS = "epochs.msgpack"
@@ -19,7 +17,7 @@ def genesis_map(subject: Subject, signed: bytes, records: bytes | None = None) -
     """
     metadata = subject.reclaimed_metadata(subject.genesis_map)
     return manifest(
-        "v1", "ConfigMap", metadata, binaryData=_encoded(_files(subject, signed, records))
+        "v1", "ConfigMap", metadata, binaryData=encoded(_files(subject, signed, records))
     )
 
 
@@ -30,7 +28,7 @@ def genesis_patch(
     files = _files(subject, signed, records)
     if files.items() <= data_of(kept).items():
         return None
-    return {"metadata": {"uid": kept["metadata"]["uid"]}, "binaryData": _encoded(files)}
+    return {"metadata": {"uid": kept["metadata"]["uid"]}, "binaryData": encoded(files)}
 
 
 def backup_of(subject: Subject) -> bytes:
@@ -42,7 +40,3 @@ def backup_of(subject: Subject) -> bytes:
 def _files(subject: Subject, signed: bytes, records: bytes | None) -> dict[str, bytes]:
     files = {RECORD: signed, RECORDS: records, BACKUP: backup_of(subject)}
     return {name: data for name, data in files.items() if data}
-
-
-def _encoded(files: dict[str, bytes]) -> dict[str, str]:
-    return {name: base64.b64encode(data).decode() for name, data in files.items()}

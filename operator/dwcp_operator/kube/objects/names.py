@@ -7,6 +7,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from dwcp_operator.resource.cluster import API_VERSION, KIND, BackupSource, DWCPCluster
+from dwcp_operator.secret_store import (
+    SecretId,
+)
 
 Object = dict[str, Any]
 """A Kubernetes object as it is in JSON."""
@@ -147,13 +150,8 @@ class Subject:
         """The Secret with the key that signs the genesis. Reclaimed like the volumes."""
         return f"{self.name}-{self._tag}-admin"
 
-    @property
-    def client_keys_secret(self) -> str:
-        """The Secret with the initial clients' keys. Reclaimed like the volumes."""
-        return f"{self.name}-{self._tag}-clients"
-
     def client_key_secret(self, client: str) -> str:
-        """The Secret with the key of a client added after genesis. Reclaimed like the volumes."""
+        """The Secret with a client's newest key. Reclaimed like the volumes."""
         return f"{self.name}-{self._tag}-key-{client}"
 
     @property
@@ -170,7 +168,7 @@ class Subject:
     def kept(self) -> tuple[tuple[str, str], ...]:
         """The kinds and names of the objects that are reclaimed with the volumes."""
         keys = (*map(self.client_key_secret, self.cluster.spec.clients), self.site_secret)
-        secrets = (self.admin_secret, self.client_keys_secret, *keys, self.gateway_secret("ca"))
+        secrets = (self.admin_secret, *keys, self.gateway_secret("ca"))
         return (*(("Secret", name) for name in secrets), ("ConfigMap", self.genesis_map))
 
     @property
@@ -210,6 +208,16 @@ class Subject:
     def token_secret(self, member: str) -> str:
         """The member's one-time token."""
         return f"{member}-{self._tag}-token"
+
+    def secret(self, name: SecretId) -> str:
+        """The Secret that has this name in the store of secrets."""
+        return {
+            "admin": self.admin_secret,
+            "site": self.site_secret,
+            "client": self.client_key_secret(name.owner),
+            "published": self.client_secret(name.owner),
+            "token": self.token_secret(name.owner),
+        }[name.kind]
 
     def claim(self, member: str) -> str:
         """The member's PersistentVolumeClaim.

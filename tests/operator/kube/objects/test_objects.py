@@ -8,6 +8,12 @@ import pytest
 
 from dwcp.wire.quorum import quorum
 from dwcp_operator.kube.objects import disruption, network, secrets, storage
+from dwcp_operator.secret_store import (
+    ADMIN,
+    SITE,
+    SecretId,
+    new_key,
+)
 from support.kube.subjects import UID, subject
 
 
@@ -67,24 +73,20 @@ def test_an_eviction_leaves_a_quorum_of_good_members(n: int, faulty: int) -> Non
     assert minimum == min(n, quorum(n) + faulty)
 
 
-def test_secrets_are_read_back_and_only_those_with_just_keys_are_immutable() -> None:
-    files = {"client.key": secrets.key_text(b"k" * 32), "genesis.msgpack": b"genesis"}
-    secret = secrets.client(subject(), "default", files)
-    assert secret["immutable"] is False, "later epochs are added to it"
-    assert secrets.admin(subject(), b"k" * 32)["immutable"] is False, "a rotation changes it"
-    assert secrets.data_of(secret) == {
-        "client.key": b"6b" * 32 + b"\n",
-        "genesis.msgpack": b"genesis",
-    }
-    keys = secrets.client_keys(subject(clients=["a", "b"]), {"a": b"a" * 32, "b": b"b" * 32})
-    assert set(secrets.data_of(keys)) == {"a.key", "b.key"}
+def test_secrets_are_read_back_and_only_those_that_never_change_are_immutable() -> None:
+    files = {"client.key": new_key(), "genesis.msgpack": b"genesis"}
+    fixed = (SITE, SecretId("token", "demo-0"))
+    for name in (*fixed, ADMIN, SecretId("client", "a"), SecretId("published", "a")):
+        secret = secrets.named(subject(), name, files)
+        assert secret["immutable"] is (name in fixed)
+        assert secrets.data_of(secret) == files
 
 
 def test_keys_are_retained_with_the_volumes_and_tokens_are_not() -> None:
-    assert "ownerReferences" not in secrets.admin(subject(), b"k" * 32)["metadata"]
-    deleted = secrets.admin(subject(storage={"reclaim": "Delete"}), b"k" * 32)["metadata"]
+    assert "ownerReferences" not in secrets.named(subject(), ADMIN, {})["metadata"]
+    deleted = secrets.named(subject(storage={"reclaim": "Delete"}), ADMIN, {})["metadata"]
     assert deleted["ownerReferences"][0]["uid"] == UID
-    assert secrets.token(subject(), "demo-0", "t")["metadata"]["ownerReferences"]
+    assert secrets.named(subject(), SecretId("token", "demo-0"), {})["metadata"]["ownerReferences"]
 
 
 @pytest.mark.parametrize(

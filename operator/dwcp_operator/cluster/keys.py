@@ -1,0 +1,157 @@
+"""The private keys and one-time tokens of a cluster, in its platform's store of secrets.
+
+Nothing is kept in memory, so only a key that was stored is ever used. `admin_key.py` and
+`clients.py` decide when a key is replaced.
+"""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import dataclass
+from typing import Final
+
+from dwcp.identity import Ed25519Signer
+from dwcp_operator.errors import StoreError
+from dwcp_operator.platform import Platform
+from dwcp_operator.resource.cluster import ClusterStatus
+from dwcp_operator.secret_store import ADMIN, NEXT_ADMIN_FILE, SITE, Secret, SecretId, new_key
+from dwcp_operator.status.event_reasons import EventReason
+
+TOKEN_BYTES: Final = 32
+
+
+@dataclass(frozen=True, slots=True)
+class AdminKeys:
+    """The stored admin key, and its successor during a rotation.
+
+    `request` is the value of the annotation that asked for the newest of them.
+    """
+
+    key: Ed25519Signer
+    successor: Ed25519Signer | None
+    request: str | None
+
+    def find(self, public_key: bytes) -> Ed25519Signer | None:
+        """The one with this public key."""
+        held = (self.key, self.successor)
+        return next((one for one in held if one and one.public_key == public_key), None)
+
+
+def admin_keys(secret: Secret) -> AdminKeys:
+    """The keys in the admin's secret. Raises StoreError."""
+    successor = secret.key(NEXT_ADMIN_FILE) if NEXT_ADMIN_FILE in secret.files else None
+    return AdminKeys(secret.key(), successor, secret.request)
+
+
+def site_public_key(secret: Secret, status: ClusterStatus | None) -> bytes:
+    """The site's public key. Members restart even if the secret is lost. Raises StoreError."""
+    if secret.valid_key() is None and status is not None and status.policy is not None:
+        return bytes.fromhex(status.policy.key)
+    return secret.key().public_key
+
+
+class Keyring:
+    """Reads, creates and replaces one cluster's keys. Methods that write raise ActionError."""
+
+    def __init__(self, platform: Platform) -> None:
+        self._platform = platform
+
+    # --- a new cluster ---------------------------------------------------------------------------
+
+    def missing(self, *, tokens: bool) -> list[Secret]:
+        """The keys that a genesis needs and that do not exist, and with `tokens` the tokens."""
+        state, get = self._platform.state, self._platform.secret
+        names = [] if state.cluster.spec.site else [ADMIN]
+        names += [SecretId("token", member) for member in state.members if tokens]
+        absent = [secret for secret in map(get, names) if secret.problem]
+        clients = map(self.client_secret, state.cluster.spec.clients)
+        return absent + [secret for secret in clients if secret.valid_key() is None]
+
+    async def create_missing(self) -> None:
+        """Create the missing keys and tokens. Raises StoreError if a genesis names a lost key."""
+        state, missing = self._platform.state, self.missing(tokens=False)
+        clients = state.cluster.spec.clients
+        published = [name for name in clients if self._copy(name).valid_key()]
+        was_founded = published or state.is_adopted or (state.status and state.status.membership)
+        for secret in missing if was_founded else ():
+            # Only our copy of the genesis is lost. A new key would have no rights in it.
+            if secret.name == ADMIN or secret.name.owner in (clients[0], *published):
+                raise StoreError(f"{secret.place} of an existing cluster is missing: restore it")
+        for secret in missing:
+            if secret.name == ADMIN:
+                await self._platform.put_secret(ADMIN, {ADMIN.file: new_key()})
+            else:
+                await self.replace_client(secret.name.owner)
+        for member in state.members:
+            await self.ensure_token(member)
+
+    # --- tokens ----------------------------------------------------------------------------------
+
+    def token(self, member: str) -> bytes | None:
+        """The token by which we recognize a replica before a record names its key."""
+        name = SecretId("token", member)
+        return self._platform.secret(name).files.get(name.file, b"").strip() or None
+
+    async def ensure_token(self, member: str) -> None:
+        """Create a replica's token, unless it has one."""
+        name = SecretId("token", member)
+        if self._platform.secret(name).problem:
+            token = secrets.token_hex(TOKEN_BYTES).encode()
+            await self._platform.put_secret(name, {name.file: token})
+
+    # --- the site and the admin ------------------------------------------------------------------
+
+    def site(self) -> Ed25519Signer:
+        """The key of spec.site. Raises StoreError."""
+        return self._platform.secret(SITE).key()
+
+    def admin(self) -> AdminKeys:
+        """The admin's keys. Raises StoreError."""
+        return admin_keys(self._platform.secret(ADMIN))
+
+    async def create_next_admin(self) -> None:
+        """Store a successor of the admin key, with the annotation that asks for it."""
+        files = {NEXT_ADMIN_FILE: new_key(), **self._platform.secret(ADMIN).files}
+        request = self._platform.state.cluster.admin_key_rotation
+        await self._platform.put_secret(ADMIN, files, request)
+
+    async def promote_admin(self) -> None:
+        """Overwrite the admin key with its successor. After a crash, both files may have it."""
+        secret = self._platform.secret(ADMIN)
+        files = dict(secret.files)
+        files[ADMIN.file] = files.pop(NEXT_ADMIN_FILE)
+        await self._platform.put_secret(ADMIN, files, secret.request)
+
+    # --- clients ---------------------------------------------------------------------------------
+
+    def client_secret(self, client: str) -> Secret:
+        """The secret with a client's newest key."""
+        return self._platform.secret(SecretId("client", client))
+
+    def _copy(self, client: str) -> Secret:
+        return self._platform.secret(SecretId("published", client))
+
+    def clients(self) -> dict[str, Ed25519Signer]:
+        """The keys of the resource's clients, except for those that are missing or damaged."""
+        names = self._platform.state.cluster.spec.clients
+        return {name: key for name in names if (key := self.client_secret(name).valid_key())}
+
+    async def replace_client(self, client: str) -> None:
+        """Give a client a new key, which answers the present value of its rotation annotation."""
+        name = SecretId("client", client)
+        request = self._platform.state.cluster.metadata.annotations.get(name.annotation)
+        await self._platform.put_secret(name, {name.file: new_key()}, request)
+
+    async def restore_client(self, client: str, public_key: bytes) -> None:
+        """Restore a lost key from the published copy, if that has the public key in force."""
+        name, copy = SecretId("client", client), self._copy(client)
+        # Without this check, whoever may write the copy could choose the client's key.
+        if (key := copy.valid_key()) and key.public_key == public_key:
+            await self._platform.put_secret(name, {name.file: copy.files[name.file]}, copy.request)
+            note = f"restored {self.client_secret(client).place} from {copy.place}"
+            await self._platform.report(EventReason.SECRET_RESTORED, note)
+
+    async def remove_client(self, client: str) -> None:
+        """Erase the key of a revoked client, and its published files."""
+        await self._platform.delete_secret(SecretId("published", client))
+        await self._platform.delete_secret(SecretId("client", client))
