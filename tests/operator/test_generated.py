@@ -43,6 +43,7 @@ from dwcp_operator.plan.steps import (
     EnsureKeys,
     GrowVolume,
     InviteMember,
+    MemberAction,
     OrderMembers,
     RemoveMember,
     RollMember,
@@ -252,5 +253,6 @@ def test_the_model_accounts_for_every_kind_of_action() -> None:
         RemoveMember,
         ChangeKey,
     }
-    names = {kind.__name__ for kind in Action.__subclasses__()}
+    names = {kind.__name__ for kind in (*Action.__subclasses__(), *MemberAction.__subclasses__())}
+    names.remove("MemberAction")
     assert names - {kind.__name__ for kind in known | changes} == {"AdoptGenesis"}

@@ -351,18 +351,8 @@ def _learner_report(status: StatusView) -> Report | None:
         return None
     return Report(
         epoch=status.epoch,
-        view=0,
-        active=False,
-        primary="",
-        mode="",
-        role="learner",
         final_index=status.final_index,
         applied_index=status.applied_index,
-        stable_checkpoint=0,
-        stable_state="",
-        ready=False,
-        mute=None,
-        evidence=(),
         seen_at=utc_now(),
         documents_behind=status.documents_behind,
     )

@@ -170,7 +170,6 @@ def _report(status: StatusView, now: str) -> Report | None:
         active=status.active,
         primary=status.primary,
         mode=status.mode,
-        role=status.role,
         final_index=status.final_index,
         applied_index=status.applied_index,
         stable_checkpoint=status.stable_checkpoint,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from dwcp.wire.quorum import agreed_highest, agreed_values, faulty_max, quorum
@@ -31,6 +31,8 @@ class Agreement:
     faulty: Mapping[str, str]
     claimed: tuple[str, ...]
     suspected: Mapping[str, str]
+    good: frozenset[str]
+    """The members that vote in the agreed view, and are not known to be faulty."""
     round_trip_us: int | None = None
     store: StoreView | None = None
 
@@ -40,26 +42,31 @@ def verified_reports(observed: Observed) -> dict[str, Report]:
     return {m.name: m.report for m in observed.members if m.running and m.report is not None}
 
 
-def agreement(reports: Mapping[str, Report], n: int, trust: str) -> Agreement:
-    """The values on which more of these reports agree than n members may have faults."""
+def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -> Agreement:
+    """The values on which more of these reports agree than these members may have faults."""
     # Up to f members can sign the same lie. Believing fewer than d+1 would let them get an honest
     # member replaced. The members of a zone that is cut off also agree: on old values, and that
     # all others are silent. So f stands for all that may lie or be down here.
-    f = faulty_max(n, trust)
+    f = faulty_max(n := len(names), trust)
     active = [r for r in reports.values() if r.active]
-    epochs = agreed_values((r.epoch for r in reports.values()), f)
+    epoch = max(agreed_values((r.epoch for r in reports.values()), f), default=None)
     views = agreed_values(((r.epoch, r.view, r.primary) for r in active), f)
     modes = agreed_values((r.mode for r in active), f)
-    newest = max(views, default=None)
+    _, view, primary = max(views, default=(None, None, None))
     proven, claimed = _evidence(reports, f)
     suspicions = (one for by, r in reports.items() for one in r.suspects.items() if one[0] != by)
+    faulty = {**_state_mismatches(reports, f), **proven}
+    # A member that is in the middle of a view change is not active, and does not vote.
+    in_view = (name for name, r in reports.items() if (r.epoch, r.view) == (epoch, view))
+    voting = (name for name in in_view if reports[name].ready and reports[name].active)
     return Agreement(
-        epoch=max(epochs, default=None),
-        view=newest[1] if newest else None,
-        primary=newest[2] if newest else None,
+        epoch=epoch,
+        view=view,
+        primary=primary,
         mode=max(modes, default=None),
         final_index=agreed_highest((r.final_index for r in reports.values()), f, 0),
-        faulty={**_state_mismatches(reports, f), **proven},
+        faulty=faulty,
+        good=frozenset(name for name in voting if name in names and name not in faulty),
         claimed=claimed,
         suspected=dict(sorted(agreed_values(suspicions, f))),
         round_trip_us=_median((r.round_trip_us for r in reports.values()), quorum(n, trust)),
@@ -121,21 +128,3 @@ def has_settled(known: Membership, reports: Mapping[str, Report], trust: str) ->
     shown = (reports[name] for name in known.members if name in reports)
     settled = [report for report in shown if report.settled and report.epoch >= known.epoch]
     return known.epoch == 0 or len(settled) >= quorum(len(known.members), trust)
-
-
-def good_members(
-    names: Iterable[str], reports: Mapping[str, Report], agreed: Agreement
-) -> set[str]:
-    """The members that vote in the agreed view and are not known to be faulty.
-
-    A member that is in the middle of a view change does not vote.
-    """
-    return {
-        name
-        for name in names
-        if name in reports
-        and reports[name].ready
-        and reports[name].active
-        and (reports[name].epoch, reports[name].view) == (agreed.epoch, agreed.view)
-        and name not in agreed.faulty
-    }

@@ -16,7 +16,7 @@ works.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import count, islice
 
@@ -25,7 +25,6 @@ from dwcp_operator.plan import steps
 from dwcp_operator.plan.agreement import (
     Agreement,
     agreement,
-    good_members,
     has_settled,
     verified_reports,
 )
@@ -45,8 +44,7 @@ class Change:
 
 def wanted_change(desired: Desired, observed: Observed) -> Change | None:
     """The next change of members; None if they are as they should be."""
-    known = observed.membership
-    begun = observed.genesis is not None and observed.genesis.published
+    known, begun = observed.membership, observed.begun
     if not begun or known is None or not known.is_current or desired.hibernate or not desired.count:
         return None
     present = known.members
@@ -104,12 +102,11 @@ def _is_given_up(desired: Desired, member: MemberObserved) -> bool:
 def change(desired: Desired, observed: Observed) -> Iterator[Step]:
     """The steps that lead to the desired members, and that stop former ones."""
     wanted = wanted_change(desired, observed)
+    yield from _clean_up(desired, observed, wanted.joining if wanted else ())
     if wanted is None:
-        yield from _clean_up(desired, observed, ())
         return
-    yield from _clean_up(desired, observed, wanted.joining)
     seen = {member.name: member for member in observed.joining}
-    if not wanted.joining or all(name in seen for name in wanted.joining):
+    if all(name in seen for name in wanted.joining):
         joining = [seen[name] for name in wanted.joining]
         yield from _advance(desired, wanted, observed, joining)
     else:
@@ -132,9 +129,7 @@ def _advance(
 ) -> Iterator[Step]:
     known = observed.membership
     assert known is not None, "a change is wanted"
-    reports = verified_reports(observed)
-    agreed = agreement(reports, len(known.members), desired.trust)
-    good = good_members(known.members, reports, agreed)
+    agreed = agreement(verified_reports(observed), known.members, desired.trust)
     waits = []
     for member in joining:
         if member.volume is Volume.ABSENT:
@@ -155,7 +150,7 @@ def _advance(
         yield steps.AnnounceMembers(wanted.members)
     if behind:
         yield WaitFor(WaitReason.LEARNERS, tuple(behind))
-    elif _is_safe(desired, wanted, known.members, good):
+    elif _is_safe(desired, wanted, known.members, agreed.good):
         yield steps.OrderMembers(wanted.members)
     else:
         yield WaitFor(WaitReason.QUORUM, wanted.members)
@@ -187,7 +182,9 @@ def _without_documents(desired: Desired, wanted: Change, observed: Observed) -> 
     return behind if len(staying) - len(behind) < needed else []
 
 
-def _is_safe(desired: Desired, wanted: Change, present: tuple[str, ...], good: set[str]) -> bool:
+def _is_safe(
+    desired: Desired, wanted: Change, present: tuple[str, ...], good: Collection[str]
+) -> bool:
     """True if a quorum can vote for the change, and a quorum of the next members works."""
     if len(good) < quorum(len(present), desired.trust):
         return False

@@ -19,7 +19,7 @@ from enum import StrEnum
 from typing import Final
 
 from dwcp.wire.quorum import quorum
-from dwcp_operator.plan.agreement import Agreement, agreement, good_members, verified_reports
+from dwcp_operator.plan.agreement import Agreement, agreement, verified_reports
 from dwcp_operator.plan.observation import (
     CauseReason,
     Desired,
@@ -53,10 +53,10 @@ class DepartureReason(StrEnum):
     FEWER = "the cluster is scaling down"
 
 
-def is_caught_up_voter(member: MemberObserved, agreed: Agreement, good: set[str]) -> bool:
+def is_caught_up_voter(member: MemberObserved, agreed: Agreement) -> bool:
     """True for a member that votes in the agreed view and is not far behind."""
     report = member.report
-    if report is None or member.name not in good:
+    if report is None or member.name not in agreed.good:
         return False
     return agreed.final_index - report.applied_index <= LAG_MAX
 
@@ -65,12 +65,10 @@ def leaving(
     desired: Desired, observed: Observed, present: tuple[str, ...]
 ) -> Mapping[str, DepartureReason]:
     """The members that should leave, broken ones first."""
-    reports = verified_reports(observed)
-    agreed = agreement(reports, len(present), desired.trust)
-    good = good_members(present, reports, agreed)
+    agreed = agreement(verified_reports(observed), present, desired.trust)
     members = list(observed.own(present))
     # Do not abandon a running change because one observation found no quorum.
-    may_time_out = len(good) >= quorum(len(present), desired.trust) or bool(observed.joining)
+    may_time_out = len(agreed.good) >= quorum(len(present), desired.trust) or bool(observed.joining)
     reasons: dict[str, DepartureReason] = {}
     for member in members:
         if member.volume is Volume.ABSENT:
@@ -82,29 +80,25 @@ def leaving(
         elif member.name in desired.removals:
             reasons[member.name] = DepartureReason.REQUESTED
         elif (
-            may_time_out
-            and _has_failed(desired, member)
-            and not is_caught_up_voter(member, agreed, good)
+            may_time_out and _has_failed(desired, member) and not is_caught_up_voter(member, agreed)
         ):
             reasons[member.name] = DepartureReason.FAILING
-        elif may_time_out and desired.is_misplaced(member) and member.name not in good:
+        elif may_time_out and desired.is_misplaced(member) and member.name not in agreed.good:
             reasons[member.name] = DepartureReason.MISPLACED  # its old address may be gone
         elif may_time_out and is_stranded(desired, member):
             reasons[member.name] = DepartureReason.STRANDED
     staying = [member for member in members if member.name not in reasons]
-    reasons |= dict.fromkeys(_surplus(desired, staying, good), DepartureReason.FEWER)
+    reasons |= dict.fromkeys(_surplus(desired, staying, agreed.good), DepartureReason.FEWER)
     if not reasons and len(members) == desired.count:
         # As in a rolling update, give clients time to forget the old addresses.
         pause_ms = desired.rolling.steady_ms
-        steady = all(
-            is_caught_up_voter(m, agreed, good) and m.steady_for_ms >= pause_ms for m in members
-        )
+        steady = all(is_caught_up_voter(m, agreed) and m.steady_for_ms >= pause_ms for m in members)
         if (steady and desired.rolling.settled) or observed.joining:
             reasons |= _outdated(desired, observed, members, agreed)
     return reasons
 
 
-def _surplus(desired: Desired, members: list[MemberObserved], good: set[str]) -> list[str]:
+def _surplus(desired: Desired, members: list[MemberObserved], good: frozenset[str]) -> list[str]:
     """The members that leave when scaling down: non-voters, the most crowded, the newest."""
     staying = list(members)
     while len(staying) > desired.count:

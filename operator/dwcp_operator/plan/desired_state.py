@@ -12,9 +12,9 @@ from enum import StrEnum
 
 from dwcp.wire.records import machine_change_problem
 from dwcp_operator.plan.observation import Desired, MemberObserved, Rolling
-from dwcp_operator.plan.window import Opening, opens_in_ms
+from dwcp_operator.plan.window import opens_in_ms
 from dwcp_operator.resource.cluster import HAND_OVER_ANNOTATION, ClusterStatus, DWCPCluster
-from dwcp_operator.resource.pods import DAYS, PodTemplate, Window, machine_setting
+from dwcp_operator.resource.pods import PodTemplate, machine_setting
 from dwcp_operator.resource.rules import size_bytes
 
 
@@ -49,8 +49,7 @@ def rollout(cluster: DWCPCluster, status: ClusterStatus | None) -> Rollout:
         written = written.model_copy(update={"machine": status.machine})
     if known is None:
         return Rollout(written, None, None)
-    gone_back = known.failed == written.revision and known.stable is not None
-    if gone_back and known.stable is not None and cluster.spec.upgrade.rollback:
+    if known.failed == written.revision and known.stable and cluster.spec.upgrade.rollback:
         return Rollout(known.stable, known.stable, known.failed)
     return Rollout(written, known.stable, None)
 
@@ -71,7 +70,7 @@ def desired(
         rolling=Rolling(
             deadline_ms=upgrade.step_deadline_ms,
             steady_ms=upgrade.settle_time_ms,
-            opens_in_ms=0 if window is None else opens_in_ms(_opening(window), now_ms),
+            opens_in_ms=0 if window is None else opens_in_ms(window, now_ms),
             settled=target.settled,
             failed=target.failed,
         ),
@@ -83,15 +82,6 @@ def desired(
         has_zones=bool(cluster.spec.placement.zones),
         removals=cluster.removals,
         hand_over=cluster.metadata.annotations.get(HAND_OVER_ANNOTATION),
-    )
-
-
-def _opening(window: Window) -> Opening:
-    hours, minutes = window.start.split(":")
-    return Opening(
-        days=frozenset(DAYS.index(day) for day in window.days),
-        start_minute=int(hours) * 60 + int(minutes),
-        duration_minutes=window.duration_minutes,
     )
 
 

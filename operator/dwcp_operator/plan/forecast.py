@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from dwcp.wire.quorum import quorum
 from dwcp_operator.plan import steps
-from dwcp_operator.plan.agreement import agreement, good_members, verified_reports
+from dwcp_operator.plan.agreement import agreement, verified_reports
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.departures import LAG_MAX
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Report, Volume
@@ -33,9 +33,7 @@ class Forecast:
 def forecast(desired: Desired, observed: Observed) -> Forecast:
     """Predict the operator's next steps. Without a quorum, no step is expected to succeed."""
     reports = verified_reports(observed)
-    good = good_members(
-        desired.members, reports, agreement(reports, len(desired.members), desired.trust)
-    )
+    good = agreement(reports, desired.members, desired.trust).good
     if len(good) < quorum(len(desired.members), desired.trust):
         return Forecast((), (WaitFor(WaitReason.QUORUM, ()),))
     newest = max((reports[name] for name in sorted(good)), key=lambda one: one.applied_index)

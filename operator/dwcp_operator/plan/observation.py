@@ -194,18 +194,17 @@ class Report:
     """
 
     epoch: int
-    view: int
-    active: bool
-    primary: str
-    mode: str
-    role: str
+    view: int = 0
+    active: bool = False
+    primary: str = ""
+    mode: str = ""
     final_index: int
     applied_index: int
-    stable_checkpoint: int
-    stable_state: str
-    ready: bool
-    mute: str | None
-    evidence: tuple[EvidenceSeen, ...]
+    stable_checkpoint: int = 0
+    stable_state: str = ""
+    ready: bool = False
+    mute: str | None = None
+    evidence: tuple[EvidenceSeen, ...] = ()
     seen_at: str
     settled: bool = False
     documents_behind: bool = False
@@ -340,6 +339,11 @@ class Observed:
     retained: tuple[str, ...] = ()
     request: RequestResult | None = None
     nodes: tuple[Node, ...] = ()
+
+    @property
+    def begun(self) -> bool:
+        """Whether the genesis is published. From then on, a restart can cost a vote."""
+        return self.genesis is not None and self.genesis.published
 
     def own(self, names: tuple[str, ...]) -> tuple[MemberObserved, ...]:
         """The members with these names, except for those of other sites."""

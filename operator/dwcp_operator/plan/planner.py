@@ -32,7 +32,7 @@ from dwcp_operator.plan.observation import (
     Volume,
 )
 from dwcp_operator.plan.rekey import rekey
-from dwcp_operator.plan.roll import is_begun, is_outdated, roll
+from dwcp_operator.plan.roll import is_outdated, roll
 from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
 
 SERVE_AGAIN_MS: Final = 20_000
@@ -49,9 +49,9 @@ def plan(desired: Desired, observed: Observed) -> tuple[Step, ...]:
     genesis = observed.genesis
     if desired.hibernate and genesis is not None and genesis.complete and not genesis.published:
         return (steps.CompleteGenesis(),)  # no member has to start for that
-    if desired.hibernate and is_begun(observed.genesis):
+    if desired.hibernate and observed.begun:
         planned.extend(steps.StopMember(member.name) for member in members if member.running)
-        planned.extend(_lost(member) for member in members if member.volume is Volume.ABSENT)
+        planned.extend(steps.ReportLostVolume(m.name) for m in members if m.volume is Volume.ABSENT)
         return (*planned, *grow(desired, members))
     for member in members:
         planned.extend(_run(desired, observed.genesis, member))
@@ -68,7 +68,7 @@ def plan(desired: Desired, observed: Observed) -> tuple[Step, ...]:
     rolling = tuple(dict.fromkeys((*rolling, *_unstick(desired, members))))
     idle = all(isinstance(s, WaitFor) and s.reason is WaitReason.WINDOW for s in rolling)
     keys = tuple(rekey(desired, observed)) if idle and not any(map(is_under_way, changing)) else ()
-    if desired.settings and is_begun(observed.genesis):
+    if desired.settings and observed.begun:
         planned.append(WaitFor(WaitReason.SETTINGS, desired.settings))  # see cluster/clients.py
     if desired.has_policy and any(isinstance(step, steps.ORDERS) for step in changing):
         # The site signs a list instead, and says what that waits for.
@@ -87,16 +87,12 @@ def _unstick(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[
             yield steps.RollMember(member.name)
 
 
-def _lost(member: MemberObserved) -> Step:
-    return steps.ReportLostVolume(member.name)
-
-
 def _run(desired: Desired, genesis: GenesisHeld | None, member: MemberObserved) -> Iterator[Step]:
     """Create the member's volume, and start its process."""
     if member.volume is Volume.ABSENT:
         if genesis is not None:
             # On an empty volume, the member would have forgotten its votes and could vote twice.
-            yield _lost(member)  # change.py replaces it, under another name
+            yield steps.ReportLostVolume(member.name)  # change.py replaces it, under another name
         elif desired.adopt:
             yield WaitFor(WaitReason.ADOPTED_VOLUME, (member.name,))
         else:
@@ -110,7 +106,7 @@ def _run(desired: Desired, genesis: GenesisHeld | None, member: MemberObserved) 
         assert member.last_exit is not None, "only an exit code forbids a restart"
         yield steps.ReportStopped(member.name, member.last_exit)
     elif member.stopped_for_ms < delay_ms:
-        yield WaitFor(WaitReason.BACK_OFF, (member.name,), delay_ms - member.stopped_for_ms)
+        yield WaitFor(WaitReason.BACK_OFF, (member.name,))
     else:
         yield steps.StartMember(member.name)
 
@@ -121,7 +117,7 @@ def _serve(
     """Serve the backup until every member votes, and therefore has its state."""
     if not desired.restore:
         return
-    begun = is_begun(observed.genesis)
+    begun = observed.begun
     # An adopted cluster has its state, although its manifest may still name the backup.
     lacking = not (begun or desired.adopt) or any(_lacks_state(member) for member in members)
     if observed.source is Source.ABSENT and lacking:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dwcp.wire.quorum import quorum
-from dwcp_operator.plan.agreement import agreement, good_members, has_settled, verified_reports
+from dwcp_operator.plan.agreement import agreement, has_settled, verified_reports
 from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.plan.steps import ChangeKey, Step, WaitFor, WaitReason
 
@@ -26,17 +26,16 @@ def rekey(desired: Desired, observed: Observed) -> Iterator[Step]:
     if desired.has_policy:
         return  # a site replaces the member instead: see departures.py
     reports = verified_reports(observed)
-    agreed = agreement(reports, len(known.members), desired.trust)
-    good = good_members(known.members, reports, agreed)
+    agreed = agreement(reports, known.members, desired.trust)
     if not has_settled(known, reports, desired.trust):
         yield WaitFor(WaitReason.SETTLED, known.old_keys)
         return
-    able = [name for name in known.old_keys if name in good]
+    able = [name for name in known.old_keys if name in agreed.good]
     able.sort(key=lambda name: name == agreed.primary)
     if not able:
         yield WaitFor(WaitReason.READY, known.old_keys)
     # The others must be able to begin the epoch without the member whose key changes.
-    elif len(good) - 1 < quorum(len(known.members), desired.trust):
+    elif len(agreed.good) - 1 < quorum(len(known.members), desired.trust):
         yield WaitFor(WaitReason.QUORUM, known.old_keys)
     else:
         yield ChangeKey(able[0])

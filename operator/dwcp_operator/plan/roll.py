@@ -21,12 +21,11 @@ from dwcp_operator.plan.agreement import (
     Agreement,
     agreement,
     cluster_clock_ms,
-    good_members,
     verified_reports,
 )
 from dwcp_operator.plan.backoff import restart_delay_ms
 from dwcp_operator.plan.departures import LAG_MAX
-from dwcp_operator.plan.observation import Desired, GenesisHeld, MemberObserved, Observed, Volume
+from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
 from dwcp_operator.plan.steps import ReportRollFailed, RollMember, Step, WaitFor, WaitReason
 
 TURN_MS: Final = 6000
@@ -37,23 +36,17 @@ DRAIN_RETRY_MS: Final = 5000
 """How often `kubectl drain` tries to evict a Pod."""
 
 
-def is_begun(genesis: GenesisHeld | None) -> bool:
-    """Whether the genesis is published. From then on, a restart can cost a vote."""
-    return genesis is not None and genesis.published
-
-
 def roll(desired: Desired, observed: Observed) -> Iterator[Step]:
     """The next step of a rolling restart, if there is one."""
     if not desired.revision:
         return
     members = observed.own(desired.members)
     outdated = tuple(m for m in members if is_outdated(desired, m))
-    if not is_begun(observed.genesis):
+    if not observed.begun:
         # No member votes yet, so restart all outdated ones at once.
         yield from (RollMember(m.name) for m in outdated)
         return
-    reports = verified_reports(observed)
-    agreed = agreement(reports, len(desired.members), desired.trust)
+    agreed = agreement(verified_reports(observed), desired.members, desired.trust)
     others = tuple(m for m in members if m not in outdated)
     busy = tuple(m for m in others if _is_returning(m, agreed))
     # A member that votes is late too, if a failing sidecar keeps clients away from its Pod.
@@ -64,13 +57,12 @@ def roll(desired: Desired, observed: Observed) -> Iterator[Step]:
     elif outdated and busy:
         yield WaitFor(WaitReason.ROLLED, tuple(m.name for m in busy))
     elif outdated:
-        good = good_members(desired.members, reports, agreed)
-        yield _next(desired, observed, outdated, agreed, good, _recently_ready(desired, others))
+        yield _next(desired, observed, outdated, agreed, _recently_ready(desired, others))
     elif desired.hand_over == f"{agreed.epoch}/{agreed.view}" and len(desired.members) > 1:
-        good = good_members(desired.members, reports, agreed)
-        if leader := tuple(m for m in members if m.name == agreed.primary and m.name in good):
-            rest = tuple(m for m in members if m.name in good and m not in leader)
-            yield _next(desired, observed, leader, agreed, good, _recently_ready(desired, rest))
+        voters = [m for m in members if m.name in agreed.good]
+        if leader := tuple(m for m in voters if m.name == agreed.primary):
+            rest = tuple(m for m in voters if m not in leader)
+            yield _next(desired, observed, leader, agreed, _recently_ready(desired, rest))
 
 
 def _next(
@@ -78,11 +70,10 @@ def _next(
     observed: Observed,
     outdated: tuple[MemberObserved, ...],
     agreed: Agreement,
-    good: set[str],
     recently_ready: tuple[str, ...],
 ) -> Step:
     """Restart one member, or say why none can be restarted now."""
-    names = tuple(m.name for m in outdated)
+    names, good = tuple(m.name for m in outdated), agreed.good
     # Both signals must agree: a member that we cannot reach may still be voting.
     idle = [m.name for m in outdated if not m.serving and m.name not in good]
     if desired.has_policy:  # another site's restart can make ours look idle for a moment
@@ -92,7 +83,7 @@ def _next(
     if recently_ready:
         return WaitFor(WaitReason.ROLLED, recently_ready)
     if desired.rolling.opens_in_ms > 0:
-        return WaitFor(WaitReason.WINDOW, names, desired.rolling.opens_in_ms)
+        return WaitFor(WaitReason.WINDOW, names)
     # Non-voters come first and the primary last. If the first may not stop, none may.
     first = min(outdated, key=lambda m: (m.name in good, m.serving, m.name == agreed.primary)).name
     if len(good - {first}) >= quorum(len(desired.members), desired.trust):
@@ -101,7 +92,7 @@ def _next(
     return WaitFor(WaitReason.QUORUM, names)
 
 
-def _has_turn(desired: Desired, observed: Observed, staying: set[str]) -> bool:
+def _has_turn(desired: Desired, observed: Observed, staying: frozenset[str]) -> bool:
     """Sites take turns by the cluster's clock. A hostile site could keep a lock forever."""
     if desired.site is None or desired.site.turn is None:
         return True
@@ -121,10 +112,7 @@ def may_drain(desired: Desired, observed: Observed) -> bool:
     """True while a drain may stop any one member of a site, by the rules for a restart."""
     if desired.site is None or desired.site.turn is None or observed.joining or observed.former:
         return False
-    reports = verified_reports(observed)
-    good = good_members(
-        desired.members, reports, agreement(reports, len(desired.members), desired.trust)
-    )
+    good = agreement(verified_reports(observed), desired.members, desired.trust).good
     return all(_has_turn(desired, observed, good - {m.name}) for m in observed.own(desired.members))
 
 

@@ -40,6 +40,13 @@ class Action(Step):
     __slots__ = ()
 
 
+@dataclass(frozen=True, slots=True)
+class MemberAction(Action):
+    """An action that concerns one member."""
+
+    member: str
+
+
 class ReportFault(Step):
     """A fault that only a person can fix."""
 
@@ -51,18 +58,12 @@ class EnsureKeys(Action):
     """Create if missing: cluster id, admin key, clients' keys, members' tokens."""
 
 
-@dataclass(frozen=True, slots=True)
-class CreateVolume(Action):
+class CreateVolume(MemberAction):
     """Create the member's empty volume. The member generates its own key there."""
 
-    member: str
 
-
-@dataclass(frozen=True, slots=True)
-class StartMember(Action):
+class StartMember(MemberAction):
     """Start the member on its volume."""
-
-    member: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,18 +82,14 @@ class DropBackup(Action):
 
 
 @dataclass(frozen=True, slots=True)
-class AdoptGenesis(Action):
+class AdoptGenesis(MemberAction):
     """Adopt the genesis that this member holds, after checking its signatures."""
 
-    member: str
     hash: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class DeliverGenesis(Action):
+class DeliverGenesis(MemberAction):
     """Give the member the genesis with all signatures known, and keep the signature it adds."""
-
-    member: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,28 +97,19 @@ class CompleteGenesis(Action):
     """Publish the genesis, which every member has signed."""
 
 
-@dataclass(frozen=True, slots=True)
-class RollMember(Action):
+class RollMember(MemberAction):
     """Stop the member, so that it is started again as the resource asks.
 
     A leader hands over first. If the disruption budget refuses this step, it is retried.
     """
 
-    member: str
 
-
-@dataclass(frozen=True, slots=True)
-class StopMember(Action):
+class StopMember(MemberAction):
     """Stop the member for hibernation, and keep its volume."""
 
-    member: str
 
-
-@dataclass(frozen=True, slots=True)
-class InviteMember(Action):
+class InviteMember(MemberAction):
     """Invite a new replica, which then starts to copy the data."""
-
-    member: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,25 +126,18 @@ class OrderMembers(Action):
     members: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class ChangeKey(Action):
+class ChangeKey(MemberAction):
     """Have the member make a new identity key, and order an epoch that swaps it."""
 
-    member: str
 
-
-@dataclass(frozen=True, slots=True)
-class RemoveMember(Action):
+class RemoveMember(MemberAction):
     """Stop a former member, or a joining one that is no longer wanted."""
 
-    member: str
-
 
 @dataclass(frozen=True, slots=True)
-class GrowVolume(Action):
+class GrowVolume(MemberAction):
     """Request this size for the volume. Volumes never shrink."""
 
-    member: str
     size_bytes: int
 
 
@@ -199,11 +180,10 @@ class ReportStopped(ReportFault):
 
 @dataclass(frozen=True, slots=True)
 class WaitFor(Step):
-    """Wait for these members and check again, after `delay_ms` if that is known."""
+    """Wait for these members and check again."""
 
     reason: WaitReason
     members: tuple[str, ...]
-    delay_ms: int | None = None
 
 
 ABOUT_GENESIS = (CreateGenesis, AdoptGenesis, DeliverGenesis, CompleteGenesis)

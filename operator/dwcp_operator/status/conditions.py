@@ -17,7 +17,6 @@ from dwcp_operator.plan import steps
 from dwcp_operator.plan.agreement import (
     Agreement,
     agreement,
-    good_members,
     verified_reports,
 )
 from dwcp_operator.plan.observation import Desired, MemberObserved, NodeState, Observed, Volume
@@ -145,7 +144,7 @@ class Situation:
     @property
     def begun(self) -> bool:
         """True once the genesis is published: from then on a missing member is a fault."""
-        return self.observed.genesis is not None and self.observed.genesis.published
+        return self.observed.begun
 
     @property
     def hibernates(self) -> bool:
@@ -155,10 +154,8 @@ class Situation:
 
 def situation(desired: Desired, observed: Observed, steps: tuple[Step, ...]) -> Situation:
     """Evaluate an observation once for all conditions."""
-    reports = verified_reports(observed)
-    agreed = agreement(reports, len(desired.members), desired.trust)
-    good = good_members(desired.members, reports, agreed)
-    return Situation(desired, observed, steps, agreed, tuple(sorted(good)))
+    agreed = agreement(verified_reports(observed), desired.members, desired.trust)
+    return Situation(desired, observed, steps, agreed, tuple(sorted(agreed.good)))
 
 
 def with_history(seen: Situation, previous: tuple[Condition, ...]) -> Situation:

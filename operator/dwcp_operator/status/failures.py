@@ -67,15 +67,14 @@ def failing_since(seen: Situation, before: ClusterStatus | None, now: str) -> Ma
     """Since when each failing member has been failing, for the next status (RFC 3339)."""
     if not seen.begun or seen.desired.paused or seen.desired.hibernate:
         return {}
-    good = set(seen.good)
     members = before.members if before is not None else ()
     known = {m.name: m.failing_since for m in members if m.failing_since is not None}
-    if len(good) < seen.quorum and not seen.observed.joining:
+    if len(seen.good) < seen.quorum and not seen.observed.joining:
         return known if _lost_for_s(before, now) < GRACE_S else {}
     return {
         name: known.get(name) or now
         for name in seen.desired.members
-        if not is_caught_up_voter(seen.observed.member(name), seen.agreed, good)
+        if not is_caught_up_voter(seen.observed.member(name), seen.agreed)
     }
 
 

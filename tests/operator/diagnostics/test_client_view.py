@@ -16,7 +16,6 @@ HONEST = Report(
     active=True,
     primary=NAMES[1],
     mode="Internet",
-    role="backup",
     final_index=9,
     applied_index=9,
     stable_checkpoint=0,

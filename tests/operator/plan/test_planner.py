@@ -56,7 +56,6 @@ def key_of(name: str) -> bytes:
 def report_of(name: str) -> Report:
     return healthy_report(
         primary=NAMES[0],
-        role="primary" if name == NAMES[0] else "backup",
         final_index=1,
         applied_index=1,
         seen_at="2026-01-01T00:00:00Z",
@@ -346,7 +345,7 @@ def stopped_member(**changes: object) -> Observed:
 
 def test_a_stopped_member_restarts_only_after_its_backoff() -> None:
     observed = stopped_member(attempts=2, last_exit=-9, stopped_for_ms=500)
-    assert plan(DESIRED, observed) == (WaitFor(WaitReason.BACK_OFF, (NAMES[3],), 1500),)
+    assert plan(DESIRED, observed) == (WaitFor(WaitReason.BACK_OFF, (NAMES[3],)),)
     observed = stopped_member(attempts=2, last_exit=-9, stopped_for_ms=2000)
     assert plan(DESIRED, observed) == (StartMember(NAMES[3]),)
 

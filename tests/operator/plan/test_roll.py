@@ -338,7 +338,7 @@ def test_a_mute_member_does_not_hold_up_a_roll_for_which_the_others_are_enough()
 
 def test_outside_the_window_only_members_that_do_not_vote_are_rolled() -> None:
     want = desired(opens_in_ms=3_600_000)
-    assert plan(want, World().observe()) == (WaitFor(WaitReason.WINDOW, names(), 3_600_000),)
+    assert plan(want, World().observe()) == (WaitFor(WaitReason.WINDOW, names()),)
     world = World().changed(2, voting=False)
     assert plan(want, world.observe())[-1] == RollMember("demo-2")
 

@@ -3,12 +3,14 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from pydantic import ValidationError
 
-from dwcp_operator.plan.window import DAY_MS, WEEK_MS, Opening, opens_in_ms
+from dwcp_operator.plan.window import WEEK_MS, opens_in_ms
+from dwcp_operator.resource.pods import Window
 
-NIGHT = Opening(days=frozenset({5, 6}), start_minute=2 * 60, duration_minutes=120)
-LATE = Opening(days=frozenset({6}), start_minute=23 * 60, duration_minutes=180)
-DAILY = Opening(days=frozenset(range(7)), start_minute=0, duration_minutes=1440)
+NIGHT = Window(days=("Sat", "Sun"), start="02:00", duration_minutes=120)
+LATE = Window(days=("Sun",), start="23:00", duration_minutes=180)
+DAILY = Window(start="00:00", duration_minutes=1440)
 
 
 def at(text: str) -> int:
@@ -30,7 +32,7 @@ def at(text: str) -> int:
         (DAILY, "2026-11-23T02:00:00", 0),
     ],
 )
-def test_the_time_until_a_window_opens_is_correct(opening: Opening, now: str, hours: float) -> None:
+def test_the_time_until_a_window_opens_is_correct(opening: Window, now: str, hours: float) -> None:
     assert opens_in_ms(opening, at(now)) == hours * 3_600_000
 
 
@@ -43,7 +45,7 @@ def test_a_window_is_open_exactly_when_the_calendar_says_so() -> None:
             start
             for back in (0, 1)
             if (start := (moment - timedelta(days=back)).replace(hour=2, minute=0)).weekday()
-            in NIGHT.days
+            in (5, 6)
             and start <= moment < start + timedelta(hours=2)
         ]
         assert (opens_in_ms(NIGHT, int(moment.timestamp() * 1000)) == 0) == bool(opened)
@@ -60,9 +62,15 @@ def test_a_window_opens_at_the_predicted_millisecond() -> None:
 
 
 @pytest.mark.parametrize(
-    "bad", [(frozenset(), 0, 1), ({7}, 0, 1), ({1}, 1440, 1), ({1}, 0, 0), ({1}, 0, 1441)]
+    ("field", "value"),
+    [
+        ("days", []),
+        ("days", ["Moon"]),
+        ("start", "24:00"),
+        ("durationMinutes", 0),
+        ("durationMinutes", 1441),
+    ],
 )
-def test_an_invalid_window_is_refused(bad: tuple[frozenset[int], int, int]) -> None:
-    with pytest.raises(AssertionError):
-        Opening(frozenset(bad[0]), bad[1], bad[2])
-    assert DAY_MS * 7 == WEEK_MS
+def test_an_invalid_window_is_refused(field: str, value: object) -> None:
+    with pytest.raises(ValidationError):
+        Window.model_validate({"start": "02:00", field: value})

@@ -189,7 +189,7 @@ def test_under_crash_trust_the_status_says_that_no_lies_are_tolerated() -> None:
 
 
 def test_with_one_member_down_the_cluster_is_available_and_degraded() -> None:
-    steps = (WaitFor(WaitReason.BACK_OFF, ("demo-3",), 1000),)
+    steps = (WaitFor(WaitReason.BACK_OFF, ("demo-3",)),)
     verdict = verdicts(observed(report(), report(), report(), None), *steps)
     assert verdict["Available"] == ("True", "RequestsSucceed")
     assert verdict["Progressing"] == ("True", "BackingOff")
@@ -231,7 +231,7 @@ def test_a_member_that_never_comes_up_is_named() -> None:
 
 def test_one_liar_cannot_change_the_reported_view_primary_or_mode() -> None:
     lie = report(view=9, primary="demo-3", epoch=4, final_index=10**9, mode="Datacenter")
-    agreed = agreement({n: report() for n in NAMES[:3]} | {"demo-3": lie}, 4, "Byzantine")
+    agreed = agreement({n: report() for n in NAMES[:3]} | {"demo-3": lie}, NAMES, "Byzantine")
     assert (agreed.epoch, agreed.view, agreed.primary, agreed.mode) == (0, 1, "demo-0", "Internet")
     assert agreed.final_index == 120
     verdict = verdicts(observed(report(), report(), report(), lie))
@@ -240,18 +240,18 @@ def test_one_liar_cannot_change_the_reported_view_primary_or_mode() -> None:
 
 
 def test_one_report_agrees_on_nothing() -> None:
-    agreed = agreement({"demo-0": report()}, 4, "Byzantine")
+    agreed = agreement({"demo-0": report()}, NAMES, "Byzantine")
     assert (agreed.epoch, agreed.view, agreed.primary, agreed.mode) == (None, None, None, None)
 
 
 def test_the_newer_view_counts_when_both_have_enough_reports() -> None:
     old, new = report(), report(view=2, primary="demo-1")
-    agreed = agreement(dict(zip(NAMES, (old, old, new, new), strict=True)), 4, "Byzantine")
+    agreed = agreement(dict(zip(NAMES, (old, old, new, new), strict=True)), NAMES, "Byzantine")
     assert (agreed.view, agreed.primary) == (2, "demo-1")
 
 
 def test_no_view_is_reported_during_a_view_change() -> None:
-    agreed = agreement({n: report(active=False) for n in NAMES}, 4, "Byzantine")
+    agreed = agreement({n: report(active=False) for n in NAMES}, NAMES, "Byzantine")
     assert agreed.view is None
     assert agreed.epoch == 0
 
@@ -338,7 +338,14 @@ def test_transition_times_stay_while_the_status_stays() -> None:
 
 
 def test_the_status_shows_readiness_view_roles_and_lag() -> None:
-    reports = (report(role="primary"), report(), report(applied_index=110, role="primary"), None)
+    reports = (
+        report(),
+        report(),
+        report(
+            applied_index=110,
+        ),
+        None,
+    )
     seen = situation(DESIRED, observed(*reports), ())
     status = cluster_status(seen, generation=2, cluster_id="ab" * 16, before=None, now=NOW)
     assert (status.ready, status.ready_replicas, status.replicas) == ("3/4", 3, 3)

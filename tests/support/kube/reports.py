@@ -14,7 +14,6 @@ _HEALTHY = Report(
     active=True,
     primary="demo-0",
     mode="Internet",
-    role="backup",
     final_index=500,
     applied_index=500,
     stable_checkpoint=0,
