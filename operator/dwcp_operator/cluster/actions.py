@@ -102,7 +102,7 @@ class ClusterView:
     @property
     def _resource(self) -> Resource:
         cluster = self.cluster.model_copy(update={"status": self.status})
-        return Resource(cluster.model_dump(mode="json", by_alias=True, exclude_none=True))
+        return Resource(cluster.manifest())
 
     def patch(self, action: Action) -> Tree:
         """The action as a merge patch. Raises errors.Refused."""

@@ -30,6 +30,7 @@ from dwcp_operator.plan.observation import (
     Volume,
 )
 from dwcp_operator.platform import Platform
+from dwcp_runtime.expiry import time_text
 from dwcp_runtime.waiting import wait_at_most
 
 PATIENCE_S: Final = 1.5
@@ -45,7 +46,7 @@ _Remote = tuple[Report | None, tuple[CertifiedRecord, ...]]
 
 def utc_now() -> str:
     """The current time in RFC 3339, with whole seconds."""
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time()))
+    return time_text(time.time())
 
 
 class Observer:

@@ -447,16 +447,20 @@ class Reconciler:
             cluster_id=None if state.cluster.spec.site else state.cluster_id,
             before=before,
             now=now,
-            upgrade=upgrade_status(state.cluster, target, seen),
-            membership=self._membership(before, seen),
-            access=self._executor.clients.status(),
             failing=failing_since(seen, *self._failure_times(seen.observed)),
         )
-        update = {"storage_size": state.storage_size, "gateway": state.gateway}
-        volumes = {"retained_volumes": newest_names([*state.retained.values()])}
         admin_key, certificates = self._admin_key.status(), state.certificates
-        keys = {"admin_key": admin_key, "certificates": certificate_status(certificates)}
-        status = status.model_copy(update={**update, **keys, **volumes})
+        update = {
+            "upgrade": upgrade_status(state.cluster, target, seen),
+            "membership": self._membership(before, seen),
+            "access": self._executor.clients.status(),
+            "storage_size": state.storage_size,
+            "gateway": state.gateway,
+            "retained_volumes": newest_names([*state.retained.values()]),
+            "admin_key": admin_key,
+            "certificates": certificate_status(certificates),
+        }
+        status = status.model_copy(update=update)
         if (chain := self._genesis.chain) is not None:
             first = chain.genesis  # it may be newer than the observation
             ids = {"cluster_id": first.cluster_id.hex(), "genesis_hash": first.hash().hex()}

@@ -150,9 +150,7 @@ def status_of(
         policy = sites.policy
         known["policy"] = {"version": policy.version}
         shown = (site_status(site, sites, seen, None, None) for site in policy.sites)
-        known["sites"] = [
-            s.model_dump(mode="json", by_alias=True, exclude_none=True) for s in shown
-        ]
+        known["sites"] = [s.manifest() for s in shown]
     unknown = {"role": "unknown", "ready": None}
     summary = status.summary
     if "Available" in doubts:

@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 import msgspec
-from pydantic import TypeAdapter, ValidationError
+from pydantic import ValidationError
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp_operator.cluster.metrics import OperatorMetrics
@@ -279,10 +279,8 @@ class BackupReconciler:
         `news` are the status, reason and message of Complete, which stays as it is without them.
         `need` is the reason and message of a problem that needs the user's help.
         """
-        old, generation = (
-            {str(c.type): c for c in status.conditions},
-            raw["metadata"].get("generation", 0),
-        )
+        old = {str(c.type): c for c in status.conditions}
+        generation = raw["metadata"].get("generation", 0)
         was = old.get("Complete")
         kept = (was.status, was.reason, was.message) if was else ("Unknown", "Waiting", "")
         state, reason, message = news or kept
@@ -305,14 +303,9 @@ class BackupReconciler:
         )
         if after.manifest() == (raw.get("status") or {}):
             return
-        try:
-            written = await self._writer.replace_status({**raw, "status": after.manifest()})
-        except ApiError as error:
-            if not (error.is_conflict or error.is_missing):
-                raise
-            return
-        raw.clear()
-        raw.update(written)
+        if written := await self._writer.replace_status(raw, after.manifest()):
+            raw.clear()
+            raw.update(written)
 
 
 def _condition(
@@ -326,7 +319,7 @@ def _condition(
 
 def _status_of(raw: Object) -> BackupStatus:
     try:
-        return TypeAdapter(BackupStatus).validate_python(raw.get("status") or {})
+        return BackupStatus.model_validate(raw.get("status") or {})
     except ValidationError:
         return BackupStatus()
 

@@ -9,7 +9,7 @@ from enum import StrEnum
 from typing import Final
 
 from dwcp_operator.kube.api import ApiError, KubeApi
-from dwcp_operator.kube.objects.names import MANAGER, Object, Subject
+from dwcp_operator.kube.objects.names import MANAGER, Object
 from dwcp_operator.resource.cluster import API_VERSION, KIND
 from dwcp_operator.status.event_reasons import EventKind, EventReason
 
@@ -54,24 +54,7 @@ class Events:
         self._instance = instance
 
     async def post(
-        self,
-        subject: Subject,
-        reason: EventReason,
-        note: str,
-        *,
-        kind: EventKind = "Normal",
-    ) -> None:
-        """Post an Event on a cluster, with the message `note`."""
-        metadata = {"name": subject.name, "namespace": subject.namespace, "uid": subject.uid}
-        await self.post_on({"metadata": metadata}, reason, note, kind=kind)
-
-    async def post_on(
-        self,
-        raw: Object,
-        reason: EventReason,
-        note: str,
-        *,
-        kind: EventKind = "Normal",
+        self, raw: Object, reason: EventReason, note: str, *, kind: EventKind = "Normal"
     ) -> None:
         """Post an Event on a raw resource, which may be invalid."""
         metadata = raw["metadata"]

@@ -181,7 +181,7 @@ class Gateways:
                 await self._writer.delete(existing)
         if part is Part.DEPLOYMENT:
             note = "the gateways are removed: spec.gateway does not ask for them"
-            await self._events.post(snapshot.subject, EventReason.GATEWAY_REMOVED, note)
+            await self._events.post(snapshot.raw, EventReason.GATEWAY_REMOVED, note)
 
     async def _service(self, snapshot: Snapshot, asked: Gateway) -> None:
         """A Service that was deleted gets its node port back, unless another one has taken it."""
@@ -217,7 +217,7 @@ class Gateways:
         self._applied = (await self._writer.ensure(snapshot, body))["metadata"]
         if is_new:
             note = f"{asked.replicas} gateways are created: {build.endpoint(subject)}"
-            await self._events.post(subject, EventReason.GATEWAY_MADE, note)
+            await self._events.post(snapshot.raw, EventReason.GATEWAY_MADE, note)
         _require_admitted(snapshot)
 
     # --- certificates ----------------------------------------------------------------------------
@@ -237,7 +237,9 @@ class Gateways:
                 )
                 is_lost = snapshot.find(SECRET, subject.gateway_secret("tls")) is not None
                 kind: EventKind = "Warning" if is_lost else "Normal"
-                await self._events.post(subject, EventReason.AUTHORITY_REPLACED, note, kind=kind)
+                await self._events.post(
+                    snapshot.raw, EventReason.AUTHORITY_REPLACED, note, kind=kind
+                )
         self._ca = new  # only a stored authority may sign certificates
 
     async def _certificates(self, snapshot: Snapshot, asked: Gateway) -> None:
@@ -262,7 +264,7 @@ class Gateways:
             if renewal is not None:
                 await self._writer.ensure(snapshot, secrets.certificate(subject, secret, renewal))
                 note = f"created a certificate: Secret {secret}"
-                await self._events.post(subject, EventReason.CERTIFICATE_MADE, note)
+                await self._events.post(snapshot.raw, EventReason.CERTIFICATE_MADE, note)
 
 
 def _require_admitted(snapshot: Snapshot) -> None:

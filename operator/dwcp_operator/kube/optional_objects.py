@@ -56,14 +56,14 @@ class OptionalObjects:
         if since is not None and time.monotonic() - since < RECHECK_S:
             return
         if kind != CONFIG_MAP and snapshot.find(kind, body["metadata"]["name"]) is None:
-            if not await self._writer.serves(kind):
+            if not await self._writer.api.serves(kind):
                 if since is None:
                     needed, reason = _NEEDED[kind]
                     note = (
                         f"no {kind.kind} is created: the API server does not know "
                         f"{kind.api_version}; install {needed}"
                     )
-                    await self._events.post(snapshot.subject, reason, note, kind="Warning")
+                    await self._events.post(snapshot.raw, reason, note, kind="Warning")
                 self._absent[kind] = time.monotonic()
                 return
             self._absent.pop(kind, None)

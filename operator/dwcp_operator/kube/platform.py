@@ -212,20 +212,13 @@ class KubePlatform:
 
     async def write_status(self, status: ClusterStatus) -> bool:
         """Write the status back; False when the resource has changed or is gone."""
-        snapshot = self._current
-        try:
-            body = {**snapshot.raw, "status": status.brief()}
-            written = await self._writer.replace_status(body)
-        except ApiError as error:
-            if not (error.is_conflict or error.is_missing):
-                raise
-            return False
-        self._remember(replace(snapshot, raw=written))
-        return True
+        if written := await self._writer.replace_status(self._current.raw, status.brief()):
+            self._remember(replace(self._current, raw=written))
+        return written is not None
 
     async def report(self, reason: EventReason, note: str, *, kind: EventKind = "Normal") -> None:
         """Post an Event."""
-        await self._events.post(self._subject, reason, note, kind=kind)
+        await self._events.post(self._current.raw, reason, note, kind=kind)
 
     async def report_unusable(self, reason: EventReason, problem: str) -> None:
         """Post an Event, once, and show the problem in the condition Degraded."""
@@ -239,16 +232,10 @@ class KubePlatform:
         shown = unusable(previous, reason, problem, generation, utc_now())
         if shown == previous:
             return
-        conditions = [one.model_dump(mode="json", by_alias=True) for one in shown]
+        conditions = [one.manifest() for one in shown]
         update = {"conditions": conditions, "observedGeneration": generation, "summary": "Stalled"}
-        body = {**raw, "status": {**status, **update}}
-        try:
-            await self._writer.replace_status(body)
-        except ApiError as refused:
-            if not (refused.is_conflict or refused.is_missing):
-                raise
-        else:
-            await self._events.post_on(raw, reason, problem, kind="Warning")
+        if await self._writer.replace_status(raw, status | update):
+            await self._events.post(raw, reason, problem, kind="Warning")
 
     # --- supporting objects ----------------------------------------------------------------------
 
@@ -459,7 +446,7 @@ class KubePlatform:
         # Without the dry run, a spec that admission refuses would leave the member down.
         body["metadata"]["name"] = f"{name}-trial"
         try:
-            await self._writer.dry_run(body)
+            await self._writer.api.create(body, dry_run=True)
         except ApiError as error:
             if not fits_without(error.message, existing):
                 raise ActionError(with_advice(str(error), "spec.resources")) from None

@@ -10,7 +10,7 @@ from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, Final
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import ValidationError
 
 from dwcp_operator.errors import UnreadableError
 from dwcp_operator.kube import retained
@@ -55,7 +55,6 @@ _LISTED = (POD, CLAIM, SERVICE, ACCOUNT, BUDGET, POLICY)
 
 _SEARCH: Final = re.compile(r"^search\s+[^.\s]+\.svc\.(\S+?)\.?\s+svc\.\1\.?(\s|$)", re.MULTILINE)
 """The kubelet starts a Pod's search list with NAMESPACE.svc.DOMAIN and svc.DOMAIN."""
-_STATUS: Final[TypeAdapter[ClusterStatus]] = TypeAdapter(ClusterStatus)
 
 
 @dataclass(frozen=True)
@@ -126,7 +125,7 @@ class Snapshot:
     def status(self) -> ClusterStatus | None:
         """The last written status, or None if it is missing, unreadable or another cluster's."""
         try:
-            status = _STATUS.validate_python(self.raw.get("status"))
+            status = ClusterStatus.model_validate(self.raw.get("status"))
         except ValidationError:
             return None
         is_ours = retained.id_in(self.raw["status"]) in (None, self.subject.cluster_id)

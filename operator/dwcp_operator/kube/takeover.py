@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Iterator
 from typing import Final
 
 from dwcp_operator.cluster.observer import utc_now
-from dwcp_operator.kube.api import CLAIM, CLUSTER, CONFIG_MAP, DEPLOYMENT, POD, SECRET, ApiError
+from dwcp_operator.kube.api import CLAIM, CLUSTER, CONFIG_MAP, DEPLOYMENT, POD, SECRET
 from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.member_state import is_terminating
 from dwcp_operator.kube.objects import backup, storage
@@ -46,7 +46,7 @@ def actions(writer: Writer, events: Events, snapshot: Snapshot) -> Actions:
     subject = snapshot.subject
     if subject.adopted_id is not None and not (snapshot.status and snapshot.status.cluster_id):
         note = f"the cluster {subject.cluster_id} continues on its retained volumes"
-        yield "event", events.post(subject, EventReason.VOLUMES_ADOPTED, note)
+        yield "event", events.post(snapshot.raw, EventReason.VOLUMES_ADOPTED, note)
     is_restoring = any(map(is_being_restored, snapshot.leftovers))
     for one in snapshot.leftovers:
         kind, name = one["kind"], one["metadata"]["name"]
@@ -107,18 +107,14 @@ async def wait(writer: Writer, events: Events, namespace: str, name: str, messag
     subject, before = subject_of(raw), raw.get("status") or {}
     was_waiting = before.get("summary") == SUMMARY
     since = before["conditions"][0]["lastTransitionTime"] if was_waiting else utc_now()
-    if (status := _waiting(subject, message, since).brief()) != before:
-        try:
-            await writer.replace_status({**raw, "status": status})
-        except ApiError as error:
-            if not (error.is_conflict or error.is_missing):
-                raise
-            return
+    status = _waiting(subject, message, since).brief()
+    if status != before and not await writer.replace_status(raw, status):
+        return
     if not was_waiting:
         # The commands may not fit into an Event.
         command = f"kubectl describe dwcp {name} -n {namespace}"
         note = f"{message.partition('. ')[0]}. To see your options: `{command}`"
-        await events.post(subject, EventReason.RETAINED_VOLUMES, note, kind="Warning")
+        await events.post(raw, EventReason.RETAINED_VOLUMES, note, kind="Warning")
     if subject.cluster.paused:
         return
     pods = await writer.api.list(POD, namespace, subject.selector)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from dwcp_operator.errors import ActionError
-from dwcp_operator.kube.api import ApiError, Kind, KubeApi, kind_of
+from dwcp_operator.kube.api import ApiError, KubeApi, kind_of
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.resources import with_advice
 from dwcp_operator.kube.snapshot import Key, Snapshot, is_ours
@@ -28,7 +28,7 @@ class Writer:
     """Calls `require` before each write. It raises if this process has lost the lease."""
 
     def __init__(self, api: KubeApi, require: Callable[[], None]) -> None:
-        self.api = self._api = api
+        self.api = api
         self._require = require
         self._applied: dict[Key, tuple[str, str]] = {}
 
@@ -36,7 +36,7 @@ class Writer:
         """Create an object. Raises ApiError, and TakenError when its name is in use."""
         self._require()
         try:
-            return await self._api.create(body)
+            return await self.api.create(body)
         except ApiError as error:
             if error.reason == "AlreadyExists":
                 raise TakenError(body["kind"], body["metadata"]["name"]) from None
@@ -62,22 +62,22 @@ class Writer:
         wanted = hashlib.sha256(json.dumps(body, sort_keys=True).encode()).hexdigest()
         if existing is None:
             # Server-side apply with force would take over an object of somebody else.
-            existing = await self._api.get(kind, snapshot.subject.namespace, name)
+            existing = await self.api.get(kind, snapshot.subject.namespace, name)
             if existing is not None and not is_ours(snapshot.subject, existing):
                 raise TakenError(kind.kind, name)
         elif self._applied.get(key) == (wanted, existing["metadata"]["resourceVersion"]):
             return existing
         self._require()
         try:
-            applied = await self._api.apply(body)
+            applied = await self.api.apply(body)
         except ApiError as error:
             if not error.is_invalid or existing is None or "spec" not in body:
                 raise
             # Somebody added a field that excludes ours, such as another port with the same name.
             self._require()
-            await self._api.replace_spec(existing, body["spec"])
+            await self.api.replace_spec(existing, body["spec"])
             self._require()
-            applied = await self._api.apply(body)
+            applied = await self.api.apply(body)
         self._applied[key] = (wanted, applied["metadata"]["resourceVersion"])
         return applied
 
@@ -91,12 +91,12 @@ class Writer:
     async def merge(self, existing: Mapping[str, Any], patch: Object) -> Object:
         """Change an object that was read, and return it. Raises ApiError."""
         self._require()
-        return await self._api.merge(existing, patch)
+        return await self.api.merge(existing, patch)
 
     async def delete(self, existing: Mapping[str, Any]) -> None:
         """Remove exactly the object that was read. Raises ApiError."""
         self._require()
-        await self._api.delete(existing)
+        await self.api.delete(existing)
 
     async def evict(self, pod: Mapping[str, Any]) -> None:
         """Remove exactly the Pod that was read, as its disruption budget allows.
@@ -104,17 +104,14 @@ class Writer:
         Raises ApiError, with status 429 when the budget does not.
         """
         self._require()
-        await self._api.evict(pod)
+        await self.api.evict(pod)
 
-    async def dry_run(self, body: Object) -> None:
-        """Validate an object with a dry run on the API server. Raises ApiError."""
-        await self._api.create(body, dry_run=True)
-
-    async def serves(self, kind: Kind) -> bool:
-        """Whether the API server knows the kind. Raises ApiError."""
-        return await self._api.serves(kind)
-
-    async def replace_status(self, body: Object) -> Object:
-        """Write the status of a resource that was read. Raises ApiError."""
+    async def replace_status(self, raw: Object, status: Object) -> Object | None:
+        """Write a resource's status. None if it has changed since it was read. Raises ApiError."""
         self._require()
-        return await self._api.replace(body, "status")
+        try:
+            return await self.api.replace({**raw, "status": status}, "status")
+        except ApiError as error:
+            if error.is_conflict or error.is_missing:
+                return None
+            raise

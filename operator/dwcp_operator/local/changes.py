@@ -47,7 +47,7 @@ def read(layout: Layout) -> Resource:
     """The stored manifest, with the supervisor's last status."""
     # The manifest comes first: a name that it no longer lists as leaving is not in a later status.
     cluster = open_layout(layout.root)[2].model_copy(update={"status": read_status(layout)})
-    return Resource(cluster.model_dump(mode="json", by_alias=True, exclude_none=True))
+    return Resource(cluster.manifest())
 
 
 def save(layout: Layout, change: Change, generation: int | None = None) -> Resource:

@@ -8,7 +8,7 @@ from pydantic import Field, model_validator
 
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.backup_store import ONE_STORE, BackupStore
-from dwcp_operator.resource.cluster import Metadata
+from dwcp_operator.resource.cluster import Condition, Metadata
 from dwcp_operator.resource.fields import DURATION, Label, Model, Time, checked, refuse
 
 KIND: Final = "DWCPBackup"
@@ -59,21 +59,11 @@ class BackupSpec(BackupStore):
         return None if self.every is None else rules.duration_ms(self.every)
 
 
-class BackupCondition(Model):
+class BackupCondition(Condition):
     """Complete says whether the last attempt produced a valid backup."""
 
-    type: Literal["Complete", "Ready", "Stalled"]
+    type: Literal["Complete", "Ready", "Stalled"]  # type: ignore[assignment]
     """The condition."""
-    status: Literal["True", "False", "Unknown"]
-    """Whether the condition is true."""
-    reason: Annotated[str, Field(max_length=128)]
-    """The reason, as one word."""
-    message: Annotated[str, Field(max_length=4096)]
-    """The reason in a sentence, and what to do."""
-    observed_generation: int
-    """The generation of the spec for which this is valid."""
-    last_transition_time: Time
-    """When the condition last changed."""
 
 
 class BackupTaken(Model):
@@ -114,10 +104,6 @@ class BackupStatus(Model):
     """When the last attempt ended."""
     conditions: Annotated[tuple[BackupCondition, ...], Field(strict=False)] = ()
     """Complete, and Ready and Stalled for Flux, Argo CD and `kubectl wait`."""
-
-    def manifest(self) -> dict[str, object]:
-        """The status as in the resource: camelCase, absent fields left out."""
-        return self.model_dump(mode="json", by_alias=True, exclude_none=True)
 
 
 class DWCPBackup(Model):

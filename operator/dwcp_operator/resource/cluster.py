@@ -367,10 +367,6 @@ class ClusterSpec(Model):
         """The backup to begin from, if any."""
         return None if self.bootstrap is None else self.bootstrap.backup
 
-    def manifest(self) -> dict[str, object]:
-        """The spec as in a manifest: camelCase, defaults filled in, absent fields left out."""
-        return self.model_dump(mode="json", by_alias=True, exclude_none=True)
-
 
 class Condition(Model):
     """A Kubernetes condition that describes one aspect of the cluster's state."""
@@ -560,10 +556,6 @@ class ClusterStatus(Model):
     def ready_replicas(self) -> int:
         """The number of ready members."""
         return sum(member.ready for member in self.members)
-
-    def manifest(self) -> dict[str, Any]:
-        """The whole status: camelCase, absent fields left out."""
-        return self.model_dump(mode="json", by_alias=True, exclude_none=True)
 
     def brief(self) -> dict[str, Any]:
         """The status as Kubernetes stores it: what users act on, and what the operator reads back.

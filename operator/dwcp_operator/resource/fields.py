@@ -45,6 +45,10 @@ class Model(BaseModel):
         use_attribute_docstrings=True,
     )
 
+    def manifest(self) -> dict[str, Any]:
+        """The fields as in a manifest: camelCase, defaults filled in, absent fields left out."""
+        return self.model_dump(mode="json", by_alias=True, exclude_none=True)
+
 
 def checked(problem: Callable[[str], str | None]) -> WrapValidator:
     """A validator that refuses a value with the message that `problem` returns."""

@@ -8,13 +8,10 @@ from typing import get_args
 from dwcp.wire.records import Mode
 from dwcp.wire.status import CLOCK_SKEW_S, DiskView, StoreView
 from dwcp_operator.plan.observation import MemberObserved
-from dwcp_operator.resource.access import AccessStatus
 from dwcp_operator.resource.cluster import (
     ClusterStatus,
-    MembershipStatus,
     MemberStatus,
     Role,
-    UpgradeStatus,
 )
 from dwcp_operator.resource.store import DiskStatus, StoreStatus
 from dwcp_operator.status.conditions import Reason, Situation, conditions, summary, with_history
@@ -38,12 +35,9 @@ def cluster_status(
     cluster_id: str | None,
     before: ClusterStatus | None,
     now: str,
-    upgrade: UpgradeStatus | None = None,
-    membership: MembershipStatus | None = None,
-    access: tuple[AccessStatus, ...] = (),
     failing: Mapping[str, str] | None = None,
 ) -> ClusterStatus:
-    """The whole status, except for platform-specific fields.
+    """The part of the status that follows from an observation.
 
     `before` is the last one, `now` the time (RFC 3339); `failing` says since when members fail.
     """
@@ -70,9 +64,6 @@ def cluster_status(
         cluster_id=cluster_id,
         genesis_hash=genesis.hash.hex() if genesis is not None else None,
         store=None if agreed.store is None else _store(agreed.store),
-        membership=membership,
-        upgrade=upgrade,
-        access=access,
         members=members,
         conditions=conditions(seen, generation, before.conditions if before else (), now),
     )
