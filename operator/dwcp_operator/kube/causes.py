@@ -57,13 +57,13 @@ async def read_causes(api: KubeApi, snapshot: Snapshot, *, gateways: bool) -> di
 async def cause_of(api: KubeApi, pod: Object, claim: Object | None = None) -> Cause | None:
     """Why the Pod is not ready. None if it is, or may just need more time. `claim` is its data."""
     status = pod.get("status", {})
-    if "deletionTimestamp" in pod["metadata"] or _condition(pod, "Ready").get("status") == "True":
+    if "deletionTimestamp" in pod["metadata"] or condition_of(pod, "Ready").get("status") == "True":
         return None
     if (cause := next(_of_containers(pod), None)) is not None:
         return cause
     if status.get("phase") != "Pending":
         return None
-    scheduled = _condition(pod, "PodScheduled")
+    scheduled = condition_of(pod, "PodScheduled")
     refusal = scheduled.get("message", "") if scheduled.get("status") == "False" else ""
     if not refusal and age_s(pod) < PENDING_S_MIN:
         return None
@@ -74,7 +74,7 @@ async def cause_of(api: KubeApi, pod: Object, claim: Object | None = None) -> Ca
     if refusal:
         detail = _detail(refusal.partition(" preemption:")[0])
         return Cause(CauseReason.UNSCHEDULABLE, f"no node can run the Pod: {detail}")
-    if _condition(pod, "PodReadyToStartContainers").get("status") == "True":
+    if condition_of(pod, "PodReadyToStartContainers").get("status") == "True":
         return None  # its volumes are mounted, whatever happened before
     warning = await _last_warning(api, pod)
     if warning.get("reason") in _MOUNT:
@@ -161,8 +161,9 @@ async def _last_warning(api: KubeApi, resource: Object) -> Object:
     return max(events, key=lambda e: e.get("lastTimestamp") or e.get("eventTime") or "", default={})
 
 
-def _condition(pod: Object, kind: str) -> Object:
-    conditions: list[Object] = pod.get("status", {}).get("conditions") or []
+def condition_of(resource: Object, kind: str) -> Object:
+    """A condition of a Pod or a claim. Empty if it has none."""
+    conditions: list[Object] = resource.get("status", {}).get("conditions") or []
     return next((c for c in conditions if c["type"] == kind), {})
 
 

@@ -6,18 +6,17 @@ import re
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from datetime import datetime
-from enum import StrEnum
 
 from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.kube.admission import Admission
-from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, SECRET, SERVICE, ApiError, Kind
+from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, SECRET, SERVICE, ApiError
 from dwcp_operator.kube.certificate_authority import Authority, authority, renewed, utc
 from dwcp_operator.kube.credentials import given_secret, secret_in
 from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.lost_secrets import TLS_KEYS, is_being_issued
 from dwcp_operator.kube.objects import gateway as build
 from dwcp_operator.kube.objects import secrets
-from dwcp_operator.kube.objects.names import Object, Subject
+from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.objects.resources import with_advice
 from dwcp_operator.kube.snapshot import Snapshot
@@ -30,42 +29,6 @@ from dwcp_operator.secret_store import (
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.event_reasons import EventKind, EventReason
 from dwcp_runtime.addresses import join_address
-
-
-class Part(StrEnum):
-    """The parts of the gateways, in order of creation."""
-
-    AUTHORITY = "Authority"
-    CERTIFICATES = "Certificates"
-    SERVICE = "Service"
-    DEPLOYMENT = "Deployment"
-    BUDGET = "PodDisruptionBudget"
-
-
-def places(subject: Subject, part: Part) -> tuple[tuple[Kind, str], ...]:
-    """The objects of a part."""
-    name = subject.gateway_name
-    match part:
-        case Part.AUTHORITY:
-            return ((SECRET, subject.gateway_secret("ca")),)
-        case Part.CERTIFICATES:
-            return tuple((SECRET, subject.gateway_secret(what)) for what in ("tls", "client"))
-        case Part.SERVICE:
-            return ((SERVICE, name),)
-        case Part.DEPLOYMENT:
-            return ((DEPLOYMENT, name),)
-        case Part.BUDGET:
-            return ((BUDGET, name),)
-
-
-def wanted_parts(asked: Gateway | None) -> frozenset[Part]:
-    """The parts that the resource asks for."""
-    if asked is None:
-        return frozenset()
-    parts = {Part.SERVICE, Part.DEPLOYMENT}
-    parts |= {Part.AUTHORITY, Part.CERTIFICATES} if asked.tls.secret_name is None else set()
-    parts |= {Part.BUDGET} if asked.replicas > 1 else set()
-    return frozenset(parts)
 
 
 def gateway_status(snapshot: Snapshot) -> GatewayStatus | None:
@@ -142,44 +105,37 @@ class Gateways:
             message = f"not all gateways are ready: see {logs}"
             yield Concern(EventReason.GATEWAYS_NOT_READY, "Gateways not ready", message)
 
-    def actions(self, snapshot: Snapshot, *, published: bool) -> Iterator[Awaitable[None]]:
+    def actions(self, snapshot: Snapshot, *, published: bool) -> Iterator[Awaitable[object]]:
         """The pending actions. Each may raise ActionError.
 
         Parts are removed in reverse order. Before the genesis is published none is created: a
         gateway could only wait.
         """
-        parts = wanted_parts(snapshot.subject.cluster.spec.gateway)
-        for part in Part:
-            if published and part in parts:
-                yield self._ensure(snapshot, part)
-        for part in reversed(Part):
-            there = any(snapshot.find(*place) for place in places(snapshot.subject, part))
-            if there and part not in parts:
-                yield self._remove(snapshot, part)
+        subject, asked = snapshot.subject, snapshot.subject.cluster.spec.gateway
+        has_authority = asked is not None and asked.tls.secret_name is None
+        has_budget = asked is not None and asked.replicas > 1
+        if asked is not None and published:
+            if has_authority:
+                yield self._authority(snapshot)
+                yield self._certificates(snapshot, asked)
+            yield self._service(snapshot, asked)
+            yield self._deployment(snapshot, asked)
+            if has_budget:
+                budget = build.disruption_budget(subject, asked.replicas)
+                yield self._writer.ensure(snapshot, budget)
+        own_secrets = map(subject.gateway_secret, ("tls", "client", "ca"))
+        for kind, name, is_wanted in (
+            (BUDGET, subject.gateway_name, has_budget),
+            (DEPLOYMENT, subject.gateway_name, asked is not None),
+            (SERVICE, subject.gateway_name, asked is not None),
+            *((SECRET, secret, has_authority) for secret in own_secrets),
+        ):
+            if not is_wanted and (existing := snapshot.find(kind, name)):
+                yield self._remove(snapshot, existing)
 
-    async def _ensure(self, snapshot: Snapshot, part: Part) -> None:
-        subject = snapshot.subject
-        asked = subject.cluster.spec.gateway
-        assert asked is not None, "gateways are asked for"
-        match part:
-            case Part.AUTHORITY:
-                await self._authority(snapshot)
-            case Part.CERTIFICATES:
-                await self._certificates(snapshot, asked)
-            case Part.SERVICE:
-                await self._service(snapshot, asked)
-            case Part.DEPLOYMENT:
-                await self._deployment(snapshot, asked)
-            case Part.BUDGET:
-                await self._writer.ensure(
-                    snapshot, build.disruption_budget(subject, asked.replicas)
-                )
-
-    async def _remove(self, snapshot: Snapshot, part: Part) -> None:
-        for kind, name in places(snapshot.subject, part):
-            if (existing := snapshot.find(kind, name)) is not None:
-                await self._writer.delete(existing)
-        if part is Part.DEPLOYMENT:
+    async def _remove(self, snapshot: Snapshot, existing: Object) -> None:
+        await self._writer.delete(existing)
+        if existing["kind"] == DEPLOYMENT.kind:
             note = "the gateways are removed: spec.gateway does not ask for them"
             await self._events.post(snapshot.raw, EventReason.GATEWAY_REMOVED, note)
 
@@ -249,14 +205,8 @@ class Gateways:
             return
         subject = snapshot.subject
         user, *_ = build.clients(subject, asked)
-        for what, name, hosts in (
-            (
-                "tls",
-                subject.gateway_name,
-                (*build.names(subject, asked), *_load_balancer(snapshot)),
-            ),
-            ("client", user, ()),
-        ):
+        own = (*build.names(subject, asked), *_load_balancer(snapshot))
+        for what, name, hosts in (("tls", subject.gateway_name, own), ("client", user, ())):
             secret = subject.gateway_secret(what)
             existing = snapshot.find(SECRET, secret)
             data = None if existing is None else secrets.data_of(existing)

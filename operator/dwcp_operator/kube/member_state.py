@@ -8,10 +8,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import Any, Final, TypedDict
+from typing import Any, Final
 
 from dwcp_operator.kube import sites
 from dwcp_operator.kube.api import CLAIM, POD
+from dwcp_operator.kube.causes import condition_of
+from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.pod import SPEC_HASH, has_first_secrets
 from dwcp_operator.kube.objects.storage import blank_generation
 from dwcp_operator.kube.snapshot import Snapshot
@@ -144,82 +146,51 @@ def member_state(snapshot: Snapshot, name: str, ages: Ages, *, begun: bool) -> M
         endpoint=sites.client_url(snapshot, name),
         attempts=1 if must_wait else 0,
         cause=snapshot.causes.get(name),
-        evicted=is_terminating(pod) and _is_evicted(pod or {}),
-        **_of_pod(pod, age_ms, running=running),
-        **_of_claim(claim, pod, age_ms, snapshot.subject.cluster.spec.storage.size),
     )
+    member = _with_pod(member, pod or {}, age_ms)
+    size = snapshot.subject.cluster.spec.storage.size
+    member = _with_claim(member, claim or {}, pod or {}, age_ms, size)
     is_outdated = pod is not None and not begun and not has_first_secrets(snapshot.subject, pod)
     must_restart = is_outdated or sites.must_restart(snapshot, name)
     return replace(member, revision="unknown") if must_restart else member
 
 
-def _is_evicted(pod: Mapping[str, Any]) -> bool:
-    return (_condition(pod, "DisruptionTarget") or {}).get("reason") == "EvictionByEvictionAPI"
+def _with_pod(member: MemberObserved, pod: Object, age_ms: _Age) -> MemberObserved:
+    """Add the state of the member's Pod. A terminating Pod does not count as running."""
+    metadata, ready = pod.get("metadata", {}), condition_of(pod, "Ready")
+    if not member.running:
+        deleted, why = metadata.get("deletionTimestamp"), condition_of(pod, "DisruptionTarget")
+        evicted = deleted is not None and why.get("reason") == "EvictionByEvictionAPI"
+        return replace(member, unready_for_ms=age_ms("pod", deleted), evicted=evicted)
+    # A Pod whose annotation was removed must still take part in updates.
+    revision = metadata.get("annotations", {}).get(SPEC_HASH) or "unknown"
+    since_ms = age_ms("pod", ready.get("lastTransitionTime") or metadata.get("creationTimestamp"))
+    if ready.get("status") == "True":
+        return replace(member, revision=revision, serving=True, steady_for_ms=since_ms)
+    return replace(member, revision=revision, unready_for_ms=since_ms)
 
 
-class _OfPod(TypedDict):
-    revision: str
-    serving: bool
-    unready_for_ms: int
-    steady_for_ms: int
-
-
-class _OfClaim(TypedDict):
-    volume_bytes: int
-    growing: bool
-    needs_restart: bool
-    storage_class: str | None
-
-
-def _of_pod(pod: Mapping[str, Any] | None, age_ms: _Age, *, running: bool) -> _OfPod:
-    """The state of a member's Pod. A terminating Pod does not count as running."""
-    metadata = (pod or {}).get("metadata", {})
-    if pod is None or not running:
-        gone_ms = age_ms("pod", metadata.get("deletionTimestamp"))
-        return {
-            "revision": "",
-            "serving": False,
-            "unready_for_ms": gone_ms,
-            "steady_for_ms": 0,
-        }
-    ready = _condition(pod, "Ready")
-    serving = ready is not None and ready["status"] == "True"
-    since = (ready or {}).get("lastTransitionTime") or metadata.get("creationTimestamp")
-    since_ms = age_ms("pod", since)
-    return {
-        # A Pod whose annotation was removed must still take part in updates.
-        "revision": metadata.get("annotations", {}).get(SPEC_HASH) or "unknown",
-        "serving": serving,
-        "unready_for_ms": 0 if serving else since_ms,
-        "steady_for_ms": since_ms if serving else 0,
-    }
-
-
-def _of_claim(
-    claim: Mapping[str, Any] | None, pod: Mapping[str, Any] | None, age_ms: _Age, size: str
-) -> _OfClaim:
-    """A volume's requested size, whether it has that size, and whether it needs a restart."""
-    asked = _storage((claim or {}).get("spec", {}).get("resources", {}).get("requests"))
-    holds = _storage((claim or {}).get("status", {}).get("capacity"))
+def _with_claim(
+    member: MemberObserved, claim: Object, pod: Object, age_ms: _Age, size: str
+) -> MemberObserved:
+    """Add a volume's requested size, whether it has that size, and whether it needs a restart."""
+    asked = _storage(claim.get("spec", {}).get("resources", {}).get("requests"))
+    holds = _storage(claim.get("status", {}).get("capacity"))
     if 0 < holds < asked > (size_bytes(size) or 0):
         asked = holds  # the user has taken back an increase that did not happen
-    pending = _condition(claim or {}, "FileSystemResizePending")
-    created_ms = age_ms("created", (pod or {}).get("metadata", {}).get("creationTimestamp"))
-    waits = pending is not None and pending["status"] == "True"
-    waited_ms = age_ms("pending", (pending or {}).get("lastTransitionTime"))
-    return {
-        "volume_bytes": asked,
-        "growing": 0 < holds < asked,
-        "storage_class": (claim or {}).get("spec", {}).get("storageClassName"),
+    pending = condition_of(claim, "FileSystemResizePending")
+    created_ms = age_ms("created", pod.get("metadata", {}).get("creationTimestamp"))
+    waits = pending.get("status") == "True"
+    waited_ms = age_ms("pending", pending.get("lastTransitionTime"))
+    return replace(
+        member,
+        volume_bytes=asked,
+        growing=0 < holds < asked,
+        storage_class=claim.get("spec", {}).get("storageClassName"),
         # A Pod created after the volume began to wait counts as the required restart.
-        "needs_restart": waits and GROWS_ONLINE_MS <= waited_ms < created_ms,
-    }
+        needs_restart=waits and GROWS_ONLINE_MS <= waited_ms < created_ms,
+    )
 
 
 def _storage(amounts: Mapping[str, Any] | None) -> int:
     return size_bytes(str((amounts or {}).get("storage", ""))) or 0
-
-
-def _condition(resource: Mapping[str, Any], kind: str) -> Mapping[str, Any] | None:
-    conditions: list[Mapping[str, Any]] = resource.get("status", {}).get("conditions") or []
-    return next((c for c in conditions if c["type"] == kind), None)

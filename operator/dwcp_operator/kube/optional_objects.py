@@ -40,7 +40,7 @@ class OptionalObjects:
         self._events = events
         self._absent: dict[Kind, float] = {}
 
-    def actions(self, snapshot: Snapshot) -> Iterator[Awaitable[None]]:
+    def actions(self, snapshot: Snapshot) -> Iterator[Awaitable[object]]:
         """The pending actions. Each may raise ApiError or TakenError."""
         subject = snapshot.subject
         asked = extra_objects(subject, only_asked=True)

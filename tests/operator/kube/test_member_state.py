@@ -6,8 +6,10 @@ import time
 
 import pytest
 
-from dwcp_operator.kube.member_state import Ages, _of_pod
+from dwcp_operator.kube.member_state import Ages, member_state
+from dwcp_operator.kube.snapshot import Snapshot
 from support.kube.apiserver import now
+from support.kube.subjects import resource, subject
 
 DAY_S = 86_400
 
@@ -29,4 +31,5 @@ def test_a_new_timestamp_is_new_whatever_its_clock_says(skew_s: int) -> None:
 
 def test_a_running_pod_without_its_annotation_counts_as_outdated() -> None:
     """The planner does not restart a member whose revision is empty."""
-    assert _of_pod({"metadata": {}}, lambda *_: 0, running=True)["revision"] == "unknown"
+    snapshot = Snapshot(subject(), resource(), {("Pod", "demo-0"): {"metadata": {}}}, frozenset())
+    assert member_state(snapshot, "demo-0", Ages(), begun=True).revision == "unknown"
