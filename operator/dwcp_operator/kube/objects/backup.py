@@ -6,7 +6,7 @@ import base64
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from dwcp_operator.kube.objects import restore_keys
 from dwcp_operator.kube.objects.names import (
@@ -21,12 +21,18 @@ from dwcp_operator.kube.objects.names import (
     manifest,
 )
 from dwcp_operator.kube.objects.network import ingress_policy
-from dwcp_operator.kube.objects.pod import SPEC_HASH, PodSettings
+from dwcp_operator.kube.objects.pod import (
+    SPEC_HASH,
+    PodSettings,
+    claim_volume,
+    mount,
+    secret_volume,
+)
 from dwcp_operator.kube.objects.probes import startup
 from dwcp_operator.kube.objects.resources import of_job
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource.backup_store import S3, BackupStore
-from dwcp_operator.resource.backups import KIND, DWCPBackup, FromVolume
+from dwcp_operator.resource.backups import KIND, DWCPBackup
 from dwcp_operator.resource.template import with_overrides
 
 BACKUP_LABEL: Final = "dwcp.dev/backup"
@@ -94,20 +100,16 @@ def backup_pod(attempt: Attempt, subject: Subject, settings: PodSettings) -> Obj
     items = [{"key": name, "path": name} for name in (GENESIS, AUTHORITY, EPOCHS)]
     # ca.crt exists only if spec.tls names a Secret, and epochs only after the first one
     genesis = {"secretName": client_secret, "items": items, "optional": True}
-    volumes: list[Object] = [
-        {"name": "genesis", "secret": genesis},
-        {"name": "permit", "secret": {"secretName": attempt.name, "defaultMode": 0o440}},
-    ]
-    mounts = [
-        {"name": "genesis", "mountPath": _CLIENT, "readOnly": True},
-        {"name": "permit", "mountPath": _PERMIT, "readOnly": True},
-    ]
-    body = _pod(subject, attempt.metadata(), arguments, volumes, mounts, settings)
-    _add_store(body, spec, read_only=False)
+    body = _pod(subject, attempt.metadata(), arguments, settings)
+    mount(body, {"name": "genesis", "secret": genesis}, _CLIENT)
+    mount(body, secret_volume("permit", attempt.name), _PERMIT)
+    _add_store(body, spec, writes=True)
     deadline_s = DEADLINE_S + subject.cluster.spec.quota_bytes // _BYTES_PER_S
     body["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
-    if spec.from_volume is not None:
-        _add_member_volume(body, subject, spec.from_volume)
+    if (source := spec.from_volume) is not None:
+        claim, path = subject.claim(source.member), f"{_MEMBERS}/{source.member}"
+        until = [] if source.until is None else ["--until", str(source.until)]
+        mount(body, claim_volume("member", claim), path, "--volumes", path, *until)
     return _as_job(body, subject)
 
 
@@ -120,17 +122,6 @@ def _as_job(pod: Object, subject: Subject) -> Object:
     return with_overrides(pod, subject.cluster.spec.job_pod_template)
 
 
-def _add_member_volume(pod: Object, subject: Subject, source: FromVolume) -> None:
-    (container,) = pod["spec"]["containers"]
-    claim = {"claimName": subject.claim(source.member)}  # see _add_store
-    pod["spec"]["volumes"].append({"name": "member", "persistentVolumeClaim": claim})
-    path = f"{_MEMBERS}/{source.member}"
-    container["volumeMounts"].append({"name": "member", "mountPath": path, "readOnly": True})
-    container["args"] += ["--volumes", path]
-    if source.until is not None:
-        container["args"] += ["--until", str(source.until)]
-
-
 def server_metadata(subject: Subject, name: str) -> Object:
     """The metadata of the restore Pod or a reader. They are no members, and lack their label."""
     labels = {READER_LABEL: subject.name, "app.kubernetes.io/part-of": "dwcp"}
@@ -141,8 +132,7 @@ def server_metadata(subject: Subject, name: str) -> Object:
 def reader_pod(subject: Subject, claim: str, settings: PodSettings) -> Object:
     """The Pod that serves an old member's volume as a backup, only to the restore Pod."""
     body = _server(subject, subject.reader(claim), [_VOLUME], restore_keys.MEMBER, settings)
-    # Not validated, because users may not name another cluster's claim.
-    _add_store(body, BackupStore.model_construct(claim=claim), read_only=True)
+    mount(body, claim_volume("backup", claim), _VOLUME)
     return _as_job(body, subject)
 
 
@@ -164,7 +154,7 @@ def restore_pod(
     body = _server(subject, subject.restore_name, arguments, restore_keys.SERVER, settings)
     body["metadata"]["annotations"] = {SPEC_HASH: restore_hash(subject)}
     if source:
-        _add_store(body, source, read_only=True)
+        _add_store(body, source)
     return _as_job(body, subject)
 
 
@@ -174,8 +164,8 @@ def _server(
     """A Pod that runs `dwcp backup serve`."""
     arguments = ["backup", "serve", *arguments, "--listen", f":{SERVE_PORT}"]
     arguments += [f"--origin-port={ORIGIN_PORT}", "--tls", restore_keys.DIRECTORY]
-    keys, mount = restore_keys.volume(subject, side), restore_keys.mount()
-    body = _pod(subject, server_metadata(subject, name), arguments, [keys], [mount], settings)
+    body = _pod(subject, server_metadata(subject, name), arguments, settings)
+    mount(body, restore_keys.volume(subject, side), restore_keys.DIRECTORY)
     container = body["spec"]["containers"][0]
     container["ports"] = [{"name": "serve", "containerPort": SERVE_PORT}]
     container["startupProbe"] = startup(f"tcp://localhost:{ORIGIN_PORT}")
@@ -217,26 +207,16 @@ def _location(store: BackupStore) -> str:
     return _VOLUME if store.s3 is None else store.s3.url.rstrip("/")
 
 
-def _add_store(pod: Object, store: BackupStore, *, read_only: bool) -> None:
+def _add_store(pod: Object, store: BackupStore, *, writes: bool = False) -> None:
     """Give a Pod access to the backups and their key."""
-    (container,) = pod["spec"]["containers"]
-
-    def mount(name: str, path: str, volume: Object, *, read_only: bool) -> None:
-        pod["spec"]["volumes"].append({"name": name, **volume})
-        container["volumeMounts"].append({"name": name, "mountPath": path, "readOnly": read_only})
-
     if store.s3 is None:
-        # Only the mount is read-only. The kubelet applies no fsGroup to a read-only claim, so files
-        # that another user id has written would be unreadable. Nor could it replay a journal.
-        claim = {"claimName": store.claim}
-        mount("backup", _VOLUME, {"persistentVolumeClaim": claim}, read_only=read_only)
+        mount(pod, claim_volume("backup", store.claim or ""), _VOLUME, writes=writes)
     else:
-        container["env"] += _s3_environment(store.s3)
+        pod["spec"]["containers"][0]["env"] += _s3_environment(store.s3)
     if store.key_secret_name is not None:
-        items = [{"key": "backup.key", "path": "backup.key"}]
-        secret = {"secretName": store.key_secret_name, "items": items, "defaultMode": 0o440}
-        mount("key", _KEY, {"secret": secret}, read_only=True)
-        container["args"] += ["--key-file", f"{_KEY}/backup.key"]
+        key = secret_volume("key", store.key_secret_name)
+        key["secret"]["items"] = [{"key": "backup.key", "path": "backup.key"}]
+        mount(pod, key, _KEY, "--key-file", f"{_KEY}/backup.key")
 
 
 def _s3_environment(s3: S3) -> list[Object]:
@@ -255,14 +235,7 @@ def _s3_environment(s3: S3) -> list[Object]:
     return variables
 
 
-def _pod(
-    subject: Subject,
-    metadata: Object,
-    arguments: list[str],
-    volumes: list[Object],
-    mounts: list[Any],
-    settings: PodSettings,
-) -> Object:
+def _pod(subject: Subject, metadata: Object, arguments: list[str], settings: PodSettings) -> Object:
     """A Pod that runs the command line, without any rights."""
     container: Object = {
         "name": CONTAINER,
@@ -271,12 +244,12 @@ def _pod(
         "args": arguments,
         "resources": of_job(subject.cluster.spec.resources),
         "env": [{"name": "TMPDIR", "value": _SCRATCH}],
-        "volumeMounts": [*mounts, {"name": "scratch", "mountPath": _SCRATCH}],
+        "volumeMounts": [{"name": "scratch", "mountPath": _SCRATCH}],
     }
     spec = {
         "terminationGracePeriodSeconds": 2,
         **settings.pod_fields(subject),
         "containers": [container],
-        "volumes": [*volumes, {"name": "scratch", "emptyDir": {}}],
+        "volumes": [{"name": "scratch", "emptyDir": {}}],
     }
     return manifest("v1", "Pod", metadata, spec=spec)

@@ -13,9 +13,11 @@ from typing import Final
 from dwcp_operator.kube.objects.disruption import budget
 from dwcp_operator.kube.objects.names import ALL_FAMILIES, Object, Subject, manifest
 from dwcp_operator.kube.objects.pod import (
+    TLS_DIRECTORY,
     PodSettings,
     anti_affinity,
     environment,
+    mount,
     secret_volume,
 )
 from dwcp_operator.kube.objects.probes import probes
@@ -33,8 +35,7 @@ CONTAINER: Final = "gateway"
 GRACE_PERIOD_S: Final = 15
 
 _DATA: Final = "/etc/dwcp"
-_TLS_DIRECTORY: Final = "/run/dwcp-tls"
-_USERS: Final = {"name": "users", "mountPath": "/run/dwcp-users", "readOnly": True}
+_USERS: Final = "/run/dwcp-users"
 
 
 def names(subject: Subject, wanted: Gateway) -> tuple[str, ...]:
@@ -103,6 +104,12 @@ def deployment(
     if annotations:
         metadata["annotations"] = {**annotations}
     template = {"metadata": metadata, "spec": _pod(subject, wanted, settings)}
+    certificate = wanted.tls.secret_name or subject.gateway_secret("tls")
+    mount(template, _data(subject, wanted), _DATA)
+    mount(template, secret_volume("tls", certificate), TLS_DIRECTORY)
+    if wanted.users is not None:
+        users = secret_volume("users", wanted.users.secret_name)
+        mount(template, users, _USERS, "--users", f"{_USERS}/users")
     spec = {
         "replicas": 0 if subject.cluster.spec.hibernate else wanted.replicas,
         "selector": {"matchLabels": selector(subject)},
@@ -120,11 +127,6 @@ def _pod(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
         **settings.pod_fields(subject),
         "affinity": anti_affinity({"matchLabels": selector(subject)}),
         "containers": [_container(subject, wanted, settings)],
-        "volumes": [
-            _data(subject, wanted),
-            secret_volume("tls", tls_secret(subject, wanted)),
-            *([] if wanted.users is None else [secret_volume("users", wanted.users.secret_name)]),
-        ],
     }
 
 
@@ -138,11 +140,6 @@ def _data(subject: Subject, wanted: Gateway) -> Object:
         items = [{"key": CLIENT_KEY, "path": f"clients/{name}.key"}]
         sources.append({"secret": {"name": subject.client_secret(name), "items": items}})
     return {"name": "data", "projected": {"defaultMode": 0o440, "sources": sources}}
-
-
-def tls_secret(subject: Subject, wanted: Gateway) -> str:
-    """The Secret with the gateways' certificate, from the user or from the operator."""
-    return wanted.tls.secret_name or subject.gateway_secret("tls")
 
 
 def clients(subject: Subject, wanted: Gateway) -> tuple[str, ...]:
@@ -166,11 +163,6 @@ def _container(subject: Subject, wanted: Gateway, settings: PodSettings) -> Obje
         ],
         "resources": with_defaults(wanted.resources, GATEWAY_REQUESTS),
         **probes("probes", PROBES_PORT, "/livez"),
-        "volumeMounts": [
-            {"name": "data", "mountPath": _DATA, "readOnly": True},
-            {"name": "tls", "mountPath": _TLS_DIRECTORY, "readOnly": True},
-            *([] if wanted.users is None else [_USERS]),
-        ],
     }
 
 
@@ -181,13 +173,11 @@ def _arguments(subject: Subject, wanted: Gateway) -> list[str]:
         *("--probes", f":{PROBES_PORT}"),
         *("--advertise", endpoint(subject)),
         "--advertise-dialed",  # the Service's name is of no use to clients outside Kubernetes
-        *("--tls-certificate", f"{_TLS_DIRECTORY}/{CERTIFICATE}"),
-        *("--tls-key", f"{_TLS_DIRECTORY}/{PRIVATE_KEY}"),
+        *("--tls-certificate", f"{TLS_DIRECTORY}/{CERTIFICATE}"),
+        *("--tls-key", f"{TLS_DIRECTORY}/{PRIVATE_KEY}"),
     ]
     if wanted.watch_progress_notify_interval is not None:
         arguments += ["--watch-progress-notify-interval", wanted.watch_progress_notify_interval]
     if not wanted.anonymous:
-        arguments += ["--tls-client-authority", f"{_TLS_DIRECTORY}/{AUTHORITY}"]
-    if wanted.users is not None:
-        arguments += ["--users", f"{_USERS['mountPath']}/users"]
+        arguments += ["--tls-client-authority", f"{TLS_DIRECTORY}/{AUTHORITY}"]
     return arguments

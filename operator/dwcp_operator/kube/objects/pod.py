@@ -18,7 +18,7 @@ from dwcp_operator.kube.objects.names import (
 )
 from dwcp_operator.kube.objects.probes import probes
 from dwcp_operator.kube.objects.resources import MEMBER_REQUESTS, with_defaults
-from dwcp_operator.kube.objects.secrets import CERTIFICATE, PRIVATE_KEY
+from dwcp_operator.kube.objects.secrets import CERTIFICATE, PRIVATE_KEY, TOKEN
 from dwcp_operator.kube.objects.site import Exposure, is_local
 from dwcp_operator.resource.pods import PodTemplate, tracing_variables
 from dwcp_operator.resource.template import with_overrides
@@ -32,9 +32,8 @@ SPEC_HASH: Final = "dwcp.dev/spec-hash"
 
 _DATA: Final = "/data"
 _TOKEN_DIRECTORY: Final = "/run/dwcp"  # noqa: S105 - a path
-_TOKEN_KEY: Final = "token"  # noqa: S105 - the name of a key
 _TLS: Final = "tls"
-_TLS_DIRECTORY: Final = "/run/dwcp-tls"
+TLS_DIRECTORY: Final = "/run/dwcp-tls"
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +95,7 @@ def pod(
     metadata = subject.metadata(member, member)
     metadata["annotations"] = {SPEC_HASH: template.revision}
     metadata["annotations"] |= exposure.annotations() if exposure else {}
-    container = _container(subject, member, settings, template, exposure, with_token=with_token)
+    container = _container(subject, member, settings, template, exposure)
     voters = _voters(subject, member)
     affinity, spread = anti_affinity(voters), _spread(voters)
     if is_local(subject):  # load balancers choose nodes for a whole Service, not for each port
@@ -112,15 +111,15 @@ def pod(
         "topologySpreadConstraints": spread,
         "affinity": affinity,
         "containers": [container],
-        "volumes": _volumes(subject, member, with_token=with_token),
     }
     body = manifest("v1", "Pod", metadata, spec=spec)
+    _add_volumes(body, subject, member, with_token=with_token)
     return with_overrides(body, template.pod_template)
 
 
 def mounts_token(pod: Mapping[str, Any]) -> bool:
     """Whether this Pod mounts the member's token."""
-    return any(v.get("name") == _TOKEN_KEY for v in pod["spec"].get("volumes", ()))
+    return any(v.get("name") == TOKEN for v in pod["spec"].get("volumes", ()))
 
 
 def has_first_secrets(subject: Subject, pod: Mapping[str, Any]) -> bool:
@@ -135,6 +134,24 @@ def environment(variables: Mapping[str, str]) -> list[Object]:
     return [{"name": name, "value": value} for name, value in variables.items()]
 
 
+def mount(pod: Object, volume: Object, path: str, *arguments: str, writes: bool = False) -> None:
+    """Give a Pod's only container a volume, and the arguments that make it use the volume."""
+    (container,) = pod["spec"]["containers"]
+    mounted = {"name": volume["name"], "mountPath": path, **({} if writes else {"readOnly": True})}
+    pod["spec"].setdefault("volumes", []).append(volume)
+    container.setdefault("volumeMounts", []).append(mounted)
+    container["args"] = [*container["args"], *arguments]
+
+
+def claim_volume(name: str, claim: str) -> Object:
+    """A volume with a claim. Only its mount may be read-only.
+
+    The kubelet applies no fsGroup to a read-only claim, so files that another user id has written
+    would be unreadable. Nor could it replay a journal.
+    """
+    return {"name": name, "persistentVolumeClaim": {"claimName": claim}}
+
+
 def secret_volume(name: str, secret: str) -> Object:
     """A volume with a Secret's files, which only the Pod's user and group can read."""
     return {"name": name, "secret": {"secretName": secret, "defaultMode": 0o440}}
@@ -146,24 +163,19 @@ def _container(
     settings: PodSettings,
     template: PodTemplate,
     exposure: Exposure | None,
-    *,
-    with_token: bool,
 ) -> Object:
     ports = exposure.ports() if exposure else {"client": CLIENT_PORT, "peer": PEER_PORT}
-    mounts: list[Object] = [{"name": "data", "mountPath": _DATA}]
-    if with_token:
-        mounts.append({"name": _TOKEN_KEY, "mountPath": _TOKEN_DIRECTORY, "readOnly": True})
-    if subject.tls_secret is not None:
-        mounts.append({"name": _TLS, "mountPath": _TLS_DIRECTORY, "readOnly": True})
-    if _restores(subject, member):
-        mounts.append(restore_keys.mount())
     tracing = tracing_variables(template.tracing, f"{subject.name}-member")
     return {
         "name": CONTAINER,
         **settings.container_fields(template.image),
         "command": ["python", "-m", "dwcp_replica"],
         "args": [
-            *_arguments(subject, member, with_token=with_token),
+            *("--name", member),
+            *("--cluster", subject.name),
+            *("--namespace", subject.namespace),
+            *("--client-listen", f":{CLIENT_PORT}"),
+            *("--peer-listen", f":{PEER_PORT}"),
             *template.arguments(),
             *(exposure.arguments() if exposure else ()),
         ],
@@ -172,7 +184,6 @@ def _container(
         "ports": [{"name": name, "containerPort": port} for name, port in ports.items()],
         "resources": with_defaults(template.resources, MEMBER_REQUESTS),
         **probes(next(iter(ports)), CLIENT_PORT, "/healthz", tls=True),
-        "volumeMounts": mounts,
     }
 
 
@@ -185,40 +196,18 @@ def _copy_checks() -> list[Object]:
     return [{"name": n, "valueFrom": {"fieldRef": {"fieldPath": p}}} for n, p in fields.items()]
 
 
-def _arguments(subject: Subject, member: str, *, with_token: bool) -> list[str]:
-    arguments = [
-        *("--data", _DATA),
-        *("--name", member),
-        *("--cluster", subject.name),
-        *("--namespace", subject.namespace),
-        *("--client-listen", f":{CLIENT_PORT}"),
-        *("--peer-listen", f":{PEER_PORT}"),
-    ]
-    if _restores(subject, member):
-        arguments += ["--restore", subject.restore_url, "--restore-tls", restore_keys.DIRECTORY]
+def _add_volumes(body: Object, subject: Subject, member: str, *, with_token: bool) -> None:
+    mount(body, claim_volume("data", subject.claim(member)), _DATA, "--data", _DATA, writes=True)
     if with_token:
-        arguments += ["--token-file", f"{_TOKEN_DIRECTORY}/{_TOKEN_KEY}"]
+        token = secret_volume(TOKEN, subject.token_secret(member))
+        mount(body, token, _TOKEN_DIRECTORY, "--token-file", f"{_TOKEN_DIRECTORY}/{TOKEN}")
     if subject.tls_secret is not None:
-        arguments += ["--client-tls-certificate", f"{_TLS_DIRECTORY}/{CERTIFICATE}"]
-        arguments += ["--client-tls-key", f"{_TLS_DIRECTORY}/{PRIVATE_KEY}"]
-    return arguments
-
-
-def _restores(subject: Subject, member: str) -> bool:
-    """Whether the member may have to download the backup. Joining members ask the others."""
-    return subject.restores and member not in subject.joining
-
-
-def _volumes(subject: Subject, member: str, *, with_token: bool) -> list[Object]:
-    claim = {"claimName": subject.claim(member)}
-    volumes: list[Object] = [{"name": "data", "persistentVolumeClaim": claim}]
-    if with_token:
-        volumes.append(secret_volume(_TOKEN_KEY, subject.token_secret(member)))
-    if subject.tls_secret is not None:
-        volumes.append(secret_volume(_TLS, subject.tls_secret))
-    if _restores(subject, member):
-        volumes.append(restore_keys.volume(subject, restore_keys.MEMBER))
-    return volumes
+        options = ["--client-tls-certificate", f"{TLS_DIRECTORY}/{CERTIFICATE}"]
+        options += ["--client-tls-key", f"{TLS_DIRECTORY}/{PRIVATE_KEY}"]
+        mount(body, secret_volume(_TLS, subject.tls_secret), TLS_DIRECTORY, *options)
+    if subject.restores and member not in subject.joining:  # joining members ask the others
+        keys, path = restore_keys.volume(subject, restore_keys.MEMBER), restore_keys.DIRECTORY
+        mount(body, keys, path, "--restore", subject.restore_url, "--restore-tls", path)
 
 
 def _voters(subject: Subject, member: str) -> Object:

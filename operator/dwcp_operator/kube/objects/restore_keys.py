@@ -14,7 +14,6 @@ from dwcp_operator.kube.objects.names import Object, Subject
 SERVER: Final = "server"
 MEMBER: Final = "member"
 DIRECTORY: Final = "/run/dwcp-restore"
-_VOLUME: Final = "restore-tls"
 
 
 def volume(subject: Subject, side: str) -> Object:
@@ -26,9 +25,4 @@ def volume(subject: Subject, side: str) -> Object:
     }
     items = [{"key": key, "path": path} for path, key in files.items()]
     source = {"secretName": subject.restore_secret, "items": items, "defaultMode": 0o440}
-    return {"name": _VOLUME, "secret": source}
-
-
-def mount() -> Object:
-    """The mount of `volume`."""
-    return {"name": _VOLUME, "mountPath": DIRECTORY, "readOnly": True}
+    return {"name": "restore-tls", "secret": source}
