@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import aiohttp
 import msgspec
 from msgspec.structs import replace
 
@@ -248,22 +249,14 @@ class Attempt:
             folder, sources = self.file.parent, self._sources(record)
             # They are asked first, so that our own members have their edits by then.
             others = [member for member in record.members if member not in sources]
-            self._other_sites = await download.download_witnesses(
-                http,
-                others,
-                self._permit,
-                folder,
-                self._trust,
-                down_max(len(record.members), record.trust),
-            )
+            down = down_max(len(record.members), record.trust)
+            self._other_sites = await self._downloader(http).witnesses(others, folder, down)
             # A site that answers late must not delay the state once we have the documents. It could
             # have one compacted meanwhile, and our members alone cannot vouch for the older image.
             early = await download.members_of(http, records, self._trust) if others else None
             asked = replace(record, members=tuple(sources.values()))
             try:
-                files = await download.download_documents(
-                    http, asked, self._permit, folder, self._trust
-                )
+                files = await self._downloader(http).documents(asked, folder)
             except NotTakenError as error:
                 raise NotTakenError(f"{error}. {_USE_VOLUMES}") from None
             known = early or await download.members_of(http, records, self._trust)
@@ -288,9 +281,10 @@ class Attempt:
 
     async def _download(self, member: Member, after: int | None) -> None:
         async with http_session() as http:
-            await download.download(
-                http, member, self._permit, self.file, self._trust, after, self._quota_bytes
-            )
+            await self._downloader(http).backup(member, self.file, after, self._quota_bytes)
+
+    def _downloader(self, http: aiohttp.ClientSession) -> download.Downloader:
+        return download.Downloader(http, self._permit, self._trust)
 
     def _prune(self, keep: int, days: int, on_removed: Callable[[str], None]) -> None:
         try:

@@ -8,6 +8,7 @@ import os
 import random
 import time
 from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -54,113 +55,98 @@ def make_permit(genesis: EpochRecord, admin: Ed25519Signer, policy_version: int 
     return msgspec.msgpack.encode(unsigned.signed(genesis.hash(), admin, policy_version))
 
 
-async def download(
-    http: aiohttp.ClientSession,
-    member: Member,
-    permit: bytes,
-    path: Path,
-    trust: Trust,
-    after: int | None = None,
-    quota_bytes: int = QUOTA_BYTES_MAX,
-) -> None:
-    """Save a member's backup, or only its log above `after`, unchecked. Raises NotTakenError."""
-    # The retained log may be longer than the quota. If it is too long, a full backup follows.
-    what, size_bytes = ("", quota_bytes) if after is None else (f"?after={after}", QUOTA_BYTES_MAX)
-    await _save(http, member, what, permit, path, trust, 2 * size_bytes + EXTRA_BYTES_MAX)
+@dataclass(frozen=True, slots=True)
+class Downloader:
+    """Downloads from members with one permit. Methods raise NotTakenError."""
 
+    http: aiohttp.ClientSession
+    permit: bytes
+    trust: Trust
 
-async def download_documents(
-    http: aiohttp.ClientSession, record: EpochRecord, permit: bytes, folder: Path, trust: Trust
-) -> dict[bytes, Path]:
-    """Save the documents of every member that answers, by its key. Raises NotTakenError.
+    async def backup(
+        self,
+        member: Member,
+        path: Path,
+        after: int | None = None,
+        quota_bytes: int = QUOTA_BYTES_MAX,
+    ) -> None:
+        """Save a member's backup, or only its log above `after`, unchecked."""
+        # The retained log may be longer than the quota. If it is too long, a full backup follows.
+        what, size_bytes = (
+            ("", quota_bytes) if after is None else (f"?after={after}", QUOTA_BYTES_MAX)
+        )
+        await self._save(member, what, path, 2 * size_bytes + EXTRA_BYTES_MAX)
 
-    A quorum is not enough: an edit may be confirmed by liars and slow members.
-    """
-    files, problems = await _save_all(
-        http,
-        record.members,
-        down_max(len(record.members), record.trust),
-        "documents",
-        permit,
-        folder,
-        trust,
-    )
-    if not files:
-        raise NotTakenError(f"no member sent its documents: {'; '.join(problems)}")
-    return files
+    async def documents(self, record: EpochRecord, folder: Path) -> dict[bytes, Path]:
+        """Save the documents of every member that answers, by its key.
 
+        A quorum is not enough: an edit may be confirmed by liars and slow members.
+        """
+        down = down_max(len(record.members), record.trust)
+        files, problems = await self._save_all(record.members, down, "documents", folder)
+        if not files:
+            raise NotTakenError(f"no member sent its documents: {'; '.join(problems)}")
+        return files
 
-async def download_witnesses(
-    http: aiohttp.ClientSession,
-    members: list[Member],
-    permit: bytes,
-    folder: Path,
-    trust: Trust,
-    down: int = 0,
-) -> dict[bytes, Path]:
-    """Save which versions of the documents these members of other sites have, by their keys.
+    async def witnesses(
+        self, members: list[Member], folder: Path, down: int = 0
+    ) -> dict[bytes, Path]:
+        """Save which versions of the documents these members of other sites have, by their keys.
 
-    `down` of them may be down. The backup warns if too few answer.
-    """
-    whole = msgspec.msgpack.decode(permit, type=Permit)
-    shown = msgspec.msgpack.encode(msgspec.structs.replace(whole, sig=bytes(64)))
-    return (await _save_all(http, members, down, "witness", shown, folder, trust))[0]
+        `down` of them may be down. The backup warns if too few answer.
+        """
+        whole = msgspec.msgpack.decode(self.permit, type=Permit)
+        shown = msgspec.msgpack.encode(msgspec.structs.replace(whole, sig=bytes(64)))
+        return (await replace(self, permit=shown)._save_all(members, down, "witness", folder))[0]
 
+    async def _save_all(
+        self, members: Sequence[Member], down: int, what: str, folder: Path
+    ) -> tuple[dict[bytes, Path], list[str]]:
+        """Ask all at once. The last `down` get three times as long again as the others."""
+        began_s = time.monotonic()
+        bytes_max = WITNESS_BYTES_MAX if what == "witness" else DOCUMENTS_BYTES_MAX
+        files: dict[bytes, Path] = {}
+        problems: list[str] = []
 
-async def _save_all(
-    http: aiohttp.ClientSession,
-    members: Sequence[Member],
-    down: int,
-    what: str,
-    permit: bytes,
-    folder: Path,
-    trust: Trust,
-) -> tuple[dict[bytes, Path], list[str]]:
-    """Download from all at once. The last `down` get three times as long again as the others."""
-    began_s = time.monotonic()
-    bytes_max = WITNESS_BYTES_MAX if what == "witness" else DOCUMENTS_BYTES_MAX
-    files: dict[bytes, Path] = {}
-    problems: list[str] = []
+        async def save(member: Member) -> None:
+            file = folder / f"{what}-{member.name}"
+            await self._save(member, f"/{what}", file, bytes_max)
+            files[member.identity] = file
 
-    async def save(member: Member) -> None:
-        file = folder / f"{what}-{member.name}"
-        await _save(http, member, f"/{what}", permit, file, trust, bytes_max)
-        files[member.identity] = file
-
-    try:
-        limit = asyncio.timeout(None)
-        async with asyncio.timeout(ALL_S_MAX), limit, as_answered(map(save, members)) as answers:
-            for answer in answers:
-                if limit.when() is None and len(files) >= len(members) - down:
-                    more_s = STRAGGLERS_S + 3 * (time.monotonic() - began_s)
-                    limit.reschedule(asyncio.get_running_loop().time() + more_s)
-                try:
-                    await answer
-                except NotTakenError as error:
-                    problems.append(str(error))
-    except TimeoutError:
-        problems.append(f"the downloads did not finish in {time.monotonic() - began_s:.0f} s")
-    return files, problems
-
-
-async def _save(
-    http: aiohttp.ClientSession,
-    member: Member,
-    what: str,
-    permit: bytes,
-    path: Path,
-    trust: Trust,
-    bytes_max: int,
-) -> None:
-    client = MemberClient(http, member.name, member.client, trust(member), PAUSE_S_MAX)
-    url, headers = f"/dwcp/v1/backup{what}", {PERMIT_HEADER: base64.b64encode(permit).decode()}
-    with open(path, "wb", opener=partial(os.open, mode=0o600)) as file:  # noqa: ASYNC230
         try:
-            await client.request("GET", url, headers=headers, bytes_max=bytes_max, sink=file.write)
-        except MemberError as error:
-            raise NotTakenError(str(error)) from None
-        file.flush()
-        system.sync_file(file.fileno())
+            limit = asyncio.timeout(None)
+            async with (
+                asyncio.timeout(ALL_S_MAX),
+                limit,
+                as_answered(map(save, members)) as answers,
+            ):
+                for answer in answers:
+                    if limit.when() is None and len(files) >= len(members) - down:
+                        more_s = STRAGGLERS_S + 3 * (time.monotonic() - began_s)
+                        limit.reschedule(asyncio.get_running_loop().time() + more_s)
+                    try:
+                        await answer
+                    except NotTakenError as error:
+                        problems.append(str(error))
+        except TimeoutError:
+            problems.append(f"the downloads did not finish in {time.monotonic() - began_s:.0f} s")
+        return files, problems
+
+    async def _save(self, member: Member, what: str, path: Path, bytes_max: int) -> None:
+        client = MemberClient(
+            self.http, member.name, member.client, self.trust(member), PAUSE_S_MAX
+        )
+        url = f"/dwcp/v1/backup{what}"
+        headers = {PERMIT_HEADER: base64.b64encode(self.permit).decode()}
+        with open(path, "wb", opener=partial(os.open, mode=0o600)) as file:  # noqa: ASYNC230
+            try:
+                await client.request(
+                    "GET", url, headers=headers, bytes_max=bytes_max, sink=file.write
+                )
+            except MemberError as error:
+                raise NotTakenError(str(error)) from None
+            file.flush()
+            system.sync_file(file.fileno())
 
 
 async def members_of(

@@ -46,7 +46,7 @@ async def test_only_the_last_f_members_have_a_time_limit(
     async with members_at(app) as cluster, http_session() as http, asyncio.timeout(30):
         members = list(cluster.genesis.members)
         permit = download.make_permit(cluster.genesis, cluster.client)
-        files = await download.download_witnesses(http, members, permit, tmp_path, pinned, 1)
+        files = await download.Downloader(http, permit, pinned).witnesses(members, tmp_path, 1)
     assert files.keys() == {member.identity for member in members[1:]}
 
 
@@ -59,7 +59,9 @@ async def test_an_endless_backup_ends_at_twice_the_quota(
     async with members_at(app) as cluster, http_session() as http, asyncio.timeout(30):
         liar = cluster.genesis.members[0]
         with pytest.raises(download.NotTakenError, match="longer than 4000 bytes"):
-            await download.download(http, liar, b"", tmp_path / "file", pinned, quota_bytes=2000)
+            await download.Downloader(http, b"", pinned).backup(
+                liar, tmp_path / "file", quota_bytes=2000
+            )
 
 
 async def test_downloads_end_even_if_no_member_finishes(
@@ -71,4 +73,4 @@ async def test_downloads_end_even_if_no_member_finishes(
     async with members_at(app, "/0") as cluster, http_session() as http, asyncio.timeout(30):
         record = cluster.genesis
         with pytest.raises(download.NotTakenError, match="did not finish"):
-            await download.download_documents(http, record, b"", tmp_path, pinned)
+            await download.Downloader(http, b"", pinned).documents(record, tmp_path)

@@ -30,7 +30,7 @@ from dwcp.wire.signing import ZERO_HASH, Signer
 from dwcp.wire.sites import VALID_MS, Approval, Prefix, SiteMember, SitesOrder
 from dwcp_operator.backups.attempt import Attempt, Policy
 from dwcp_operator.backups.catalog import Catalog
-from dwcp_operator.backups.download import NotTakenError, download, download_witnesses, make_permit
+from dwcp_operator.backups.download import Downloader, NotTakenError, make_permit
 from dwcp_operator.backups.storage import Directory
 from dwcp_replica.api import backup, connect, connection_limit
 from dwcp_replica.net.tls import server_context
@@ -110,12 +110,12 @@ async def test_any_site_may_ask_a_witness_but_gets_no_data(tmp_path: Path) -> No
         permits["expired"] = msgspec.msgpack.encode(expired)
         permits["of another policy"] = make_permit(chain.genesis, signer("ohio"), 2)
         for name, count in (("ohio", 1), ("perth", 0), ("expired", 0), ("of another policy", 0)):
-            files = await download_witnesses(http, [paris], permits[name], tmp_path, pinned)
+            files = await Downloader(http, permits[name], pinned).witnesses([paris], tmp_path)
             assert len(files) == count, name
         replayed = msgspec.msgpack.encode(replace(own, sig=own.witness_sig))
         for permit in (permits["ohio"], replayed):
             with pytest.raises(NotTakenError, match="answers 403"):
-                await download(http, paris, permit, tmp_path / "backup", pinned)
+                await Downloader(http, permit, pinned).backup(paris, tmp_path / "backup")
 
 
 @pytest.mark.slow
@@ -148,7 +148,7 @@ async def test_an_unfinished_list_is_charged_and_frees_the_sites_place(
             submit = partial(replica.documents().submit, name, list(document.operations()))
             await cluster.http.eventually(submit, what="a receipt")
         paris, permit = chain.current.members[0], make_permit(chain.genesis, signer("ohio"), 1)
-        ask = partial(download_witnesses, cluster.http.session, [paris], permit, tmp_path, pinned)
+        ask = partial(Downloader(cluster.http.session, permit, pinned).witnesses, [paris], tmp_path)
         # A member remembers what an address has used only while it has a connection.
         async with cluster.http.session.ws_connect(f"{paris.client}/dwcp/v1/connect", ssl=False):
             address = replica._api._port.listener.strangers.addresses["127.0.0.1"]
