@@ -362,8 +362,6 @@ class KubePlatform:
 
     def genesis_on_volume(self, name: str) -> bytes | None:
         """None: the operator cannot read volumes on Kubernetes."""
-        del name
-        return None
 
     async def ensure_volume(self, name: str) -> None:
         """Create the member's PersistentVolumeClaim, or request the size in the resource."""

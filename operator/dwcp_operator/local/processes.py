@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final
@@ -112,18 +113,14 @@ def is_alive(process: psutil.Process) -> bool:
 
 def terminate(process: psutil.Process) -> None:
     """Send SIGTERM to a process, unless it has exited."""
-    try:
+    with suppress(psutil.NoSuchProcess):
         process.terminate()
-    except psutil.NoSuchProcess:
-        return
 
 
 def kill(process: psutil.Process) -> None:
     """Send SIGKILL to a process, unless it has exited."""
-    try:
+    with suppress(psutil.NoSuchProcess):
         process.kill()
-    except psutil.NoSuchProcess:
-        return
 
 
 class MemberProcess:

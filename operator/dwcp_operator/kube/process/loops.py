@@ -47,19 +47,15 @@ class Loop(Protocol):
 
     def touch(self) -> None:
         """Read everything in the next round."""
-        ...
 
     async def round(self) -> float | None:
         """One round; seconds until the next, or None when the resource is gone."""
-        ...
 
     async def report_failure(self, problem: str) -> None:
         """Show in the status that rounds fail."""
-        ...
 
     async def close(self) -> None:
         """End its background tasks and connections."""
-        ...
 
 
 @dataclass(slots=True)
