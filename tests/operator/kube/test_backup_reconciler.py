@@ -20,6 +20,7 @@ from dwcp_operator.kube.objects import storage
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import Settings
 from dwcp_operator.kube.writer import Writer
+from dwcp_operator.secret_store import SecretId
 from dwcp_runtime.wire.backup import Permit
 from support.kube.apiserver import ApiServer, now, serving
 from support.kube.subjects import resource, subject
@@ -63,8 +64,11 @@ def begun(server: ApiServer) -> None:
     """A cluster with its keys and its genesis published."""
     cluster = {**resource(), "status": {"genesisHash": GENESIS}}
     server.put("dwcpclusters", cluster)
-    server.put("secrets", build.admin(subject(), ADMIN.seed))
-    server.put("secrets", build.client(subject(), "default", {}))
+    server.put(
+        "secrets",
+        build.named(subject(), SecretId("admin"), {"admin.key": ADMIN.seed.hex().encode()}),
+    )
+    server.put("secrets", build.named(subject(), SecretId("published", "default"), {}))
     server.put("persistentvolumeclaims", {"metadata": {"name": "backups", "namespace": "shop"}})
 
 
@@ -152,7 +156,9 @@ async def test_a_backup_reports_a_missing_cluster_or_key_and_starts_no_pod() -> 
         await work.round()
         assert "has not begun yet" in status(server)["conditions"][0]["message"]
         begun(server)
-        damaged = build.admin(subject(), ADMIN.seed)
+        damaged = build.named(
+            subject(), SecretId("admin"), {"admin.key": ADMIN.seed.hex().encode()}
+        )
         damaged["data"] = {"admin.key": "eHg="}
         server.put("secrets", damaged)
         await work.round()

@@ -401,7 +401,7 @@ def test_a_node_with_more_than_f_members_changes_no_other_condition(
 def test_a_rolling_update_is_progressing_and_a_failed_one_needs_attention() -> None:
     seen = observed(*[report()] * 4)
     assert verdicts(seen, RollMember("demo-1"))["Progressing"] == ("True", "Rolling")
-    waiting = verdicts(seen, WaitFor(WaitReason.WINDOW, NAMES, 1))
+    waiting = verdicts(seen, WaitFor(WaitReason.WINDOW, NAMES))
     assert waiting["Progressing"] == ("True", "WaitingForMaintenanceWindow")
     failed = verdicts(seen, ReportRollFailed("demo-1", "abc"))
     assert failed["Progressing"] == ("False", "NeedsAttention")
