@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from operator import attrgetter
 from typing import Any, Final, TypeVar
 
 from msgspec import Struct, structs
@@ -11,14 +12,11 @@ from dwcp.errors import Refused
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
     MAX_TXN_DEPTH,
-    DeleteRangeRequest,
-    HistoryRequest,
+    Grant,
     ListRequest,
     Operation,
-    PageRequest,
-    PutRequest,
-    RangeRequest,
     TxnRequest,
+    reads_only,
 )
 
 _T = TypeVar("_T")
@@ -48,34 +46,58 @@ def prefix_end(prefix: str | bytes) -> bytes:
     return data[:-1] + bytes((data[-1] + 1,)) if data else b"\0"
 
 
-def interval_read(
-    request: RangeRequest | PageRequest | ListRequest | HistoryRequest,
-) -> tuple[bytes, bytes]:
-    """The `key` and `range_end` of the keys that a request needs the permission to read."""
-    if isinstance(request, ListRequest):
-        return request.prefix or b"\0", prefix_end(request.prefix)
-    return request.key, b"" if isinstance(request, HistoryRequest) else request.range_end
+def document_key(document: str) -> bytes:
+    """The key whose permissions apply to a document."""
+    return b"documents/" + document.encode()
 
 
 def intervals_used(operation: Operation) -> Iterator[tuple[bytes, bytes, bool]]:
-    """The intervals that an operation reads or writes, and whether it writes them."""
-    match operation:
-        case RangeRequest() | PageRequest() | ListRequest() | HistoryRequest():
-            yield *interval_read(operation), False
-        case PutRequest():
-            yield operation.key, b"", True
-            if operation.prev_kv:
-                yield operation.key, b"", False
-        case DeleteRangeRequest():
-            yield operation.key, operation.range_end, True
-            if operation.prev_kv:
-                yield operation.key, operation.range_end, False
-        case TxnRequest():
-            for one in operation.compare:
-                yield one.key, one.range_end, False
-            # Both branches count: rights are checked before the comparisons choose one.
-            for part in (*operation.success, *operation.failure):
-                yield from intervals_used(part)
+    """The `key` and `range_end` of each interval that an operation uses, and whether it writes it.
+
+    This follows from the fields `key`, `range_end`, `prev_kv` and `document`.
+    """
+    if type(operation) is TxnRequest:
+        for one in operation.compare:
+            yield one.key, one.range_end, False
+        # Both branches count: rights are checked before the comparisons choose one.
+        for part in (*operation.success, *operation.failure):
+            yield from intervals_used(part)
+    elif type(operation) is ListRequest:
+        yield *key_range(None, b"", operation.prefix), False
+    elif hasattr(operation, "key"):
+        range_end = getattr(operation, "range_end", b"")
+        yield operation.key, range_end, not reads_only(operation)
+        if getattr(operation, "prev_kv", False):
+            yield operation.key, range_end, False
+    elif hasattr(operation, "document"):
+        yield document_key(operation.document), b"", not reads_only(operation)
+
+
+class KeyRights:
+    """The keys that some grants allow. Members and gateways both check intervals with this.
+
+    As in etcd, grants that overlap or touch count together.
+    """
+
+    def __init__(self, grants: Iterable[Grant]) -> None:
+        self.grants = sorted(grants, key=attrgetter("key"))
+
+    def covers(self, key: bytes, range_end: bytes, *, write: bool) -> bool:
+        """True if the whole interval is allowed. As in etcd, an empty one needs its key."""
+        key = key or b"\0"  # a watch on the empty key begins at the first key
+        denied = self.first_denied(key, write=write)
+        return denied is None or (key < denied and b"\0" != range_end <= denied)
+
+    def first_denied(self, key: bytes, *, write: bool) -> bytes | None:
+        """The first key from `key` on that is not allowed, or None if all are."""
+        for grant in self.grants:
+            if grant.key > key:
+                break
+            if grant.write if write else grant.read:
+                if grant.range_end == b"\0":
+                    return None
+                key = max(key, grant.range_end or grant.key + b"\0")
+        return key
 
 
 def as_bytes(text: str | bytes) -> bytes:

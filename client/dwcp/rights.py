@@ -8,7 +8,6 @@ from typing import Final
 from dwcp import errors
 from dwcp.keys import intervals_used, prefix_end
 from dwcp.wire.codes import Code
-from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
 from dwcp.wire.operations import (
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
@@ -65,8 +64,6 @@ def keys_text(key: bytes, range_end: bytes, quoted: Callable[[bytes], str] = _qu
 
 
 def _needs(operation: Operation) -> Iterator[str]:
-    if isinstance(operation, DocumentCreateRequest | DocumentDeleteRequest):
-        operation = PutRequest(f"documents/{operation.document}".encode())
     for key, range_end, write in intervals_used(operation):
         yield f"to {'write' if write else 'read'} {keys_text(key, range_end)}"
     yield from _lease_needs(operation)

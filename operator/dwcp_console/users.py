@@ -17,7 +17,7 @@ from dwcp.wire.codes import Code
 from dwcp.wire.operations import Grant
 from dwcp.wire.records import ClientIdentity
 from dwcp_gateway.auth.account_store import read_accounts
-from dwcp_gateway.auth.accounts import ROOT, Accounts, Permission
+from dwcp_gateway.auth.accounts import ROOT, Accounts
 from dwcp_gateway.backend import Backend
 
 ONLY_ADMINS_SEE: Final = "only administrators can see users and their rights"
@@ -66,7 +66,7 @@ async def session_of(backend: Backend) -> UserSession:
     return UserSession(cluster, name or "", client, user is not None, admin, rights)
 
 
-def rights_of(grants: Iterable[Grant | Permission]) -> tuple[Right, ...]:
+def rights_of(grants: Iterable[Grant]) -> tuple[Right, ...]:
     """A client's grants or a role's permissions, in one form."""
     return tuple(Right(one.key, one.range_end, one.read, one.write) for one in grants)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, get_args
 
 from msgspec import Meta, Struct
 
@@ -255,7 +255,7 @@ class AlarmRequest(Struct, frozen=True, array_like=True, tag="alarm"):
 
 
 class DefragmentRequest(Struct, frozen=True, array_like=True, tag="defragment"):
-    """Accepted for compatibility with etcd. Does nothing, because the store reuses free space."""
+    """Ask the members to shrink their files, one at a time."""
 
 
 class DocumentRequest(Struct, frozen=True, array_like=True, tag="document"):
@@ -323,39 +323,43 @@ class AccessGetRequest(Struct, frozen=True, array_like=True, tag="access_get"):
     client: PublicKey
 
 
-KeyOperation = (
-    PutRequest
-    | RangeRequest
+_Read = (
+    RangeRequest
     | PageRequest
     | ListRequest
     | HistoryRequest
+    | LeaseTimeToLiveRequest
+    | LeaseLeasesRequest
+    | StatusRequest
+    | HashKVRequest
+    | AccessGetRequest
+    | AccountsGetRequest
+    | StrategiesGetRequest
+    | FrontierGetRequest
+    | DocumentListRequest
+)
+READ_KINDS: Final = frozenset(get_args(_Read))
+KeyOperation = (
+    _Read
+    | PutRequest
     | DeleteRangeRequest
     | TxnRequest
     | CompactionRequest
     | LeaseGrantRequest
     | LeaseRevokeRequest
     | LeaseKeepAliveRequest
-    | LeaseTimeToLiveRequest
-    | LeaseLeasesRequest
-    | StatusRequest
-    | HashKVRequest
     | AlarmRequest
     | DefragmentRequest
     | AccessSetRequest
-    | AccessGetRequest
-    | AccountsGetRequest
     | AccountsSetRequest
     | DocumentRequest
     | StrategiesSetRequest
-    | StrategiesGetRequest
-    | FrontierGetRequest
     | DocumentCreateRequest
     | DocumentDeleteRequest
-    | DocumentListRequest
 )
 """Operations that the key-value store executes."""
 MemberOperation = NetworkReport | FrontierVote | LeaseVote | FailureReport | DiskReport
-MEMBER_KINDS: Final = frozenset({NetworkReport, FrontierVote, LeaseVote, FailureReport, DiskReport})
+MEMBER_KINDS: Final = frozenset(get_args(MemberOperation))
 """Operations that only members send, each alone in its envelope and without a session."""
 Operation = KeyOperation | OpenSession | CloseSession | Command | HandOverRequest | MemberOperation
 
@@ -653,25 +657,10 @@ def reads_only(operation: Operation) -> bool:
     if type(operation) is TxnRequest:
         return all(map(reads_only, operation.success)) and all(map(reads_only, operation.failure))
     return (
-        operation.action == "GET" if type(operation) is AlarmRequest else type(operation) in _READS
+        operation.action == "GET"
+        if type(operation) is AlarmRequest
+        else type(operation) in READ_KINDS
     )
-
-
-_READS: Final = {
-    RangeRequest,
-    PageRequest,
-    ListRequest,
-    HistoryRequest,
-    LeaseTimeToLiveRequest,
-    LeaseLeasesRequest,
-    StatusRequest,
-    HashKVRequest,
-    AccessGetRequest,
-    AccountsGetRequest,
-    StrategiesGetRequest,
-    FrontierGetRequest,
-    DocumentListRequest,
-}
 
 
 def nests_too_deep(operations: Iterable[Operation]) -> bool:

@@ -13,56 +13,28 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dwcp import errors
-from dwcp.keys import intervals_used
+from dwcp.keys import KeyRights, intervals_used
+from dwcp.wire import operations as wire
 from dwcp.wire.accounts import SUMMARY_LENGTH_MAX
 from dwcp.wire.codes import Code
-from dwcp.wire.operations import (
-    DeleteRangeRequest,
-    HistoryRequest,
-    LeaseGrantRequest,
-    LeaseKeepAliveRequest,
-    LeaseLeasesRequest,
-    LeaseRevokeRequest,
-    LeaseTimeToLiveRequest,
-    ListRequest,
-    Operation,
-    PageRequest,
-    PutRequest,
-    RangeRequest,
-    StatusRequest,
-    TxnRequest,
-)
+from dwcp.wire.operations import Grant, Operation
 
 ROOT: Final = "root"
 END: Final = b"\0"
 """The range end that means all keys from the start key on."""
-_ON_KEYS: Final = (
-    RangeRequest,
-    PageRequest,
-    ListRequest,
-    HistoryRequest,
-    PutRequest,
-    DeleteRangeRequest,
-    TxnRequest,
+_FOR_USERS: Final = (
+    wire.TxnOperation
+    | wire.PageRequest
+    | wire.ListRequest
+    | wire.HistoryRequest
+    | wire.LeaseGrantRequest
+    | wire.LeaseKeepAliveRequest
+    | wire.LeaseRevokeRequest
+    | wire.LeaseTimeToLiveRequest
+    | wire.LeaseLeasesRequest
+    | wire.StatusRequest
 )
-_WITHOUT_KEYS: Final = (
-    LeaseGrantRequest,
-    LeaseKeepAliveRequest,
-    LeaseRevokeRequest,
-    LeaseTimeToLiveRequest,
-    LeaseLeasesRequest,
-    StatusRequest,
-)
-"""All users may send these. The keys of a lease are checked separately (rights.py)."""
-
-
-class Permission(Struct, frozen=True):
-    """The right to read or write one key, or all in [key, range_end)."""
-
-    key: bytes
-    range_end: bytes = b""
-    read: bool = False
-    write: bool = False
+"""All other operations need root. The keys of a lease are checked separately (rights.py)."""
 
 
 class User(Struct, frozen=True):
@@ -92,7 +64,7 @@ class Accounts(Struct, frozen=True):
     enabled: bool = False
     revision: int = 1
     users: dict[str, User] = {}
-    roles: dict[str, tuple[Permission, ...]] = {}
+    roles: dict[str, tuple[Grant, ...]] = {}
 
     def summary(self, before: Accounts) -> str:
         """The users and roles that differ from earlier accounts, for the audit trail."""
@@ -153,7 +125,7 @@ class Accounts(Struct, frozen=True):
 
     # --- roles -----------------------------------------------------------------------------------
 
-    def role(self, name: str) -> tuple[Permission, ...]:
+    def role(self, name: str) -> tuple[Grant, ...]:
         """Return the permissions of an existing role."""
         return self.roles[name] if name in self.roles else refuse("role name not found")
 
@@ -174,7 +146,7 @@ class Accounts(Struct, frozen=True):
         roles = {n: permissions for n, permissions in self.roles.items() if n != name}
         return self._changed(users=users, roles=roles)
 
-    def grant(self, role: str, permission: Permission) -> Accounts:
+    def grant(self, role: str, permission: Grant) -> Accounts:
         """Add a permission. It replaces any permission for the same interval."""
         held = {(one.key, one.range_end): one for one in (*self.role(role), permission)}
         return self._with_role(role, tuple(sorted(held.values(), key=lambda one: one.key)))
@@ -214,13 +186,11 @@ class Accounts(Struct, frozen=True):
         """True if the user may send an operation. Operations without a rule need root."""
         if name not in self.users:
             return False
-        if self.is_root(name) or isinstance(operation, _WITHOUT_KEYS):
+        if self.is_root(name):
             return True
-        if not isinstance(operation, _ON_KEYS):
-            return False
-        held = [one for role in self.users[name].roles for one in self.roles.get(role, ())]
-        return all(
-            _covered(key, range_end, (one for one in held if (one.write if write else one.read)))
+        held = KeyRights(one for role in self.users[name].roles for one in self.roles.get(role, ()))
+        return isinstance(operation, _FOR_USERS) and all(
+            held.covers(key, range_end, write=write)
             for key, range_end, write in intervals_used(operation)
         )
 
@@ -235,7 +205,7 @@ class Accounts(Struct, frozen=True):
     def _with_user(self, name: str, user: User) -> Accounts:
         return self._changed(users=self.users | {name: user})
 
-    def _with_role(self, name: str, permissions: tuple[Permission, ...]) -> Accounts:
+    def _with_role(self, name: str, permissions: tuple[Grant, ...]) -> Accounts:
         return self._changed(roles=self.roles | {name: permissions})
 
     def _changed(self, **fields: object) -> Accounts:
@@ -252,20 +222,3 @@ def refuse(text: str, code: int = Code.FAILED_PRECONDITION) -> NoReturn:
 
 def _without(names: tuple[str, ...], name: str) -> tuple[str, ...]:
     return tuple(one for one in names if one != name)
-
-
-def _covered(key: bytes, range_end: bytes, permissions: Iterable[Permission]) -> bool:
-    """True if the permissions together cover a key or a whole interval."""
-    key = reached = key or b"\0"  # a watch on the empty key begins at the first key
-    if range_end not in (b"", END) and range_end <= key:
-        range_end = b""  # as in etcd, an empty interval needs the permission for its key
-    for one in sorted(permissions, key=lambda one: one.key):
-        end = one.range_end or one.key + b"\0"
-        if one.key > reached:
-            return False
-        if one.range_end == END:
-            return True
-        reached = max(reached, end)
-        if range_end != END and reached >= (range_end or key + b"\0"):
-            return True
-    return False

@@ -8,19 +8,18 @@ from typing import Final
 from google.protobuf.message import Message
 
 from dwcp.wire.codes import Code
+from dwcp.wire.operations import Grant
 from dwcp_gateway.auth.account_store import NOT_ENABLED, AccountStore
-from dwcp_gateway.auth.accounts import END, ROOT, Accounts, Change, Permission, refuse
+from dwcp_gateway.auth.accounts import END, ROOT, Accounts, Change, refuse
 from dwcp_gateway.auth.rights import deny
 from dwcp_gateway.auth.tokens import SESSION_S, TOKEN_S
 from dwcp_gateway.auth.user_file import ANYBODY
 from dwcp_gateway.backend import Backend, Unsupported
 from dwcp_gateway.proto import rpc_pb2 as pb
-from dwcp_gateway.proto.auth_pb2 import Permission as PermissionMessage
+from dwcp_gateway.proto.auth_pb2 import Permission
 from dwcp_gateway.services.messages import enum_name
 
-EVERYTHING: Final = PermissionMessage(
-    permType=PermissionMessage.READWRITE, key=b"", range_end=b"\0"
-)
+EVERYTHING: Final = Permission(permType=Permission.READWRITE, key=b"", range_end=b"\0")
 
 
 def _store(backend: Backend) -> AccountStore:
@@ -171,7 +170,7 @@ async def role_grant(
     if not m.perm.key or (m.perm.range_end not in (b"", END) and m.perm.range_end <= m.perm.key):
         refuse("invalid auth management", Code.INVALID_ARGUMENT)
     kind = enum_name(("READ", "WRITE", "READWRITE"), m.perm.permType, "permType")
-    permission = Permission(m.perm.key, m.perm.range_end, kind != "WRITE", kind != "READ")
+    permission = Grant(m.perm.key, m.perm.range_end, kind != "WRITE", kind != "READ")
     revision = await _change(backend, lambda now: now.grant(m.name, permission))
     return pb.AuthRoleGrantPermissionResponse(header=backend.header(revision))
 
@@ -182,8 +181,8 @@ def _own_roles(backend: Backend) -> tuple[str, ...]:
     return _store(backend).current().user(name).roles
 
 
-def _message(one: Permission) -> PermissionMessage:
-    kind = PermissionMessage.READ if one.read else PermissionMessage.WRITE
+def _message(one: Grant) -> Permission:
+    kind = Permission.READ if one.read else Permission.WRITE
     if one.read and one.write:
-        kind = PermissionMessage.READWRITE
-    return PermissionMessage(permType=kind, key=one.key, range_end=one.range_end)
+        kind = Permission.READWRITE
+    return Permission(permType=kind, key=one.key, range_end=one.range_end)

@@ -84,6 +84,7 @@ FROM_KEY: Final = b"\0"
 """The `range_end` that means all keys from `key` on."""
 OK: Final = "ok"
 """The outcome of a Change that took effect."""
+NO_CHANGE: Final = "no_change"
 
 Place = tuple[int, int, int]
 """(revision, position in the revision, number of earlier events of the key) of an event."""
@@ -152,7 +153,7 @@ class Change(Struct, array_like=True, gc=False):
     - `range_end`: the row is about an interval. If it is OK, `count` keys in it were deleted.
     - `lease`: the lease that was granted or has ended, or that the key has after a put.
     - `subject`: the `Lease.owner` of an ended lease, or the key of a client whose rights were set.
-    - `outcome`: OK, "no_change", "comparison_failed", or the name of a gRPC code.
+    - `outcome`: OK, NO_CHANGE, "comparison_failed", or the name of a gRPC code.
     - `user`: for whom the client claims to have acted.
     """
 

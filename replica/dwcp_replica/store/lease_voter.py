@@ -32,6 +32,7 @@ from dwcp.wire.reports import RENEWALS_PER_VOTE, LeaseVote, Renewal, Renewals
 from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS
+from dwcp_replica.store.kv.access import AccessTable
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.leases import Voters, vote_of
 from dwcp_replica.store.member_operations import member_envelope
@@ -244,4 +245,5 @@ def _renewed_in(envelope: Envelope, keys: KeyStore) -> frozenset[int]:
         return frozenset()
     renewals = {one for one in body.operations if type(one) is LeaseKeepAliveRequest}
     # A client without the permission must not delay a lease's end with renewals that will fail.
-    return frozenset(one.id for one in renewals if not keys.access.refusal(envelope.client, one))
+    rule = AccessTable.may_renew
+    return frozenset(one.id for one in renewals if keys.access.allows(envelope.client, one, rule))

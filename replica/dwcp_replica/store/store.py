@@ -54,6 +54,7 @@ from dwcp.wire.reports import HandOverRequest
 from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import FATAL, FailedSteps
 from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_replica.store.kv.operations import OPERATIONS
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.machine import Embedded, Results
 from dwcp_replica.store.member_operations import MemberOperations
@@ -86,7 +87,7 @@ from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch
 ROOT: Final = b"\x00"
 REFUSED_REMEMBERED_MAX: Final = 1024
 """For each client, so that one cannot push out the answers that another waits for."""
-_NOT_FOR_KEYS: Final = frozenset((Command, CloseSession, HandOverRequest))
+_NOT_FOR_KEYS: Final = {kind for kind, rules in OPERATIONS.items() if rules.execute is None}
 _DEFERRED: Final = Deferred()
 _NO_BODY: Final = EnvelopeBody(session=0, sequence=0, acked=0, operations=())
 _Result = TypeVar("_Result")
@@ -203,6 +204,7 @@ class Store:
     def enter(self, record: EpochRecord) -> None:
         """Start an epoch. Its members and clients are valid for the following entries."""
         self.record, self._machine_setting = record, record.settings.machine
+        self._too_new = {kind for kind, rules in OPERATIONS.items() if rules.since > record.version}
         self.modes.enter(record)
         self._sessions.enter(record)
         self._keys.enter(record)
@@ -311,6 +313,8 @@ class Store:
 
         The caller checks the signature.
         """
+        if self._too_new and self._too_new & set(map(type, body.operations)):
+            return malformed("update all members before you use this operation")
         if not self._keys.access.knows(envelope.client):
             return self.members.check(envelope, body)
         return self._check_size(envelope, body) or check_shape(body)
@@ -525,9 +529,11 @@ class Store:
         if len(envelope.body) > self._limits.envelope_bytes:
             return None
         try:
-            return decode_body(envelope.body)
+            body = decode_body(envelope.body)
         except msgspec.DecodeError:
             return None
+        # Members with older code cannot decode a later operation, and all must get the same result.
+        return None if self._too_new and self._too_new & set(map(type, body.operations)) else body
 
     def _judge(self, client: bytes, body: EnvelopeBody, request: bytes) -> Verdict:
         if body.session == 0 and body.operations:

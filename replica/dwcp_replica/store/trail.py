@@ -17,20 +17,18 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec import Struct
 
 from dwcp.wire import operations as wire
-from dwcp.wire.accounts import AccountsSetRequest
 from dwcp.wire.codes import Code
-from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest, DocumentNames
-from dwcp.wire.operations import MEMBER_KINDS, reads_only
+from dwcp.wire.operations import reads_only
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
-from dwcp_replica.store.kv.access import DOCUMENT_PREFIX
 from dwcp_replica.store.kv.mvcc import PUT_DONE, Mvcc
-from dwcp_replica.store.layout import OK, TRAIL, Change, clamped, decoder, encode, number
+from dwcp_replica.store.kv.operations import OPERATIONS
+from dwcp_replica.store.layout import OK, TRAIL, Change, decoder, encode, number
 from dwcp_replica.store.refusals import EXECUTED
 from dwcp_runtime.wire.volume import trail_bytes
 
@@ -39,15 +37,6 @@ ATTEMPTS: Final = 1
 BLOCK_BYTES: Final = 15 * 1024
 """A block of this size takes no further record. Only a record with one row can be larger."""
 ATTEMPTED_KEYS_MAX: Final = 8
-DETAIL_LENGTH_MAX: Final = 1024
-_IGNORED: Final = {
-    wire.LeaseKeepAliveRequest,
-    wire.DocumentRequest,
-    wire.CloseSession,
-    *MEMBER_KINDS,
-}
-_REPORTING: Final = (wire.DeleteRangeRequest, wire.TxnRequest, DocumentCreateRequest)
-"""If these have an effect, it is in `Mvcc.changed`."""
 
 
 class Request(Struct, frozen=True, array_like=True, gc=False):
@@ -125,18 +114,18 @@ class Trail:
     def _without_effect_on_keys(
         self, operation: wire.Operation, result: wire.Result
     ) -> Iterator[Change]:
-        if type(operation) in _IGNORED or type(result) is wire.Deferred or reads_only(operation):
+        if type(result) is wire.Deferred:
             return
-        outcome = (
-            "no_change" if type(operation) in _REPORTING or result == DocumentNames(()) else OK
-        )
-        if type(result) is wire.Failure and not result.message.startswith(EXECUTED):
-            outcome = Code(result.code).name.lower()  # a machine's message may quote its command
-        elif type(result) is wire.TxnResponse and not result.succeeded:
-            outcome = "comparison_failed"
         for one in islice(_writes(operation), ATTEMPTED_KEYS_MAX):
-            change = Change(self._keys.revision, str(one.__struct_config__.tag), outcome=outcome)
-            _describe(change, one, result)
+            if (audit := OPERATIONS[type(one)].audit) is None:
+                continue
+            fields: dict[str, Any] = {"operation": one.__struct_config__.tag, **audit(one, result)}
+            change = Change(self._keys.revision, **fields)
+            if type(result) is wire.Failure and not result.message.startswith(EXECUTED):
+                # Only the code, because a machine's message may quote its command.
+                change.outcome = Code(result.code).name.lower()
+            elif type(result) is wire.TxnResponse and not result.succeeded:
+                change.outcome = "comparison_failed"
             yield change
 
     def _append(self, log: Log, request: Request, changes: list[Change]) -> None:
@@ -203,41 +192,9 @@ def _block_key(log: Log, offset: int) -> bytes:
 
 
 def _writes(operation: wire.Operation) -> Iterator[wire.Operation]:
-    """The puts and deletes in both branches of a transaction, or else the operation itself."""
+    """The puts and deletes in both branches of a transaction, or any other write itself."""
     if type(operation) is wire.TxnRequest:
         for one in operation.success + operation.failure:
             yield from _writes(one)
-    elif type(operation) is not wire.RangeRequest:
+    elif not reads_only(operation):
         yield operation
-
-
-def _describe(change: Change, operation: wire.Operation, result: wire.Result) -> None:
-    """Fill in what an operation is about. Values, payloads and passwords must stay out."""
-    match operation:
-        case wire.PutRequest(key=key, lease=lease):
-            change.key, change.lease = clamped(key), lease
-        case wire.DeleteRangeRequest(key, end):
-            change.operation, change.key, change.range_end = "delete", clamped(key), clamped(end)
-        case wire.LeaseGrantRequest() | wire.LeaseRevokeRequest():
-            change.lease = result.id if type(result) is wire.LeaseGrantResponse else operation.id
-        case DocumentCreateRequest(document) | DocumentDeleteRequest(document):
-            change.key = DOCUMENT_PREFIX + document.encode()
-        case wire.CompactionRequest(revision):
-            change.detail = f"below revision {revision}"
-        case wire.AlarmRequest(action, alarm):
-            change.detail = f"{action.lower()} {alarm}"
-        case AccountsSetRequest(enabled=enabled, summary=summary):
-            change.detail = f"authentication {'on' if enabled else 'off'}; {summary}".rstrip("; ")
-        case wire.AccessSetRequest(client, access):
-            text = "all rights" if access is None else ", ".join(_rights(access)) or "no rights"
-            change.subject = client
-            change.detail = text[:DETAIL_LENGTH_MAX] + "..." * (len(text) > DETAIL_LENGTH_MAX)
-
-
-def _rights(access: wire.Access) -> Iterator[str]:
-    if access.admin:
-        yield "admin"
-    for grant in access.grants:
-        end = "the end" if grant.range_end == b"\0" else repr(grant.range_end)[1:]
-        keys = repr(grant.key)[1:] + f" to {end}" * bool(grant.range_end)
-        yield "read " * grant.read + "write " * grant.write + keys

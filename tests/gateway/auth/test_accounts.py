@@ -25,7 +25,7 @@ from dwcp.wire.operations import (
 from dwcp.wire.query import may_be_old
 from dwcp_cli.group import dwcp as command
 from dwcp_gateway.auth import account_store
-from dwcp_gateway.auth.accounts import Accounts, Permission, User
+from dwcp_gateway.auth.accounts import Accounts, User
 from dwcp_replica.store.store import Store
 from support.client.members import signer
 from support.gateway.guarded import cluster
@@ -35,7 +35,7 @@ from support.replica.wait import until
 KEY = b64("secret/db")
 
 
-def accounts(*permissions: Permission) -> Accounts:
+def accounts(*permissions: Grant) -> Accounts:
     return Accounts(users={"ann": User("", ("web",))}, roles={"web": permissions})
 
 
@@ -64,7 +64,7 @@ def test_a_role_allows_only_the_keys_that_it_covers(
     operation: RangeRequest, permissions: list[tuple[bytes, bytes]], allowed: bool
 ) -> None:
     """All of these are read permissions."""
-    with_role = accounts(*(Permission(key, end, read=True) for key, end in permissions))
+    with_role = accounts(*(Grant(key, end, read=True) for key, end in permissions))
     if allowed:
         with_role.check("ann", operation)
     else:

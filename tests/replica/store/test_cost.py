@@ -37,8 +37,8 @@ from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv import ranges
-from dwcp_replica.store.kv.keystore import KeyLimits, KeyStore
-from dwcp_replica.store.kv.txn import check
+from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_replica.store.kv.tables import KeyLimits
 from dwcp_replica.store.kv.watch_events import read_page, trimmed
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.store import Store, StoreLimits
@@ -46,6 +46,7 @@ from dwcp_runtime.wire.log import Batch
 from support.consensus.conversation import Conversation
 from support.store.driver import ALICE, BOB, GENESIS, Driver, results_of
 from support.store.driver import envelope as signed
+from support.store.key_store import check
 
 KEYS = 20_000
 READS = 1024

@@ -21,7 +21,10 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from dwcp_replica.store.kv.keystore import KeyLimits, KeyStore
+from dwcp_replica.store.kv import operations
+from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_replica.store.kv.tables import KeyLimits
+from dwcp_replica.store.meter import Meter
 from dwcp_replica.store.records import MemoryRecords
 
 UNLIMITED = 2**62
@@ -96,6 +99,12 @@ def make(limits: KeyLimits | None = None) -> tuple[KeyStore, MemoryRecords]:
 
 def run(store: KeyStore, operation: Any) -> Any:
     return store.execute(operation, UNLIMITED)[0]
+
+
+def check(operation: Any) -> Any:
+    """The failure of an operation that is invalid in any state, or None."""
+    rule = operations.OPERATIONS[type(operation)].check
+    return rule and rule(operation, Meter())
 
 
 ADMIN, USER = bytes([1]) * 32, bytes([2]) * 32

@@ -227,7 +227,7 @@ class PendingPulls:
         access = self._store.key_store.access
         # Checked for every page, because the client may have lost its permission while the pull
         # waited.
-        if not access.may_read(waiting.client, pull.key, pull.range_end):
+        if not access.covers(waiting.client, pull.key, pull.range_end, write=False):
             self._refuse(waiting, failures.PERMISSION_DENIED)
             return
         # Events after a failed step stay hidden until a quorum has reported it. They could still be

@@ -28,11 +28,12 @@ from typing import Any, Final, Protocol, TypeVar
 
 from dwcp.crdt import Operation
 from dwcp.crdt.replication.exchanges import WINDOW_BYTES, Link
+from dwcp.keys import document_key
 from dwcp.wire.documents.gossip import ClientGossip, encode_gossip
 from dwcp.wire.documents.operations import Receipt
 from dwcp.wire.documents.strategies import StrategyRule
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.operations import DocumentRequest, PutRequest
+from dwcp.wire.operations import DocumentRequest
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
 from dwcp_replica.api.host import DocumentsBusyError
@@ -43,8 +44,8 @@ from dwcp_replica.node.documents.job_queue import Job, JobQueue
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_replica.node.supervisor import TaskSupervisor
 from dwcp_replica.store.backup.documents import Holding, holdings_of, witness_of
-from dwcp_replica.store.kv.access import DOCUMENT_PREFIX
-from dwcp_replica.store.kv.keystore import DocumentChange, KeyStore
+from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_replica.store.kv.tables import DocumentChange
 from dwcp_replica.store.layout import encode
 from dwcp_runtime.wire.backup import Witness
 from dwcp_runtime.wire.gossip import GossipMessage
@@ -265,10 +266,7 @@ class DocumentThread:
         if keys is None:
             # During a state transfer the roles are unknown, and doubt means no.
             return False
-        key = DOCUMENT_PREFIX + document.encode()
-        if write:
-            return keys.access.refusal(client, PutRequest(key)) is None
-        return keys.access.may_read(client, key, b"")
+        return keys.access.covers(client, document_key(document), b"", write=write)
 
     def within_quota(self, operations: Sequence[Operation]) -> tuple[Operation, ...]:
         """See DocumentService."""
@@ -277,8 +275,10 @@ class DocumentThread:
 
     def rights(self, client: bytes) -> bytes | None:
         """See DocumentService."""
-        keys = self._keys()
-        return None if keys is None else encode(keys.access.of(client))
+        if (keys := self._keys()) is None:
+            return None
+        rights = keys.access.of(client)
+        return encode(rights and rights.entry)
 
     async def submit(self, document: str, operations: Sequence[Operation]) -> list[Receipt]:
         """See DocumentService. Nobody has checked the authors' signatures yet."""
@@ -313,7 +313,7 @@ class DocumentThread:
 
         def readable(name: str) -> bool:
             is_asked = document is None or name == document
-            return is_asked and may_read is not None and may_read(DOCUMENT_PREFIX + name.encode())
+            return is_asked and may_read is not None and may_read(document_key(name))
 
         return await self._run_in_turn(
             self._owner(client), partial(self.member.conflicts, readable, self._rules())

@@ -29,40 +29,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from itertools import starmap
+from typing import Any
 
-from dwcp.keys import interval_read
-from dwcp.wire.accounts import AccountsGetRequest
+from dwcp.keys import KeyRights, intervals_used
+from dwcp.wire import operations as wire
 from dwcp.wire.documents.frontiers import FrontierGetRequest
-from dwcp.wire.documents.names import (
-    DocumentCreateRequest,
-    DocumentDeleteRequest,
-    DocumentListRequest,
-)
-from dwcp.wire.documents.strategies import StrategiesGetRequest
-from dwcp.wire.operations import (
-    Access,
-    AccessGetRequest,
-    AccessGetResponse,
-    AccessSetRequest,
-    AccessSetResponse,
-    DeleteRangeRequest,
-    DocumentRequest,
-    Failure,
-    Grant,
-    HistoryRequest,
-    KeyOperation,
-    LeaseGrantRequest,
-    LeaseKeepAliveRequest,
-    LeaseLeasesRequest,
-    LeaseRevokeRequest,
-    LeaseTimeToLiveRequest,
-    ListRequest,
-    PageRequest,
-    PutRequest,
-    RangeRequest,
-    StatusRequest,
-    TxnRequest,
-)
+from dwcp.wire.operations import Access, Failure, KeyOperation, PutRequest, RangeRequest, TxnRequest
 from dwcp.wire.records import ClientIdentity
 from dwcp.wire.sites import Sites
 from dwcp_replica.store import failures
@@ -72,8 +44,6 @@ from dwcp_replica.store.meter import Meter
 from dwcp_replica.store.sites.site_rights import MACHINE_KEY, SiteRights
 from dwcp_replica.store.undo import UndoRecords
 
-DOCUMENT_PREFIX = b"documents/"
-"""Permissions apply to keys. For this purpose, documents are keys with this prefix."""
 GRANTS_PER_UNIT = 32
 """Comparing a key with this many grants is one unit of work."""
 _GRANT_BYTES = 32
@@ -82,18 +52,24 @@ ENTRIES_BYTES_MAX = 4 * 1024**2
 """The size of all entries. They need a limit of their own, because a full store accepts them."""
 NOTHING = Access()
 """The permissions of anybody who is not a client."""
-_FOR_ALL_CLIENTS = (
-    StatusRequest,
-    AccessGetRequest,
-    AccountsGetRequest,
-    StrategiesGetRequest,
-    DocumentListRequest,
-)
-"""Any other operation without a rule of its own is for administrators."""
 
 _BY_NAME = ACCESS + bytes(32)
 
 _decode = decoder(Access)
+
+
+class ClientRights(KeyRights):
+    """The rights of a client that has an entry."""
+
+    def __init__(self, client: bytes, entry: Access) -> None:
+        super().__init__(entry.grants)
+        self.client, self.entry = client, entry
+        self.check_units = len(entry.grants) // GRANTS_PER_UNIT
+        """The work of checking one interval."""
+
+
+AccessRule = Callable[["AccessTable", ClientRights, Any], bool]
+"""Decides whether a client with an entry may execute an operation, see operations.py."""
 
 
 class AccessTable:
@@ -102,7 +78,7 @@ class AccessTable:
     def __init__(self, records: UndoRecords, leases: Leases, meter: Meter) -> None:
         self._records = records
         self._meter = meter
-        self._latest: tuple[bytes, Access | None] | None = None
+        self._latest: tuple[bytes, ClientRights | None] | None = None
         """The entry that was read last. All operations of an envelope need the same one."""
         self._leases = leases
         self._sites: SiteRights | None = None
@@ -133,11 +109,12 @@ class AccessTable:
         """True if the key belongs to a client."""
         return self.clients is None or client in self.clients
 
-    def of(self, client: bytes) -> Access | None:
+    def of(self, client: bytes) -> ClientRights | None:
         """Return the permissions of a key. None allows everything."""
         if self._latest is None or self._latest[0] != client:
             # A key without an entry may do everything, so this must not apply to a removed client.
-            self._latest = (client, self._entry(client) if self.knows(client) else NOTHING)
+            entry = self._entry(client) if self.knows(client) else NOTHING
+            self._latest = (client, None if entry is None else ClientRights(client, entry))
         return self._latest[1]
 
     def _entry(self, client: bytes) -> Access | None:
@@ -152,41 +129,45 @@ class AccessTable:
         """Clear the cached entry, because changes were undone."""
         self._latest = None
 
-    def set(self, request: AccessSetRequest) -> AccessSetResponse | Failure:
+    def set(self, request: wire.AccessSetRequest) -> wire.AccessSetResponse | Failure:
         """Change a client's entry. After a Failure, the caller must undo the change."""
         self._latest = None
         if request.client in self._by_name:
             self._records.remove(self._by_name[request.client])
         if request.access is None:
             self._records.remove(ACCESS + request.client)
-            return AccessSetResponse()
+            return wire.AccessSetResponse()
         self._records.set(ACCESS + request.client, encode(request.access))
         sizes = list(starmap(record_bytes, self._records.scan(ACCESS, after(ACCESS))))
         self._meter.charge(len(sizes), sum(sizes))
-        return failures.ACCESS_TOO_LARGE if sum(sizes) > ENTRIES_BYTES_MAX else AccessSetResponse()
+        return (
+            failures.ACCESS_TOO_LARGE
+            if sum(sizes) > ENTRIES_BYTES_MAX
+            else wire.AccessSetResponse()
+        )
 
-    def get(self, request: AccessGetRequest) -> AccessGetResponse:
+    def get(self, request: wire.AccessGetRequest) -> wire.AccessGetResponse:
         """Return a client's entry."""
-        return AccessGetResponse(self._entry(request.client))
+        return wire.AccessGetResponse(self._entry(request.client))
 
-    def may_read(self, client: bytes, key: bytes, range_end: bytes) -> bool:
-        """True if the client may read the whole interval."""
-        entry = self.of(client)
-        return entry is None or _covered(entry, key, range_end, write=False)
+    def covers(self, client: bytes, key: bytes, range_end: bytes, *, write: bool) -> bool:
+        """True if the client may read or write the whole interval. The check is not metered."""
+        rights = self.of(client)
+        return rights is None or rights.covers(key, range_end, write=write)
 
     def reader(self, client: bytes) -> Callable[[bytes], bool]:
         """A function that says whether the client may read a key now. Any thread may call it."""
-        entry = self.of(client)
-        return lambda key: entry is None or _covered(entry, key, b"", write=False)
+        rights = self.of(client)
+        return lambda key: rights is None or rights.covers(key, b"", write=False)
 
     def may_administer(self, client: bytes) -> bool:
         """True if the client may do administrative work."""
-        entry = self.of(client)
-        return entry is None or entry.admin
+        rights = self.of(client)
+        return rights is None or rights.entry.admin
 
     def may_command(self, client: bytes) -> bool:
         """True if the client may send commands to a user's machine."""
-        return self._sites is None or self.refusal(client, PutRequest(MACHINE_KEY)) is None
+        return self._sites is None or self.allows(client, PutRequest(MACHINE_KEY))
 
     def document_owner(self, client: bytes) -> tuple[bytes, int]:
         """For whom this client's new documents count, and how many such owners there are."""
@@ -195,75 +176,80 @@ class AccessTable:
     def may_list(self, client: bytes, document: str) -> bool:
         """True if the client may see a document's name. The check is metered."""
         self._meter.charge(1)
-        return not client or self.refusal(client, FrontierGetRequest(document)) is None
+        return not client or self.allows(client, FrontierGetRequest(document))
 
     def lease_owner(self, client: bytes) -> bytes:
         """Who owns the leases that this client grants: the client, or its site."""
         return client if self._sites is None else self._sites.owners.get(client, client)
 
-    def refusal(self, client: bytes, operation: KeyOperation) -> Failure | None:
-        """Check whether a client may execute an operation. Returns None if it may."""
-        entry = self.of(client)
-        if entry is None or self._allows(client, entry, operation):
-            return None
-        return failures.PERMISSION_DENIED
+    def allows(
+        self, client: bytes, operation: KeyOperation, rule: AccessRule | None = None
+    ) -> bool:
+        """True if a rule lets the client execute an operation. The default is `may_use_keys`."""
+        if (rights := self.of(client)) is None:
+            return True
+        if rights.check_units:
+            self._meter.charge(rights.check_units)
+        return (rule or AccessTable.may_use_keys)(self, rights, operation)
 
-    def _allows(self, client: bytes, entry: Access, operation: KeyOperation) -> bool:
-        if cost := len(entry.grants) // GRANTS_PER_UNIT:
-            self._meter.charge(cost)
-        # The frequent operations come first, and without patterns, which are slow.
-        if type(operation) is PutRequest:
-            may_attach = not operation.lease or self._may_use(client, entry, operation.lease)
-            return may_attach and _may_write(entry, operation.key, b"", prev_kv=operation.prev_kv)
-        if type(operation) is RangeRequest:
-            return _covered(entry, operation.key, operation.range_end, write=False)
-        if type(operation) is not TxnRequest:
-            return self._allows_other(client, entry, operation)
-        self._meter.charge(cost * len(operation.compare))
-        # A comparison reveals a key's value, so it needs the permission to read. Both branches are
-        # checked, as in etcd, before the comparisons choose one.
-        for comparison in operation.compare:
-            if not _covered(entry, comparison.key, comparison.range_end, write=False):
+    # --- rules -----------------------------------------------------------------------------------
+
+    def may_use_keys(self, rights: ClientRights, one: KeyOperation) -> bool:
+        """The rule for an operation that names its keys, see `intervals_used`."""
+        if type(one) is PutRequest:
+            if one.lease and not self._may_use(rights, one.lease):
                 return False
-        for one in operation.success + operation.failure:
-            if not self._allows(client, entry, one):
+            if not one.prev_kv:  # this case and the next are the usual ones, and faster
+                return rights.covers(one.key, b"", write=True)
+        elif type(one) is RangeRequest:
+            return rights.covers(one.key, one.range_end, write=False)
+        used = list(intervals_used(one))
+        assert used, "an operation without keys needs another rule"
+        return all(rights.covers(key, end, write=write) for key, end, write in used)
+
+    def may_transact(self, rights: ClientRights, txn: TxnRequest) -> bool:
+        """As in etcd, both branches are checked before the comparisons choose one."""
+        units = rights.check_units
+        self._meter.charge(units * len(txn.compare))
+        for comparison in txn.compare:  # it reveals a key's value
+            if not rights.covers(comparison.key, comparison.range_end, write=False):
+                return False
+        for one in txn.success + txn.failure:
+            if units:
+                self._meter.charge(units)
+            rule: Any = self.may_transact if type(one) is TxnRequest else self.may_use_keys
+            if not rule(rights, one):
                 return False
         return True
 
-    def _allows_other(self, client: bytes, entry: Access, operation: KeyOperation) -> bool:
-        match operation:
-            case DeleteRangeRequest(key=key, range_end=end, prev_kv=prev_kv):
-                return _may_write(entry, key, end, prev_kv=prev_kv)
-            case PageRequest() | ListRequest() | HistoryRequest():
-                return _covered(entry, *interval_read(operation), write=False)
-            case (
-                DocumentRequest(document)
-                | DocumentCreateRequest(document)
-                | DocumentDeleteRequest(document)
-            ):
-                return _covered(entry, DOCUMENT_PREFIX + document.encode(), b"", write=True)
-            case FrontierGetRequest(document=document):
-                return _covered(entry, DOCUMENT_PREFIX + document.encode(), b"", write=False)
-            case LeaseGrantRequest() | LeaseKeepAliveRequest():
-                writes = any(grant.write for grant in entry.grants)
-                is_new = type(operation) is LeaseGrantRequest
-                return writes and (is_new or self._may_use(client, entry, operation.id))
-            case LeaseRevokeRequest(id=id_):
-                return self._may_revoke(client, entry, id_)
-            case LeaseTimeToLiveRequest(id=id_, keys=True):
-                # The answer lists the names of the lease's keys.
-                return self._covers_keys(entry, id_, write=False)
-            case LeaseTimeToLiveRequest() | LeaseLeasesRequest():
-                return True
-            case _:
-                return entry.admin or isinstance(operation, _FOR_ALL_CLIENTS)
+    def may_grant(self, rights: ClientRights, _: KeyOperation) -> bool:
+        """Only a client that may write some key needs leases."""
+        return any(grant.write for grant in rights.grants)
 
-    def _may_use(self, client: bytes, entry: Access, id_: int) -> bool:
+    def may_renew(self, rights: ClientRights, one: wire.LeaseKeepAliveRequest) -> bool:
+        """A renewal decides how long the lease's keys live."""
+        return self.may_grant(rights, one) and self._may_use(rights, one.id)
+
+    def may_revoke(self, rights: ClientRights, one: wire.LeaseRevokeRequest) -> bool:
+        """A revocation deletes the lease's keys."""
+        if self._sites is None or (lease := self._leases.get(one.id)) is None:
+            return self._may_use(rights, one.id)
+        site = self._sites.site_of(lease.owner)
+        # An evicted site may have left leases that last for years, so others can revoke those.
+        if site not in (None, self.lease_owner(rights.client)) or not self.may_grant(rights, one):
+            return False
+        return self._covers_keys(rights, one.id, write=True)
+
+    def may_see_lease(self, rights: ClientRights, one: wire.LeaseTimeToLiveRequest) -> bool:
+        """The answer can list the names of the lease's keys."""
+        return not one.keys or self._covers_keys(rights, one.id, write=False)
+
+    def _may_use(self, rights: ClientRights, id_: int) -> bool:
         """True if a client with an entry may renew, revoke or attach to a lease, if it exists."""
         lease = self._leases.get(id_)
         return lease is None or (
-            self._stands_for(client, entry, lease.owner)
-            and self._covers_keys(entry, id_, write=True)
+            self._stands_for(rights.client, rights.entry, lease.owner)
+            and self._covers_keys(rights, id_, write=True)
         )
 
     def _stands_for(self, client: bytes, entry: Access, owner: bytes) -> bool:
@@ -284,23 +270,13 @@ class AccessTable:
             self._meter.charge(pairs // GRANTS_PER_UNIT)
         return _may_write_as_much(mine, owners)
 
-    def _may_revoke(self, client: bytes, entry: Access, id_: int) -> bool:
-        if self._sites is None or (lease := self._leases.get(id_)) is None:
-            return self._may_use(client, entry, id_)
-        site = self._sites.site_of(lease.owner)
-        # An evicted site may have left leases that last for years, so others can revoke those.
-        if site not in (None, self.lease_owner(client)) or not any(g.write for g in entry.grants):
-            return False
-        return self._covers_keys(entry, id_, write=True)
-
-    def _covers_keys(self, entry: Access, id_: int, *, write: bool) -> bool:
+    def _covers_keys(self, rights: ClientRights, id_: int, *, write: bool) -> bool:
         """Looks at one key for each grant, so that a large lease is as cheap as a small one."""
-        start = b""
-        while start != FROM_KEY and (keys := self._leases.attached(id_, 1, start)):
-            self._meter.charge(len(entry.grants) // GRANTS_PER_UNIT)
-            if (grant := _grant_for(entry, keys[0], b"", write=write)) is None:
+        start: bytes | None = b""
+        while start is not None and (keys := self._leases.attached(id_, 1, start)):
+            self._meter.charge(rights.check_units)
+            if (start := rights.first_denied(keys[0], write=write)) == keys[0]:
                 return False
-            start = grant.range_end or keys[0] + b"\0"
         return True
 
 
@@ -310,36 +286,8 @@ def _may_write_as_much(mine: bytes, owners: bytes | None) -> bool:
 
     This is cached, because it compares each pair of grants.
     """
-    entry = _decode(mine)
+    rights = KeyRights(_decode(mine).grants)
     grants = () if owners is None else _decode(owners).grants
     # An owner that has lost its permissions may still have keys anywhere.
     written = [(g.key, g.range_end) for g in grants if g.write] or [(b"\0", FROM_KEY)]
-    return all(_covered(entry, key, end, write=True) for key, end in written)
-
-
-def _may_write(entry: Access, key: bytes, range_end: bytes, *, prev_kv: bool) -> bool:
-    """True if the entry allows writing the interval, and with `prev_kv` also reading it."""
-    written = _covered(entry, key, range_end, write=True)
-    return written and (not prev_kv or _covered(entry, key, range_end, write=False))
-
-
-def _covered(entry: Access, key: bytes, range_end: bytes, *, write: bool) -> bool:
-    """True if a single grant covers the whole interval. Like etcd, we don't combine grants."""
-    return _grant_for(entry, key, range_end, write=write) is not None
-
-
-def _grant_for(entry: Access, key: bytes, range_end: bytes, *, write: bool) -> Grant | None:
-    for grant in entry.grants:
-        if not (grant.write if write else grant.read) or key < grant.key:
-            continue
-        if not grant.range_end:
-            if key == grant.key and not range_end:
-                return grant
-        elif grant.range_end == FROM_KEY:
-            return grant
-        elif not range_end:
-            if key < grant.range_end:
-                return grant
-        elif range_end != FROM_KEY and range_end <= grant.range_end:
-            return grant
-    return None
+    return all(rights.covers(key, end, write=True) for key, end in written)

@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from dwcp.keys import prefix_end
 from dwcp.wire.operations import (
     PREVIEW_BYTES,
-    Failure,
     Folder,
     HistoryRequest,
     HistoryResponse,
@@ -24,7 +23,6 @@ from dwcp.wire.operations import (
     ListResponse,
     Preview,
 )
-from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.layout import VERSION_OVERHEAD_BYTES, stored_bytes
 
@@ -36,15 +34,8 @@ LIST_UNITS_MAX: Final = 40_000
 """A list ends early after this much work (meter.py), which also limits the size of its keys."""
 
 
-def browse(
-    keys: Mvcc, request: ListRequest | HistoryRequest, answer_bytes_max: int
-) -> ListResponse | HistoryResponse | Failure:
-    """List a page of keys and folders, or read a key with its newest changes."""
-    response = _list(keys, request) if isinstance(request, ListRequest) else _history(keys, request)
-    return failures.ANSWER_TOO_LARGE if response_bytes(response) > answer_bytes_max else response
-
-
-def _list(keys: Mvcc, request: ListRequest) -> ListResponse:
+def list_keys(keys: Mvcc, request: ListRequest) -> ListResponse:
+    """List a page of keys and folders."""
     count = keys.ranges.count(request.prefix, prefix_end(request.prefix))
     entries: list[Preview | Folder] = []
     read_bytes, used_max = 0, keys.meter.used + LIST_UNITS_MAX
@@ -74,7 +65,8 @@ def _first_keys(keys: Mvcc, request: ListRequest) -> Iterator[tuple[KeyValue, by
             return
 
 
-def _history(keys: Mvcc, request: HistoryRequest) -> HistoryResponse:
+def history(keys: Mvcc, request: HistoryRequest) -> HistoryResponse:
+    """Read a key with its newest changes."""
     current: KeyValue | None = None
     changes: list[Preview] = []
     read_bytes, compacted = 0, max(0, keys.head.compacted)
@@ -88,11 +80,14 @@ def _history(keys: Mvcc, request: HistoryRequest) -> HistoryResponse:
     return HistoryResponse(current, tuple(changes), compact_revision=compacted)
 
 
-def response_bytes(response: ListResponse | HistoryResponse) -> int:
-    """The size of a response, as it counts towards the envelope's answer."""
-    if isinstance(response, HistoryResponse):
-        whole = 0 if response.kv is None else stored_bytes(response.kv)
-        return whole + sum(stored_bytes(change.kv) for change in response.changes)
+def history_bytes(response: HistoryResponse) -> int:
+    """The size of a history, as it counts towards the envelope's answer."""
+    whole = 0 if response.kv is None else stored_bytes(response.kv)
+    return whole + sum(stored_bytes(change.kv) for change in response.changes)
+
+
+def list_bytes(response: ListResponse) -> int:
+    """The size of a list, as it counts towards the envelope's answer."""
     return sum(
         stored_bytes(one.kv)
         if isinstance(one, Preview)

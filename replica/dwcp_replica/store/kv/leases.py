@@ -65,7 +65,7 @@ from dwcp_replica.store.layout import (
     signed,
     unsigned,
 )
-from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT
+from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, WRITE_UNITS
 from dwcp_replica.store.refusals import STALE_VOTE
 
 TTL_MIN: Final = 2
@@ -77,7 +77,6 @@ VOTE_BUDGET: Final = 65_536
 CREDITS_PER_RENEWAL: Final = 2
 CREDITS_PER_VOTE: Final = 32
 """With these, leases still end after any number of outages."""
-ID_OVERHEAD_BYTES: Final = 9
 _RESERVED_PART: Final = 8
 _QUOTA_BYTES_PER_LEASE: Final = 16 * 640
 """Sixteen times the size of a lease, rounded up."""
@@ -129,6 +128,7 @@ class Leases:
 
     def grant(self, request: LeaseGrantRequest, owner: bytes) -> LeaseGrantResponse | Failure:
         """Create a lease that belongs to a client or a site."""
+        self._keys.meter.charge(WRITE_UNITS)
         if request.ttl > TTL_MAX:
             return failures.TTL_TOO_LARGE
         if request.id and self._is_taken(request.id):
@@ -150,39 +150,39 @@ class Leases:
 
     def revoke(self, request: LeaseRevokeRequest) -> LeaseRevokeResponse | Failure:
         """End a lease and delete its keys."""
+        self._keys.meter.charge(WRITE_UNITS)
         lease = self.get(request.id)
         if lease is None:
             return failures.LEASE_NOT_FOUND
-        return LeaseRevokeResponse(self._end(request.id, lease, "lease_revoke"))
+        with self._keys.meter.exempt():
+            return LeaseRevokeResponse(self._end(request.id, lease, "lease_revoke"))
 
     def keep_alive(self, request: LeaseKeepAliveRequest) -> LeaseKeepAliveResponse:
         """Renew a lease for its full time."""
+        self._keys.meter.charge(WRITE_UNITS)
         lease = self.get(request.id)
         if lease is None:
             return LeaseKeepAliveResponse(request.id)
         self._renew(request.id, lease.ttl, lease.owner)
         return LeaseKeepAliveResponse(request.id, lease.ttl)
 
-    def time_to_live(
-        self, request: LeaseTimeToLiveRequest, answer_bytes_max: int
-    ) -> LeaseTimeToLiveResponse | Failure:
+    def time_to_live(self, request: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:
         """Return a lease's remaining time, in whole seconds, and its keys if requested."""
+        self._keys.meter.charge(WRITE_UNITS)
         lease = self.get(request.id)
         if lease is None:
             return LeaseTimeToLiveResponse(request.id)
         keys = self.attached(request.id, request.limit) if request.keys else ()
-        if sum(map(len, keys)) > answer_bytes_max:
-            return failures.ANSWER_TOO_LARGE
         voters = self.voters()
         left_ms = sorted(self._left_ms(member, lease, voters) for member in self._members)
         # The lease ends with the vote that completes f+1, so that member's estimate counts.
         left_s = left_ms[self._needed - 1] // 1000
         return LeaseTimeToLiveResponse(request.id, left_s, lease.ttl, keys)
 
-    def list(self, answer_bytes_max: int) -> LeaseLeasesResponse | Failure:
+    def list(self) -> LeaseLeasesResponse:
         """List the ids of all leases, in the order in which they are expected to end."""
-        if self._keys.head.leases * ID_OVERHEAD_BYTES > answer_bytes_max:
-            return failures.ANSWER_TOO_LARGE
+        self._keys.meter.charge(WRITE_UNITS)
+        self._keys.meter.charge(self._keys.head.leases)
         order = sorted((lease.stamp_ms + lease.ttl * 1000, id_) for id_, lease in self.items())
         return LeaseLeasesResponse(tuple(id_ for _, id_ in order))
 

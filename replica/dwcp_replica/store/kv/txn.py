@@ -22,7 +22,6 @@ from dwcp.wire.operations import (
     DeleteRangeRequest,
     DeleteRangeResponse,
     Failure,
-    Operation,
     PageRequest,
     PutRequest,
     PutResponse,
@@ -52,32 +51,29 @@ _FIELDS: Final = {
     "LEASE": attrgetter("lease"),
 }
 """A comparison and a version have the same names for their fields."""
-_ON_RANGES: Final = (RangeRequest, PageRequest, DeleteRangeRequest)
 
 
 # --- checks of the request ------------------------------------------------------------------------
 
 
-def check(operation: Operation, meter: Meter | None = None) -> Failure | None:
-    """Check whether an operation is valid, independently of the state. Returns None if it is.
+def check_key(request: RangeRequest | PageRequest | DeleteRangeRequest, _: Meter) -> Failure | None:
+    """Refuse a request without a key. Returns None if it has one."""
+    return None if request.key else failures.KEY_NOT_PROVIDED
 
-    Raises OverBudgetError.
-    """
-    if type(operation) is PutRequest:
-        return _check_put(operation)
-    if type(operation) is not TxnRequest:
-        lacks_key = isinstance(operation, _ON_RANGES) and not operation.key
-        return failures.KEY_NOT_PROVIDED if lacks_key else None
+
+def check_txn(operation: TxnRequest, meter: Meter) -> Failure | None:
+    """Refuse a transaction that is invalid in any state, or return None. Raises OverBudgetError."""
     if (failure := _check_counts(operation, MAX_TXN_OPERATIONS)) is not None:
         return failure
     for branch in (operation.success, operation.failure):
         has_several = len(branch) > 1 or (branch and type(branch[0]) is TxnRequest)
-        if has_several and _touched(branch, meter or Meter()) is None:
+        if has_several and _touched(branch, meter) is None:
             return failures.DUPLICATE_KEY
     return None
 
 
-def _check_put(request: PutRequest) -> Failure | None:
+def check_put(request: PutRequest, _: Meter | None = None) -> Failure | None:
+    """Refuse a put that is invalid in any state, or return None."""
     if not request.key:
         return failures.KEY_NOT_PROVIDED
     if len(request.key) > MAX_KEY_BYTES:
@@ -102,7 +98,7 @@ def _check_counts(request: TxnRequest, operations_max: int) -> Failure | None:
             return failures.KEY_NOT_PROVIDED
     for operation in request.success + request.failure:
         if isinstance(operation, PutRequest):
-            failure = _check_put(operation)
+            failure = check_put(operation)
         elif isinstance(operation, TxnRequest):
             failure = _check_counts(operation, operations_max - count)
         else:

@@ -37,6 +37,7 @@ from support.store.key_store import ADMIN, USER, store_with
 READER = Access(grants=(Grant(b"a/", b"a0", read=True),))
 WRITER = Access(grants=(Grant(b"a/", b"a0", write=True),))
 BOTH = Access(grants=(Grant(b"a/", b"a0", read=True, write=True), Grant(b"z", b"\0", read=True)))
+TOUCHING = Access(grants=(Grant(b"b", b"c", read=True), Grant(b"a", b"b", read=True, write=True)))
 ABSENT = Compare(b"a/k", "CREATE", "EQUAL")
 
 
@@ -81,6 +82,10 @@ CASES: list[tuple[Access, Any, bool]] = [
     (BOTH, PutRequest(b"a/k", prev_kv=True), True),
     (BOTH, RangeRequest(b"zz", b"\0"), True),
     (BOTH, RangeRequest(b"a/", b"zz"), False),
+    (TOUCHING, RangeRequest(b"a", b"c"), True),
+    (TOUCHING, RangeRequest(b"a", b"c\0"), False),
+    (TOUCHING, RangeRequest(b"d", b"b"), False),
+    (TOUCHING, DeleteRangeRequest(b"a", b"c"), False),
     (BOTH, AlarmRequest(), False),
     (BOTH, HashKVRequest(), False),
     (Access(admin=True), CompactionRequest(1), True),

@@ -24,8 +24,9 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.reports import LeaseVote, LeaseVoted
 from dwcp_replica.store import layout
-from dwcp_replica.store.kv.keystore import KeyLimits, KeyStore
+from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.leases import CREDITS_PER_RENEWAL, CREDITS_PER_VOTE
+from dwcp_replica.store.kv.tables import KeyLimits
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.refusals import STALE_VOTE
 from support.store.driver import ALICE, BOB, GENESIS

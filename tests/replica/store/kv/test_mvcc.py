@@ -33,12 +33,12 @@ from dwcp.wire.operations import (
     TxnResponse,
 )
 from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_replica.store.kv.txn import check
 from dwcp_replica.store.layout import DEAD, after
 from support.store.etcd_twin import Twin
 from support.store.key_store import (
     START_MS,
     STEPS,
+    check,
     make,
     run,
 )

@@ -25,7 +25,8 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store import checkpoint_store, failures
 from dwcp_replica.store.kv import index, mvcc, pending_deletes, ranges
-from dwcp_replica.store.kv.keystore import KeyLimits, KeyStore
+from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_replica.store.kv.tables import KeyLimits
 from dwcp_replica.store.layout import ATTACHED, HISTORY, LIVE, PENDING, after, record_bytes, signed
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.store import Store

@@ -10,10 +10,9 @@ from hypothesis import strategies as st
 from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest, TxnRequest
 from dwcp.wire.watch import LAST, Pull, WatchEvent
 from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_replica.store.kv.txn import check
 from dwcp_replica.store.kv.watch_events import PulledEvents, read_page
 from support.store.etcd_twin import Twin
-from support.store.key_store import ENDS, KEYS, START_MS, STEPS, make, run
+from support.store.key_store import ENDS, KEYS, START_MS, STEPS, check, make, run
 from support.store.lease_clock import pass_time
 
 ALL_EVENTS = 10**6

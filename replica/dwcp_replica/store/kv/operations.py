@@ -1,0 +1,294 @@
+"""The table of operations: how each one is checked, executed, charged and audited.
+
+The layers in keystore.py and the audit trail read this table. The messages are in
+dwcp.wire.operations, which also says which of them only read, because clients need to know that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, get_args
+
+from dwcp.keys import document_key
+from dwcp.wire import accounts
+from dwcp.wire import operations as wire
+from dwcp.wire.codes import Code
+from dwcp.wire.documents import frontiers, names, strategies
+from dwcp.wire.members.modes import HandOverRequest
+from dwcp.wire.operations import Failure, Result
+from dwcp.wire.query import results_hash
+from dwcp_replica.store.kv import browse, txn
+from dwcp_replica.store.kv.access import AccessRule, AccessTable, ClientRights
+from dwcp_replica.store.kv.frontiers import documents_max
+from dwcp_replica.store.kv.tables import Tables
+from dwcp_replica.store.layout import NO_CHANGE, OK, Change, clamped, encode
+from dwcp_replica.store.meter import Meter
+
+DETAIL_LENGTH_MAX: Final = 1024
+_LEASE_ID_BYTES: Final = 9
+
+_by_keys = AccessTable.may_use_keys
+
+
+def _admins(_table: AccessTable, rights: ClientRights, _operation: object) -> bool:
+    return rights.entry.admin
+
+
+def _anyone(*_: object) -> bool:
+    return True
+
+
+@dataclass(frozen=True, slots=True)
+class Rules:
+    """Everything that the store knows about one kind of operation."""
+
+    execute: Callable[[Tables, Any, int, bytes], Result] | None
+    """Also gets the largest size of the answer, and the client. None if it concerns no `Tables`:
+    then store.py or member_operations.py executes it, and only `audit` and `since` apply."""
+    who: AccessRule = _admins
+    check: Callable[[Any, Meter], Failure | None] | None = None
+    """Finds what is invalid in any state."""
+    adds_data: bool = False
+    """True if the quotas can refuse it."""
+    despite_corrupt: bool = False
+    """True if it runs during the CORRUPT alarm, as all reads do."""
+    answer_bytes: Callable[[Tables, Any], int] = lambda _, result: txn.answer_bytes(result)
+    """The size of a result. By default, that of its versions if a transaction can have it, or 0."""
+    returns_settings: bool = False
+    """True if the size is that of the result's encoding instead, which takes more work."""
+    shorten: Callable[[Any, Result], Result] | None = None
+    """Gets the operation and its result once that is paid for, and returns what is sent."""
+    audit: Callable[[Any, Any], dict[str, Any]] | None = lambda *_: {}
+    """Gets a write that has added nothing to `Mvcc.changed`, and its result. Returns fields of its
+    `Change`, without values, payloads or passwords. None if the trail leaves it out."""
+    since: int = 1
+    """The cluster version that added it."""
+
+
+# --- execution ------------------------------------------------------------------------------------
+
+
+def _status(store: Tables, *_: object) -> Result:
+    head, disks = store.keys.head, store.disks.state
+    return wire.StatusResponse(
+        db_size=store.quota.size_bytes,
+        quota_bytes=store.quota.quota_bytes,
+        compact_revision=max(0, head.compacted),
+        leases=head.leases,
+        alarms=store.quota.alarms,
+        file_bytes=disks.file_bytes,
+        is_defragmenting=disks.defragmented < head.defragments,
+        freed_revision=head.collected[0] - 1,
+    )
+
+
+def _alarm(store: Tables, request: wire.AlarmRequest, *_: object) -> Result:
+    """Like etcd, answer with the alarms that were listed, raised or cleared."""
+    head = store.keys.head
+    active = head.alarms
+    if request.action == "GET":
+        return wire.AlarmResponse(tuple(one for one in active if request.alarm in ("NONE", one)))
+    if request.alarm == "NONE":
+        return Failure(Code.INVALID_ARGUMENT, "the alarm type is missing: use NOSPACE or CORRUPT")
+    if request.action == "ACTIVATE":
+        head.raise_alarm(request.alarm)
+        return wire.AlarmResponse((request.alarm,))
+    head.clear_alarm(request.alarm)
+    # Only the members' reports end an alarm that low disks have raised.
+    is_cleared = request.alarm in active and request.alarm not in head.alarms
+    return wire.AlarmResponse((request.alarm,) if is_cleared else ())
+
+
+def _defragment(store: Tables, *_: object) -> Result:
+    store.keys.head.ask_to_defragment()
+    return wire.DefragmentResponse()
+
+
+def _get_accounts(store: Tables, one: accounts.AccountsGetRequest, _: int, client: bytes) -> Result:
+    return store.accounts.get(one, is_admin=not client or store.access.may_administer(client))
+
+
+def _create_document(
+    store: Tables, one: names.DocumentCreateRequest, _: int, client: bytes
+) -> Result:
+    store.note_document(one)
+    if store.frontiers.agreed(one.document) is None:  # the result does not show this
+        key = document_key(one.document)
+        store.keys.changed.append(Change(store.revision, "document_create", key))
+    owner, owners = store.access.document_owner(client)
+    count_max = documents_max(store.quota.quota_bytes) // owners
+    return store.frontiers.create(one.document, owner, count_max)
+
+
+def _edit_document(store: Tables, one: wire.DocumentRequest, *_: object) -> Result:
+    store.note_document(one)
+    return wire.DocumentResponse()
+
+
+def _delete_document(store: Tables, one: names.DocumentDeleteRequest, *_: object) -> Result:
+    store.note_document(one)
+    return store.frontiers.delete(one.document)
+
+
+def _hash_page(request: wire.PageRequest, result: Result) -> Result:
+    is_hashed = request.hash_only and type(result) is wire.PageResponse
+    return wire.PageHash(results_hash(encode((result,)))) if is_hashed else result
+
+
+# --- the audit trail ------------------------------------------------------------------------------
+
+
+def _audit_delete(one: wire.DeleteRangeRequest, _: Result) -> dict[str, Any]:
+    key, end = clamped(one.key), clamped(one.range_end)
+    return {"operation": "delete", "key": key, "range_end": end, "outcome": NO_CHANGE}
+
+
+def _audit_document(one: Any, result: Result) -> dict[str, Any]:
+    was_deleted = type(result) is names.DocumentNames and result.names
+    return {"key": document_key(one.document), "outcome": OK if was_deleted else NO_CHANGE}
+
+
+def _audit_accounts(one: accounts.AccountsSetRequest, _: Result) -> dict[str, Any]:
+    state = "on" if one.enabled else "off"
+    return {"detail": f"authentication {state}; {one.summary}".rstrip("; ")}
+
+
+def _audit_access(one: wire.AccessSetRequest, _: Result) -> dict[str, Any]:
+    text = "all rights" if one.access is None else ", ".join(_rights(one.access)) or "no rights"
+    rest = "..." if len(text) > DETAIL_LENGTH_MAX else ""
+    return {"subject": one.client, "detail": text[:DETAIL_LENGTH_MAX] + rest}
+
+
+def _rights(access: wire.Access) -> Iterator[str]:
+    if access.admin:
+        yield "admin"
+    for grant in access.grants:
+        end = "the end" if grant.range_end == b"\0" else repr(grant.range_end)[1:]
+        keys = repr(grant.key)[1:] + f" to {end}" * bool(grant.range_end)
+        yield "read " * grant.read + "write " * grant.write + keys
+
+
+# --- the table ------------------------------------------------------------------------------------
+
+OPERATIONS: Final[dict[type, Rules]] = {
+    # keys
+    wire.PutRequest: Rules(
+        lambda s, one, size, _: s.keys.check_put(one) or s.keys.put(one, size),
+        _by_keys,
+        txn.check_put,
+        adds_data=True,
+        audit=lambda one, _: {"key": clamped(one.key), "lease": one.lease, "outcome": NO_CHANGE},
+    ),
+    wire.RangeRequest: Rules(
+        lambda s, one, size, _: s.keys.range(one, size), _by_keys, txn.check_key
+    ),
+    wire.DeleteRangeRequest: Rules(
+        lambda s, one, size, _: s.keys.delete_range(one, size),
+        _by_keys,
+        txn.check_key,
+        audit=_audit_delete,
+    ),
+    wire.TxnRequest: Rules(  # the trail has its puts and deletes
+        lambda s, one, size, _: s.transactions.execute(one, size),
+        AccessTable.may_transact,
+        txn.check_txn,
+        adds_data=True,
+        answer_bytes=lambda s, _: s.transactions.answer_bytes,
+    ),
+    wire.PageRequest: Rules(
+        lambda s, one, *_: s.keys.check_range(one) or s.keys.ranges.page(one),
+        _by_keys,
+        txn.check_key,
+        answer_bytes=lambda _, page: len(page.kvs) + len(page.next_key),
+        shorten=_hash_page,
+    ),
+    wire.ListRequest: Rules(
+        lambda s, one, *_: browse.list_keys(s.keys, one),
+        _by_keys,
+        answer_bytes=lambda _, result: browse.list_bytes(result),
+    ),
+    wire.HistoryRequest: Rules(
+        lambda s, one, *_: browse.history(s.keys, one),
+        _by_keys,
+        answer_bytes=lambda _, result: browse.history_bytes(result),
+    ),
+    # leases
+    wire.LeaseGrantRequest: Rules(
+        lambda s, one, _, client: s.leases.grant(one, s.access.lease_owner(client)),
+        AccessTable.may_grant,
+        adds_data=True,
+        audit=lambda one, result: {"lease": one.id if type(result) is Failure else result.id},
+    ),
+    wire.LeaseRevokeRequest: Rules(
+        lambda s, one, *_: s.leases.revoke(one),
+        AccessTable.may_revoke,
+        audit=lambda one, _: {"lease": one.id},
+    ),
+    wire.LeaseKeepAliveRequest: Rules(
+        lambda s, one, *_: s.leases.keep_alive(one),
+        AccessTable.may_renew,
+        despite_corrupt=True,  # leases go on expiring
+        audit=None,
+    ),
+    wire.LeaseTimeToLiveRequest: Rules(
+        lambda s, one, *_: s.leases.time_to_live(one),
+        AccessTable.may_see_lease,
+        answer_bytes=lambda _, result: sum(map(len, result.keys)),
+    ),
+    wire.LeaseLeasesRequest: Rules(
+        lambda s, *_: s.leases.list(),
+        _anyone,
+        answer_bytes=lambda _, result: len(result.leases) * _LEASE_ID_BYTES,
+    ),
+    # maintenance
+    wire.StatusRequest: Rules(_status, _anyone),
+    wire.HashKVRequest: Rules(lambda s, one, *_: s.keys.hash(one)),
+    wire.DefragmentRequest: Rules(_defragment),
+    wire.CompactionRequest: Rules(
+        lambda s, one, *_: s.keys.compact(one),
+        audit=lambda one, _: {"detail": f"below revision {one.revision}"},
+    ),
+    wire.AlarmRequest: Rules(
+        _alarm,
+        despite_corrupt=True,
+        audit=lambda one, _: {"detail": f"{one.action.lower()} {one.alarm}"},
+    ),
+    # rights
+    wire.AccessSetRequest: Rules(lambda s, one, *_: s.access.set(one), audit=_audit_access),
+    wire.AccessGetRequest: Rules(
+        lambda s, one, *_: s.access.get(one), _anyone, returns_settings=True
+    ),
+    accounts.AccountsSetRequest: Rules(
+        lambda s, one, *_: s.accounts.set(one), audit=_audit_accounts
+    ),
+    accounts.AccountsGetRequest: Rules(_get_accounts, _anyone, returns_settings=True),
+    # documents
+    wire.DocumentRequest: Rules(_edit_document, _by_keys, audit=None),
+    names.DocumentCreateRequest: Rules(
+        _create_document, _by_keys, returns_settings=True, audit=_audit_document
+    ),
+    names.DocumentDeleteRequest: Rules(
+        _delete_document, _by_keys, returns_settings=True, audit=_audit_document
+    ),
+    names.DocumentListRequest: Rules(
+        lambda s, one, _, client: s.frontiers.names(one, partial(s.access.may_list, client)),
+        _anyone,
+        returns_settings=True,
+    ),
+    frontiers.FrontierGetRequest: Rules(
+        lambda s, one, *_: s.frontiers.get(one.document), _by_keys, returns_settings=True
+    ),
+    strategies.StrategiesSetRequest: Rules(lambda s, one, *_: s.strategies.set(one)),
+    strategies.StrategiesGetRequest: Rules(
+        lambda s, *_: s.strategies.get(), _anyone, returns_settings=True
+    ),
+    # outside the key-value store
+    wire.Command: Rules(None),
+    HandOverRequest: Rules(None),
+    wire.OpenSession: Rules(None, audit=None),
+    wire.CloseSession: Rules(None, audit=None),
+    **dict.fromkeys(wire.MEMBER_KINDS, Rules(None, audit=None)),
+}
+assert OPERATIONS.keys() == set(get_args(wire.Operation)), "each operation has a row"

@@ -1,0 +1,157 @@
+"""The state that operations work on: keys, leases, permissions, documents' names and alarms.
+
+It is kept in any `Records`. Compactions and large deletes are spread over many log entries, so no
+single entry takes long. Their progress is part of the replicated state.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from msgspec import structs
+
+from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
+from dwcp.wire.operations import DocumentRequest
+from dwcp.wire.records import EpochRecord, Settings
+from dwcp.wire.sites import Sites, sites_of
+from dwcp_replica.store.kv.access import AccessTable
+from dwcp_replica.store.kv.accounts import AccountTable
+from dwcp_replica.store.kv.compaction import Compactor
+from dwcp_replica.store.kv.disks import DiskTable
+from dwcp_replica.store.kv.frontiers import FrontierTable
+from dwcp_replica.store.kv.head import KeyHead
+from dwcp_replica.store.kv.leases import Leases
+from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_replica.store.kv.quota import Quota
+from dwcp_replica.store.kv.strategies import StrategyTable
+from dwcp_replica.store.kv.txn import Transactions
+from dwcp_replica.store.layout import KEY_HEAD, decoder, encode
+from dwcp_replica.store.records import BulkRecords
+from dwcp_replica.store.sites.prefix_usage import Usage
+from dwcp_replica.store.undo import UndoRecords
+
+DocumentChange = DocumentRequest | DocumentCreateRequest | DocumentDeleteRequest
+
+_decode_head = decoder(KeyHead)
+
+
+@dataclass(frozen=True, slots=True)
+class KeyLimits:
+    """Limits of the store. All replicas must use the same values.
+
+    `operation_budget`: the work that one operation may do, see meter.py.
+    """
+
+    leases: int = 131_072
+    operation_budget: int = 150_000
+
+
+class Tables:
+    """The parts of the key-value store.
+
+    Call `save` at the end of each entry: only `records` are part of the state.
+    """
+
+    def __init__(self, records: BulkRecords, limits: KeyLimits | None = None) -> None:
+        limits = limits or KeyLimits()
+        self._limits = limits
+        data = records.get(KEY_HEAD)
+        head = KeyHead() if data is None else _decode_head(data)
+        self.records = UndoRecords(records, head.size_bytes, head.history_bytes)
+        self.keys = Mvcc(self.records, head)
+        self.usage = self.keys.records.usage
+        self.set_settings(Settings())
+        self.leases = Leases(self.keys, limits.leases)
+        self.transactions = Transactions(self.keys)
+        self.meter = self.keys.meter
+        self.access = AccessTable(self.records, self.leases, self.meter)
+        self.accounts = AccountTable(self.records)
+        self.strategies = StrategyTable(self.records)
+        self.frontiers = FrontierTable(self.records)
+        self.disks = DiskTable(self.records)
+        self.flush = self.records.flush
+        self._saved = data
+        self._documents: list[DocumentChange] = []
+        self._marks: list[tuple[KeyHead, int, Usage]] = []
+
+    def enter(self, record: EpochRecord) -> None:
+        """Use an epoch's rules. This changes no state: members call it at different times."""
+        sites = sites_of(record)
+        self.leases.enter(record)
+        self.set_settings(record.settings, sites)
+        self.access.set_clients(frozenset(one.key for one in record.clients), record.clients, sites)
+
+    def set_settings(self, settings: Settings, sites: Sites | None = None) -> None:
+        """Use an epoch's quota, compactions and append-only prefixes. This changes no state."""
+        self.keys.append_only = tuple(prefix.encode() for prefix in settings.append_only)
+        self.quota = Quota(self.keys, self.records, settings.quota_bytes, sites)
+        self.compactor = Compactor(self.keys, self.quota, settings)
+
+    def mark(self) -> None:
+        """Start changes that `keep` or `undo` must end. Marks nest."""
+        self.records.mark()
+        self._marks.append(
+            (structs.replace(self.keys.head), len(self._documents), self.usage.state)
+        )
+
+    def keep(self) -> None:
+        """Keep the changes since the last `mark`."""
+        self.records.keep()
+        self._marks.pop()
+
+    def undo(self) -> None:
+        """Undo the changes since the last `mark`. Every cache must be reset here."""
+        head, documents, usage = self._marks.pop()
+        self.usage.restore(usage)
+        restored = self.records.undo()
+        self.keys.undone(head, restored)
+        del self._documents[documents:]
+        if restored:
+            self.access.forget()
+
+    def note_document(self, operation: DocumentChange) -> None:
+        """Keep an operation for `take_documents`."""
+        self._documents.append(operation)
+
+    def take_documents(self) -> list[DocumentChange]:
+        """Return the document operations executed since the last call.
+
+        They are not part of the state.
+        """
+        taken, self._documents = self._documents, []
+        return taken
+
+    @property
+    def revision(self) -> int:
+        """The newest revision."""
+        return self.keys.head.revision
+
+    def begin_entry(self, stamp_ms: int) -> None:
+        """Set the agreed time, and start to follow the policy of the entry's epoch."""
+        self.leases.set_time(stamp_ms)
+        if self.quota.sites is not None:
+            self.quota.sites.begin_entry(stamp_ms)
+        elif self.usage.state.prefixes:  # a single operator has restored the backup of sites
+            self.usage.follow((), ())
+
+    def is_due(self, stamp_ms: int) -> bool:
+        """True if `advance` has more to do than to set the time."""
+        return self.compactor.is_due(stamp_ms) or self.keys.head.full != self.quota.is_full
+
+    def advance(self, stamp_ms: int, *, is_idle: bool = False) -> None:
+        """Begin an entry: set the agreed time, compact, and raise or clear NOSPACE.
+
+        `is_idle` means that the entry has no requests.
+        """
+        self.leases.set_time(stamp_ms)
+        self.compactor.advance(stamp_ms, is_idle=is_idle)
+        self.quota.update_alarm()
+
+    def save(self) -> None:
+        """End an entry."""
+        self.usage.save()
+        self.keys.head.set_sizes(self.records.size_bytes, self.records.history_bytes)
+        data = encode(self.keys.head)
+        if data != self._saved:
+            self.records.set(KEY_HEAD, data)
+            self._saved = data
