@@ -229,6 +229,17 @@ def test_a_range_far_larger_than_the_budget_can_be_paged_and_counted(order: Any)
         assert result.kvs[0].key == (b"8999" if order == "DESCEND" else b"0000")
 
 
+def test_the_keys_of_a_large_delete_can_be_counted_at_an_earlier_revision() -> None:
+    store = filled(3000, limits=SMALL)
+    began = store.revision
+    for later in (PutRequest(b"1000/new"), DeleteRangeRequest(b"0", b"2900"), PutRequest(b"2000")):
+        store.execute(later, ANSWER_BYTES)
+    for key, end, count in ((b"0", b"\0", 3000), (b"0700", b"2500", 1800)):
+        result = store.execute(RangeRequest(key, end, limit=5, revision=began), ANSWER_BYTES)[0]
+        assert isinstance(result, RangeResponse), result
+        assert (len(result.kvs), result.count) == (5, count)
+
+
 @pytest.mark.parametrize("limit", [1, 10, 200])
 def test_a_limited_range_is_counted_without_passing_its_keys(tmp_path: Path, limit: int) -> None:
     """In a transaction that has written, at an old revision, and while deleted keys are pending."""

@@ -121,7 +121,7 @@ class Mvcc:
         self._event_log = EventLog(self.records)
         self._stored = records
         self.index = KeyIndex(self.records)
-        self.ranges = Ranges(self, self.records, self.index)
+        self.ranges = Ranges(self)
         self._written: set[bytes] | None = None
         self.recent = RecentWrites(head.revision)
         self.changed: list[Change] = []
@@ -345,9 +345,15 @@ class Mvcc:
         """True if there are compacted events to delete."""
         return self.head.collected[0] <= self.head.compacted
 
-    def events(self, start: Position, end: int) -> Iterator[tuple[Position, Event]]:
-        """Return the remaining events from a position on, up to (not including) revision `end`."""
-        for position, data in self._event_log.scan(start, end):
+    def events(
+        self, start: Position, end: int, *, pending: bool = True
+    ) -> Iterator[tuple[Position, Event]]:
+        """Return the remaining events from a position on, up to (not including) revision `end`.
+
+        Without `pending`, the deletions of pending keys are left out (pending_deletes.py).
+        """
+        log = self._event_log if pending else EventLog(self._stored)
+        for position, data in log.scan(start, end):
             self.meter.charge(1, len(data))
             yield position, _decode_event(data)
 

@@ -59,6 +59,8 @@ PENDING_BYTES_MAX: Final = 128 * 1024**2
 LIST_KEYS_MAX: Final = 128
 LIST_BYTES_MAX: Final = 16 * 1024
 """A list ends once its keys have this size, because finishing one key writes the whole list."""
+COUNTED_LISTS_MAX: Final = 16_384
+"""More than one delete of PENDING_KEYS_MAX short keys has."""
 SLICE_KEYS_MAX: Final = 2048
 WEIGHED_PER_FINISHED: Final = 4
 """A slice weighs this many times more keys than it finishes, because that is faster."""
@@ -83,7 +85,7 @@ _Item = TypeVar("_Item", bound=bytes | tuple[bytes, bytes])
 
 
 class _List(Struct, array_like=True, gc=False):
-    """Deleted keys, of which the first `weighed` have `size_bytes`. A finished key is empty."""
+    """Deleted keys in order. The first `weighed` have `size_bytes`. A finished key is empty."""
 
     keys: list[bytes]
     weighed: int = 0
@@ -216,6 +218,21 @@ class KeyRecords:
         if self._pending and low.startswith((DEAD, EVENT)):
             return (key for key, _ in self.scan(low, high))
         return self._records.keys(low, high)
+
+    def count_pending(self, revision: int, low: bytes, high: bytes) -> int | None:
+        """Count the pending keys between two Live record keys that were deleted after a revision.
+
+        Returns None if that would take too long.
+        """
+        start, count = self._lists.bisect_left(_list_name((revision + 1, 0))), 0
+        if (lists := len(self._lists) - start) > COUNTED_LISTS_MAX:
+            return None
+        self._meter.charge(2 * lists)
+        for name in self._lists.islice(start):
+            keys = list(filter(None, self._lists[name].keys))
+            first = bisect_left(keys, low, key=LIVE.__add__)
+            count += bisect_left(keys, high, first, key=LIVE.__add__) - first
+        return count
 
     def _is_pending(self, record_key: bytes) -> bool:
         start = _KEY_STARTS.get(record_key[:1])

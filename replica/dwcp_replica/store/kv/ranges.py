@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice
 from operator import itemgetter
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import structs
 
@@ -24,18 +24,13 @@ from dwcp.wire.operations import (
     RangeResponse,
 )
 from dwcp_replica.store import failures
-from dwcp_replica.store.kv.event_log import Position
-from dwcp_replica.store.kv.head import KeyHead
-from dwcp_replica.store.kv.index import KeyIndex
 from dwcp_replica.store.layout import (
     DEAD,
     LAST,
     LIVE,
     VERSION_OVERHEAD_BYTES,
-    Event,
     Live,
     Newest,
-    Place,
     Tip,
     Uncopied,
     Version,
@@ -45,8 +40,10 @@ from dwcp_replica.store.layout import (
     key_value,
     stored_bytes,
 )
-from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, Meter
-from dwcp_replica.store.records import Reading
+from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT
+
+if TYPE_CHECKING:
+    from dwcp_replica.store.kv.mvcc import Mvcc
 
 SEEKS_PER_COUNT: Final = 4
 """The index finds both ends of a range, and passes a few keys at each."""
@@ -157,41 +154,11 @@ def _gather(
     return kept, next(counter), fetch_max is None or len(kept) < fetch_max
 
 
-class _KeySpace(Protocol):
-    """What `Ranges` needs of `Mvcc`, which describes these methods."""
-
-    head: KeyHead
-    meter: Meter
-
-    @property
-    def newest_revision(self) -> int: ...
-
-    def seek(self, times: int = 1) -> None: ...
-
-    def live(self, key: bytes) -> Live | None: ...
-
-    def scan(
-        self, low: bytes, high: bytes, *, reverse: bool = False
-    ) -> Iterator[tuple[bytes, bytes]]: ...
-
-    def current(
-        self, key: bytes, range_end: bytes, *, reverse: bool = False
-    ) -> Iterator[KeyValue]: ...
-
-    def events(self, start: Position, end: int) -> Iterator[tuple[Position, Event]]: ...
-
-    def version_at(self, live: Live, moment: Place) -> Version | None: ...
-
-    def before(self, place: Place, moment: Place) -> Version | None: ...
-
-
 class Ranges:
     """The ranges of `keys`. Reading changes no state."""
 
-    def __init__(self, keys: _KeySpace, records: Reading, index: KeyIndex) -> None:
+    def __init__(self, keys: Mvcc) -> None:
         self._keys = keys
-        self._records = records
-        self._index = index
 
     def read(self, request: RangeRequest, answer_bytes_max: int) -> RangeResponse | Failure:
         """Read keys at a revision that `Mvcc.check_range` has accepted."""
@@ -229,7 +196,7 @@ class Ranges:
         self._keys.seek()
         span = request.key, request.range_end, revision
         # This loop is most of a list's cost. For most keys, it calls no Python function.
-        for record_key, data in self._candidates(self._records.scan, *span):
+        for record_key, data in self._candidates(self._keys.records.scan, *span):
             if record_key[0] != live_kind:
                 one = self._version(record_key, data, revision)
             elif (one := _decode_newest(data).now).mod_revision > revision:
@@ -260,7 +227,7 @@ class Ranges:
         """Count the keys in [key, range_end). All members charge the same for it."""
         self._keys.seek(SEEKS_PER_COUNT)
         with self._keys.meter.paused():  # members differ in how much the index has to read
-            count = self._index.count(*bounds(LIVE, key, range_end))
+            count = self._keys.index.count(*bounds(LIVE, key, range_end))
         self._keys.meter.charge(count // COUNTED_PER_UNIT)
         return count
 
@@ -292,10 +259,13 @@ class Ranges:
         count_now = self.count(key, range_end)
         if revision == self._keys.newest_revision:
             return count_now
-        removed = self._removed_since(revision, *bounds(LIVE, key, range_end), events_max=count_now)
-        if removed is None:
-            return sum(1 for _ in self._past(key, range_end, revision))
-        return count_now + sum(removed.values())
+        low, high = bounds(LIVE, key, range_end)
+        if (listed := self._keys.records.count_pending(revision, low, high)) is not None:
+            # The lists of a large delete count its keys much faster than its events do.
+            removed = self._removed_since(revision, low, high, count_now + listed, pending=False)
+            if removed is not None:
+                return count_now + listed + sum(removed.values())
+        return sum(1 for _ in self._past(key, range_end, revision))
 
     def _past(
         self, key: bytes, range_end: bytes, revision: int, *, reverse: bool = False
@@ -346,16 +316,18 @@ class Ranges:
             yield from self._keys.scan(*bounds(DEAD, gone, b""))
 
     def _removed_since(
-        self, revision: int, low: bytes, high: bytes, events_max: int
+        self, revision: int, low: bytes, high: bytes, events_max: int, *, pending: bool = True
     ) -> Counter[bytes] | None:
         """By key: 1 if it existed at a revision and doesn't now, and -1 for the opposite.
 
         `low` and `high` are record keys. Returns None if there are over `events_max` later events.
+        For `pending`, see `Mvcc.events`.
         """
         newest, removed = self._keys.newest_revision, Counter[bytes]()
         if newest - revision > events_max:
             return None
-        for number, (_, event) in enumerate(self._keys.events((revision + 1, 0), newest + 1)):
+        events = self._keys.events((revision + 1, 0), newest + 1, pending=pending)
+        for number, (_, event) in enumerate(events):
             if number == events_max:
                 return None
             if (event.deleted or event.previous is None) and low <= LIVE + event.key < high:
