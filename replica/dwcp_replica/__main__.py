@@ -28,7 +28,8 @@ from dwcp.wire.records import MachineSetting
 from dwcp_replica.node.config import EXIT_FAULT, EXIT_MACHINE, EXIT_REFUSED, Address, NodeConfig
 from dwcp_replica.node.process import ReplicaProcess
 from dwcp_replica.node.supervisor import leaves
-from dwcp_replica.store.machine import MachineError, load_machine
+from dwcp_replica.store.failed_steps import MachineError
+from dwcp_replica.store.machine import load_machine
 from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.json_log import LogFormat, configure_logging
 

@@ -24,7 +24,7 @@ from dwcp_operator.backups.replay import Replay, Verified, keep_newest
 from dwcp_replica.node.stopped_member import backup_of, documents_of, has_key, volumes_in
 from dwcp_replica.store.backup.documents import Holding, document_parts, holdings_of, witness_of
 from dwcp_replica.store.backup.errors import BackupFaultError
-from dwcp_replica.store.machine import MachineError
+from dwcp_replica.store.failed_steps import MachineError
 from dwcp_runtime.files import replacing
 from dwcp_runtime.wire.backup import BackupEntries, BackupLinks, BackupPart
 

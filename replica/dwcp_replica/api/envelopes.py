@@ -19,7 +19,7 @@ from dwcp.wire.watch import Pull
 from dwcp_replica.api.host import ClientService, Host
 from dwcp_replica.api.problems import BodyTooLargeError, RequestError, not_running, read_body
 from dwcp_replica.api.reply_routes import Answer, encode_answer
-from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.refusals import RefusalReason
 from dwcp_runtime.http_server import trust
 
 TIMEOUT_MS_DEFAULT: Final = 10_000

@@ -56,7 +56,7 @@ from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
 from dwcp_replica.node.supervisor import TaskSupervisor, leaves
-from dwcp_replica.store.machine import MachineError
+from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.records import View
 from dwcp_runtime.certificates import renewing_context
 from dwcp_runtime.waiting import wait_at_most

@@ -18,8 +18,7 @@ from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body
 from dwcp.wire.operations import Failure, LeaseKeepAliveRequest
 from dwcp_replica.consensus.log.request_pool import PENDING_MAX, PENDING_PER_CLIENT_MAX
-from dwcp_replica.store.refusals import Refusal
-from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.refusals import Refusal, RefusalReason
 from dwcp_replica.store.store import Outcome, Store
 
 SPARE_PLACES: Final = PENDING_PER_CLIENT_MAX // 2

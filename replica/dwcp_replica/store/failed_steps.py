@@ -18,12 +18,12 @@ import lmdb
 import msgspec
 from msgspec import Struct, structs
 
-from dwcp.wire.codes import Code
 from dwcp.wire.envelope import decode_body
 from dwcp.wire.operations import Failure
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.reports import REPORTED_STEPS_MAX, FailureReport, FailureReported, Step
+from dwcp_replica.store.failures import STALE_REPORT
 from dwcp_replica.store.layout import decoder, encode
 from dwcp_replica.store.records import Records
 from dwcp_runtime.wire.log import Batch
@@ -132,12 +132,7 @@ class FailedSteps:
     def stale(self, member: bytes, report: FailureReport) -> Failure | None:
         """Check whether the member has sent a newer report. Returns None if this one may count."""
         # A leader can order a report again, and must not bring back a withdrawn one.
-        if report.sequence > self._latest(member).sequence:
-            return None
-        return Failure(
-            Code.FAILED_PRECONDITION,
-            "a later report of this member was already counted: send a new one",
-        )
+        return None if report.sequence > self._latest(member).sequence else STALE_REPORT
 
     def take(
         self, member: bytes, report: FailureReport, record: EpochRecord

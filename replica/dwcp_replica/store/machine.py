@@ -26,8 +26,6 @@ from dwcp_replica.store.records import BulkRecords, Records, check_record
 from dwcp_replica.store.undo import UndoRecords
 from dwcp_runtime.wire.backup import RESULTS_HASH_BYTES, ResultMark
 
-__all__ = ["Embedded", "MachineError", "Results", "load_machine"]
-
 REFUSAL_CHARACTERS_MAX: Final = 1000
 _LATEST: Final = b"\x03"
 _DATA: Final = b"\x04"

@@ -6,27 +6,22 @@ then ordered like a client's request, so a primary cannot ignore it for long.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 import msgspec
 
-from dwcp.wire.documents.frontiers import FrontierVote, FrontierVoted
+from dwcp.wire.codes import Code
+from dwcp.wire.documents.frontiers import FrontierVote
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.operations import Failure, MemberOperation
+from dwcp.wire.operations import Failure, MemberOperation, Operation, Result
 from dwcp.wire.records import EpochRecord
-from dwcp.wire.reports import (
-    DiskReport,
-    DiskReported,
-    FailureReport,
-    FailureReported,
-    LeaseVote,
-    LeaseVoted,
-    NetworkReported,
-)
+from dwcp.wire.reports import DiskReport, FailureReport, LeaseVote, NetworkReport
 from dwcp.wire.signing import Signer
 from dwcp_replica.store.failed_steps import FailedSteps
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.modes import ModeTable
-from dwcp_replica.store.refusals import Refusal
-from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.refusals import Refusal, RefusalReason, malformed
 
 
 def member_envelope(genesis: bytes, signer: Signer, operation: MemberOperation) -> Envelope:
@@ -35,50 +30,46 @@ def member_envelope(genesis: bytes, signer: Signer, operation: MemberOperation) 
     return Envelope(signer.public_key, body, signer.sign(envelope_signing_bytes(genesis, body)))
 
 
+def check_member(envelope: Envelope, body: EnvelopeBody, record: EpochRecord) -> Refusal | None:
+    """Check an envelope whose signer is not a client. Returns None if it may be executed."""
+    if record.member_with(envelope.client) is None:
+        message = "this key is not one of the cluster's clients: use a declared identity"
+        return Refusal(RefusalReason.UNKNOWN_CLIENT, Failure(Code.PERMISSION_DENIED, message))
+    numbers = (body.session, body.sequence, body.acked)
+    alone = len(body.operations) == 1 and isinstance(body.operations[0], MemberOperation)
+    # A member's key has no client permissions. A lying member must not use it to write keys.
+    if not alone or any(numbers) or msgspec.msgpack.encode(body) != envelope.body:
+        return malformed("a member sends nothing but a report of its network or a vote, alone")
+    return None
+
+
 class MemberOperations:
-    """Executes the operations of members."""
+    """Executes the operations that have passed `check_member`."""
 
     def __init__(self, modes: ModeTable, keys: KeyStore, failed: FailedSteps) -> None:
-        self._failed = failed
-        self._modes = modes
-        self._frontiers = keys.frontiers
-        self._leases = keys.leases
-        self._keys = keys
+        self._modes, self._keys, self._failed = modes, keys, failed
+        self._stale: dict[type, Callable[[bytes, Any], Failure | None]] = {
+            LeaseVote: keys.leases.stale,
+            FailureReport: failed.stale,
+            FrontierVote: keys.frontiers.stale,
+            DiskReport: keys.disks.stale,
+            NetworkReport: modes.stale,
+        }
 
-    def check(self, envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
-        """Check an envelope whose signer is not a client. Returns None if it may be executed."""
-        return self._modes.check(envelope, body)
-
-    def stale(self, envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
-        """Check whether a newer operation of the member has replaced this one.
-
-        Returns None if not.
-        """
-        operation = body.operations[0]
-        if isinstance(operation, LeaseVote):
-            failure = self._leases.stale(envelope.client, operation)
-        elif isinstance(operation, FailureReport):
-            failure = self._failed.stale(envelope.client, operation)
-        elif isinstance(operation, FrontierVote):
-            failure = self._frontiers.stale(envelope.client, operation)
-        elif isinstance(operation, DiskReport):
-            failure = self._keys.disks.stale(envelope.client, operation)
-        else:
-            return self._modes.stale(envelope, body)
+    def stale(self, member: bytes, operation: Operation) -> Refusal | None:
+        """Refuse an operation that a newer one of the member has replaced, or return None."""
+        failure = self._stale[type(operation)](member, operation)
         return None if failure is None else Refusal(RefusalReason.SEQUENCE_REUSED, failure)
 
-    def take(
-        self, envelope: Envelope, body: EnvelopeBody, record: EpochRecord, now_ms: int
-    ) -> NetworkReported | FrontierVoted | LeaseVoted | FailureReported | DiskReported | Failure:
-        """Execute an operation that passed `check`. Raises OverruledError."""
-        operation = body.operations[0]
+    def take(self, member: bytes, operation: Operation, record: EpochRecord, now_ms: int) -> Result:
+        """Execute an operation. Raises OverruledError."""
         if isinstance(operation, LeaseVote):
-            return self._leases.vote(envelope.client, operation)
+            return self._keys.leases.vote(member, operation)
         if isinstance(operation, FailureReport):
-            return self._failed.take(envelope.client, operation, record)
+            return self._failed.take(member, operation, record)
         if isinstance(operation, FrontierVote):
-            return self._frontiers.vote(envelope.client, operation, record)
+            return self._keys.frontiers.vote(member, operation, record)
         if isinstance(operation, DiskReport):
-            head = self._keys.keys.head
-            return self._keys.disks.take(envelope.client, operation, record, now_ms, head)
-        return self._modes.take(envelope, body, now_ms)
+            return self._keys.disks.take(member, operation, record, now_ms, self._keys.keys.head)
+        assert isinstance(operation, NetworkReport), "there is no other kind"
+        return self._modes.take(member, operation, now_ms)

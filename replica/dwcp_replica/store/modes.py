@@ -23,8 +23,7 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.wire.codes import Code
-from dwcp.wire.envelope import Envelope, EnvelopeBody
-from dwcp.wire.operations import Failure, MemberOperation
+from dwcp.wire.operations import Failure
 from dwcp.wire.records import EpochRecord, ModePolicy, protocol_of
 from dwcp.wire.reports import HandOverRequest, HandOverResponse, NetworkReport, NetworkReported
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
@@ -38,8 +37,6 @@ from dwcp_replica.consensus.state.cluster_clock import BEHIND_MS, INHERITED_MS
 from dwcp_replica.store import failures
 from dwcp_replica.store.layout import decoder, encode
 from dwcp_replica.store.records import Records
-from dwcp_replica.store.refusals import Refusal, malformed
-from dwcp_replica.store.sessions import RefusalReason
 
 MODES: Final = b"\x05"
 REPORTS_LIVE: Final = 12
@@ -179,52 +176,21 @@ class ModeTable:
 
     # --- reports --------------------------------------------------------------------------------
 
-    def check(self, envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
-        """Check an envelope whose signer is not a client.
-
-        Returns None if it is a member's operation.
-        """
-        if self._record.member_with(envelope.client) is None:
-            return Refusal(
-                RefusalReason.UNKNOWN_CLIENT,
-                Failure(
-                    Code.PERMISSION_DENIED,
-                    "this key is not one of the cluster's clients: use a declared identity",
-                ),
-            )
-        numbers = (body.session, body.sequence, body.acked)
-        alone = len(body.operations) == 1 and isinstance(body.operations[0], MemberOperation)
-        # A member's key has no client permissions. A lying member must not use it to write keys.
-        if not alone or any(numbers) or msgspec.msgpack.encode(body) != envelope.body:
-            return malformed("a member sends nothing but a report of its network or a vote, alone")
-        return None
-
-    def stale(self, envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
-        """Check whether a newer report of the member exists.
-
-        Returns None if this report may count.
-        """
-        report = body.operations[0]
-        assert isinstance(report, NetworkReport), "checked"
-        timed = self.report_of_member(envelope.client)
+    def stale(self, member: bytes, report: NetworkReport) -> Failure | None:
+        """Check whether the member has sent a newer report. Returns None if this one may count."""
+        timed = self.report_of_member(member)
         # A leader can order an old report again, and must not steer the mode with it.
-        if timed is None or report.stamp_ms > timed.report.stamp_ms:
-            return None
-        message = "a later report of this member was already counted: send a new one"
-        return Refusal(RefusalReason.SEQUENCE_REUSED, Failure(Code.FAILED_PRECONDITION, message))
+        is_new = timed is None or report.stamp_ms > timed.report.stamp_ms
+        return None if is_new else failures.STALE_REPORT
 
     def report_of_member(self, identity: bytes) -> TimedReport | None:
         """Return the latest report of the member with this key, or None."""
         return next((timed for timed in self.state.reports if timed.member == identity), None)
 
-    def take(
-        self, envelope: Envelope, body: EnvelopeBody, now_ms: int
-    ) -> NetworkReported | Failure:
-        """Execute a report that passed `check`, and decide again."""
-        report = body.operations[0]
-        assert isinstance(report, NetworkReport), "checked"
-        if (refusal := self.stale(envelope, body)) is not None:
-            return refusal.failure
+    def take(self, member: bytes, report: NetworkReport, now_ms: int) -> NetworkReported | Failure:
+        """Count a member's report, and decide again."""
+        if (failure := self.stale(member, report)) is not None:
+            return failure
         # A leader could hold a report back until the network has changed.
         if abs(report.stamp_ms - now_ms) > INHERITED_MS + BEHIND_MS:
             return Failure(
@@ -233,7 +199,7 @@ class ModeTable:
             )
         members = {member.identity for member in self._record.members}
         kept = {h.member: h for h in self.state.reports if h.member in members}
-        kept[envelope.client] = TimedReport(envelope.client, now_ms, report)
+        kept[member] = TimedReport(member, now_ms, report)
         reports = tuple(kept[member] for member in sorted(kept))
         self.state = msgspec.structs.replace(self.state, reports=reports)
         self._decide(now_ms)
@@ -241,12 +207,8 @@ class ModeTable:
 
     # --- deciding -------------------------------------------------------------------------------
 
-    def hand_over(
-        self, request: HandOverRequest, now_ms: int, *, may: bool
-    ) -> HandOverResponse | Failure:
+    def hand_over(self, request: HandOverRequest, now_ms: int) -> HandOverResponse | Failure:
         """Store a request for another leader, unless the last one was a moment ago."""
-        if not may:
-            return failures.PERMISSION_DENIED
         if self._record.member_with(request.member) is None:
             return Failure(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
         # Each hand-over pauses writes. Without a gap, one client could pause them forever.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import Final
 
 from msgspec import Struct
@@ -15,19 +16,31 @@ from dwcp.wire.operations import (
     Failure,
     OpenSession,
 )
-from dwcp_replica.store.sessions import RefusalReason
 
 EXECUTED: Final = "the command was executed"
-STALE_VOTE: Final = Failure(
-    Code.FAILED_PRECONDITION, "a later vote of this member was already counted: send a new one"
-)
+
+
+class RefusalReason(StrEnum):
+    """Why an envelope was refused. Also used as a metric label."""
+
+    MALFORMED = "malformed"
+    TOO_LARGE = "too-large"
+    UNKNOWN_CLIENT = "unknown-client"
+    SESSION_GONE = "session-gone"
+    SESSION_EVICTED = "session-evicted"
+    SEQUENCE_REUSED = "sequence-reused"
+    SEQUENCE_COLLECTED = "sequence-collected"
+    SEQUENCE_AHEAD = "sequence-ahead"
+    CLOCK = "clock"
+    TOO_MANY_SESSIONS = "too-many-sessions"
 
 
 class Refusal(Struct, frozen=True):
-    """The envelope will never be executed. `failure` says why and what to do instead."""
+    """The envelope is not executed, and never will be if `final`. `failure` says what to do."""
 
     reason: RefusalReason
     failure: Failure
+    final: bool = True
 
 
 def malformed(what: str = "the body is not a canonically encoded EnvelopeBody") -> Refusal:

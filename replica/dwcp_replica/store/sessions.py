@@ -43,7 +43,6 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from enum import StrEnum
 from typing import Final
 
 import msgspec
@@ -56,6 +55,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import SITE_CLIENTS_MAX, sites_of
 from dwcp_replica.store.failures import TOO_MANY_SESSIONS
 from dwcp_replica.store.records import Reading
+from dwcp_replica.store.refusals import Refusal, RefusalReason
 
 SHORT_SHARE: Final = 8
 """A shortened answer keeps at most this fraction of a session's limit."""
@@ -70,21 +70,6 @@ _ALL: Final = b"all"
 _SESSION: Final = b"\x01"
 _REPLY: Final = b"\x02"
 """The kinds of records that this module uses. store.py lists all kinds."""
-
-
-class RefusalReason(StrEnum):
-    """Why an envelope was refused. Also used as a metric label."""
-
-    MALFORMED = "malformed"
-    TOO_LARGE = "too-large"
-    UNKNOWN_CLIENT = "unknown-client"
-    SESSION_GONE = "session-gone"
-    SESSION_EVICTED = "session-evicted"
-    SEQUENCE_REUSED = "sequence-reused"
-    SEQUENCE_COLLECTED = "sequence-collected"
-    SEQUENCE_AHEAD = "sequence-ahead"
-    CLOCK = "clock"
-    TOO_MANY_SESSIONS = "too-many-sessions"
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,23 +149,8 @@ class Reopened:
     session: Session
 
 
-@dataclass(frozen=True, slots=True)
-class Answered:
-    """The request was executed before. `reply` is the stored answer."""
-
-    reply: StoredReply
-
-
-@dataclass(frozen=True, slots=True)
-class Refused:
-    """The request is not executed. If `final`, it never will be."""
-
-    reason: RefusalReason
-    failure: Failure
-    final: bool
-
-
-Verdict = Fresh | FreshOpen | Reopened | Answered | Refused
+Verdict = Fresh | FreshOpen | Reopened | StoredReply | Refusal
+"""A StoredReply means that the request was executed before."""
 
 
 class Sessions:
@@ -244,21 +214,21 @@ class Sessions:
 
     def judge_open(
         self, client: bytes, operation: OpenSession, request: bytes, stamp_ms: int
-    ) -> FreshOpen | Reopened | Answered | Refused:
+    ) -> FreshOpen | Reopened | StoredReply | Refusal:
         """Decide what to do with a request that opens a session. `stamp_ms` is the agreed time."""
         if (known := self._by_nonce.get((client, operation.nonce))) is not None:
             same = known.opened.request == request
-            return Answered(known.opened) if same else Reopened(known)
+            return known.opened if same else Reopened(known)
         # An older request may have opened a session that is forgotten, and would open a second one.
         if not self.known_from_ms <= operation.time_ms <= stamp_ms:
             return _wrong_time(operation.time_ms, stamp_ms)
         if self._has_room(client) or self._evictable(client, stamp_ms):
             return FreshOpen()
-        return Refused(RefusalReason.TOO_MANY_SESSIONS, TOO_MANY_SESSIONS, final=False)
+        return Refusal(RefusalReason.TOO_MANY_SESSIONS, TOO_MANY_SESSIONS, final=False)
 
     def judge(
         self, client: bytes, body: EnvelopeBody, request: bytes, stamp_ms: int
-    ) -> Fresh | Answered | Refused:
+    ) -> Fresh | StoredReply | Refusal:
         """Decide what to do with a request in a session."""
         session = self._all.get(body.session)
         # Session numbers are easy to guess. Another client must not use up their sequence numbers.
@@ -267,7 +237,7 @@ class Sessions:
         # Clients repeat requests, and a leader can order one twice. It must be executed only once
         # (Ongaro 2014, section 6.3).
         if (reply := session.replies.get(body.sequence)) is not None:
-            return Answered(reply) if reply.request == request else _reused(body)
+            return reply if reply.request == request else _reused(body)
         # The answers up to `low` are deleted, so a replay would look like a new request.
         if body.sequence <= session.low:
             return _collected(body)
@@ -305,14 +275,14 @@ class Sessions:
         idle = [one for one in owners if _oldest(groups[one]).active_ms < until_ms]
         return groups[max(idle, key=lambda one: (len(groups[one]), one))] if idle else None
 
-    def _judge_gone(self, body: EnvelopeBody) -> Refused:
+    def _judge_gone(self, body: EnvelopeBody) -> Refusal:
         final = body.session < self.next_number
         gone = f"session {body.session} is not open for this client"
         if final and body.time_ms >= self.known_from_ms:
             message = f"{gone}, and the request was never executed: send it in a new session"
-            return Refused(RefusalReason.SESSION_EVICTED, Failure(SESSION_EVICTED, message), final)
+            return Refusal(RefusalReason.SESSION_EVICTED, Failure(SESSION_EVICTED, message), final)
         message = f"{gone}, so it is not known whether the request was executed earlier"
-        return Refused(RefusalReason.SESSION_GONE, Failure(Code.NOT_FOUND, message), final)
+        return Refusal(RefusalReason.SESSION_GONE, Failure(Code.NOT_FOUND, message), final)
 
     # --- changes ---------------------------------------------------------------------------
 
@@ -492,47 +462,37 @@ def _add(counts: Counter[bytes], session: Session, change: int) -> None:
             del counts[owner]
 
 
-def _wrong_time(time_ms: int, stamp_ms: int) -> Refused:
+def _wrong_time(time_ms: int, stamp_ms: int) -> Refusal:
     message = (
         f"the request names the time {time_ms} ms, but the cluster's agreed time is {stamp_ms} ms: "
         "connect again to learn the time, then open a session with a new nonce"
     )
     failure = Failure(Code.FAILED_PRECONDITION, message)
-    return Refused(RefusalReason.CLOCK, failure, final=time_ms < stamp_ms)
+    return Refusal(RefusalReason.CLOCK, failure, final=time_ms < stamp_ms)
 
 
-def _reused(body: EnvelopeBody) -> Refused:
-    return Refused(
-        RefusalReason.SEQUENCE_REUSED,
-        Failure(
-            Code.FAILED_PRECONDITION,
-            f"sequence {body.sequence} of session {body.session} was used for another request; "
-            "nothing was executed now: give every request a sequence number of its own",
-        ),
-        final=True,
+def _reused(body: EnvelopeBody) -> Refusal:
+    message = (
+        f"sequence {body.sequence} of session {body.session} was used for another request; "
+        "nothing was executed now: give every request a sequence number of its own"
     )
+    return Refusal(RefusalReason.SEQUENCE_REUSED, Failure(Code.FAILED_PRECONDITION, message))
 
 
-def _collected(body: EnvelopeBody) -> Refused:
-    return Refused(
-        RefusalReason.SEQUENCE_COLLECTED,
-        Failure(
-            Code.FAILED_PRECONDITION,
-            f"sequence {body.sequence} of session {body.session} is already answered and "
-            "collected; nothing was executed now: go on with the next sequence number",
-        ),
-        final=True,
+def _collected(body: EnvelopeBody) -> Refusal:
+    message = (
+        f"sequence {body.sequence} of session {body.session} is already answered and "
+        "collected; nothing was executed now: go on with the next sequence number"
     )
+    return Refusal(RefusalReason.SEQUENCE_COLLECTED, Failure(Code.FAILED_PRECONDITION, message))
 
 
-def _ahead(body: EnvelopeBody, window: int) -> Refused:
-    return Refused(
-        RefusalReason.SEQUENCE_AHEAD,
-        Failure(
-            Code.FAILED_PRECONDITION,
-            f"sequence {body.sequence} of session {body.session} is more than {window} above the "
-            "acknowledged ones, so the request was not executed: wait for the answers to earlier "
-            "requests, acknowledge them, and sign this request again",
-        ),
-        final=False,
+def _ahead(body: EnvelopeBody, window: int) -> Refusal:
+    message = (
+        f"sequence {body.sequence} of session {body.session} is more than {window} above the "
+        "acknowledged ones, so the request was not executed: wait for the answers to earlier "
+        "requests, acknowledge them, and sign this request again"
+    )
+    return Refusal(
+        RefusalReason.SEQUENCE_AHEAD, Failure(Code.FAILED_PRECONDITION, message), final=False
     )

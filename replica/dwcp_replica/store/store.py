@@ -29,6 +29,7 @@ from typing import Any, Final, TypeVar, assert_never
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dwcp.limits import Limit
 from dwcp.machine import Moment
@@ -55,9 +56,10 @@ from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import FATAL, FailedSteps
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.operations import OPERATIONS
+from dwcp_replica.store.layout import encode
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.machine import Embedded, Results
-from dwcp_replica.store.member_operations import MemberOperations
+from dwcp_replica.store.member_operations import MemberOperations, check_member
 from dwcp_replica.store.meter import WRITE_UNITS
 from dwcp_replica.store.modes import ModeTable
 from dwcp_replica.store.records import MemoryRecords, StateRecords, Target
@@ -70,10 +72,8 @@ from dwcp_replica.store.refusals import (
     too_large,
 )
 from dwcp_replica.store.sessions import (
-    Answered,
     Fresh,
     FreshOpen,
-    Refused,
     Reopened,
     Sessions,
     StoredReply,
@@ -270,14 +270,15 @@ class Store:
         if self.storage.target is not None or self._results.expected is not None:
             return None
         if not self._keys.access.knows(envelope.client):
-            return self.check(envelope, body) or self.members.stale(envelope, body)
+            refusal = self.check(envelope, body)
+            return refusal or self.members.stale(envelope.client, body.operations[0])
         request = envelope.digest()
         verdict = self._judge(envelope.client, body, request)
         match verdict:
-            case Answered(reply):
+            case StoredReply() as reply:
                 return self._repeat(envelope.client, body, reply)
-            case Refused(reason, failure, final=True):
-                return Refusal(reason, failure)
+            case Refusal(final=True):
+                return verdict
             case _:
                 return self._refused[envelope.client].get(request)
 
@@ -305,8 +306,8 @@ class Store:
         The limits are those of one envelope.
         """
         assert self.storage.target is None, "the state is being fetched"
-        results = self.guarded(lambda: encode_results(self._run_all(operations, client)))
-        return self.revision, results or encode_results((failures.INTERNAL,) * len(operations))
+        results = self.guarded(lambda: encode(self._run_all(operations, client)))
+        return self.revision, results or encode((failures.INTERNAL,) * len(operations))
 
     def check(self, envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
         """Check whether an envelope can ever be executed, in any state. Returns None if it can.
@@ -316,7 +317,7 @@ class Store:
         if self._too_new and self._too_new & set(map(type, body.operations)):
             return malformed("update all members before you use this operation")
         if not self._keys.access.knows(envelope.client):
-            return self.members.check(envelope, body)
+            return check_member(envelope, body, self.record)
         return self._check_size(envelope, body) or check_shape(body)
 
     def digest(self) -> bytes:
@@ -381,7 +382,7 @@ class Store:
         times = (self.start_ms, self.wall_ms, self._sessions.known_from_ms)
         spent = tuple(sorted(self._spent.items()))
         root = Root(self._genesis, self.applied_index, self.stamp_ms, next_session, spent, *times)
-        return msgspec.msgpack.encode(root)
+        return encode(root)
 
     def _load(self) -> None:
         """Load the state from the records. If they are empty, this is the initial state."""
@@ -459,7 +460,7 @@ class Store:
             for part in parts:
                 part.flush()  # so that no `keep` can fail
             if self.modes.state is not modes_before:
-                msgspec.msgpack.encode(self.modes.state)  # or it would fail at the checkpoint
+                encode(self.modes.state)  # or it would fail at the checkpoint
         except Exception:
             self.modes.restore(modes_before)
             self.failed.restore(failed_before)
@@ -503,19 +504,20 @@ class Store:
         if (refusal := self.check(envelope, body)) is not None:
             return self._refuse(envelope.client, body, request, refusal.failure)
         if not self._keys.access.knows(envelope.client):
-            result = self.members.take(envelope, body, self.record, self.stamp_ms)
-            self.trail.note(1, body.operations[0], result)
-            return self._outcome(envelope.client, body, request, encode_results((result,)))
+            (operation,) = body.operations
+            result = self.members.take(envelope.client, operation, self.record, self.stamp_ms)
+            self.trail.note(1, operation, result)
+            return self._outcome(envelope.client, body, request, encode((result,)))
         verdict = self._judge(envelope.client, body, request)
         match verdict:
-            case Refused(_, failure):
+            case Refusal(_, failure):
                 if failure is failures.TOO_MANY_SESSIONS:
                     self.on_limit("sessions", envelope.client)
                 return self._refuse(envelope.client, body, request, failure)
-            case Answered(reply):
+            case StoredReply() as reply:
                 return self._repeat(envelope.client, body, reply)
             case Reopened(session):
-                results = encode_results((SessionOpened(session.number),))
+                results = encode((SessionOpened(session.number),))
                 return self._outcome(envelope.client, body, request, results)
             case FreshOpen():
                 return self._open(envelope.client, body, request)
@@ -545,7 +547,7 @@ class Store:
     def _open(self, client: bytes, body: EnvelopeBody, request: bytes) -> Outcome:
         operation = body.operations[0]
         assert isinstance(operation, OpenSession), "judged as an OpenSession"
-        results = encode_results((SessionOpened(self._sessions.next_number),))
+        results = encode((SessionOpened(self._sessions.next_number),))
         outcome = self._outcome(client, body, request, results)
         self._sessions.open(client, operation, _stored(outcome, read_only=False), self.stamp_ms)
         return outcome
@@ -564,7 +566,7 @@ class Store:
         if failing := _first_failed(results):
             self.failed.add((self.applied_index, self._place, failing), revision)
             cost = limits.entry_budget + 1  # the true cost is not the same when it is skipped
-        outcome = self._outcome(client, body, request, encode_results(results))
+        outcome = self._outcome(client, body, request, encode(results))
         read_only = all(map(reads_only, body.operations))
         reply = _stored(outcome, read_only=read_only)
         self._sessions.record(fresh, body, reply, self.stamp_ms)
@@ -631,8 +633,9 @@ class Store:
             case CloseSession():
                 return SessionClosed(), 0
             case HandOverRequest():
-                may = self._keys.access.may_administer(client)
-                return self.modes.hand_over(operation, self.stamp_ms, may=may), 0
+                if not self._keys.access.may_administer(client):
+                    return failures.PERMISSION_DENIED, 0
+                return self.modes.hand_over(operation, self.stamp_ms), 0
 
     def _command(self, payload: bytes, client: bytes) -> tuple[Result, int]:
         if self._machine_setting is None:
@@ -649,7 +652,7 @@ class Store:
     def _refuse(
         self, client: bytes, body: EnvelopeBody, request: bytes, failure: Failure
     ) -> Outcome:
-        results = encode_results((EnvelopeFailure(failure.code, failure.message),))
+        results = encode((EnvelopeFailure(failure.code, failure.message),))
         remembered = self._refused[client]
         outcome = remembered[request] = self._outcome(client, body, request, results)
         if len(remembered) > REFUSED_REMEMBERED_MAX:
@@ -659,17 +662,9 @@ class Store:
     def _repeat(self, client: bytes, body: EnvelopeBody, reply: StoredReply) -> Outcome:
         results = reply.results
         if results is None:
-            results = encode_results((answer_dropped(reply.index, reply.revision),))
-        return Outcome(
-            request=reply.request,
-            client=client,
-            session=body.session,
-            sequence=body.sequence,
-            index=reply.index,
-            revision=reply.revision,
-            results=results,
-            duplicate=True,
-        )
+            results = encode((answer_dropped(reply.index, reply.revision),))
+        outcome = self._outcome(client, body, reply.request, results)
+        return replace(outcome, index=reply.index, revision=reply.revision, duplicate=True)
 
     def _outcome(
         self, client: bytes, body: EnvelopeBody, request: bytes, results: bytes
@@ -684,11 +679,6 @@ class Store:
             results=results,
             duplicate=False,
         )
-
-
-def encode_results(results: tuple[Result, ...]) -> bytes:
-    """Encode the results of an envelope in their canonical form."""
-    return msgspec.msgpack.encode(results)
 
 
 def _first_failed(results: tuple[Result, ...]) -> int:

@@ -17,7 +17,8 @@ from dwcp.wire.operations import Command, CommandResult, Failure, PutRequest, Pu
 from dwcp.wire.records import MachineSetting, Settings, settings_change_problem
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.store import failures
-from dwcp_replica.store.machine import MachineError, load_machine
+from dwcp_replica.store.failed_steps import MachineError
+from dwcp_replica.store.machine import load_machine
 from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.store import Store
 from support.store.driver import GENESIS

@@ -24,7 +24,7 @@ from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.store import failures
 from dwcp_replica.store.modes import HAND_OVER_GAP_MS_MIN, REPORTS_LIVE, WantedLeader
 from dwcp_replica.store.records import MemoryRecords
-from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.log import Batch
 from support.store.driver import ALICE, BOB, NOW_MS

@@ -21,8 +21,8 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store import sessions
 from dwcp_replica.store.limits import StoreLimits
-from dwcp_replica.store.refusals import Refusal
-from dwcp_replica.store.sessions import RefusalReason, SessionLimits
+from dwcp_replica.store.refusals import Refusal, RefusalReason
+from dwcp_replica.store.sessions import SessionLimits
 from dwcp_replica.store.store import REFUSED_REMEMBERED_MAX, Outcome, Store
 from support.store.driver import (
     ALICE,

@@ -24,7 +24,7 @@ from dwcp.wire.operations import (
 from dwcp_replica.store import layout
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.records import MemoryRecords
-from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.log import Batch
 from support.store.driver import (

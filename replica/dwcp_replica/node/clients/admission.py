@@ -54,8 +54,7 @@ from dwcp_replica.node.engine.signatures import SignatureFinder, SignatureGate
 from dwcp_replica.node.supervisor import TaskSupervisor
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.kv.watch_events import PulledEvents
-from dwcp_replica.store.refusals import Refusal
-from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.refusals import Refusal, RefusalReason
 from dwcp_replica.store.store import Outcome, Store
 
 RETRY_AFTER_MS: Final = 100

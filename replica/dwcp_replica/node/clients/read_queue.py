@@ -20,7 +20,7 @@ from dwcp.wire.envelope import MAX_ENVELOPE_OPERATIONS
 from dwcp.wire.operations import reads_only
 from dwcp.wire.query import MAX_QUERY_BYTES, Query, QueryBody, decode_query_body
 from dwcp_replica.consensus.log.shares import shares_of
-from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
 from dwcp_runtime.waiting import until_next_s
 

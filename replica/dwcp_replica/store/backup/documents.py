@@ -31,7 +31,7 @@ from dwcp.wire.operations import DocumentRequest
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH, Signer, Verifier, digest
 from dwcp_replica.store.backup.errors import BackupFaultError
-from dwcp_replica.store.kv.keystore import DocumentChange
+from dwcp_replica.store.kv.tables import DocumentChange
 from dwcp_runtime.wire.backup import (
     BackupDocument,
     BackupEnd,

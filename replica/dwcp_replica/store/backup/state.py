@@ -18,7 +18,7 @@ from __future__ import annotations
 import errno
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -39,11 +39,11 @@ from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import PART_BYTES, DocumentImporter
 from dwcp_replica.store.backup.errors import BackupFaultError
-from dwcp_replica.store.failed_steps import FAILED, OverruledError
+from dwcp_replica.store.failed_steps import FAILED, MachineError, OverruledError
 from dwcp_replica.store.layout import TRAIL, after
-from dwcp_replica.store.machine import MachineError, Results
+from dwcp_replica.store.machine import Results
 from dwcp_replica.store.modes import MODES
-from dwcp_replica.store.records import KEY_BYTES_MAX, VALUE_BYTES_MAX, StateRecords, Target, View
+from dwcp_replica.store.records import KEY_BYTES_MAX, VALUE_BYTES_MAX, StateRecords, View
 from dwcp_replica.store.store import ROOT, Root, Store
 from dwcp_runtime.wire.backup import (
     FORMAT,
@@ -528,19 +528,10 @@ class _WithoutTarget:
     A crash makes the restored state useless anyway.
     """
 
+    target = None
+
     def __init__(self, records: StateRecords) -> None:
-        self.get = records.get
-        self.scan = records.scan
-        self.keys = records.keys
-        self.set = records.set
-        self.update = records.update
-        self.remove = records.remove
-        self.digest = records.digest
-        self.set_target = records.set_target
-        self.seal = records.seal
-        self.commit = records.commit
-        self.write = records.write
-        self.view = records.view
-        self.ranges = records.ranges
-        self.target: Target | None = None
-        self.is_writing = False
+        self._records, self.get = records, records.get
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._records, name)

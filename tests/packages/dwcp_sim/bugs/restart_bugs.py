@@ -21,7 +21,7 @@ from dwcp_replica.consensus.pbft import restart, timers, view_change
 from dwcp_replica.consensus.pbft.state import PbftCore
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.rules import proposals
-from dwcp_replica.store.sessions import Answered, Fresh, Sessions
+from dwcp_replica.store.sessions import Fresh, Sessions, StoredReply
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.peer import Prepare, ViewChange
 from dwcp_sim.bugs.bug_hunt import Patches
@@ -253,7 +253,7 @@ def retries_executed_twice(patches: Patches) -> None:
     def judge(self: Store, client: bytes, body: Any, request: bytes) -> Any:
         verdict = original(self, client, body, request)
         session = self._sessions._all.get(body.session) if body.session else None
-        if isinstance(verdict, Answered) and session is not None:
+        if isinstance(verdict, StoredReply) and session is not None:
             return Fresh(session)
         return verdict
 

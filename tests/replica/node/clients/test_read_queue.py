@@ -15,7 +15,7 @@ from dwcp_replica.node.clients.read_queue import (
     ReadQueue,
     read_query,
 )
-from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
 from support.replica.wait import until
 from support.store.driver import GENESIS

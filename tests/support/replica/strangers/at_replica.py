@@ -48,7 +48,7 @@ from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.watch_events import read_page
 from dwcp_replica.store.records import MemoryRecords
-from dwcp_replica.store.sessions import RefusalReason
+from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest
 from dwcp_runtime.wire.peer import PrePrepare
