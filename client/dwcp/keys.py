@@ -96,7 +96,8 @@ class KeyRights:
             if grant.write if write else grant.read:
                 if grant.range_end == b"\0":
                     return None
-                key = max(key, grant.range_end or grant.key + b"\0")
+                if (end := grant.range_end or grant.key + b"\0") > key:
+                    key = end
         return key
 
 

@@ -47,9 +47,9 @@ class Meter:
 
     def charge(self, units: int, read_bytes: int = 0, written_bytes: int = 0) -> None:
         """Count work. Raises OverBudgetError."""
-        self.used += (
-            units + read_bytes // READ_BYTES_PER_UNIT + written_bytes // WRITTEN_BYTES_PER_UNIT
-        )
+        self.used += units
+        if read_bytes >= READ_BYTES_PER_UNIT or written_bytes >= WRITTEN_BYTES_PER_UNIT:
+            self.used += read_bytes // READ_BYTES_PER_UNIT + written_bytes // WRITTEN_BYTES_PER_UNIT
         if self.used > self._limit:
             raise OverBudgetError
 

@@ -63,13 +63,13 @@ class UndoRecords:
 
     def set(self, key: bytes, value: bytes | None) -> None:
         """See Records. None removes the record."""
-        old, kind = self.get(key), key[:1]
-        if old and value and kind == LIVE:  # the usual case, and much faster
+        old = self.get(key)
+        if old and value and key[0] == LIVE[0]:  # the usual case, and much faster
             self.size_bytes += len(value) - len(old)
         else:
             change_bytes = record_bytes(key, value) - record_bytes(key, old)
             self.size_bytes += change_bytes
-            if kind in HISTORY:
+            if key[:1] in HISTORY:
                 self.history_bytes += change_bytes
                 self.replaced_bytes += max(0, change_bytes)
         self._held[key] = value

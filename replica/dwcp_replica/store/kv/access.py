@@ -186,7 +186,8 @@ class AccessTable:
         self, client: bytes, operation: KeyOperation, rule: AccessRule | None = None
     ) -> bool:
         """True if a rule lets the client execute an operation. The default is `may_use_keys`."""
-        if (rights := self.of(client)) is None:
+        latest = self._latest  # every operation comes here, so this saves a call
+        if (rights := latest[1] if latest and latest[0] == client else self.of(client)) is None:
             return True
         if rights.check_units:
             self._meter.charge(rights.check_units)
@@ -209,16 +210,19 @@ class AccessTable:
 
     def may_transact(self, rights: ClientRights, txn: TxnRequest) -> bool:
         """As in etcd, both branches are checked before the comparisons choose one."""
-        units = rights.check_units
-        self._meter.charge(units * len(txn.compare))
+        if units := rights.check_units:
+            self._meter.charge(units * len(txn.compare))
         for comparison in txn.compare:  # it reveals a key's value
             if not rights.covers(comparison.key, comparison.range_end, write=False):
                 return False
         for one in txn.success + txn.failure:
             if units:
                 self._meter.charge(units)
-            rule: Any = self.may_transact if type(one) is TxnRequest else self.may_use_keys
-            if not rule(rights, one):
+            if not (
+                self.may_transact(rights, one)
+                if type(one) is TxnRequest
+                else self.may_use_keys(rights, one)
+            ):
                 return False
         return True
 

@@ -148,8 +148,9 @@ def jumps(
 
 def _slot(revision: int, sub: int) -> tuple[bytes, int]:
     """The record key of the block that can hold an event, and the event's index in it."""
-    number, index = divmod(sub or revision, BLOCK_REVISIONS)
-    return revision_block_key(revision, number) if sub else block_key(number), index
+    if sub:
+        return revision_block_key(revision, sub // BLOCK_REVISIONS), sub % BLOCK_REVISIONS
+    return block_key(revision // BLOCK_REVISIONS), revision % BLOCK_REVISIONS
 
 
 def _event_in(block: bytes, index: int) -> bytes:

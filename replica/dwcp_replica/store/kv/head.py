@@ -100,7 +100,6 @@ class KeyHead(Struct, array_like=True, gc=False):
         """All active alarms, sorted."""
         return tuple(sorted({*self.raised, *(("NOSPACE",) if self.full or self.disks_low else ())}))
 
-    @property
     def refuses_writes(self) -> bool:
         """True if NOSPACE is raised, no matter by whom."""
         return self.full or self.disks_low or "NOSPACE" in self.raised

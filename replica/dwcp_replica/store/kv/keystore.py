@@ -72,7 +72,7 @@ def _all_or_nothing(inner: _Applier) -> _Applier:
         store.mark()
         try:
             result, _ = answer = inner(store, operation, bytes_max, client)
-            if type(result) is not Failure and type(result) is not Deferred:
+            if result is PUT_DONE or type(result) not in (Failure, Deferred):
                 store.keep()
                 return answer
         except Exception:
@@ -108,7 +108,7 @@ def _with_quota(rules: Rules, inner: _Applier) -> _Applier:
     def apply(store: Tables, operation: Any, bytes_max: int, client: bytes) -> _Answer:
         weighed_bytes = store.keys.records.weighed_bytes
         answer = inner(store, operation, bytes_max, client)
-        if store.quota.is_far_away or type(answer[0]) is Failure:
+        if store.quota.is_far_away() or type(answer[0]) is Failure:
             return answer
         # A transaction that only reads can skip the log, and must not change the alarm.
         added_bytes, history_bytes = store.records.added_bytes

@@ -132,7 +132,7 @@ class Leases:
             return failures.TTL_TOO_LARGE
         if request.id and self._is_taken(request.id):
             return failures.LEASE_EXISTS
-        if self._keys.head.refuses_writes:
+        if self._keys.head.refuses_writes():
             return failures.NO_SPACE
         reserved, owned = self._leases_max // _RESERVED_PART, self._owned(owner)
         has_reserve = owned < reserved // self._clients

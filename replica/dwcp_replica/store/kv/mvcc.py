@@ -160,7 +160,7 @@ class Mvcc:
                 if stored_bytes(prev_kv := key_value(key, old)) > answer_bytes_max:
                     return failures.ANSWER_TOO_LARGE
                 response = PutResponse(prev_kv)
-        if self.head.refuses_writes:
+        if self.head.refuses_writes():
             return failures.NO_SPACE
         self._write(key, live, now, len(now.value) + len(data))
         return response

@@ -16,9 +16,9 @@ from dwcp.wire import accounts
 from dwcp.wire import operations as wire
 from dwcp.wire.codes import Code
 from dwcp.wire.documents import frontiers, names, strategies
-from dwcp.wire.members.modes import HandOverRequest
 from dwcp.wire.operations import Failure, Result
 from dwcp.wire.query import results_hash
+from dwcp.wire.reports import HandOverRequest
 from dwcp_replica.store.kv import browse, txn
 from dwcp_replica.store.kv.access import AccessRule, AccessTable, ClientRights
 from dwcp_replica.store.kv.frontiers import documents_max

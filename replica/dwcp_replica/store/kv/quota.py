@@ -104,12 +104,11 @@ class Quota:
         size_bytes_max = max(self.quota_bytes, self._start_bytes) + REQUEST_BYTES
         return min(for_data, size_bytes_max - self.size_bytes)
 
-    @property
     def is_far_away(self) -> bool:
         """True if no rule of the quota can concern the last operation. This is quick to check."""
         head = self._keys.head
         size_bytes = self._records.size_bytes + head.machine_bytes
-        return size_bytes <= self._safe_bytes and not head.refuses_writes
+        return size_bytes <= self._safe_bytes and not (head.full or head.disks_low or head.raised)
 
     @property
     def is_full(self) -> bool:
@@ -131,7 +130,7 @@ class Quota:
         This raises NOSPACE if the data is too large. After the undo, call `refuse`.
         """
         self.update_alarm()
-        return not self.head.refuses_writes and self.free_bytes >= 0
+        return not self.head.refuses_writes() and self.free_bytes >= 0
 
     def refuse(self, *, full: bool) -> None:
         """Keep the alarm that an undone write has raised, unless the store is far from full.

@@ -96,10 +96,11 @@ def _check_counts(request: TxnRequest, operations_max: int) -> Failure | None:
     for comparison in request.compare:
         if not comparison.key:
             return failures.KEY_NOT_PROVIDED
+    operation: Any
     for operation in request.success + request.failure:
-        if isinstance(operation, PutRequest):
+        if type(operation) is PutRequest:
             failure = check_put(operation)
-        elif isinstance(operation, TxnRequest):
+        elif type(operation) is TxnRequest:
             failure = _check_counts(operation, operations_max - count)
         else:
             failure = None if operation.key else failures.KEY_NOT_PROVIDED
@@ -185,7 +186,7 @@ class Transactions:
 
     def execute(self, request: TxnRequest, answer_bytes_max: int) -> TxnResponse | Failure:
         """Execute a checked transaction. After a Failure, the caller must undo its changes."""
-        if self._keys.head.refuses_writes and _has_put(request):
+        if self._keys.head.refuses_writes() and _has_put(request):
             return failures.NO_SPACE
         choices: list[bool] = []
         self.answer_bytes, self._answer_bytes_max = 0, answer_bytes_max
@@ -239,7 +240,7 @@ class Transactions:
                     result = keys.delete_range(one, left_bytes)
                 if result is not PUT_DONE:
                     self.answer_bytes += answer_bytes(result)
-            if isinstance(result, Failure):
+            if result is not PUT_DONE and isinstance(result, Failure):  # `isinstance` is slow
                 return result
             results.append(result)
         return TxnResponse(succeeded, tuple(results))
