@@ -20,7 +20,7 @@ from dwcp_operator.secret_store import (
 )
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
-from dwcp_operator.status.event_reasons import EventKind, EventReason
+from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_runtime.expiry import Validity
 
 

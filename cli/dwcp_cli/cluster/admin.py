@@ -14,9 +14,8 @@ from dwcp_cli.cluster import clients, members
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on_admin_errors, fail
 from dwcp_cli.common.options import EXISTING_FILE, data_option
 from dwcp_cli.common.output import JSON_RESULT, RESULT, row_text, show, warn
-from dwcp_operator.admin.anchor import check_anchor
 from dwcp_operator.admin.directory import admin_key_of, load_genesis
-from dwcp_operator.admin.epochs import newest_chain
+from dwcp_operator.admin.epochs import check_anchor, newest_chain
 
 _SITES_ADVICE = (
     "Get the current records from your own site with `dwcp admin client export`: clients and "

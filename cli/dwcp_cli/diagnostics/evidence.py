@@ -48,7 +48,7 @@ def evidence(data_dir: Path, export: Path | None) -> None:
 @RESULT
 def verify(data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None) -> None:
     """Check every proof in FILE, and the epoch records that it depends on. Works offline."""
-    from dwcp_operator.admin.anchor import check_anchor
+    from dwcp_operator.admin.epochs import check_anchor
     from dwcp_replica.diagnostics.evidence import EvidenceError, load_chain, verify_file
 
     with exit_on(EXIT_NO_CLUSTER, BadCluster), exit_on(EXIT_REFUSED, EvidenceError):

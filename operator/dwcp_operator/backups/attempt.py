@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,7 +25,7 @@ from dwcp.directory import trust_in
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Verifier
 from dwcp.net.http import http_session
-from dwcp.wire.quorum import down_max
+from dwcp.wire.quorum import down_max, liars
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.sites import owner_key, sites_of
 from dwcp_console.maintenance import LAST_BACKUP_FILE
@@ -37,7 +38,6 @@ from dwcp_operator.backups.download import NotTakenError, Run
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.volumes import Volumes
-from dwcp_operator.backups.witnesses import Witnesses
 from dwcp_operator.resource.sites import inside_url
 from dwcp_replica.store.backup.documents import LOST
 from dwcp_runtime.expiry import time_text
@@ -302,3 +302,39 @@ class Attempt:
                 on_removed(self._catalog.storage.url(name))
         except OSError as error:
             self._warnings.append(f"old backups were not deleted: {error}")
+
+
+class Witnesses:
+    """Counts the members of `record`, the newest one, that confirm a backup during one attempt.
+
+    A backup is valid if a quorum of any of its epochs has certified it. That is not enough when the
+    sender is not trusted: it could leave out later records, and use keys that have since been
+    stolen, or more liars than an early, small epoch tolerates.
+    """
+
+    def __init__(self, record: EpochRecord) -> None:
+        self._record = record
+        self._keys: defaultdict[tuple[bytes, bytes], set[bytes]] = defaultdict(set)
+
+    def log_problem(self, replay: Replay) -> str | None:
+        """Why the newest record does not prove the backup's entries; None if it does."""
+        if replay.importer.is_proven_since(self._record, replay.end):
+            return None
+        return f"its log does not reach epoch {self._record.epoch}"
+
+    def state_problem(self, replay: Replay, sender: Member) -> str | None:
+        """Why the state in a full backup is not confirmed yet; None if it is.
+
+        A checkpoint of an earlier epoch needs f+1 current members that signed it or sent it.
+        """
+        record, certificate = self._record, replay.importer.checkpoint
+        if certificate is None or certificate.header.epoch >= record.epoch:
+            return None
+        voters = replay.importer.record(certificate.header.epoch).members
+        keys = self._keys[certificate.header.hash(), certificate.state]
+        keys |= {sender.identity, *(voters[vote.member].identity for vote in certificate.votes)}
+        count = sum(member.identity in keys for member in record.members)
+        # Of f+1 current members, at least one is honest, whichever old keys were stolen.
+        if count > liars(len(record.members), record.trust):
+            return None
+        return f"its state is from an earlier epoch, and only {count} current members confirm it"

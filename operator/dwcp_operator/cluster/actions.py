@@ -43,7 +43,7 @@ from dwcp_operator.resource.cluster import (
     DWCPCluster,
 )
 from dwcp_operator.resource.sites import slot_urls
-from dwcp_operator.status.progress import activities, waiting
+from dwcp_operator.status.phrases import activities, waiting
 
 APPLIED: Final = "The change is saved. The cluster carries it out now."
 BACKUP_STEPS: Final = (

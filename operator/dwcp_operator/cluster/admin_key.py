@@ -26,7 +26,7 @@ from dwcp_operator.plan.observation import Volume
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import AdminKeyStatus, ForeignChange
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.events import EventReason
 from dwcp_runtime.wire.admin_orders import admin_key_order
 from dwcp_runtime.wire.switch import CLIENTS_MAX
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from dwcp_operator.resource.access import CertificateStatus
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.events import EventReason
 from dwcp_runtime.expiry import Validity, time_text
 
 Certificates = Mapping[tuple[str, str], Validity]

@@ -36,8 +36,8 @@ from dwcp_operator.plan.settings import protocol_for, settings_of
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.access import AccessStatus, rotation_annotation
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.event_reasons import EventReason
-from dwcp_operator.status.grouping import listed
+from dwcp_operator.status.events import EventReason
+from dwcp_operator.status.phrases import listed
 from dwcp_runtime.wire.admin_orders import settings_order
 
 

@@ -46,7 +46,14 @@ from dwcp_operator.resource.cluster import (
     KeyRotationStatus,
     MembershipStatus,
 )
-from dwcp_operator.status.cluster_status import cluster_status, has_quorum, is_available
+from dwcp_operator.status.cluster_status import (
+    QuorumLossFilter,
+    cluster_status,
+    has_quorum,
+    is_available,
+    machine_status,
+    upgrade_status,
+)
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import (
     WORKING,
@@ -56,15 +63,11 @@ from dwcp_operator.status.conditions import (
     situation,
     spread_level,
 )
-from dwcp_operator.status.confirmation import QuorumLossFilter
-from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.events import EventReason, Transition, Warnings, transitions, votes_needed
 from dwcp_operator.status.failures import FailureClock, failing_since, observed_at, with_failing
-from dwcp_operator.status.grouping import grouped
+from dwcp_operator.status.phrases import grouped
 from dwcp_operator.status.readiness import Readiness, held_conditions
 from dwcp_operator.status.sites import policy_status, site_concerns, with_sites
-from dwcp_operator.status.transitions import Transition, transitions
-from dwcp_operator.status.upgrade import machine_status, upgrade_status
-from dwcp_operator.status.warning_events import Warnings, votes_needed
 from dwcp_runtime.expiry import Validity
 
 RESYNC_S: Final = 10.0

@@ -11,7 +11,7 @@ from typing import Final
 from dwcp_operator.kube.api import ApiError, KubeApi
 from dwcp_operator.kube.objects.names import MANAGER, Object
 from dwcp_operator.resource.cluster import API_VERSION, KIND
-from dwcp_operator.status.event_reasons import EventKind, EventReason
+from dwcp_operator.status.events import EventKind, EventReason
 
 NOTE_LENGTH_MAX: Final = 1024
 

@@ -27,7 +27,7 @@ from dwcp_operator.secret_store import (
     SecretId,
 )
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.event_reasons import EventKind, EventReason
+from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_runtime.addresses import join_address
 
 

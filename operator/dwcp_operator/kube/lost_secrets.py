@@ -31,7 +31,7 @@ from dwcp_operator.secret_store import (
     SITE,
 )
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.events import EventReason
 
 ISSUING_S_MAX: Final = 45
 """The time for cert-manager to write the Secret of a new Certificate."""

@@ -12,7 +12,7 @@ from dwcp_operator.kube.objects import certificates, monitoring
 from dwcp_operator.kube.objects.names import Object, Subject
 from dwcp_operator.kube.snapshot import Snapshot, extra_objects, gateway_objects
 from dwcp_operator.kube.writer import Writer
-from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.events import EventReason
 
 RECHECK_S: Final = 300.0
 """How long to wait before checking again for a missing API."""

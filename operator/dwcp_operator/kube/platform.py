@@ -52,8 +52,7 @@ from dwcp_operator.kube.objects.pod import CONTAINER, PodSettings, mounts_token,
 from dwcp_operator.kube.objects.resources import fits_without, with_advice
 from dwcp_operator.kube.objects.site import peer_address
 from dwcp_operator.kube.optional_objects import OptionalObjects, has_optional_objects
-from dwcp_operator.kube.placement.nodes import Nodes
-from dwcp_operator.kube.placement.places import Places
+from dwcp_operator.kube.placement import Nodes, Places
 from dwcp_operator.kube.pull_secret import PullSecret
 from dwcp_operator.kube.snapshot import Snapshot, is_ours, is_recovered, read, storage_size
 from dwcp_operator.kube.writer import TakenError, Writer
@@ -75,7 +74,7 @@ from dwcp_operator.secret_store import (
 )
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
-from dwcp_operator.status.event_reasons import EventKind, EventReason
+from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_operator.status.readiness import unusable
 
 EPOCHS_BYTES_MAX: Final = 700_000

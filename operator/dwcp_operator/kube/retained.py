@@ -34,7 +34,7 @@ from dwcp_operator.kube.objects.storage import copy_patch, is_original, is_unuse
 from dwcp_operator.plan.adoption import TAG_LENGTH, Doubt, NewResource, Retained, decide
 from dwcp_operator.resource.cluster import BOOTSTRAP_ANNOTATION
 from dwcp_operator.status.concerns import Concern
-from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.events import EventReason
 
 RESTORING_CONTAINER: Final = "restore-wait"
 """Velero fills a Pod's volumes while this init container runs."""

@@ -29,7 +29,7 @@ from dwcp_operator.kube.retained import (
 from dwcp_operator.kube.snapshot import Snapshot, subject_of
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.cluster import ClusterStatus
-from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.events import EventReason
 from dwcp_operator.status.readiness import unusable
 
 SUMMARY: Final = "Waiting for a decision"

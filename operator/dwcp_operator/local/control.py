@@ -22,7 +22,6 @@ from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.local.errors import NotADataDirectoryError, RefusedChangeError, StartFailedError
-from dwcp_operator.local.files import last_lines
 from dwcp_operator.local.gateway import answers, find_gateway, running_port
 from dwcp_operator.local.layout import Layout, Lock, open_layout, read_supervisor
 from dwcp_operator.local.member_processes import STOP_S_MAX, MemberProcesses
@@ -34,6 +33,7 @@ from dwcp_operator.local.processes import (
     find_supervisor,
     is_alive,
     kill,
+    last_lines,
     terminate,
 )
 from dwcp_operator.local.status_file import forget_health, read_status, status_tree

@@ -18,12 +18,12 @@ from dwcp.directory import CLIENT_KEY_FILE, read_directory
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp_operator.local import ports
-from dwcp_operator.local.files import last_lines
 from dwcp_operator.local.layout import Layout, read_process
 from dwcp_operator.local.processes import (
     MemberProcess,
     file_of,
     find_supervisor,
+    last_lines,
     terminate,
 )
 from dwcp_operator.plan.backoff import restart_delay_ms

@@ -8,9 +8,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from dwcp_operator.local import ports
-from dwcp_operator.local.files import last_lines
 from dwcp_operator.local.layout import Layout, MemberPorts
-from dwcp_operator.local.processes import MemberProcess, find_members, kill, terminate
+from dwcp_operator.local.processes import MemberProcess, find_members, kill, last_lines, terminate
 from dwcp_operator.plan.backoff import EXIT_MACHINE, machine_cause
 from dwcp_operator.plan.observation import Cause
 

@@ -60,7 +60,7 @@ from dwcp_operator.secret_store import (
 )
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
-from dwcp_operator.status.event_reasons import EventKind, EventReason
+from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_runtime.addresses import split_address
 from dwcp_runtime.files import PUBLIC, make_directory, replace_file, sync_directory, write_once
 

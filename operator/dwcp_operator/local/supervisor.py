@@ -17,12 +17,11 @@ import psutil
 from dwcp.net.http import open_session
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.reconciler import IDLE_S, Reconciler
-from dwcp_operator.local.files import rotate
 from dwcp_operator.local.gateway import LocalGateway
 from dwcp_operator.local.layout import Layout, open_layout
 from dwcp_operator.local.member_processes import STOP_S_MAX, MemberProcesses
 from dwcp_operator.local.platform import LocalPlatform
-from dwcp_operator.local.processes import file_of
+from dwcp_operator.local.processes import file_of, rotate
 from dwcp_operator.local.status_file import forget_health
 from dwcp_operator.plan.backoff import AFTER_ERROR
 from dwcp_operator.resource.cluster import ClusterStatus

@@ -5,7 +5,7 @@ takes the least crowded node. A member moves, by being replaced, only to a node 
 less crowded than its own. Each move thus lowers a sum over all nodes and zones, and the moves end.
 
 Only the scheduler knows whether a node has room and a volume. If it refuses a place, the platform
-hides those nodes for a while (kube/placement/places.py). A move is then given up. Any other new
+hides those nodes for a while (kube/placement.py). A move is then given up. Any other new
 member starts wherever it can, because a repair matters more than the spread.
 """
 

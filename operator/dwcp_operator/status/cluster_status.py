@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import get_args
+from typing import Final, get_args
 
-from dwcp.wire.records import Mode
+from dwcp.wire.records import EpochRecord, Mode
 from dwcp.wire.status import CLOCK_SKEW_S, DiskView, StoreView
+from dwcp_operator.plan.desired_state import Rollout
 from dwcp_operator.plan.observation import MemberObserved
+from dwcp_operator.plan.steps import ReportRollFailed
 from dwcp_operator.resource.cluster import (
     ClusterStatus,
+    DWCPCluster,
     MemberStatus,
     Role,
+    UpgradeStatus,
 )
+from dwcp_operator.resource.pods import Machine
 from dwcp_operator.resource.store import DiskStatus, StoreStatus
 from dwcp_operator.status.conditions import Reason, Situation, conditions, summary, with_history
-from dwcp_operator.status.mode_reason import mode_reason
+from dwcp_operator.status.phrases import mode_reason
 from dwcp_runtime.wire.log import WALL_MS_MAX
 
 SELECTOR_LABEL = "dwcp.dev/cluster"
@@ -129,3 +134,63 @@ def _member(seen: Situation, member: MemberObserved, failing_since: str | None) 
         zone=member.zone,
         revision=member.revision or None,
     )
+
+
+def machine_status(record: EpochRecord, seen: Situation) -> dict[str, object]:
+    """The machine's fields in the status. A liar can only make the user keep older code."""
+    if (agreed := record.settings.machine) is None:
+        return {}
+    needed = [m.report.machine_version_needed if m.report else None for m in seen.observed.members]
+    oldest = min([agreed.version, *filter(None, needed)]) if all(needed) else None
+    machine = Machine(name=agreed.name, version=agreed.version)
+    return {"machine": machine, "oldest_machine_version": oldest}
+
+
+def upgrade_status(cluster: DWCPCluster, target: Rollout, seen: Situation) -> UpgradeStatus:
+    """The revisions to record in the status."""
+    revision = target.template.revision
+    members = seen.observed.own(seen.desired.members)
+    updated = [m for m in members if m.running and m.revision == revision]
+    all_run = len(updated) == len(members) and all(m.name in seen.good for m in members)
+    stable = target.template if all_run else target.stable
+    gave_up = any(isinstance(step, ReportRollFailed) for step in seen.steps)
+    can_go_back = cluster.spec.upgrade.rollback and target.failed is None and not target.settled
+    return UpgradeStatus(
+        revision=revision,
+        updated=len(updated),
+        stable=stable,
+        failed=revision if gave_up and can_go_back else target.failed,
+    )
+
+
+CONFIRMATIONS: Final = 3
+"""A lost quorum is reported after this many consecutive observations."""
+CONFIRMATIONS_IN_CHANGE: Final = 20
+"""The same while the members change their leader or their epoch, which takes a moment."""
+
+
+class QuorumLossFilter:
+    """Counts the consecutive observations in which one cluster had no quorum.
+
+    Members answer one after the other. While the leader hands over, some are already in the new
+    term and others are not, so that a single observation may miss a quorum that exists.
+    """
+
+    def __init__(self) -> None:
+        self._misses = 0
+
+    def is_unconfirmed(
+        self, before: ClusterStatus | None, after: ClusterStatus, quorum: int
+    ) -> bool:
+        """True if `after` reports a lost quorum that too few observations have confirmed."""
+        lost = has_quorum(before) and available_reason(after) == Reason.QUORUM_LOST
+        self._misses = self._misses + 1 if lost else 0
+        is_changing = lost and before is not None and _is_changing(before, after, quorum)
+        return lost and self._misses < (CONFIRMATIONS_IN_CHANGE if is_changing else CONFIRMATIONS)
+
+
+def _is_changing(before: ClusterStatus, after: ClusterStatus, quorum: int) -> bool:
+    """True if enough members answer for a quorum, or if a sound cluster is being changed."""
+    shown = {(c.type, c.status) for c in before.conditions}
+    answering = sum(member.role in ("leader", "follower") for member in after.members)
+    return answering >= quorum or {("Progressing", "True"), ("Degraded", "False")} <= shown

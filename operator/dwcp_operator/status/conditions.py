@@ -24,9 +24,7 @@ from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
 from dwcp_operator.resource.cluster import Condition, ConditionType
 from dwcp_operator.resource.sites import HOW_TO
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
-from dwcp_operator.status.grouping import grouped
-from dwcp_operator.status.mode_reason import mode_reason
-from dwcp_operator.status.progress import activities, waiting
+from dwcp_operator.status.phrases import activities, grouped, mode_reason, waiting
 
 Status = Literal["True", "False", "Unknown"]
 

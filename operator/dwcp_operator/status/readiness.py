@@ -12,7 +12,7 @@ from typing import Final
 from dwcp_operator.plan.steps import WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus, Condition, ConditionType
 from dwcp_operator.status.conditions import Reason, Status, condition
-from dwcp_operator.status.event_reasons import EventReason
+from dwcp_operator.status.events import EventReason
 
 HOLD_S: Final = 10.0
 """How long Ready stays True while requests get through, but a running member is slow to answer."""

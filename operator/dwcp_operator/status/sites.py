@@ -22,7 +22,7 @@ from dwcp_operator.resource.sites import (
 )
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Reason, Situation, Verdict, condition
-from dwcp_operator.status.grouping import listed
+from dwcp_operator.status.phrases import listed
 from dwcp_runtime.wire.site_rules import approvals_missing, dominance, veto
 
 FOLLOWS_AGREED: Final = "this site follows the agreed policy"

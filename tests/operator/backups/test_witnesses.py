@@ -16,11 +16,11 @@ from dwcp.wire.epoch_chain import CertifiedRecord, records_file
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import Policy, Site, SiteList, Sites
 from dwcp_cli.cluster.backup import create
+from dwcp_operator.backups.attempt import Witnesses
 from dwcp_operator.backups.download import make_permit
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.sources import Sources
-from dwcp_operator.backups.witnesses import Witnesses
 from dwcp_replica.store.backup.documents import document_parts, witness_of
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.backup import (

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dwcp_operator.local.files import last_lines, rotate
+from dwcp_operator.local.processes import last_lines, rotate
 
 
 def test_a_log_is_rotated_only_above_its_size_limit(tmp_path: Path) -> None:

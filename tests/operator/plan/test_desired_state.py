@@ -12,8 +12,8 @@ from dwcp_operator.plan.observation import GenesisHeld, MemberObserved, Observed
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.steps import ReportRollFailed, Step
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster, UpgradeStatus
+from dwcp_operator.status.cluster_status import upgrade_status
 from dwcp_operator.status.conditions import situation
-from dwcp_operator.status.upgrade import upgrade_status
 from support.kube.reports import healthy_report
 from support.kube.subjects import resource
 

@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from pydantic import ValidationError
 
-from dwcp_operator.plan.window import WEEK_MS, opens_in_ms
+from dwcp_operator.plan.desired_state import WEEK_MS, opens_in_ms
 from dwcp_operator.resource.pods import Window
 
 NIGHT = Window(days=("Sat", "Sun"), start="02:00", duration_minutes=120)

@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from dwcp_operator.resource.cluster import ClusterStatus, Condition
-from dwcp_operator.status.confirmation import CONFIRMATIONS, QuorumLossFilter
+from dwcp_operator.status.cluster_status import CONFIRMATIONS, QuorumLossFilter
 
 
 def status(verdict: str, reason: str) -> ClusterStatus:

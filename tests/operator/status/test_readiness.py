@@ -27,10 +27,9 @@ from dwcp_operator.plan.steps import ReportRollFailed, RollMember, Step, WaitFor
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.status.cluster_status import cluster_status
 from dwcp_operator.status.conditions import situation
-from dwcp_operator.status.grouping import grouped
+from dwcp_operator.status.events import Warnings, transitions, votes_needed
+from dwcp_operator.status.phrases import grouped
 from dwcp_operator.status.readiness import Readiness
-from dwcp_operator.status.transitions import transitions
-from dwcp_operator.status.warning_events import Warnings, votes_needed
 from support.kube.reports import healthy_report
 from support.sandbox.host import packages
 from tools import crds

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dwcp_operator.resource.cluster import ClusterStatus, Condition, MemberStatus
-from dwcp_operator.status.transitions import transitions
+from dwcp_operator.status.events import transitions
 
 
 def condition(kind: Any, status: Any) -> Condition:
@@ -46,7 +46,7 @@ def test_a_new_cluster_causes_no_warning() -> None:
 
 def test_losing_and_regaining_a_leader_causes_events_in_order() -> None:
     up, down = status(1, "True"), status(2, "False", ready=False)
-    assert reasons(up, down) == ["LeaderChanged"], "the warnings are in warning_events.py"
+    assert reasons(up, down) == ["LeaderChanged"], "the warnings come from Warnings"
     assert reasons(down, status(2, "True")) == ["MemberReady", "Available"]
     assert reasons(up, up) == []
 

@@ -25,10 +25,9 @@ from dwcp import errors
 from dwcp.client import Client
 from dwcp_operator.local import control
 from dwcp_operator.local.errors import LocalError
-from dwcp_operator.local.files import last_lines
 from dwcp_operator.local.layout import Layout, prepare
 from dwcp_operator.local.ports import NoFreePortsError
-from dwcp_operator.local.processes import find_members
+from dwcp_operator.local.processes import find_members, last_lines
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.manifest import ManifestError, load_manifest
 from dwcp_replica.diagnostics.evidence import EvidenceError, Proof, fetch_proofs, load_chain

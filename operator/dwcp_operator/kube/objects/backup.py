@@ -27,8 +27,8 @@ from dwcp_operator.kube.objects.pod import (
     claim_volume,
     mount,
     secret_volume,
+    startup,
 )
-from dwcp_operator.kube.objects.probes import startup
 from dwcp_operator.kube.objects.resources import of_job
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource.backup_store import S3, BackupStore

@@ -18,9 +18,9 @@ from dwcp_operator.kube.objects.pod import (
     anti_affinity,
     environment,
     mount,
+    probes,
     secret_volume,
 )
-from dwcp_operator.kube.objects.probes import probes
 from dwcp_operator.kube.objects.resources import GATEWAY_REQUESTS, with_defaults
 from dwcp_operator.kube.objects.secrets import AUTHORITY, CERTIFICATE, CLIENT_KEY, PRIVATE_KEY
 from dwcp_operator.resource.access import Gateway

@@ -1,4 +1,4 @@
-"""The Pod of a member."""
+"""The Pod of a member, and the parts that all our Pods share."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from dwcp_operator.kube.objects.names import (
     Subject,
     manifest,
 )
-from dwcp_operator.kube.objects.probes import probes
 from dwcp_operator.kube.objects.resources import MEMBER_REQUESTS, with_defaults
 from dwcp_operator.kube.objects.secrets import CERTIFICATE, PRIVATE_KEY, TOKEN
 from dwcp_operator.kube.objects.site import Exposure, is_local
 from dwcp_operator.resource.pods import PodTemplate, tracing_variables
 from dwcp_operator.resource.template import with_overrides
+from dwcp_runtime.probe_settings import PERIOD_S, QUERY, WAIT_S_MAX
 
 USER: Final = 65532
 GRACE_PERIOD_S: Final = 15
@@ -246,3 +246,37 @@ def anti_affinity(selector: Object) -> Object:
     term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": selector}
     preferred = [{"weight": 100, "podAffinityTerm": term}]
     return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
+
+
+def probes(port_name: str, port: int, live_path: str, *, tls: bool = False) -> Object:
+    """The three probes of a server that answers /readyz and `live_path`.
+
+    None fails while a container starts or stops as it should.
+    """
+    where = {"port": port_name, "scheme": "HTTPS" if tls else "HTTP"}
+    ready_path = f"/readyz?{QUERY}=1"
+    return {
+        "startupProbe": startup(f"{'https' if tls else 'http'}://localhost:{port}{ready_path}"),
+        "livenessProbe": {
+            "httpGet": {"path": live_path, **where},
+            "periodSeconds": 10,
+            "timeoutSeconds": 5,
+            "failureThreshold": 6,
+        },
+        "readinessProbe": {
+            "httpGet": {"path": ready_path, **where},
+            "periodSeconds": PERIOD_S,
+            "timeoutSeconds": 7,
+            "failureThreshold": 1,  # the server has waited before it says no
+        },
+    }
+
+
+def startup(url: str) -> Object:
+    """A startup probe that runs once, and waits for this URL."""
+    return {
+        "exec": {"command": ["python", "-m", "dwcp_runtime.startup_probe", url]},
+        "periodSeconds": 1,
+        "timeoutSeconds": WAIT_S_MAX + 60,
+        "failureThreshold": 1,
+    }

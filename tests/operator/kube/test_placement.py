@@ -8,8 +8,7 @@ import aiohttp
 import pytest
 
 from dwcp_operator.kube.objects.pod import ZONE_LABEL
-from dwcp_operator.kube.placement.nodes import REQUIRED, KubeNode
-from dwcp_operator.kube.placement.places import PLACE, ROOM_WAIT_S
+from dwcp_operator.kube.placement import PLACE, REQUIRED, ROOM_WAIT_S, KubeNode
 from dwcp_operator.plan.observation import NodeState
 from support.kube.apiserver import ApiServer, Object, now, serving
 from support.kube.genesis_setup import platform_of, published, reconciler
@@ -88,7 +87,7 @@ async def test_founders_are_spread_and_a_new_operator_knows_where_they_were() ->
 
 
 async def test_a_place_counts_as_refused_if_its_pod_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dwcp_operator.kube.placement.places.ROOM_WAIT_S", 0)
+    monkeypatch.setattr("dwcp_operator.kube.placement.ROOM_WAIT_S", 0)
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         add_nodes(server)
         server.invalid = lambda body: "forbidden" if "nodeAffinity" in str(body) else ""

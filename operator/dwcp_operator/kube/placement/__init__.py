@@ -1,1 +1,0 @@
-"""Observes nodes for plan/placement.py, and turns its decisions into rules for the scheduler."""

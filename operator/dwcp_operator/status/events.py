@@ -1,0 +1,242 @@
+"""The events that users see, as Kubernetes Events or as lines on a terminal.
+
+`transitions` reports how a status differs from the one before. `Warnings` about a cluster's health
+depend on time too. People alert on those, so none is posted in vain.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final, Literal
+
+from dwcp_operator.resource.cluster import ClusterStatus, Condition
+from dwcp_operator.status.conditions import PLANNED, Reason
+from dwcp_operator.status.phrases import listed
+
+EventKind = Literal["Normal", "Warning"]
+
+
+class EventReason(StrEnum):
+    """Every reason that an event may have."""
+
+    KEYS_CREATED = "KeysCreated"
+    VOLUME_CREATED = "VolumeCreated"
+    MEMBER_STARTED = "MemberStarted"
+    MEMBER_READY = "MemberReady"
+    MEMBER_NOT_READY = "MemberNotReady"
+    MEMBER_RESTARTED = "MemberRestarted"
+    MEMBER_ROLLED = "MemberRolled"
+    MEMBER_STOPPED = "MemberStopped"
+    VOLUME_DELETED = "VolumeDeleted"
+    VOLUME_GROWN = "VolumeGrown"
+    ROLLED_BACK = "RolledBack"
+    PAUSED = "Paused"
+    HIBERNATED = "Hibernated"
+    MONITORING_ABSENT = "MonitoringAbsent"
+    CERT_MANAGER_ABSENT = "CertManagerAbsent"
+    GENESIS_CREATED = "GenesisCreated"
+    ACCESS_CHANGED = "AccessChanged"
+    CLIENTS_ORDERED = "ClientsOrdered"
+    GATEWAY_MADE = "GatewayMade"
+    GATEWAY_REMOVED = "GatewayRemoved"
+    CERTIFICATE_MADE = "CertificateMade"
+    CERTIFICATE_EXPIRING = "CertificateExpiring"
+    CERTIFICATE_INVALID = "CertificateInvalid"
+    MEMBER_INVITED = "MemberInvited"
+    MEMBERS_ORDERED = "MembersOrdered"
+    MEMBER_REMOVED = "MemberRemoved"
+    KEY_CHANGED = "KeyChanged"
+    ADMIN_KEY_CHANGED = "AdminKeyChanged"
+    ADMIN_KEY_LOST = "AdminKeyLost"
+    ADMIN_KEY_MISUSED = "AdminKeyMisused"
+    POLICY_AGREED = "PolicyAgreed"
+    READ_ONLY_DATA = "ReadOnlyData"
+    SECRET_MISSING = "SecretMissing"  # noqa: S105 - a reason
+    SECRET_RESTORED = "SecretRestored"  # noqa: S105 - a reason
+    AUTHORITY_REPLACED = "AuthorityReplaced"
+    GATEWAYS_NOT_READY = "GatewaysNotReady"
+    RESTORED = "Restored"
+    RETAINED_VOLUMES = "RetainedVolumes"
+    VOLUMES_ADOPTED = "VolumesAdopted"
+    GENESIS_ADOPTED = "GenesisAdopted"
+    GENESIS_PUBLISHED = "GenesisPublished"
+    LEADER_CHANGED = "LeaderChanged"
+    MODE_SWITCHED = "ModeSwitched"
+    MEMBER_SUSPECTED = "MemberSuspected"
+    AVAILABLE = "Available"
+    UNAVAILABLE = "Unavailable"
+    DEGRADED = "Degraded"
+    RECOVERED = "Recovered"
+    QUORUM_AT_RISK = "QuorumAtRisk"
+    QUORUM_SAFE = "QuorumSafe"
+    SPREAD_LOST = "SpreadLost"
+    BYZANTINE_FAULT = "ByzantineFault"
+    STORE_FULL = "StoreFull"
+    STORE_HAS_SPACE = "StoreHasSpace"
+    ACTION_FAILED = "ActionFailed"
+    SPEC_REFUSED = "SpecRefused"
+    RESOURCE_UNREADABLE = "ResourceUnreadable"
+
+
+@dataclass(frozen=True, slots=True)
+class Transition:
+    """One event."""
+
+    reason: EventReason
+    note: str
+    kind: EventKind = "Normal"
+
+
+_CONDITIONS: dict[tuple[str, str], tuple[EventReason, EventKind]] = {
+    ("Available", "True"): (EventReason.AVAILABLE, "Normal"),
+    ("Degraded", "False"): (EventReason.RECOVERED, "Normal"),
+    ("QuorumAtRisk", "False"): (EventReason.QUORUM_SAFE, "Normal"),
+    ("ByzantineFault", "True"): (EventReason.BYZANTINE_FAULT, "Warning"),
+    ("ByzantineFault", "Unknown"): (EventReason.BYZANTINE_FAULT, "Warning"),
+    ("StoreFull", "True"): (EventReason.STORE_FULL, "Warning"),
+    ("StoreFull", "False"): (EventReason.STORE_HAS_SPACE, "Normal"),
+}
+
+
+def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
+    """The events that users care about, in the order in which they are reported."""
+    yield from _members(before, after)
+    led = None if before is None else (before.term, before.leader)
+    if after.term is not None and led != (after.term, after.leader):
+        note = f"{after.leader} leads in epoch {after.epoch}, term {after.term}"
+        yield Transition(EventReason.LEADER_CHANGED, note)
+    if before and before.mode and after.mode and before.mode != after.mode:
+        yield Transition(EventReason.MODE_SWITCHED, f"epoch {after.epoch} runs {after.mode_reason}")
+    yield from _policy(before, after)
+    yield from _upgrade(before, after)
+    yield from _spread(before, after)
+    old = {c.type: c for c in before.conditions} if before is not None else {}
+    for condition in after.conditions:
+        transition = _condition(old.get(condition.type), condition)
+        if transition is not None:
+            yield transition
+
+
+def _policy(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
+    version = after.policy and after.policy.version
+    if version and version != (before and before.policy and before.policy.version):
+        names = ", ".join(site.name for site in after.sites or () if site.joined)
+        yield Transition(EventReason.POLICY_AGREED, f"policy version {version} applies to {names}")
+
+
+def _upgrade(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
+    known = before.upgrade if before is not None else None
+    failed = after.upgrade.failed if after.upgrade is not None else None
+    if failed is not None and (known is None or known.failed != failed):
+        note = f"revision {failed} is given up: the members go back to what they last ran together"
+        yield Transition(EventReason.ROLLED_BACK, note, "Warning")
+
+
+def _spread(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
+    """A cluster that starts without enough nodes or zones has lost nothing."""
+    if before is not None and before.genesis_hash is not None:
+        held = {"ZonesSpread", "NodesSpread"}
+        held -= {c.type for c in before.conditions if c.status == "False"}
+        lost = (c for c in after.conditions if c.type in held and c.status == "False")
+        yield from (Transition(EventReason.SPREAD_LOST, c.message, "Warning") for c in lost)
+
+
+def _members(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
+    was = {m.name: m.ready for m in before.members} if before is not None else {}
+    for member in after.members:
+        if member.ready and not was.get(member.name, False):
+            yield Transition(EventReason.MEMBER_READY, f"{member.name} votes")
+
+
+_REASONS: dict[str, EventReason] = {
+    "Paused": EventReason.PAUSED,
+    "Hibernated": EventReason.HIBERNATED,
+}
+"""Reasons of the condition Progressing that cause an event, whatever its status was."""
+
+
+def _condition(old: Condition | None, new: Condition) -> Transition | None:
+    if new.type == "Progressing" and new.reason in _REASONS:
+        known = old is not None and old.reason == new.reason
+        return None if known else Transition(_REASONS[new.reason], new.message)
+    if new.reason == "Hibernated":
+        return None  # requested, and reported by Progressing
+    if (new.type, new.status) not in _CONDITIONS or (old is not None and old.status == new.status):
+        return None
+    reason, kind = _CONDITIONS[new.type, new.status]
+    if old is None and kind == "Normal":
+        return None  # don't report that a new cluster is not at risk
+    if reason is EventReason.STORE_HAS_SPACE and old is not None and old.status == "Unknown":
+        return None  # the members report again, as after a start
+    return Transition(reason, f"{new.reason}: {new.message}", kind)
+
+
+PATIENCE_S: Final = 10.0
+SUSPICION_S: Final = 30.0
+"""Members keep suspecting one that was away until they have heard from it for a while."""
+_EXPECTED: Final = (Reason.BOOTSTRAPPING, Reason.STARTING_MEMBERS, Reason.HIBERNATED)
+_Problem = tuple[EventReason, str, str, float]
+"""The event's reason, what tells it from others with that reason, its note, and the patience."""
+
+
+class Warnings:
+    """Reports each problem of one cluster once. A new operator reports it again.
+
+    Members are missing for a moment whenever they start, restart, or change their leader or epoch.
+    That is no fault while Degraded says that it is planned. Otherwise it must last for a while,
+    unless a member has stopped. All other problems are reported at once.
+    """
+
+    def __init__(self) -> None:
+        self._since: dict[tuple[EventReason, str], float] = {}
+        self._reported: set[tuple[EventReason, str]] = set()
+
+    def due(self, status: ClusterStatus, monotonic_s: float) -> list[Transition]:
+        """The warnings to post now. Call this in every round, with all conditions."""
+        problems = {
+            (reason, key): (note, wait_s) for reason, key, note, wait_s in _problems(status)
+        }
+        self._since = {key: self._since.get(key, monotonic_s) for key in problems}
+        self._reported &= problems.keys()
+        due = []
+        for (reason, key), (note, patience_s) in problems.items():
+            lasted_s = monotonic_s - self._since[reason, key]
+            if lasted_s >= patience_s and (reason, key) not in self._reported:
+                self._reported.add((reason, key))
+                due.append(Transition(reason, note, "Warning"))
+        return due
+
+
+def votes_needed(status: ClusterStatus, quorum: int) -> int:
+    """How many members must vote for nobody to be alarmed: a quorum, or none while they start."""
+    degraded = ((c.status, c.reason) for c in status.conditions if c.type == "Degraded")
+    is_expected = any(state == "False" and reason in _EXPECTED for state, reason in degraded)
+    is_hibernated = any(c.reason == Reason.HIBERNATED for c in status.conditions)
+    return 0 if is_expected or is_hibernated or not status.members else quorum
+
+
+def _problems(status: ClusterStatus) -> Iterator[_Problem]:
+    shown = {c.type: c for c in status.conditions}
+    available, degraded, risk = shown["Available"], shown["Degraded"], shown["QuorumAtRisk"]
+    is_planned = degraded.status == "False" and degraded.reason in PLANNED
+    has_begun = available.reason not in _EXPECTED
+    has_stopped = not is_planned and any(member.role == "stopped" for member in status.members)
+    patience_s = 0.0 if has_stopped else PATIENCE_S
+    if has_begun and not is_planned:
+        if missing := [m.name for m in status.members if not m.ready]:
+            note = f"not voting: {listed(missing)}"
+            yield EventReason.MEMBER_NOT_READY, note, note, patience_s
+        for why in sorted({member.suspicion for member in status.members if member.suspicion}):
+            names = listed([member.name for member in status.members if member.suspicion == why])
+            note = f"{names}: suspected by other members: {why}"
+            yield EventReason.MEMBER_SUSPECTED, note, note, SUSPICION_S
+        if risk.status == "True" and len(status.members) > 1:  # one member never has a spare
+            yield EventReason.QUORUM_AT_RISK, "", f"{risk.reason}: {risk.message}", patience_s
+    if has_begun and available.status == "False":
+        yield EventReason.UNAVAILABLE, "", f"{available.reason}: {available.message}", patience_s
+    if degraded.status == "True":
+        note = f"{degraded.reason}: {degraded.message}"
+        is_certain = degraded.reason != Reason.MEMBERS_NOT_READY
+        yield EventReason.DEGRADED, note, note, 0.0 if is_certain else patience_s

@@ -1,0 +1,131 @@
+"""Phrases for the status: what the operator does and waits for, and why a mode runs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from dwcp.wire.records import ModePolicy
+from dwcp_operator.plan import steps
+from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
+
+_ACTIVITIES: Final[dict[type[Step], str]] = {
+    steps.EnsureKeys: "creating keys",
+    steps.CreateVolume: "creating the volume of {0}",
+    steps.StartMember: "starting {0}",
+    steps.CreateGenesis: "creating the genesis record",
+    steps.AdoptGenesis: "taking over the genesis from {0}",
+    steps.DeliverGenesis: "giving the genesis to {0}",
+    steps.CompleteGenesis: "publishing the genesis",
+    steps.ServeBackup: "serving the backup",
+    steps.DropBackup: "no longer serving the backup",
+    steps.RollMember: "restarting {0}",
+    steps.StopMember: "stopping {0}",
+    steps.GrowVolume: "growing the volume of {0}",
+    steps.InviteMember: "inviting {0}",
+    steps.AnnounceMembers: "announcing the next members",
+    steps.OrderMembers: "changing the members to {0}",
+    steps.RemoveMember: "stopping {0}, which is not a member",
+    steps.ChangeKey: "changing the key of {0}",
+}
+_WAITS: Final[dict[WaitReason, str]] = {
+    WaitReason.ADOPTED_VOLUME: "the volumes of {0}. If the cluster has run, restore its genesis",
+    WaitReason.BACK_OFF: "a moment before {0} is started again",
+    WaitReason.IDENTITY: "{0} to show its identity",
+    WaitReason.START: "{0} to start or to answer",
+    WaitReason.READY: "{0} to vote",
+    WaitReason.ROLLED: "{0} to be back",
+    WaitReason.QUORUM: "a quorum without {0}",
+    WaitReason.WINDOW: "the maintenance window, to restart {0}",
+    WaitReason.GROWTH: "the volumes of {0} to grow to spec.storage.size",
+    WaitReason.BACKUP: "the backup to be served",
+    WaitReason.LEARNERS: "{0} to copy the state",
+    WaitReason.SETTLED: "the new epoch to be settled",
+    WaitReason.GATEWAYS: "the gateways to be ready",
+    WaitReason.SITES: "other sites: {0}",
+    WaitReason.TURN: "this site's turn to restart {0}",
+    WaitReason.SETTINGS: "the members to agree on: {0}",
+}
+
+
+def activities(actions: Iterable[Step]) -> str:
+    """Describe the current actions. Those of one kind share a phrase."""
+    members: dict[type[Step], list[str]] = {}
+    for step in actions:
+        names = [step.member] if hasattr(step, "member") else getattr(step, "members", ())
+        members.setdefault(type(step), []).extend(names)
+    phrases = (_ACTIVITIES.get(kind, "").format(", ".join(who)) for kind, who in members.items())
+    return "; ".join(filter(None, phrases))
+
+
+def waiting(waits: Iterable[WaitFor]) -> str:
+    """Describe what the operator is waiting for. Waits with one reason share a phrase."""
+    members: dict[WaitReason, list[str]] = {}
+    for wait in waits:
+        members.setdefault(wait.reason, []).extend(wait.members)
+    return "; ".join(
+        f"waiting for {_WAITS[reason].format(', '.join(dict.fromkeys(names)))}"
+        for reason, names in members.items()
+    )
+
+
+_MEMBER: Final = "\0"
+
+
+def listed(names: Sequence[str]) -> str:
+    """Names as in "a, b and c"."""
+    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
+
+
+def grouped(cluster: str, messages: Iterable[str]) -> str:
+    """The messages in one text. Those that differ only in their member become "a and b: ...".
+
+    If the rest names the member again, the first one serves as the example.
+    """
+    groups: dict[str, dict[str, str]] = {}
+    for message in messages:
+        first = re.search(rf"(?<![\w-]){re.escape(cluster)}-\d+\b", message)
+        name = first[0] if first else ""
+        common = re.sub(rf"(?<![\w-]){name}\b", _MEMBER, message) if name else message
+        groups.setdefault(common, {})[name] = message
+    parts: list[str] = []
+    for common, by_member in groups.items():
+        if len(by_member) == 1:
+            parts += by_member.values()
+        else:
+            rest = re.sub(rf"^{_MEMBER}:? |^(\w+) {_MEMBER}(: )", r"\1\2", common)
+            names = sorted(by_member, key=lambda name: (len(name), name))
+            example = f"{by_member[names[0]]} (the same for {listed(names[1:])})"
+            parts.append(example if _MEMBER in rest else f"{listed(names)}: {rest}")
+    return "; ".join(parts)
+
+
+def mode_reason(
+    rule: ModePolicy, runs: str | None, round_trip_us: int | None, *, exact: bool = True
+) -> str:
+    """Why this mode runs, in one sentence; with the measured figure if `exact`."""
+    if runs is None:
+        return "Unknown: too few members report the same mode"
+    if rule.fixed == runs:
+        return f"{runs}: set by spec.mode"
+    if rule.fixed is not None:
+        then = "takes over as soon as the members agree"
+        return f"{runs}: {rule.fixed} is set by spec.mode and {then}"
+    if round_trip_us is None:
+        return f"{runs}: the round trip to a quorum is unknown"
+    mode, where = _range(rule, round_trip_us)
+    measured = f"{round_trip_us / 1000:.1f} ms to a quorum," if exact else "round trip to a quorum"
+    follows = "" if mode == runs else f"; switches to {mode} if this lasts"
+    if follows and rule.rate_bps and mode != "Internet":
+        follows += f" and the bandwidth exceeds {rule.rate_bps // 10**6} Mbit/s"
+    return f"{runs}: {measured} {where}{follows}"
+
+
+def _range(rule: ModePolicy, round_trip_us: int) -> tuple[str, str]:
+    """The mode for this round trip, and the threshold that says so."""
+    if round_trip_us < rule.rtt_low_us:
+        return "Datacenter", f"below {rule.rtt_low_us // 1000} ms"
+    if round_trip_us > rule.rtt_high_us:
+        return "Internet", f"above {rule.rtt_high_us // 1000} ms"
+    return "Hybrid", f"between {rule.rtt_low_us // 1000} and {rule.rtt_high_us // 1000} ms"
