@@ -177,7 +177,11 @@ class Gossip:
         return self.exchanges.next_frame(link, now_ms)
 
     def members(self) -> list[Link]:
-        """The connected members."""
+        """The connected members and learners."""
+        return list(filter(self.exchanges.may_read, self.sources()))
+
+    def sources(self) -> list[Link]:
+        """Like `members`, but with removed members that still hand their documents over."""
         return [link for link in self.exchanges.links if link < CLIENTS]
 
     def renewed(self, name: str) -> None:

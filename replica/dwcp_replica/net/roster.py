@@ -6,6 +6,8 @@ former members. Members and learners are always dialed. Former members are diale
 the epoch's start (`settle`). After that they are dialed only while they are connected to us, so
 that one that was offline learns of its removal. Later epochs do not change that.
 
+A member that was just removed is *leaving*: for a short time, it may hand its documents over.
+
 A member that rotates its key has two numbers for a while. It keeps its certificate, and is dialed
 under its current number.
 """
@@ -14,6 +16,8 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
 
+from dwcp.wire.documents.gossip import Claim, ImagePart
+from dwcp.wire.documents.operations import SyncMessage
 from dwcp.wire.epoch_chain import Records
 from dwcp.wire.records import EpochRecord, Member
 from dwcp_replica.net.hello import LocalMember
@@ -29,6 +33,7 @@ class Roster:
     def __init__(self, local: LocalMember, record: EpochRecord) -> None:
         self.local = local
         self.members: tuple[Member, ...] = ()
+        self.leaving: set[int] = set()
         self._numbers: dict[bytes, int] = {}
         self._current: frozenset[int] = frozenset()
         self._former: frozenset[int] = frozenset()
@@ -119,7 +124,7 @@ class Roster:
 
     def is_retired(self, number: int) -> bool:
         """True for a former member that is no longer needed. It may only learn of its removal."""
-        return number in self._retired
+        return number in self._retired and number not in self.leaving
 
     def is_denied(self, number: int, message: PeerFrame) -> bool:
         """True if this peer was removed, and may no longer send this."""
@@ -128,6 +133,8 @@ class Roster:
         # still passes, because the answer tells its sender that it was removed.
         if number not in self._former or isinstance(message, Status):
             return False
+        if isinstance(message, SyncMessage | Claim | ImagePart):
+            return number not in self.leaving
         is_answer = isinstance(message, Records | History | StableCheckpoint | StateChunk)
         return number in self._retired or not is_answer
 
@@ -139,4 +146,4 @@ class Roster:
     def dialed(self, inbound: Container[int]) -> list[int]:
         """The peers to dial. `inbound` are those that are connected to us."""
         candidates = (n for n in self.others() if n not in self._aliases)
-        return [n for n in candidates if n in inbound or not self.is_retired(n)]
+        return [n for n in candidates if n in inbound or n not in self._retired]

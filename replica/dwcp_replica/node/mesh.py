@@ -23,6 +23,8 @@ from dwcp_runtime.wire.gossip import GossipMessage, PeerFrame
 from dwcp_runtime.wire.links import LinkMessage, Ping, Pong
 from dwcp_runtime.wire.peer import PeerMessage
 
+LEAVING_S_MAX: Final = 30.0
+"""How long a removed member may hand its documents over. A liar could stay forever otherwise."""
 _LINK_MESSAGES: Final = (Ping, Pong)
 Deliver = Callable[[int, PeerMessage | GossipMessage, int], Awaitable[None] | None]
 
@@ -36,7 +38,7 @@ class PeerDocuments(LowPriorityFrames, Protocol):
 
 
 class _DocumentFrames:
-    """Sends documents only to members and learners, not to former members."""
+    """Connects the documents to members, learners and leaving members."""
 
     def __init__(
         self, roster: Roster, documents: PeerDocuments, closed: Callable[[], None]
@@ -46,7 +48,7 @@ class _DocumentFrames:
 
     def connected(self, number: int) -> None:
         """See LowPriorityFrames."""
-        if not self._roster.is_former(number):
+        if not self._roster.is_former(number) or number in self._roster.leaving:
             self._documents.connected(number)
 
     def lost(self, number: int) -> None:
@@ -105,13 +107,24 @@ class Mesh:
 
     def enter(self, signer: Signer, record: EpochRecord) -> None:
         """Switch to a new epoch record. `signer` has our key for that epoch."""
-        before = self.roster.local.signer.public_key
-        self.roster.enter(self._local(signer, record), record)
-        for number in filter(self.roster.is_former, self.roster.others()):
-            self._documents.lost(number)
+        roster, before = self.roster, self.roster.local.signer.public_key
+        members = set(filter(roster.is_member, roster.others()))
+        roster.enter(self._local(signer, record), record)
+        for number in filter(roster.is_former, roster.others()):
+            if number in members and not roster.is_alias(number):
+                roster.leaving.add(number)
+                asyncio.get_running_loop().call_later(LEAVING_S_MAX, self._end_leaving, number)
+            elif number not in roster.leaving:
+                self._documents.lost(number)
         self._follow()
         if signer.public_key != before:
             self.dialer.redial()
+
+    def _end_leaving(self, number: int) -> None:
+        self.roster.leaving.discard(number)
+        if self.roster.is_former(number):
+            self._documents.lost(number)
+            self._has_retired_peers.set()
 
     def set_learners(self, learners: Mapping[bytes, bool]) -> None:
         """Follow `Replica.learners`. A learner whose time is over is treated as a former member."""
@@ -167,7 +180,7 @@ class Mesh:
 
     def _on_disconnect(self, number: int) -> None:
         self._on_close()
-        if self.roster.is_retired(number):
+        if self.roster.is_former(number):
             self._follow()
 
     def _received(self, sender: int, message: PeerFrame, size_bytes: int) -> Awaitable[None] | None:

@@ -305,7 +305,7 @@ class ReplicaProcess:
 
     async def _until_stopped_or_removed(self, running: RunningReplica) -> None:
         """Wait until the process is asked to stop, or this member is removed."""
-        waits = [asyncio.create_task(e.wait()) for e in (self._stop, running.removed)]
+        waits = [asyncio.create_task(self._stop.wait()), asyncio.create_task(running.leave())]
         await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         for task in waits:
             task.cancel()

@@ -174,6 +174,8 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
     status = running.engine.status
     leads = status.active and status.primary == running.me
     ended = running.ended
+    # The operator stops former members once a quorum has settled.
+    is_settled = running.settled and not running.mesh.roster.leaving & running.mesh.present
     return {
         "epoch": status.epoch,
         "protocol": status.record.protocol,
@@ -187,7 +189,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "role": "learner" if running.me is None else ROLES[running.record.protocol][leads],
         "id": running.me,
         "is_member": running.me is not None,
-        "settled": running.settled and running.record.epoch == status.epoch,
+        "settled": is_settled and running.record.epoch == status.epoch,
         "last_index": status.last,
         "prepared_index": status.prepared,
         "final_index": status.final,

@@ -62,7 +62,7 @@ from dwcp_replica.node.engine.signatures import SignatureGate
 from dwcp_replica.node.engine.volume_keeper import VolumeKeeper
 from dwcp_replica.node.failure_reporter import FailureReporter
 from dwcp_replica.node.health import HealthMonitor
-from dwcp_replica.node.mesh import Mesh
+from dwcp_replica.node.mesh import LEAVING_S_MAX, Mesh
 from dwcp_replica.node.mode_agent import ModeAgent
 from dwcp_replica.node.orders import Refusal, key_refusal, order_fault, sites_order_fault
 from dwcp_replica.node.startup import Recovered
@@ -196,6 +196,7 @@ class RunningReplica:
             metrics=self._metrics,
             key_of=lambda peer: self.mesh.roster.members[peer].identity,
         )
+        member.gossip.exchanges.may_read = lambda link: not self.mesh.roster.is_former(link)
         self.documents = DocumentThread(
             member, self._key_store, self._submit, self.supervisor, self._metrics
         )
@@ -424,6 +425,13 @@ class RunningReplica:
             # If the whole cluster stops, nobody is left to take over.
             await self._wait_until(HAND_OVER_S_MAX, lambda: moved() or not self.mesh.reached)
             _log.info("handed-over" if moved() else "hand-over-timed-out")
+
+    async def leave(self) -> None:
+        """Return when this member was removed, and has handed its documents over."""
+        await self.removed.wait()
+        # Shorter than the others wait, so that the key is erased before the process is stopped.
+        if not await wait_at_most(LEAVING_S_MAX - 5, self.documents.hand_over()):
+            _log.warning("documents-not-handed-over")
 
     async def flush(self) -> None:
         """Write and send what is still waiting, for FLUSH_S_MAX at most."""

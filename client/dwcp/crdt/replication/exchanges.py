@@ -104,6 +104,8 @@ class Exchanges:
 
         The shell removes entries.
         """
+        self.may_read: Callable[[Link], bool] = lambda _link: True
+        """Whether a link gets operations. The shell can replace it."""
         self._wake = wake
         self._links: dict[Link, _Outflow] = {}
         self._inflow: dict[Link, _Inflow] = {}
@@ -234,7 +236,7 @@ class Exchanges:
             if exchange is None:
                 continue
             document = self.store.find(name)
-            message = sync.generate(document, exchange.state)
+            message = sync.generate(document, exchange.state, may_read=self.may_read(link))
             self._update_timers(outflow, name, document, exchange, now_ms)
             if message is None:
                 continue

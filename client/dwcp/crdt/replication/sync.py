@@ -99,9 +99,14 @@ def is_equal(document: Document, state: SyncState) -> bool:
     return state.their_state == document.graph.state()
 
 
-def generate(document: Document, state: SyncState) -> SyncMessage | None:
-    """Return the next message for this peer, or None if there is nothing to send."""
+def generate(document: Document, state: SyncState, *, may_read: bool = True) -> SyncMessage | None:
+    """Return the next message for this peer, or None if there is nothing to send.
+
+    A peer that may not read gets only summaries, which it needs for sending its own operations.
+    """
     _queue_new_operations(document, state)
+    if not may_read:
+        state.queue.clear()
     operations = _take_batch(document, state)
     if not operations and not _needs_summary(document, state):
         return None

@@ -188,6 +188,11 @@ class DocumentThread:
         self._read_agreed()  # a new member must know the frontiers before it signs receipts
         _post(self._loop, self.member.enter, record, me, signer)
 
+    async def hand_over(self) -> bool:
+        """See MemberDocuments. Returns True."""
+        await self._run_in_turn("hand-over", self.member.hand_over)
+        return True
+
     def deliver(self, request: DocumentChange) -> None:
         """Take operations that came through the log, or follow a creation or deletion."""
         if not isinstance(request, DocumentRequest):

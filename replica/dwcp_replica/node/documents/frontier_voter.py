@@ -238,7 +238,7 @@ class FrontierVoter:
             return True
         image: bytes | None = self._attempts.pop(document, _Attempt()).image
         if image_digest(image or b"") != frontier.image:
-            members = self._documents.gossip.members()
+            members = self._documents.gossip.sources()
             image = await self._fetcher.obtain(members, document, frontier)
         if image is None or self._documents.store.find(name) is not document:  # deleted meanwhile
             return False

@@ -42,17 +42,18 @@ from dwcp.documents.file import DocumentFile, Marks
 from dwcp.documents.strategies import choose
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.documents.frontiers import Frontier
-from dwcp.wire.documents.gossip import Claim, ClientGossip, Close, Denied, Open
+from dwcp.wire.documents.gossip import CLAIMS_MAX, Claim, ClientGossip, Close, Denied, Open
 from dwcp.wire.documents.operations import Receipt, SyncMessage, decode_operation
 from dwcp.wire.documents.strategies import StrategyRule
 from dwcp.wire.operations import DocumentRequest
+from dwcp.wire.quorum import faulty_max
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
 from dwcp_replica.api.host import DocumentsFullError
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import Gossip
 from dwcp_replica.documents.catch_up import DocumentCatchUp
-from dwcp_replica.documents.gossip import CLIENTS
+from dwcp_replica.documents.gossip import CLIENTS, CONTROL_MAX
 from dwcp_replica.documents.quotas import Quotas, share_bytes
 from dwcp_replica.documents.receipt_waiters import ReceiptWaiters
 from dwcp_replica.documents.site_quotas import SiteQuotas
@@ -126,6 +127,8 @@ class MemberDocuments:
         self._saving = asyncio.Event()
         self.quotas = Quotas(self.store)
         self._receipt_waiters = ReceiptWaiters(self.gossip, self._receipt, self._send_receipt)
+        self._holders: dict[bytes, set[bytes]] = {}
+        """During `hand_over`: the keys of the peers that have confirmed an operation."""
         self._waiting: dict[bytes, list[Callable[[], None]]] = {}
         # Weak, because a reader may wait for any number of names that nobody ever writes.
         self._changes: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
@@ -263,6 +266,8 @@ class MemberDocuments:
                 self._answer(link, message, size_bytes)
             case Receipts(receipts):
                 self._receipt_waiters.relay(link, receipts)
+                for receipt in receipts:  # the connection proves who has sent them
+                    self._holders.get(receipt.operation, set()).add(self._key_of(link))
             case _:
                 self.gossip.receive(link, message, size_bytes, monotonic_ms())
         if link < CLIENTS and isinstance(message, Digests | Versions | SyncMessage):
@@ -327,6 +332,27 @@ class MemberDocuments:
                 self._metrics.document_refused.labels("quota").inc()
             elif self._fitting(request.document, [operation]):
                 self._merge(request.document, partial(self.gossip.deliver, operation))
+
+    async def hand_over(self) -> None:
+        """Return when d+1 members have stored all that this removed member may have confirmed."""
+        while names := [one.name for one in self.store if self._unconfirmed(one)]:
+            for count, name in enumerate(names, 1):
+                heads = self._unconfirmed(self.store.find(name))
+                is_repeated = any(head in self._holders for head in heads)
+                self._holders |= {head: set() for head in heads if head not in self._holders}
+                for link in self.gossip.members():
+                    self.gossip.send_control(link, Claim(name, heads))
+                    if is_repeated:  # usually they have the document already
+                        self.gossip.exchanges.begin(link, name, monotonic_ms())
+                if count == len(names) or count % (CONTROL_MAX // 2) == 0:
+                    await asyncio.sleep(TICK_S)
+
+    def _unconfirmed(self, document: Document) -> tuple[bytes, ...]:
+        """The heads that lack receipts. A member stores an operation after its predecessors."""
+        keys = set(self._voters.keys)
+        d = faulty_max(len(keys), self._record.trust)
+        heads = (one for one in document.heads if len(keys & self._holders.get(one, set())) <= d)
+        return tuple(heads)[:CLAIMS_MAX]
 
     # --- readers --------------------------------------------------------------------------------
 
