@@ -3,9 +3,10 @@
 A quorum of each epoch's members certifies the next record. Anyone who trusts one record can
 therefore verify all later ones (epochs.md, Changing members).
 
-A chain may have gaps. Members, clients, settings and the admin key are an epoch's *configuration*.
-While it stays the same, the same keys certify every record, so any of them can be verified
-directly. A chain therefore keeps only the records that changed it, and the most recent ones.
+A chain may have gaps. Members, clients, settings, the cluster version and the admin key are an
+epoch's *configuration*. While it stays the same, the same keys certify every record, so any of them
+can be verified directly. A chain therefore keeps only the records that changed it, and the most
+recent ones.
 
 Stolen keys of removed members could sign a different successor of their old epoch. A client that
 was offline therefore starts from a fresh anchor: the hash of the current record, signed with the
@@ -151,10 +152,10 @@ def first_page(certified: Sequence[CertifiedRecord]) -> tuple[CertifiedRecord, .
 
 
 def _configuration(record: EpochRecord) -> tuple[object, ...]:
-    # Settings decide what entries do. If they were left out, a chain could hide that a rule was
-    # lifted for a while, and old keys could sign other settings for the true log.
+    # The settings and the version decide what entries do. If they were left out, a chain could hide
+    # that a rule was lifted for a while, and old keys could sign other rules for the true log.
     owners = record.admin, record.encoded_sites
-    return (record.members, record.clients, *owners, record.encoded_settings)
+    return (record.members, record.clients, *owners, record.encoded_settings, record.version)
 
 
 def _configuration_digest(previous: EpochRecord, record: EpochRecord) -> bytes:

@@ -221,8 +221,8 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     - `seals` is the digest of the SEALs from which this record was computed, or zero in genesis.
     - `barred` are members that were proven to have lied as leaders, and the other members of their
       sites. They never lead in this epoch.
-    - `configuration` is a digest of all changes of members, clients, settings and admin key since
-      genesis, where it is zero. It shows that a chain with gaps lacks none of them.
+    - `configuration` is a digest of all changes of members, clients, settings, version and admin
+      key since genesis, where it is zero. It shows that a chain with gaps lacks none of them.
     - `admin_change` is the change that made `admin` the admin key, or None for the first key.
     - `version` is the cluster version. Later versions add settings, never fields: older code would
       refuse the record.

@@ -101,3 +101,10 @@ def test_a_full_stack_never_makes_valid_settings_invalid() -> None:
 
     with pytest.raises(RecursionError):
         descend(0)
+
+
+def test_a_chain_cannot_hide_when_the_cluster_version_rose() -> None:
+    epochs = Epochs()
+    raised, last = epochs.next(version=NEXT), epochs.next()
+    assert epochs.chain(epochs.certified).shortest() == [raised, last]
+    assert "is missing" in str(epochs.chain([]).extend([last]))
