@@ -17,6 +17,8 @@ from typing import Final
 from dwcp_operator.resource.cluster import BOOTSTRAP_ANNOTATION, ORIGINAL_ANNOTATION
 
 TAG_LENGTH: Final = 8
+WAIT: Final = "wait"
+"""In place of an answer: never start empty. A manifest from Git looks like a new cluster's."""
 DESCRIBED_MAX: Final = 3
 """How many clusters a message describes. It must fit into a condition."""
 
@@ -117,7 +119,7 @@ def decide(resource: NewResource, retained: Sequence[Retained]) -> Start | Doubt
     replaced = {one.recovered_from for one in retained if one.members is not None}
     current = [one for one in retained if one.cluster_id not in replaced]
     if not resource.choice:
-        if not retained and not resource.is_restored:
+        if not (retained or resource.is_restored or resource.answer == WAIT):
             return Start()
         if len(current) == 1 and _is_beyond_doubt(current[0]):
             return Start(current[0].cluster_id, current[0].recovered_from)
@@ -136,7 +138,7 @@ def _sentences(resource: NewResource, retained: Sequence[Retained]) -> Iterator[
         yield f"Nothing was started, because {which} had this name."
     if resource.choice:
         yield f"The answer {resource.choice[:40]} is not possible."
-    elif resource.answer:
+    elif resource.answer not in ("", WAIT):
         yield f"The annotation {BOOTSTRAP_ANNOTATION} is ignored: it is not for this resource."
     how = "from spec.bootstrap.backup, ignoring all volumes" if resource.has_backup else "empty"
     for one in retained[:DESCRIBED_MAX]:

@@ -89,3 +89,11 @@ def test_the_longest_message_fits_into_a_condition() -> None:
     doubt = decide(resource, [replace(mixed, cluster_id=f"{i:032x}") for i in range(50)])
     assert isinstance(doubt, Doubt)
     assert len(doubt.message) <= 4096
+
+
+def test_a_manifest_can_wait_for_its_volumes() -> None:
+    waiting = replace(NEW, answer="wait")
+    doubt = decide(waiting, [])
+    assert isinstance(doubt, Doubt)
+    assert "is ignored" not in doubt.message
+    assert decide(waiting, [WHOLE]) == Start(OLD)
