@@ -262,9 +262,8 @@ class ClusterSpec(Model):
     request_timeout: Annotated[str, DURATION, checked(rules.REQUEST_TIMEOUT.problem)] = (
         f"{DEFAULTS.request_timeout_ms // 1000}s"
     )
-    """How long a request may take before members replace the leader: 100ms to 60s. It must be
-    longer than a request takes on your network. Overloaded members wait up to four times as
-    long."""
+    """How long a request may take before members replace the leader: 100ms to 60s. Members wait at
+    least five round trips to a quorum, and up to four times the timeout if they are overloaded."""
     clients: Annotated[
         tuple[Label, ...],
         Field(strict=False, min_length=1, max_length=16),

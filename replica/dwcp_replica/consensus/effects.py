@@ -441,6 +441,8 @@ class Tick(Struct, frozen=True):
     """The peers whose large messages are arriving, at least at the slowest supported rate."""
     leaving: frozenset[int] = frozenset()
     """The peers that have not yet confirmed all large messages to them (limits/channel.py)."""
+    round_trip_ms: int = 0
+    """The measured round trip to a quorum, or 0 if it is unknown."""
 
 
 class FromPeer(Struct, frozen=True):

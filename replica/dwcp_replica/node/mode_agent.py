@@ -104,6 +104,7 @@ class ModeAgent:
         self._engine.rtts_ms = {
             key: us / 1000 for key in keys if (us := self.links.link_to(key).rtt_us)
         }
+        self._engine.round_trip_ms = (self.reach.rtt_us or 0) // 1000
         if self._store.target is None and self._engine.status.me is not None:
             self._report()
             self._ask()

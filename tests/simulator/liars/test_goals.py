@@ -120,3 +120,17 @@ def test_requests_that_a_liar_plants_at_the_backups_do_not_replace_the_leader() 
             simulation.world.at(at_ms + 1, backup.envelope, request)
     simulation.world.run(10_000, lambda: False)
     assert simulation.checker.views == 1
+
+
+@both
+@pytest.mark.parametrize("delay_ms", [100, pytest.param(400, marks=pytest.mark.slow)])
+def test_a_leader_stays_if_the_network_is_slower_than_the_timeout(
+    protocol: Protocol, delay_ms: int
+) -> None:
+    link = Link(delay_ms, delay_ms + 25)
+    scenario = replace(pursuing("frame", protocol), liars={}, network=link, operations=40).scenario(
+        1
+    )
+    scenario = replace(scenario, answer_ms_max=None, late_answers_ms_max=None, timeout_ms=200)
+    # Raft's first election can be due before any message has arrived.
+    assert Simulation(replace(scenario, changes_max=1)).run().operations == 40

@@ -13,6 +13,8 @@ HEARTBEATS_PER_TIMEOUT: Final = 4
 ALIGNED_MS: Final = 30
 DELAYS_PER_REQUEST: Final = 8
 """A request can be delayed at each step: about this often, if it waits for an earlier entry."""
+ROUND_TRIPS_PER_TIMEOUT: Final = 5
+"""A request takes up to three round trips, and may wait for an earlier entry."""
 EXTRA_TIMEOUTS_MAX: Final = 3
 TIMEOUT_MS_MAX: Final = 60_000
 TRANSFER_MS_MAX: Final = 20_000
@@ -30,6 +32,8 @@ class Timers:
       delay (Castro and Liskov 1999, section 4.5.2).
     - Only a final entry resets it. If entering a view did, a network that is slower than the
       timeout would change views forever.
+    - It is never shorter than the measured network needs. A liar that answers probes late only
+      takes itself out of the quorum to which the round trip is measured.
     - A busy replica waits longer, by at most EXTRA_TIMEOUTS_MAX request timeouts. Only its own
       delays count. If the leader's did, a liar could earn more time by being slow.
     - Time in which large messages are under way is added too, up to TRANSFER_MS_MAX.
@@ -53,11 +57,12 @@ class Timers:
         """How much longer the leader may take, because this replica is busy too."""
         self.transfer_ms = 0
         """For how long large messages have been under way, since the links were last idle."""
-        self._busy_ms = 0
+        self._busy_ms = self._network_ms = 0
 
     def timeout_ms(self) -> int:
         """The current request timeout."""
-        return self._backoff.wait_ms(self.attempts) + self.extra_ms + self.transfer_ms
+        wait_ms = max(self._backoff.wait_ms(self.attempts), self._network_ms)
+        return wait_ms + self.extra_ms + self.transfer_ms
 
     @property
     def delay_ms(self) -> int:
@@ -68,6 +73,10 @@ class Timers:
         """Assume that the other members are delayed by this much from time to time."""
         limit_ms = EXTRA_TIMEOUTS_MAX * self._backoff.first_ms
         self.extra_ms = min(DELAYS_PER_REQUEST * delay_ms, limit_ms)
+
+    def allow_for_network(self, round_trip_ms: int) -> None:
+        """Assume that a quorum is this far away. No leader could beat a shorter timeout."""
+        self._network_ms = min(ROUND_TRIPS_PER_TIMEOUT * round_trip_ms, TIMEOUT_MS_MAX)
 
     def allow_for_transfer(self, busy_ms: int, now_ms: int) -> None:
         """Add time in which the links were busy. It expires once they were idle for a timeout."""

@@ -168,6 +168,8 @@ class Engine:
         """The total time of all writes to the log."""
         self.rtts_ms: dict[bytes, float] = {}
         """The round trip to each member in the last round of measurements, by key."""
+        self.round_trip_ms = 0
+        """The same to a quorum."""
         self.core = core
         """Anybody may read it. Events reach it only through `inbox`."""
         self._store = store
@@ -377,7 +379,8 @@ class Engine:
             if self._releasing:  # new messages wait for the disk, or for execution
                 self._clock.note_delay(now_s - self._releasing_since_s)
             now_ms, wall_ms = int(self._core_s * 1000), int(time.time() * 1000)
-            tick = Tick(now_ms, wall_ms, self._clock.delay_ms, *self._effects.links())
+            links = self._effects.links()
+            tick = Tick(now_ms, wall_ms, self._clock.delay_ms, *links, self.round_trip_ms)
             self._merge(self.core.step(tick))
             self._has_changed = True
         return is_due

@@ -295,9 +295,9 @@ class Host:
                 self._stepped_ms = clock
                 wall_ms = WALL_START_MS + clock + self._machine.skew_ms
                 now_ms = self._process.engine_time_ms(clock)
-                tick = Tick(
-                    now_ms, wall_ms, self._process.delay_ms, self._connected(), *self._busy()
-                )
+                round_trip_ms = self.world.rtt_ms(self.name, "")  # that of an ordinary link
+                links = (self._connected(), *self._busy(), round_trip_ms)
+                tick = Tick(now_ms, wall_ms, self._process.delay_ms, *links)
                 self._enqueue(self.core.step(tick))
             if event is not None and self.up:
                 ready = self.core.step(event)
