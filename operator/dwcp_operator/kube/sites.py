@@ -46,8 +46,8 @@ async def prepared(writer: Writer, snapshot: Snapshot) -> Snapshot:
             body = secrets.named(subject, SITE, {SITE.file: new_key()})
             snapshot = snapshot.with_object(await writer.create(body))
     is_creator = records is not None and records[0].cluster_id.hex() == subject.cluster_id
-    key = _public_key(snapshot)
-    if problem := first_policy_problem(spec, key, has_begun=bool(records), is_creator=is_creator):
+    key, newest = _public_key(snapshot), records[-1] if records else None
+    if problem := first_policy_problem(spec, key, newest, is_creator=is_creator):
         raise RefusedError(problem)
     return snapshot
 

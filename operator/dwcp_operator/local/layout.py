@@ -19,7 +19,14 @@ from pydantic import ValidationError
 from dwcp import system
 from dwcp.directory import data_flag, no_cluster, stored_records
 from dwcp.identity import Ed25519Signer, KeyFileError
-from dwcp.wire.records import CLUSTER_ID_BYTES, OLDER_FORMAT, STATE_FORMAT, Origin, decode_genesis
+from dwcp.wire.records import (
+    CLUSTER_ID_BYTES,
+    OLDER_FORMAT,
+    STATE_FORMAT,
+    EpochRecord,
+    Origin,
+    decode_genesis,
+)
 from dwcp_operator.local import merge, ports
 from dwcp_operator.local.errors import (
     AlreadyRunningError,
@@ -523,21 +530,21 @@ def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -
             f"{layout.site_key} is missing: restore it. For a new site, apply the manifest "
             "without spec.policy first, which creates the key"
         )
-    if has_begun and _has_policy(layout):
+    newest = _newest_record(layout) if has_begun else None
+    if newest and newest.has_sites:
         return  # a site may approve its own eviction, or its next key
     key, is_creator = _public_key(layout.site_key), has_begun and layout.admin_key.exists()
-    if problem := first_policy_problem(spec, key, has_begun=has_begun, is_creator=is_creator):
+    if problem := first_policy_problem(spec, key, newest, is_creator=is_creator):
         raise RefusedChangeError(problem)
 
 
-def _has_policy(layout: Layout) -> bool:
+def _newest_record(layout: Layout) -> EpochRecord:
     try:
         file = layout.genesis if layout.genesis.exists() else layout.record
         later = stored_records(layout.root)
-        newest = later[-1].record if later else decode_genesis(file.read_bytes()).record
+        return later[-1].record if later else decode_genesis(file.read_bytes()).record
     except (OSError, msgspec.DecodeError) as error:
         raise RefusedChangeError(f"the records in {layout.root} cannot be read: {error}") from None
-    return newest.has_sites
 
 
 def _prepare_site(layout: Layout, spec: ClusterSpec) -> None:

@@ -132,9 +132,12 @@ def own_changes(before: SiteList, wanted: ListContent) -> Iterator[tuple[str, Li
 
 
 def first_policy_problem(
-    spec: ClusterSpec, key: bytes, *, has_begun: bool, is_creator: bool
+    spec: ClusterSpec, key: bytes, record: EpochRecord | None, *, is_creator: bool
 ) -> str | None:
-    """Why the site with this public key cannot start with spec.policy, or None."""
+    """Why the site with this public key cannot start with spec.policy, or None.
+
+    `record` is the newest one, if the cluster has begun.
+    """
     if (site := spec.site) is None or spec.policy is None:
         return None
     policy = spec.policy.encoded()
@@ -145,7 +148,10 @@ def first_policy_problem(
         return f"spec.policy.sites has {what} for {site.name}. Its line is:\n{own}"
     if is_creator and not is_founder:
         return f"this cluster exists: give its first policy version: 1 and founder: {site.name}"
-    if not has_begun and is_founder:
+    before = record.settings.append_only if record else ()
+    if lifted := [one for one in before if not one.startswith(spec.policy.append_only)]:
+        return f"add {lifted} to spec.policy.appendOnly, or these keys would lose their protection"
+    if record is None and is_founder:
         return f"{site.name} has no cluster: remove spec.policy.founder"
     if is_founding(policy) and (policy.origin is None) != (spec.restore is None):
         return "set both spec.bootstrap and spec.policy.origin, or neither"

@@ -25,8 +25,9 @@ from dwcp_operator.plan.observation import (
 )
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.roll import DRAIN_RETRY_MS, may_drain
-from dwcp_operator.plan.site import ListContent, Standing, own_changes
+from dwcp_operator.plan.site import ListContent, Standing, first_policy_problem, own_changes
 from dwcp_operator.plan.steps import RollMember
+from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.status.sites import pending_text
 from dwcp_runtime.wire.notices import Notice
 from support.consensus.sites import HONEST, SITES, SitesConversation
@@ -212,3 +213,22 @@ def test_a_site_moves_although_its_old_address_is_gone(url: str, has_moved: bool
     desired = Desired("demo", names, count=1, site=SiteRule("perth", (url,)))
     reasons = leaving(desired, Observed(genesis=genesis, members=members), names)
     assert reasons == ({own: DepartureReason.MISPLACED} if has_moved else {})
+
+
+@pytest.mark.parametrize("kept", [[], ["log/a/1"], ["log/a/"], ["log/"]])
+def test_a_first_policy_must_keep_the_append_only_prefixes(
+    talk: SitesConversation, kept: list[str]
+) -> None:
+    lines = [
+        {"name": n, "key": talk.key(n).public_key.hex(), "address": f"{n}:7000"} for n in SITES
+    ]
+    prefixes = [{"prefix": "log/", "quota": "8Mi", "write": ["paris"]}]
+    policy = {"version": 1, "founder": "paris", "sites": lines, "prefixes": prefixes}
+    site = {"name": "paris", "address": "paris:7000"}
+    spec = ClusterSpec.model_validate({"site": site, "policy": policy | {"appendOnly": kept}})
+    record = replace(talk.genesis, encoded_settings=Settings(append_only=("log/a/",)).encoded())
+    problem = first_policy_problem(spec, talk.key("paris").public_key, record, is_creator=True)
+    if kept in (["log/a/"], ["log/"]):
+        assert problem is None
+    else:
+        assert "add ['log/a/'] to spec.policy.appendOnly" in str(problem)
