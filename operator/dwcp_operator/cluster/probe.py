@@ -162,6 +162,7 @@ def _is_mac_valid(token: bytes | None, shown: Identity) -> bool:
 def _report(status: StatusView, now: str) -> Report | None:
     if status.epoch is None or status.view is None or status.primary is None:
         return None  # it holds the genesis, and has not replayed its log yet
+    is_stuck = status.pending_requests > 0 and (status.commit_age_ms or 0) > 1000
     # A lying member chooses these texts and lists, and they go into the resource's status. The
     # limits keep the status small enough for the API server.
     return Report(
@@ -182,6 +183,7 @@ def _report(status: StatusView, now: str) -> Report | None:
         ),
         seen_at=now,
         settled=status.settled,
+        activity=(status.revision, is_stuck),
         documents_behind=status.documents_behind,
         illness=status.illness and plain(status.illness),
         suspects={

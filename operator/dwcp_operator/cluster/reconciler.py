@@ -21,6 +21,7 @@ import aiohttp
 from dwcp.errors import BadCluster
 from dwcp.limits import Backoff
 from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.quorum import agreed_highest
 from dwcp.wire.sites import Policy
 from dwcp_operator.cluster.certificates import certificate_concerns, certificate_status
 from dwcp_operator.cluster.document_settings import AgreedSettings
@@ -33,6 +34,7 @@ from dwcp_operator.cluster.prefixes import read_only_warning
 from dwcp_operator.cluster.request_check import RequestCheck
 from dwcp_operator.cluster.site import SiteAgent
 from dwcp_operator.errors import RefusedError, StoreError, UndecidedError, UnreadableError
+from dwcp_operator.plan.agreement import verified_reports
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, desired, machine_problem, rollout
 from dwcp_operator.plan.observation import Desired, Observed, RequestResult
@@ -330,8 +332,10 @@ class Reconciler:
         """Send a request if a quorum votes. It is urgent if an honest member reports a stall."""
         if not seen.begun or len(seen.good) < seen.quorum:
             return seen
-        ill = sum(bool(m.report and m.report.illness) for m in seen.observed.members)
-        self._check.start_if_due(self._request_timeout_ms, is_urgent=ill > seen.down_max)
+        reports = verified_reports(seen.observed).values()
+        ill = sum(bool(report.illness) for report in reports)
+        activity = agreed_highest((one.activity for one in reports), seen.down_max, (0, False))
+        self._check.start_if_due(self._request_timeout_ms, activity, is_urgent=ill > seen.down_max)
         if full:  # a busy operator's next round can be far away
             await self._check.wait_for_first(BUSY_S)
         request = self._check.result or seen.observed.request

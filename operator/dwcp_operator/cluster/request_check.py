@@ -2,6 +2,9 @@
 
 Members can vote while no request gets through: a leader may ignore clients, or sessions may be
 refused. So each check connects, opens a session, and sends a write that changes nothing.
+
+That is too costly to do every few seconds. It is also unnecessary while others write, or nobody
+tries to. So a check comes early when writes stop, or requests begin to wait.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.limits import Backoff
+from dwcp.limits import Allowance, Backoff
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import LeaseKeepAliveRequest
 from dwcp_operator.plan.observation import RequestResult
@@ -23,9 +26,13 @@ PROBE: Final = LeaseKeepAliveRequest(0)
 RETRY: Final = Backoff(500, 5000)
 NEW_KEY_S_MAX: Final = 15.0
 """While the client's key is being replaced, no check can be made. The last result then stands."""
+QUIET_S: Final = 0.9
+"""A little less than the time between two rounds."""
 TIMEOUT_MS_MIN: Final = 5_000
 REQUEST_TIMEOUTS: Final = 3
 """A check waits this many times spec.requestTimeout, so it outlasts a change of leader."""
+_EARLY: Final[Allowance[None]] = Allowance(per_s=2, burst=20)
+"""The early checks of all clusters together. With rare writes, each write would cause one."""
 
 
 class RequestCheck:
@@ -42,18 +49,28 @@ class RequestCheck:
         self._ended_s = 0.0
         self._pause_s = 0.0
         self._retries = 0
+        self._activity: object = None
+        self._activity_s: float | None = None
+        """When `_activity` last changed, unless a check has begun since."""
         self.result: RequestResult | None = None
         """The result of the latest check. None if there is none yet."""
 
-    def start_if_due(self, request_timeout_ms: int, *, is_urgent: bool = False) -> None:
-        """Start a check if none is running and the last one is old enough."""
+    def start_if_due(
+        self, request_timeout_ms: int, activity: object, *, is_urgent: bool = False
+    ) -> None:
+        """Start a check if the last one is old enough, or `activity` has stopped changing."""
+        now_s = time.monotonic()
+        if activity != self._activity:
+            self._activity, self._activity_s = activity, now_s
         if self._task is not None:
             if not self._task.done():
                 return
             task, self._task = self._task, None
             task.result()  # a bug must not look like a passed check
         pause_s = min(self._pause_s, RETRY.wait_s(0)) if is_urgent else self._pause_s
-        if time.monotonic() >= self._ended_s + pause_s:
+        has_stopped = self._activity_s is not None and now_s >= self._activity_s + QUIET_S
+        if now_s >= self._ended_s + pause_s or (has_stopped and _EARLY.take(None, 1, now_s * 1000)):
+            self._activity_s = None
             self._task = asyncio.create_task(self.run(request_timeout_ms))
 
     async def wait_for_first(self, timeout_s: float) -> None:

@@ -190,7 +190,8 @@ class Report:
     `illness` is the member's reason for not committing. `suspects` maps suspected members to a
     reason. `round_trip_us` is its measured round trip to a quorum. `clock_skew_ms` is how far its
     wall clock is ahead of those of most members. `clock_ms` is its reading of the cluster's clock.
-    `age_ms` is the time since another site's member was asked.
+    `age_ms` is the time since another site's member was asked. `activity` is its revision, and
+    whether requests wait although nothing was committed for a second.
     """
 
     epoch: int
@@ -220,6 +221,7 @@ class Report:
     round_trips_us: Mapping[str, int] = field(default_factory=dict)
     clock_ms: int | None = None
     age_ms: int = 0
+    activity: tuple[int, bool] = (0, False)
 
 
 @dataclass(frozen=True, slots=True)

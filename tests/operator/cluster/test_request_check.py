@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 
 import pytest
@@ -14,6 +15,7 @@ from dwcp_operator.plan.observation import RequestResult
 from dwcp_replica.store import sessions
 from support.client.loopback import Loopback, altered
 from support.client.members import signer
+from support.replica.wait import until
 
 
 @pytest.fixture
@@ -67,3 +69,27 @@ async def test_a_check_without_an_answer_fails(
     check = check_of(cluster, ["web"])
     await check.run(request_timeout_ms=50)
     assert check.result == RequestResult(problem="it got no answer within 0.15 s")
+
+
+async def test_a_check_comes_early_once_when_writes_stop(cluster: Loopback) -> None:
+    checks = []
+
+    def counted(name: str) -> Client:
+        checks.append(name)
+        return connect(cluster, name)
+
+    def count_at(revision: int) -> int:
+        check.start_if_due(10_000, revision)
+        return len(checks)
+
+    check = RequestCheck(lambda: ["web"], counted, every_s=3600)
+    await check.run(10_000)
+    for revision in range(100):
+        assert count_at(revision) == 1, "others' writes get through"
+        await asyncio.sleep(0)
+    first = check.result
+    await until(lambda: count_at(100) == 2 and check.result is not first, what="an early check")
+    for _ in range(1000):
+        assert count_at(100) == 2, "the cluster is idle"
+        await asyncio.sleep(0)
+    await check.close()
