@@ -3958,8 +3958,8 @@ spec:
                 type: boolean
               requestTimeout:
                 description: 'How long a request may take before members replace the leader: 100ms to
-                  60s. It must be longer than a request takes on your network. Overloaded members wait
-                  up to four times as long. Default: "2s".'
+                  60s. Members wait at least five round trips to a quorum, and up to four times the timeout
+                  if they are overloaded. Default: "2s".'
                 type: string
                 pattern: ^[0-9]{1,6}(ms|s)$
                 maxLength: 8
