@@ -48,7 +48,7 @@ from dwcp_operator.kube.api import CLUSTER, ApiError, KubeApi
 from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.objects.names import CLIENT_PORT
 from dwcp_operator.kube.objects.pod import PodSettings
-from dwcp_operator.kube.platform import KubePlatform, Settings
+from dwcp_operator.kube.platform import KubePlatform, KubeSettings
 from dwcp_operator.kube.process.loops import Loops, Name
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.plan.observation import RequestResult
@@ -261,7 +261,7 @@ async def measure(clusters: int, seconds: float) -> dict[str, float]:
                 Events(api, "scale"),
                 http,
                 metrics,
-                Settings(PodSettings("dwcp:1")),
+                KubeSettings(PodSettings("dwcp:1")),
                 namespace,
                 name,
             )

@@ -13,7 +13,7 @@ import kopf
 
 import dwcp_operator.handlers  # noqa: F401 - registers the handlers
 from dwcp_operator.kube.api import KubeApi
-from dwcp_operator.kube.process.options import OptionError, Options, from_environment
+from dwcp_operator.kube.process.options import OperatorOptions, OptionError, from_environment
 from dwcp_operator.kube.process.scope import survey
 from dwcp_runtime.event_loop import EventLoop
 from dwcp_runtime.json_log import configure_logging
@@ -24,7 +24,7 @@ EXIT_REFUSED = 78
 _log = logging.getLogger("dwcp_operator")
 
 
-async def run(options: Options) -> None:
+async def run(options: OperatorOptions) -> None:
     """Run the operator until SIGTERM or SIGINT."""
     async with await KubeApi.connect() as api:
         scope = await survey(api, options.namespaces or (None,))

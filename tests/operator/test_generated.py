@@ -32,7 +32,6 @@ from dwcp_operator.plan.observation import (
 )
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.steps import (
-    Action,
     AnnounceMembers,
     ChangeKey,
     CompleteGenesis,
@@ -45,11 +44,12 @@ from dwcp_operator.plan.steps import (
     InviteMember,
     MemberAction,
     OrderMembers,
+    PlanAction,
+    PlanStep,
     RemoveMember,
     RollMember,
     ServeBackup,
     StartMember,
-    Step,
     StopMember,
     WaitFor,
 )
@@ -86,7 +86,7 @@ class World:
     def change(self, name: str, **changes: Any) -> None:
         self.members[name] = replace(self.members[name], **changes)
 
-    def act(self, step: Step) -> None:
+    def act(self, step: PlanStep) -> None:
         match step:
             case EnsureKeys():
                 self.keys = True
@@ -253,6 +253,8 @@ def test_the_model_accounts_for_every_kind_of_action() -> None:
         RemoveMember,
         ChangeKey,
     }
-    names = {kind.__name__ for kind in (*Action.__subclasses__(), *MemberAction.__subclasses__())}
+    names = {
+        kind.__name__ for kind in (*PlanAction.__subclasses__(), *MemberAction.__subclasses__())
+    }
     names.remove("MemberAction")
     assert names - {kind.__name__ for kind in known | changes} == {"AdoptGenesis"}

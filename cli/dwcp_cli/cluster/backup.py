@@ -156,7 +156,7 @@ def create(
     timeout_s: float,
 ) -> None:
     """Take a backup of a cluster, and check it."""
-    from dwcp_operator.backups.attempt import Attempt, Policy
+    from dwcp_operator.backups.attempt import Attempt, BackupPolicy
     from dwcp_operator.backups.volumes import Volumes
 
     if volumes is None and until is not None:
@@ -171,7 +171,7 @@ def create(
             "" if Path(location).exists() else f"create it with `mkdir -p {quote(location)}`, or "
         )
         fail(EXIT_REFUSED, f"{location} is not a directory: {create_it}name another with --to")
-    policy = Policy(incremental, keep, keep_days)
+    policy = BackupPolicy(incremental, keep, keep_days)
     with exit_on(EXIT_REFUSED, BackupError, OSError):
         catalog = Catalog(open_storage(location), encryption.read_key(key_file))
     while True:

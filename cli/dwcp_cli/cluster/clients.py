@@ -18,7 +18,7 @@ from dwcp_cli.common.output import RESULT, say, show, table
 if TYPE_CHECKING:
     from dwcp.wire.operations import Access, Grant
     from dwcp.wire.records import ClientIdentity
-    from dwcp_operator.cluster.changes import Change
+    from dwcp_operator.cluster.changes import ClusterChange
     from dwcp_operator.local.layout import Layout
 
 
@@ -167,7 +167,7 @@ def _rights_json(access: Access) -> dict[str, object]:
     return {"admin": access.admin, "read": read, "write": write}
 
 
-def _change(data_dir: Path, change: Callable[[Layout], Change], timeout_s: float) -> None:
+def _change(data_dir: Path, change: Callable[[Layout], ClusterChange], timeout_s: float) -> None:
     """Make a change, and print the clients of the new epoch."""
     record = make_record(data_dir, change, timeout_s)
     names = [one.name for one in record.clients]

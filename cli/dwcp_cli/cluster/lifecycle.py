@@ -29,7 +29,7 @@ from dwcp_cli.common.output import OUTPUT, RESULT, cell_text, say, serialize, sh
 
 if TYPE_CHECKING:
     from dwcp.wire.sites import Policy
-    from dwcp_operator.local.layout import Layout, Lock, Update
+    from dwcp_operator.local.layout import Layout, SupervisorLock, Update
     from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 
 DEFAULT_MANIFEST: Final = Path(__file__).with_name("quickstart.yaml")
@@ -170,7 +170,7 @@ def _keep_gateway_port(layout: Layout, port: int | None) -> int | None:
     return port
 
 
-def _prepare(wanted: DWCPCluster, data_dir: Path) -> tuple[Layout, Lock]:
+def _prepare(wanted: DWCPCluster, data_dir: Path) -> tuple[Layout, SupervisorLock]:
     """Create or open the cluster's directory, and lock it. Raises AlreadyRunningError."""
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
     from dwcp_operator.local.layout import prepare
@@ -333,7 +333,9 @@ def _load_manifest(file: Path | None, data_dir: Path) -> DWCPCluster:
         return load_manifest(file) if file is not None else open_layout(data_dir)[2]
 
 
-def _detach(layout: Layout, lock: Lock, timeout_s: float, gateway_port: int | None) -> None:
+def _detach(
+    layout: Layout, lock: SupervisorLock, timeout_s: float, gateway_port: int | None
+) -> None:
     from dwcp_operator.local.control import down, start_detached, wait_available, waits_for_sites
     from dwcp_operator.local.errors import LocalError
 

@@ -20,7 +20,7 @@ from dwcp_cli.common.options import data_option, stacked, timeout_option
 from dwcp_cli.common.output import RESULT, say, show
 
 if TYPE_CHECKING:
-    from dwcp_operator.cluster.changes import Change
+    from dwcp_operator.cluster.changes import ClusterChange
     from dwcp_operator.local.layout import Layout
 
 MODE: Final = click.argument(
@@ -36,9 +36,9 @@ CHANGE_OPTIONS: Final = stacked(DATA, TIMEOUT, RESULT)
 @CHANGE_OPTIONS
 def remove(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
     """Remove members permanently. Their keys are erased, and their names are never reused."""
-    from dwcp_operator.cluster.changes import Remove
+    from dwcp_operator.cluster.changes import RemoveMembers
 
-    _make(data_dir, Remove(names), timeout_s)
+    _make(data_dir, RemoveMembers(names), timeout_s)
 
 
 @click.command()
@@ -46,9 +46,9 @@ def remove(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
 @CHANGE_OPTIONS
 def replace(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
     """Replace members with new ones, for example after a disk failure."""
-    from dwcp_operator.cluster.changes import Replace
+    from dwcp_operator.cluster.changes import ReplaceMembers
 
-    _make(data_dir, Replace(names), timeout_s)
+    _make(data_dir, ReplaceMembers(names), timeout_s)
 
 
 @click.command("rotate-key")
@@ -114,7 +114,7 @@ def restart(data_dir: Path, timeout_s: float) -> None:
     show(now.status, Restart().result(now))
 
 
-def _make(data_dir: Path, change: Change, timeout_s: float) -> None:
+def _make(data_dir: Path, change: ClusterChange, timeout_s: float) -> None:
     from dwcp_operator.local.changes import make
 
     with local_cluster(data_dir) as layout:
@@ -123,7 +123,7 @@ def _make(data_dir: Path, change: Change, timeout_s: float) -> None:
 
 
 def make_record(
-    data_dir: Path, change: Callable[[Layout], Change], timeout_s: float
+    data_dir: Path, change: Callable[[Layout], ClusterChange], timeout_s: float
 ) -> EpochRecord:
     """Make a change of keys or clients, and return the epoch record that has it."""
     from dwcp_operator.local import changes, control

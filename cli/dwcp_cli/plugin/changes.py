@@ -19,12 +19,12 @@ from dwcp_cli.common.output import RESULT, cell_text, say, show
 from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
 from dwcp_cli.plugin.kubectl import KubeError, Object
 from dwcp_operator.cluster.changes import (
-    Change,
     ChangeError,
-    HandOver,
+    ClusterChange,
     Hibernate,
     IsDone,
-    Replace,
+    MoveLeader,
+    ReplaceMembers,
     Resource,
     Restart,
     SetMode,
@@ -60,7 +60,7 @@ def replace(
     cluster: KubeCluster, members: tuple[str, ...], *, no_wait: bool, timeout_s: float
 ) -> None:
     """Replace members with new ones, for example after a disk failure."""
-    _make(cluster, Replace(members), None if no_wait else timeout_s)
+    _make(cluster, ReplaceMembers(members), None if no_wait else timeout_s)
 
 
 @click.command("hand-over")
@@ -68,7 +68,7 @@ def replace(
 @_WAITING
 def hand_over(cluster: KubeCluster, *, no_wait: bool, timeout_s: float) -> None:
     """Make the leader hand over to another member, and restart it."""
-    _make(cluster, HandOver(), None if no_wait else timeout_s)
+    _make(cluster, MoveLeader(), None if no_wait else timeout_s)
 
 
 @click.command()
@@ -140,7 +140,7 @@ def _store(cluster: KubeCluster, like: str | None) -> Object:
     return first
 
 
-def save(cluster: KubeCluster, change: Change, retries: int = CONFLICTS_MAX) -> Resource:
+def save(cluster: KubeCluster, change: ClusterChange, retries: int = CONFLICTS_MAX) -> Resource:
     """Check and store a change. Returns the resource that it patched. Raises KubeError."""
     now = Resource(cluster.raw)
     if not isinstance(change, Hibernate):
@@ -159,7 +159,7 @@ def save(cluster: KubeCluster, change: Change, retries: int = CONFLICTS_MAX) -> 
     return now
 
 
-def _make(cluster: KubeCluster, change: Change, timeout_s: float | None) -> None:
+def _make(cluster: KubeCluster, change: ClusterChange, timeout_s: float | None) -> None:
     """Save a change, and wait for it. Without a timeout, only say that it is requested."""
     is_done = partial(change.is_done, save(cluster, change))
     see = "see " + cluster.command_line(f"dwcp status {cluster.name}")

@@ -16,7 +16,7 @@ from dwcp_cli.diagnostics.top import Top, require_terminal
 from dwcp_cli.plugin.changes import save
 from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
 from dwcp_cli.plugin.kubectl import KubeError
-from dwcp_operator.cluster.changes import HandOver, Restart
+from dwcp_operator.cluster.changes import MoveLeader, Restart
 from dwcp_operator.diagnostics.status import resource_status
 from dwcp_operator.kube.objects.names import CLIENT_PORT
 
@@ -84,7 +84,7 @@ class _Source:
         return [f"{time} {text}".strip() for time, text in sorted(new)]
 
     async def act(self, words: str) -> tuple[bool, str]:
-        change = Restart() if words == "restart" else HandOver()
+        change = Restart() if words == "restart" else MoveLeader()
         try:
             await asyncio.to_thread(save, self._cluster, change)
         except KubeError as error:

@@ -10,11 +10,11 @@ from typing import Final
 
 from dwcp.errors import BadCluster
 from dwcp_operator.admin.errors import AdminError
-from dwcp_operator.backups.attempt import Attempt, Policy
+from dwcp_operator.backups.attempt import Attempt, BackupPolicy
 from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.download import NotTakenError
 from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.storage import Directory
+from dwcp_operator.backups.storage import DirectoryStorage
 from dwcp_runtime.os_errors import explain
 
 TIMEOUT_S: Final = 60.0
@@ -23,11 +23,11 @@ TIMEOUT_S: Final = 60.0
 def main() -> None:
     """Take the backup. On an error, print it and exit with 1."""
     data_dir, target = map(Path, sys.argv[1:])
-    catalog, warn = Catalog(Directory(target), None), logging.getLogger(__name__).warning
+    catalog, warn = Catalog(DirectoryStorage(target), None), logging.getLogger(__name__).warning
     try:
         with TemporaryDirectory() as scratch:
             attempt = Attempt(data_dir, None, catalog, Path(scratch), "", warn)
-            attempt.run(Policy(incremental=0, keep=None, keep_days=0), TIMEOUT_S)
+            attempt.run(BackupPolicy(incremental=0, keep=None, keep_days=0), TIMEOUT_S)
     except (AdminError, BackupError, BadCluster, NotTakenError, OSError) as error:
         sys.exit(explain(error))
 

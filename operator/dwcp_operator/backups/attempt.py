@@ -53,7 +53,7 @@ CHAIN_S_MAX: Final = 300.0
 
 
 @dataclass(frozen=True, slots=True)
-class Policy:
+class BackupPolicy:
     """The options `--incremental`, `--keep` and `--keep-days`."""
 
     incremental: int
@@ -101,7 +101,7 @@ class Attempt:
 
     def run(
         self,
-        policy: Policy,
+        policy: BackupPolicy,
         timeout_s: float,
         volumes: Volumes | None = None,
         on_removed: Callable[[str], None] = lambda _url: None,

@@ -39,14 +39,14 @@ BLOCK_ROWS: Final = 128
 _decode_block: Final = msgspec.msgpack.Decoder(list[Row]).decode
 
 
-class Point(NamedTuple):
+class AuditPoint(NamedTuple):
     """A log entry, and a revision in it."""
 
     entry: int
     revision: int
 
 
-GENESIS: Final = Point(0, 0)
+GENESIS: Final = AuditPoint(0, 0)
 
 
 @dataclass(slots=True)
@@ -60,11 +60,11 @@ class _Part:
     url: str
     offset: int
     blocks: int = 0
-    cuts: dict[Log, Point] = field(default_factory=dict)
-    last: Point = GENESIS
+    cuts: dict[Log, AuditPoint] = field(default_factory=dict)
+    last: AuditPoint = GENESIS
     proofs: list[tuple[int, int]] = field(default_factory=list)
 
-    def after(self, kind: int, site: str | None) -> Point:
+    def after(self, kind: int, site: str | None) -> AuditPoint:
         """After this point it has each row of a kind: of one site, or with None of all."""
         cuts = (at for log, at in self.cuts.items() if log[0] == kind and site in (None, log[1]))
         return max(cuts, default=GENESIS)
@@ -139,9 +139,9 @@ class Audit:
                     raise BackupError(f"{part.url} contradicts {url} in entry {index}")
             yield from rows
 
-    def covered(self, kind: int, site: str | None = None) -> list[tuple[Point, Point]]:
+    def covered(self, kind: int, site: str | None = None) -> list[tuple[AuditPoint, AuditPoint]]:
         """The ranges in which no row of a kind is missing: after one point, up to the other."""
-        ranges: list[tuple[Point, Point]] = []
+        ranges: list[tuple[AuditPoint, AuditPoint]] = []
         for after, last in sorted((part.after(kind, site), part.last) for part in self._parts):
             if ranges and after.entry <= ranges[-1][1].entry:
                 ranges[-1] = ranges[-1][0], max(last, ranges[-1][1])
@@ -189,7 +189,7 @@ class Audit:
         importer = self._replay.importer
         importer.on_checkpoint = lambda store: self._begin(part, store)
         verified = self._replay.read(catalog, chain).finish()
-        part.last = Point(verified.origin.index, verified.revision)
+        part.last = AuditPoint(verified.origin.index, verified.revision)
         held = importer.documents.chain
         newest = next(
             r for r in reversed(held.records) if importer.is_proven_since(r, verified.end)
@@ -230,7 +230,7 @@ class Audit:
         except msgspec.DecodeError:
             raise BackupError("its audit trail cannot be decoded") from None
         for log, (request, change) in store.trail.complete_after().items():
-            part.cuts[log] = Point(request.index, change.revision)
+            part.cuts[log] = AuditPoint(request.index, change.revision)
         store.on_rows = keep
 
     def _rows_of(self, part: _Part) -> Iterator[Row]:

@@ -27,7 +27,7 @@ from dwcp.wire.records import EpochRecord, check_genesis
 from dwcp_operator.backups.download import SUFFIX
 from dwcp_operator.backups.encryption import decrypt, encrypt
 from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.storage import DAY_S, Directory, Storage, StoredFile, open_storage
+from dwcp_operator.backups.storage import DAY_S, DirectoryStorage, Storage, StoredFile, open_storage
 from dwcp_runtime.files import pieces_of
 from dwcp_runtime.wire.backup import BackupDamagedError, BackupHead, parts_of
 
@@ -88,7 +88,7 @@ class Catalog:
             ]
         elif path.is_file():  # a full backup under any other name
             file = StoredFile(path.name, path.stat().st_size, path.stat().st_mtime)
-            return cls(Directory(path.parent), key), [Chain(path.name, {0: file})], True
+            return cls(DirectoryStorage(path.parent), key), [Chain(path.name, {0: file})], True
         else:
             catalog = cls(open_storage(source), key)
             chains = catalog.chains()

@@ -21,7 +21,7 @@ from dwcp_operator.backups.replay import Verified
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.resource.cluster import API_VERSION, KIND, ClusterSpec, DWCPCluster
-from dwcp_operator.resource.pods import Machine
+from dwcp_operator.resource.pods import MachineSpec
 from dwcp_operator.resource.sites import HOW_TO
 from dwcp_runtime.files import replace_file
 
@@ -49,7 +49,7 @@ def prepare_restore(
         spec = spec.model_copy(update={"append_only": verified.origin.append_only or None})
         if sources.at is not None and (machine := verified.origin.machine):
             # The record may be newer, and would repeat the migration that the user wants to undo.
-            spec = spec.model_copy(update={"machine": Machine(**asdict(machine))})
+            spec = spec.model_copy(update={"machine": MachineSpec(**asdict(machine))})
         if wanted is not None:  # its annotations are left out: they are orders to another cluster
             cluster, namespace, spec = wanted.metadata.name, wanted.metadata.namespace, wanted.spec
         if (problem := restore_problem(verified.origin, spec)) is not None:

@@ -33,7 +33,7 @@ class StoredFile:
     written_s: float
 
 
-class Directory:
+class DirectoryStorage:
     """A directory on this machine or on a volume."""
 
     def __init__(self, path: Path) -> None:
@@ -119,9 +119,9 @@ class Bucket:
             raise OSError(f"cannot use {self._url}: {reason}") from None
 
 
-Storage = Directory | Bucket
+Storage = DirectoryStorage | Bucket
 
 
 def open_storage(location: str) -> Storage:
     """Open a directory, or s3://BUCKET/PREFIX."""
-    return Bucket(location) if location.startswith(S3_SCHEME) else Directory(Path(location))
+    return Bucket(location) if location.startswith(S3_SCHEME) else DirectoryStorage(Path(location))

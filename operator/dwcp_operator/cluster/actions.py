@@ -19,10 +19,10 @@ from dwcp.wire.quorum import SIZES
 from dwcp.wire.records import Mode
 from dwcp_console.actions import Action, ActionOffer, ActionPreview
 from dwcp_operator.cluster.changes import (
-    Change,
     ChangeError,
-    HandOver,
-    Replace,
+    ClusterChange,
+    MoveLeader,
+    ReplaceMembers,
     Resource,
     Scale,
     SetMode,
@@ -36,7 +36,7 @@ from dwcp_operator.plan.desired_state import desired, rollout
 from dwcp_operator.plan.forecast import forecast
 from dwcp_operator.plan.observation import Observed, SiteRule
 from dwcp_operator.plan.settings import with_settings
-from dwcp_operator.plan.steps import ReportFault, Step, WaitFor, WaitReason
+from dwcp_operator.plan.steps import PlanStep, ReportFault, WaitFor, WaitReason
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import (
     ClusterStatus,
@@ -57,13 +57,13 @@ def refuse(message: str) -> NoReturn:
     raise errors.Refused(Code.FAILED_PRECONDITION, message) from None
 
 
-def change_of(action: Action) -> Change:
+def change_of(action: Action) -> ClusterChange:
     """The change for an action that was offered."""
     if action.kind == "scale":
         return Scale(int(action.value))
     if action.kind == "mode":
         return SetMode(action.value)
-    return Replace((action.value,)) if action.kind == "replace" else HandOver()
+    return ReplaceMembers((action.value,)) if action.kind == "replace" else MoveLeader()
 
 
 def offers_of(now: Resource) -> list[ActionOffer]:
@@ -72,13 +72,13 @@ def offers_of(now: Resource) -> list[ActionOffer]:
     mode = now.spec.get("policy", now.spec).get("mode", "Auto")
     return [
         ActionOffer("scale", sizes, str(replicas), _refusal(Scale(replicas), now)),
-        ActionOffer("replace", tuple(now.own_members), "", _refusal(Replace(()), now)),
-        ActionOffer("hand-over", (), now.leader, _refusal(HandOver(), now)),
+        ActionOffer("replace", tuple(now.own_members), "", _refusal(ReplaceMembers(()), now)),
+        ActionOffer("hand-over", (), now.leader, _refusal(MoveLeader(), now)),
         ActionOffer("mode", ("Auto", *get_args(Mode)), mode, _refusal(SetMode(mode), now)),
     ]
 
 
-def _refusal(change: Change, now: Resource) -> str:
+def _refusal(change: ClusterChange, now: Resource) -> str:
     try:
         change.check(now)
     except ChangeError as error:
@@ -153,11 +153,11 @@ async def view_of(platform: Platform, http: aiohttp.ClientSession) -> ClusterVie
     return ClusterView(platform.state.cluster, platform.state.status, *observation)
 
 
-def _words(step: Step) -> str:
+def _words(step: PlanStep) -> str:
     return waiting([step]) if isinstance(step, WaitFor) else activities([step])
 
 
-def _warnings(remaining: tuple[Step, ...]) -> Iterator[str]:
+def _warnings(remaining: tuple[PlanStep, ...]) -> Iterator[str]:
     for step in remaining:
         match step:
             case WaitFor(WaitReason.QUORUM):

@@ -91,7 +91,7 @@ class Resource:
 IsDone = Callable[[Resource], bool]
 
 
-class Change(ABC):
+class ClusterChange(ABC):
     """One request of a user."""
 
     def check(self, now: Resource) -> None:
@@ -117,7 +117,7 @@ class Change(ABC):
 
 
 @dataclass(frozen=True)
-class Scale(Change):
+class Scale(ClusterChange):
     """Set the number of members."""
 
     replicas: int
@@ -138,7 +138,7 @@ class Scale(Change):
 
 
 @dataclass(frozen=True)
-class SetMode(Change):
+class SetMode(ClusterChange):
     """Choose the mode."""
 
     mode: str
@@ -165,7 +165,7 @@ class SetMode(Change):
 
 
 @dataclass(frozen=True)
-class Replace(Change):
+class ReplaceMembers(ClusterChange):
     """Replace members with new ones."""
 
     names: tuple[str, ...]
@@ -189,7 +189,7 @@ class Replace(Change):
         return bool(now.members) and not staying and now.has_settled_since(before)
 
 
-class Remove(Replace):
+class RemoveMembers(ReplaceMembers):
     """Remove members, without new ones in their places."""
 
     def check(self, now: Resource) -> None:
@@ -205,7 +205,7 @@ class Remove(Replace):
 
 
 @dataclass(frozen=True)
-class RotateKey(Change):
+class RotateKey(ClusterChange):
     """Give a member a new identity key."""
 
     name: str
@@ -226,7 +226,7 @@ class RotateKey(Change):
         return not _is_rotating(now) and now.has_settled_since(before)
 
 
-class Restart(Change):
+class Restart(ClusterChange):
     """Restart the members, one at a time."""
 
     def patch(self, _now: Resource) -> Tree:
@@ -249,7 +249,7 @@ class Restart(Change):
         return f"All {len(now.members)} members were restarted."
 
 
-class HandOver(Change):
+class MoveLeader(ClusterChange):
     """Make another member the leader."""
 
     def check(self, now: Resource) -> None:
@@ -278,7 +278,7 @@ class HandOver(Change):
 
 
 @dataclass(frozen=True)
-class Hibernate(Change):
+class Hibernate(ClusterChange):
     """Stop all members, or start them again."""
 
     is_on: bool

@@ -23,8 +23,8 @@ from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.probe import post_to_all
 from dwcp_operator.cluster.rights import (
+    ClientRoster,
     RightsReconciler,
-    Roster,
     administrator,
     describe_rights,
     wanted_rights,
@@ -52,11 +52,11 @@ def is_revoked(chain: RecordChain, key: bytes) -> bool:
     return known and not chain.current.has_client(key)
 
 
-def roster_of(record: EpochRecord, wanted: Mapping[str, bytes]) -> Roster:
+def roster_of(record: EpochRecord, wanted: Mapping[str, bytes]) -> ClientRoster:
     """The current and future clients. `wanted` maps names to public keys."""
     now = clients_of(record)
     keys = {**now, **wanted}
-    return Roster(keys, frozenset(name for name, key in now.items() if keys[name] == key))
+    return ClientRoster(keys, frozenset(name for name, key in now.items() if keys[name] == key))
 
 
 def changes(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> Iterator[str]:

@@ -26,7 +26,7 @@ from dwcp_operator.plan import steps
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, roll_reason
 from dwcp_operator.plan.placement import place
-from dwcp_operator.plan.steps import Step
+from dwcp_operator.plan.steps import PlanStep
 from dwcp_operator.platform import Platform
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.events import EventReason
@@ -66,7 +66,7 @@ class Executor:
         for what, action in self._platform.upkeep(seen):
             await self._try(what, action)
         for step in seen.steps:
-            if isinstance(step, steps.Action):
+            if isinstance(step, steps.PlanAction):
                 name, member = type(step).__name__, getattr(step, "member", "")
                 if await self._try(f"{name} {member}".rstrip(), self._do(step, seen, target)):
                     self._metrics.steps.labels(name).inc()
@@ -90,7 +90,7 @@ class Executor:
             return False
         return True
 
-    async def _do(self, step: Step, seen: Situation, target: Rollout) -> None:
+    async def _do(self, step: PlanStep, seen: Situation, target: Rollout) -> None:
         platform, report = self._platform, self._platform.report
         match step:
             case steps.EnsureKeys():
@@ -153,7 +153,7 @@ class Executor:
             )
             await self._platform.report(EventReason.MEMBER_ROLLED, note)
 
-    async def _agree(self, step: Step) -> None:
+    async def _agree(self, step: PlanStep) -> None:
         """Run a step towards a genesis that all members have signed and clients can read."""
         genesis, report = self._genesis, self._platform.report
         match step:
@@ -181,7 +181,7 @@ class Executor:
                 note = "all members have signed the genesis: clients can connect"
                 await report(EventReason.GENESIS_PUBLISHED, note)
 
-    async def _change(self, step: Step, seen: Situation) -> None:
+    async def _change(self, step: PlanStep, seen: Situation) -> None:
         """Run a step that changes the members (docs/how-to/members.md)."""
         changes, report = self._changes, self._platform.report
         match step:

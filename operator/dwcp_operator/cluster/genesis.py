@@ -33,7 +33,7 @@ from dwcp.wire.records import (
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_operator.cluster.keys import Keyring, site_public_key
 from dwcp_operator.errors import ActionError, StoreError
-from dwcp_operator.plan.observation import GenesisHeld, Membership
+from dwcp_operator.plan.observation import GenesisHeld, ObservedMembership
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import ClusterStatus, MembershipStatus
@@ -129,7 +129,7 @@ class Genesis:
             published=self.published,
         )
 
-    def membership(self) -> Membership | None:
+    def membership(self) -> ObservedMembership | None:
         """The members according to the verified records, or else to the last status.
 
         None before there is a genesis.
@@ -140,15 +140,17 @@ class Genesis:
             if known is None or self._site is not None:
                 return None
             # Our copy of the genesis is lost. The first members may be long gone, so ask these.
-            return Membership(known.epoch, known.names, frozenset(known.names), is_current=False)
+            return ObservedMembership(
+                known.epoch, known.names, frozenset(known.names), is_current=False
+            )
         record = self.chain.current
         used = {m.name for one in self.chain.records for m in one.members}
         used |= set(known.names) if known is not None else set()
         # Members can withhold newer records. Planning from an older one would start or remove the
         # wrong replicas, so `is_current` blocks changes until we have caught up.
         if status is not None and known is not None and known.epoch > record.epoch:
-            return Membership(known.epoch, known.names, frozenset(used), is_current=False)
-        return Membership(
+            return ObservedMembership(known.epoch, known.names, frozenset(used), is_current=False)
+        return ObservedMembership(
             record.epoch,
             tuple(m.name for m in record.members),
             frozenset(used),

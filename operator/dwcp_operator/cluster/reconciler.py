@@ -41,7 +41,7 @@ from dwcp_operator.plan.observation import Desired, Observed, RequestResult
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.roll import may_drain
 from dwcp_operator.plan.settings import with_settings
-from dwcp_operator.plan.steps import Action, Step, WaitFor, WaitReason
+from dwcp_operator.plan.steps import PlanAction, PlanStep, WaitFor, WaitReason
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import (
     ClusterStatus,
@@ -209,7 +209,7 @@ class Reconciler:
         known = seen.observed.membership
         if known is not None and known.members != seen.desired.members:
             return await self._round(full=True)  # another epoch: the members have changed
-        acts = any(isinstance(step, Action) for step in seen.steps)
+        acts = any(isinstance(step, PlanAction) for step in seen.steps)
         is_allowed = not (acts or seen.desired.paused) and may_drain(seen.desired, seen.observed)
         self._is_drainable = await self._platform.allow_drain(is_allowed=is_allowed)
         # The last read can be a minute old. Acting on it could undo a change that the user has made
@@ -384,7 +384,7 @@ class Reconciler:
         await self._observer.close()
         return with_failing(observed, *self._failure_times(observed), math.inf), self._genesis.chain
 
-    def _delay_s(self, steps: tuple[Step, ...]) -> float:
+    def _delay_s(self, steps: tuple[PlanStep, ...]) -> float:
         """The delay until the next round: short while work remains, longer after each failure."""
         if self._is_drainable:
             return BUSY_S
@@ -553,7 +553,7 @@ def rotation(
     return KeyRotationStatus(asked=asked, epoch=epoch + 1)
 
 
-def _is_long_wait(step: Step) -> bool:
+def _is_long_wait(step: PlanStep) -> bool:
     """True for a wait that may last for days, and ends with an event or at a known time."""
     return isinstance(step, WaitFor) and step.reason in LONG_WAITS
 

@@ -82,7 +82,7 @@ def _keys(grant: Grant) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Roster:
+class ClientRoster:
     """The clients' public keys by name, and which of them are in the current epoch.
 
     The keys include clients that are being added or removed.
@@ -97,12 +97,12 @@ class RightsReconciler:
 
     def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
         self._now_s = now_s
-        self._seen: tuple[dict[str, Access | None], Roster, float] | None = None
+        self._seen: tuple[dict[str, Access | None], ClientRoster, float] | None = None
         self._retry_at_s = 0.0
         self.status: tuple[AccessStatus, ...] | None = None
         """The clients' rights; None until they are known."""
 
-    def is_due(self, wanted: Rights, roster: Roster) -> bool:
+    def is_due(self, wanted: Rights, roster: ClientRoster) -> bool:
         """Whether it is time to read the rights from the log."""
         if self._now_s() < self._retry_at_s:
             return False
@@ -122,7 +122,7 @@ class RightsReconciler:
     async def apply(
         self,
         wanted: dict[str, Access | None],
-        roster: Roster,
+        roster: ClientRoster,
         open_client: Callable[[str], Client],
     ) -> tuple[SetRights, ...]:
         """Read the rights from the log, apply the differences, and return the changes.
@@ -138,7 +138,7 @@ class RightsReconciler:
             raise AccessError(str(error)) from None
 
     async def _apply(
-        self, wanted: dict[str, Access | None], roster: Roster, connections: _Connections
+        self, wanted: dict[str, Access | None], roster: ClientRoster, connections: _Connections
     ) -> tuple[SetRights, ...]:
         if not roster.present:  # all are new: one without an entry does it later
             self._seen = (wanted, roster, self._now_s())

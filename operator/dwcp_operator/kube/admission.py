@@ -24,7 +24,7 @@ from dwcp_operator.kube.objects.names import (
     Subject,
 )
 from dwcp_operator.kube.objects.pod import PodSettings
-from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.resource import rules, template_schema
 from dwcp_operator.resource.pods import PodTemplate
 from dwcp_operator.resource.template import PodOverrides
@@ -56,7 +56,7 @@ _JOB: Final = _Role(
 )
 
 
-class Admission:
+class PodPolicy:
     """The checks for one cluster's Pods. They raise RefusedError, or ApiError if in doubt."""
 
     def __init__(self, api: KubeApi, settings: PodSettings, subject: Subject) -> None:
@@ -67,7 +67,7 @@ class Admission:
         self._owns_account = False
 
     @classmethod
-    def of(cls, api: KubeApi, settings: PodSettings, snapshot: Snapshot) -> Self:
+    def of(cls, api: KubeApi, settings: PodSettings, snapshot: KubeSnapshot) -> Self:
         """The checks for a cluster that was just read. This saves a request."""
         self = cls(api, settings, snapshot.subject)
         self._owns_account = snapshot.find(ACCOUNT, snapshot.subject.account) is not None

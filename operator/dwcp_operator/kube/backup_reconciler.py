@@ -22,14 +22,14 @@ from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.errors import RefusedError, StoreError, UnreadableError
-from dwcp_operator.kube.admission import Admission
+from dwcp_operator.kube.admission import PodPolicy
 from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, POD, SECRET, ApiError
 from dwcp_operator.kube.causes import cause_of
 from dwcp_operator.kube.credentials import as_secret
 from dwcp_operator.kube.member_state import container_exit, has_ended, is_terminating
 from dwcp_operator.kube.objects import backup as build
 from dwcp_operator.kube.objects.names import Object, Subject
-from dwcp_operator.kube.platform import Settings
+from dwcp_operator.kube.platform import KubeSettings
 from dwcp_operator.kube.retained import controller_of
 from dwcp_operator.kube.snapshot import is_ours, subject_of
 from dwcp_operator.kube.writer import TakenError, Writer
@@ -62,7 +62,7 @@ class BackupReconciler:
     def __init__(
         self,
         writer: Writer,
-        settings: Settings,
+        settings: KubeSettings,
         metrics: OperatorMetrics,
         namespace: str,
         name: str,
@@ -115,7 +115,7 @@ class BackupReconciler:
             for pod in pods:
                 # Without a renewal, the attempt fails, and the next one reports what is missing.
                 with suppress(StoreError, UnreadableError, KeyError, msgspec.DecodeError):
-                    await self._renew(build.Attempt(wanted, self._uid, pod["metadata"]["name"]))
+                    await self._renew(build.BackupJob(wanted, self._uid, pod["metadata"]["name"]))
         for pod in pods:
             await self._finish_attempt(raw, pod)
         return POLL_S if pods else await self._start_when_due(raw, wanted)
@@ -138,7 +138,7 @@ class BackupReconciler:
 
     # --- attempts --------------------------------------------------------------------------------
 
-    async def _renew(self, attempt: build.Attempt) -> None:
+    async def _renew(self, attempt: build.BackupJob) -> None:
         """Replace a permit, but only a valid one: others can forge a Pod and its Secret."""
         secret = await self._writer.api.get(SECRET, self._namespace, attempt.name)
         cluster = await self._writer.api.get(CLUSTER, self._namespace, attempt.backup.spec.cluster)
@@ -231,7 +231,7 @@ class BackupReconciler:
         if published is None or genesis is None:
             return f"DWCPCluster {wanted.spec.cluster} has not begun yet"
         stamp = int(time.time())
-        attempt = build.Attempt(wanted, raw["metadata"]["uid"], f"{self._name}-{stamp}")
+        attempt = build.BackupJob(wanted, raw["metadata"]["uid"], f"{self._name}-{stamp}")
         try:
             await self._admit(subject, wanted)
             key = Ed25519Signer.generate()
@@ -262,7 +262,7 @@ class BackupReconciler:
     async def _admit(self, subject: Subject, wanted: DWCPBackup) -> None:
         """Raise RefusedError unless the Pod's template and volumes are allowed."""
         api, source = self._writer.api, wanted.spec.from_volume
-        await Admission(api, self._settings.pod, subject).job(wanted.spec.claim)
+        await PodPolicy(api, self._settings.pod, subject).job(wanted.spec.claim)
         if source is not None:
             claim = await api.get(CLAIM, self._namespace, subject.claim(source.member))
             if claim is None or not is_ours(subject, claim):
@@ -374,7 +374,7 @@ def _taken(outcome: dict[str, Any]) -> BackupTaken | None:
         return None
 
 
-def _permit(attempt: build.Attempt, admin: Ed25519Signer, status: Object) -> Object:
+def _permit(attempt: build.BackupJob, admin: Ed25519Signer, status: Object) -> Object:
     genesis, version = bytes.fromhex(status["genesisHash"]), status.get("policy", {}).get("version")
     unsigned = Permit(int(time.time() * 1000) + PERMIT_MS, bytes(64))
     signed = unsigned.signed(genesis, admin, version or 0)

@@ -18,7 +18,7 @@ from dwcp_operator.kube.api import CLAIM, POD, ApiError, Kind, KubeApi
 from dwcp_operator.kube.objects import gateway
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.pod import CONTAINER
-from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.plan.backoff import EXIT_MACHINE, machine_cause
 from dwcp_operator.plan.observation import Cause, CauseReason
 
@@ -40,7 +40,7 @@ _MOUNT: Final = frozenset({"FailedMount", "FailedAttachVolume", "FailedMapVolume
 _BACK_OFF: Final = re.compile(r'^Back-off pulling image "[^"]*"(: ErrImagePull)?:? ?')
 
 
-async def read_causes(api: KubeApi, snapshot: Snapshot, *, gateways: bool) -> dict[str, Cause]:
+async def read_causes(api: KubeApi, snapshot: KubeSnapshot, *, gateways: bool) -> dict[str, Cause]:
     """Why a cluster's Pods do not run, by their names. Raises ApiError."""
     subject = snapshot.subject
     pods = [one for (kind, _), one in snapshot.objects.items() if kind == POD.kind]

@@ -8,7 +8,7 @@ from dwcp_operator.errors import StoreError
 from dwcp_operator.kube.api import SECRET
 from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, CLUSTER_LABEL, Object, Subject
-from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.secret_store import (
     MISSING,
     Secret,
@@ -26,7 +26,7 @@ def as_secret(subject: Subject, name: SecretId, held: Object | None) -> Secret:
     return Secret(name, place, secrets.data_of(held), request)
 
 
-def secret_in(snapshot: Snapshot, name: SecretId) -> Secret:
+def secret_in(snapshot: KubeSnapshot, name: SecretId) -> Secret:
     """One of the cluster's secrets. That of another owner has no files."""
     subject = snapshot.subject
     secret = as_secret(subject, name, snapshot.find(SECRET, subject.secret(name)))
@@ -38,7 +38,7 @@ def secret_in(snapshot: Snapshot, name: SecretId) -> Secret:
 
 
 def given_secret(
-    snapshot: Snapshot, name: str, field: str, keys: tuple[str, ...]
+    snapshot: KubeSnapshot, name: str, field: str, keys: tuple[str, ...]
 ) -> dict[str, bytes]:
     """The data of a Secret that the user provides. Raises StoreError when it lacks something."""
     secret = snapshot.given.get(name)
@@ -54,7 +54,7 @@ def given_secret(
     return data
 
 
-def certificates(snapshot: Snapshot, now_s: float) -> dict[tuple[str, str], Validity]:
+def certificates(snapshot: KubeSnapshot, now_s: float) -> dict[tuple[str, str], Validity]:
     """The certificates in the user's Secrets and in ours, by the name of their Secret and file."""
     subject, held = snapshot.subject, dict(snapshot.given)
     for name in map(subject.gateway_secret, ("ca", "tls", "client")):

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from datetime import datetime
 
 from dwcp_operator.errors import ActionError, StoreError
-from dwcp_operator.kube.admission import Admission
+from dwcp_operator.kube.admission import PodPolicy
 from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, SECRET, SERVICE, ApiError
 from dwcp_operator.kube.certificate_authority import Authority, authority, renewed, utc
 from dwcp_operator.kube.credentials import given_secret, secret_in
@@ -19,7 +19,7 @@ from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.objects.resources import with_advice
-from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.access import Gateway, GatewayStatus
 from dwcp_operator.resource.services import NAMES_MAX
@@ -31,7 +31,7 @@ from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_runtime.addresses import join_address
 
 
-def gateway_status(snapshot: Snapshot) -> GatewayStatus | None:
+def gateway_status(snapshot: KubeSnapshot) -> GatewayStatus | None:
     """The gateways' status, from their Deployment and Service."""
     if snapshot.subject.cluster.spec.gateway is None:
         return None
@@ -49,7 +49,7 @@ def gateway_status(snapshot: Snapshot) -> GatewayStatus | None:
     )
 
 
-def _load_balancer(snapshot: Snapshot) -> list[str]:
+def _load_balancer(snapshot: KubeSnapshot) -> list[str]:
     """The DNS names and IP addresses that the Service's load balancer has."""
     service = snapshot.find(SERVICE, snapshot.subject.gateway_name) or {}
     entries = service.get("status", {}).get("loadBalancer", {}).get("ingress") or ()
@@ -75,7 +75,7 @@ class Gateways:
         self._applied: Object = {}
         self._waiting_since_s: float | None = None
 
-    def is_waiting(self, snapshot: Snapshot) -> bool:
+    def is_waiting(self, snapshot: KubeSnapshot) -> bool:
         """True until the gateways that the resource asks for are ready, and no others are left."""
         if snapshot.subject.cluster.spec.gateway is None:
             return False
@@ -90,7 +90,7 @@ class Gateways:
         is_current = status.get("observedGeneration", 0) >= generation
         return not is_current or counts != {deployment["spec"]["replicas"]}
 
-    def concerns(self, snapshot: Snapshot, deadline_s: float) -> Iterator[Concern]:
+    def concerns(self, snapshot: KubeSnapshot, deadline_s: float) -> Iterator[Concern]:
         """Why gateways do not run, or that they have not been ready for `deadline_s`."""
         if not self.is_waiting(snapshot):
             self._waiting_since_s = None
@@ -105,7 +105,7 @@ class Gateways:
             message = f"not all gateways are ready: see {logs}"
             yield Concern(EventReason.GATEWAYS_NOT_READY, "Gateways not ready", message)
 
-    def actions(self, snapshot: Snapshot, *, published: bool) -> Iterator[Awaitable[object]]:
+    def actions(self, snapshot: KubeSnapshot, *, published: bool) -> Iterator[Awaitable[object]]:
         """The pending actions. Each may raise ActionError.
 
         Parts are removed in reverse order. Before the genesis is published none is created: a
@@ -133,13 +133,13 @@ class Gateways:
             if not is_wanted and (existing := snapshot.find(kind, name)):
                 yield self._remove(snapshot, existing)
 
-    async def _remove(self, snapshot: Snapshot, existing: Object) -> None:
+    async def _remove(self, snapshot: KubeSnapshot, existing: Object) -> None:
         await self._writer.delete(existing)
         if existing["kind"] == DEPLOYMENT.kind:
             note = "the gateways are removed: spec.gateway does not ask for them"
             await self._events.post(snapshot.raw, EventReason.GATEWAY_REMOVED, note)
 
-    async def _service(self, snapshot: Snapshot, asked: Gateway) -> None:
+    async def _service(self, snapshot: KubeSnapshot, asked: Gateway) -> None:
         """A Service that was deleted gets its node port back, unless another one has taken it."""
         subject, last = snapshot.subject, snapshot.status.gateway if snapshot.status else None
         if last and last.node_port and snapshot.find(SERVICE, subject.gateway_name) is None:
@@ -152,13 +152,13 @@ class Gateways:
                 return
         await self._writer.ensure(snapshot, build.service(subject, asked))
 
-    async def _deployment(self, snapshot: Snapshot, asked: Gateway) -> None:
+    async def _deployment(self, snapshot: KubeSnapshot, asked: Gateway) -> None:
         subject, name = snapshot.subject, asked.tls.secret_name
         if name is not None:
             if name not in snapshot.given and is_being_issued(snapshot, subject.gateway_name):
                 return
             given_secret(snapshot, name, "spec.gateway.tls", TLS_KEYS)
-        await Admission.of(self._writer.api, self._settings, snapshot).gateway()
+        await PodPolicy.of(self._writer.api, self._settings, snapshot).gateway()
         # Names can coincide: the client "client" of the cluster web, and the cluster web-client.
         clients = build.clients(subject, asked)
         mounted = {c: secret_in(snapshot, SecretId("published", c)) for c in clients}
@@ -178,7 +178,7 @@ class Gateways:
 
     # --- certificates ----------------------------------------------------------------------------
 
-    async def _authority(self, snapshot: Snapshot) -> None:
+    async def _authority(self, snapshot: KubeSnapshot) -> None:
         subject = snapshot.subject
         old = _authority_of(snapshot)
         self._ca = None
@@ -198,7 +198,7 @@ class Gateways:
                 )
         self._ca = new  # only a stored authority may sign certificates
 
-    async def _certificates(self, snapshot: Snapshot, asked: Gateway) -> None:
+    async def _certificates(self, snapshot: KubeSnapshot, asked: Gateway) -> None:
         """The certificates of the gateways and of their users."""
         ca = self._ca
         if ca is None:
@@ -217,7 +217,7 @@ class Gateways:
                 await self._events.post(snapshot.raw, EventReason.CERTIFICATE_MADE, note)
 
 
-def _require_admitted(snapshot: Snapshot) -> None:
+def _require_admitted(snapshot: KubeSnapshot) -> None:
     """Raise ActionError if the API server refuses the Pods. Only their Deployment shows that."""
     deployment = snapshot.find(DEPLOYMENT, snapshot.subject.gateway_name) or {}
     for condition in deployment.get("status", {}).get("conditions", ()):
@@ -226,7 +226,7 @@ def _require_admitted(snapshot: Snapshot) -> None:
             raise ActionError(with_advice(refusal, "spec.gateway.resources"))
 
 
-def _authority_of(snapshot: Snapshot) -> Authority | None:
+def _authority_of(snapshot: KubeSnapshot) -> Authority | None:
     """The stored authority, if any. Raises StoreError if its Secret is damaged."""
     name = snapshot.subject.gateway_secret("ca")
     secret = snapshot.find(SECRET, name)

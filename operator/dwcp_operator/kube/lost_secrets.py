@@ -25,7 +25,7 @@ from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.gateway import clients
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.pod import mounts_token
-from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.secret_store import (
     ADMIN,
     SITE,
@@ -38,7 +38,7 @@ ISSUING_S_MAX: Final = 45
 TLS_KEYS: Final = (secrets.CERTIFICATE, secrets.PRIVATE_KEY, secrets.AUTHORITY)
 
 
-async def have_changed(api: KubeApi, snapshot: Snapshot) -> bool:
+async def have_changed(api: KubeApi, snapshot: KubeSnapshot) -> bool:
     """Whether a Secret of the snapshot was changed or deleted since. Raises ApiError."""
     ours = {name: one for (kind, name), one in snapshot.objects.items() if kind == SECRET.kind}
     known = {**ours, **snapshot.given}
@@ -50,13 +50,13 @@ def _version(secret: Object | None) -> str | None:
     return None if secret is None else str(secret["metadata"]["resourceVersion"])
 
 
-def concerns(snapshot: Snapshot, *, begun: bool) -> Iterator[Concern]:
+def concerns(snapshot: KubeSnapshot, *, begun: bool) -> Iterator[Concern]:
     """The Secrets that only the user can bring back. `begun`: the keys were in use."""
     for message in (*(_admin_problem(snapshot) if begun else ()), *_given_problems(snapshot)):
         yield Concern(EventReason.SECRET_MISSING, "Secret missing", message)
 
 
-def _admin_problem(snapshot: Snapshot) -> Iterator[str]:
+def _admin_problem(snapshot: KubeSnapshot) -> Iterator[str]:
     try:
         if snapshot.subject.has_other_sites:
             credentials.secret_in(snapshot, SITE).key()
@@ -69,7 +69,7 @@ def _admin_problem(snapshot: Snapshot) -> Iterator[str]:
         )
 
 
-def _given_problems(snapshot: Snapshot) -> Iterator[str]:
+def _given_problems(snapshot: KubeSnapshot) -> Iterator[str]:
     subject, gateway = snapshot.subject, snapshot.subject.cluster.spec.gateway
     problem = members_tls_problem(snapshot)
     if problem and not is_being_issued(snapshot, subject.name):
@@ -91,7 +91,7 @@ def _given_problems(snapshot: Snapshot) -> Iterator[str]:
             yield f"the Secret {name}, which {field} names, is damaged: {error}. {until}"
 
 
-def is_being_issued(snapshot: Snapshot, certificate: str) -> bool:
+def is_being_issued(snapshot: KubeSnapshot, certificate: str) -> bool:
     """True while cert-manager may still be working on the Certificate with this name."""
     asked = snapshot.find(CERTIFICATE, certificate)
     spec = snapshot.subject.cluster.spec
@@ -104,12 +104,12 @@ def is_being_issued(snapshot: Snapshot, certificate: str) -> bool:
     return age_s(asked) < ISSUING_S_MAX
 
 
-def members_tls_problem(snapshot: Snapshot) -> str | None:
+def members_tls_problem(snapshot: KubeSnapshot) -> str | None:
     """Why a member could not start with the Secret that spec.tls names."""
     return _tls_problem(snapshot, snapshot.subject.tls_secret, "spec.tls")
 
 
-def _tls_problem(snapshot: Snapshot, name: str | None, field: str) -> str | None:
+def _tls_problem(snapshot: KubeSnapshot, name: str | None, field: str) -> str | None:
     if name is None:
         return None
     try:
@@ -130,7 +130,7 @@ def _tls_problem(snapshot: Snapshot, name: str | None, field: str) -> str | None
     )
 
 
-def lost_tokens(snapshot: Snapshot) -> Iterator[tuple[str, Object]]:
+def lost_tokens(snapshot: KubeSnapshot) -> Iterator[tuple[str, Object]]:
     """The members and Pods that mount a token which is missing or empty."""
     for member in snapshot.subject.everyone:
         pod = snapshot.find(POD, member)

@@ -16,7 +16,7 @@ from dwcp_operator.kube.causes import condition_of
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.pod import SPEC_HASH, has_first_secrets
 from dwcp_operator.kube.objects.storage import blank_generation
-from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.plan.observation import CauseReason, MemberObserved, NodeState, Volume
 from dwcp_operator.resource.rules import size_bytes
 from dwcp_runtime.addresses import join_address
@@ -95,7 +95,7 @@ def termination_message(pod: Mapping[str, Any], container: str) -> str:
     return ""
 
 
-def is_discarded(snapshot: Snapshot, name: str, node: NodeState | None = None) -> bool:
+def is_discarded(snapshot: KubeSnapshot, name: str, node: NodeState | None = None) -> bool:
     """True if this replica's claim is blank, and is not needed or must be created again.
 
     A claim's class and node cannot change, and its size may not. A claim that could still work
@@ -116,7 +116,7 @@ def is_discarded(snapshot: Snapshot, name: str, node: NodeState | None = None) -
     return is_outdated or name not in subject.everyone or is_terminating(claim)
 
 
-def _is_wrong(snapshot: Snapshot, name: str, claim: Mapping[str, Any]) -> bool:
+def _is_wrong(snapshot: KubeSnapshot, name: str, claim: Mapping[str, Any]) -> bool:
     cause, wanted = snapshot.causes.get(name), snapshot.subject.cluster.spec.storage
     return (
         wanted.storage_class_name not in (None, claim["spec"].get("storageClassName"))
@@ -125,7 +125,7 @@ def _is_wrong(snapshot: Snapshot, name: str, claim: Mapping[str, Any]) -> bool:
     )
 
 
-def member_state(snapshot: Snapshot, name: str, ages: Ages, *, begun: bool) -> MemberObserved:
+def member_state(snapshot: KubeSnapshot, name: str, ages: Ages, *, begun: bool) -> MemberObserved:
     """A member's Pod and volume. `begun`: a genesis exists, so a missing volume counts as lost.
 
     A Pod or volume that is still terminating is reported as a process that has just ended. The

@@ -10,7 +10,7 @@ from dwcp_operator.kube.api import CERTIFICATE, CONFIG_MAP, POD_MONITOR, PROMETH
 from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.objects import certificates, monitoring
 from dwcp_operator.kube.objects.names import Object, Subject
-from dwcp_operator.kube.snapshot import Snapshot, extra_objects, gateway_objects
+from dwcp_operator.kube.snapshot import KubeSnapshot, extra_objects, gateway_objects
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.status.events import EventReason
 
@@ -25,7 +25,7 @@ _NEEDED: Final = {
 """The program that provides each API, and the event to post if it is missing."""
 
 
-def has_optional_objects(snapshot: Snapshot) -> bool:
+def has_optional_objects(snapshot: KubeSnapshot) -> bool:
     """True if any optional or gateway objects exist, whether or not they are wanted."""
     places = extra_objects(snapshot.subject, only_asked=False)
     places += gateway_objects(snapshot.subject, only_asked=False)
@@ -40,7 +40,7 @@ class OptionalObjects:
         self._events = events
         self._absent: dict[Kind, float] = {}
 
-    def actions(self, snapshot: Snapshot) -> Iterator[Awaitable[object]]:
+    def actions(self, snapshot: KubeSnapshot) -> Iterator[Awaitable[object]]:
         """The pending actions. Each may raise ApiError or TakenError."""
         subject = snapshot.subject
         asked = extra_objects(subject, only_asked=True)
@@ -51,7 +51,7 @@ class OptionalObjects:
             elif existing is not None:
                 yield self._writer.delete(existing)
 
-    async def _ensure(self, snapshot: Snapshot, kind: Kind, body: Object) -> None:
+    async def _ensure(self, snapshot: KubeSnapshot, kind: Kind, body: Object) -> None:
         since = self._absent.get(kind)
         if since is not None and time.monotonic() - since < RECHECK_S:
             return

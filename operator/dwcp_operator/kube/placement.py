@@ -21,7 +21,7 @@ from dwcp_operator.kube.causes import age_s
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.pod import ZONE_LABEL
 from dwcp_operator.kube.objects.site import is_local
-from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.plan.observation import MemberObserved, Node, NodeState
 from dwcp_operator.plan.placement import Place
 
@@ -70,7 +70,7 @@ def _is_tolerated(taint: Object, tolerations: list[Object]) -> bool:
     )
 
 
-class Nodes:
+class NodeCache:
     """Reads the nodes when somebody asks for them and the last list is too old.
 
     Nodes are not watched: kubelets update them all the time, and kopf would keep each one in
@@ -127,7 +127,7 @@ class Places:
         self._retries: dict[Node, tuple[int, float]] = {}
         """For each suitable node: how often it had no room, and when to try it again."""
 
-    def update(self, snapshot: Snapshot, nodes: Mapping[str, KubeNode]) -> None:
+    def update(self, snapshot: KubeSnapshot, nodes: Mapping[str, KubeNode]) -> None:
         """Take in a new snapshot, which has its causes."""
         subject, now_s = snapshot.subject, time.monotonic()
         if self._generation is None and snapshot.status is not None:
@@ -153,7 +153,7 @@ class Places:
             if node.zone == place.zone and node.name not in place.avoided and due_s <= now_s:
                 self._retries[node] = (count + 1, now_s + RETRY.wait_s(count))
 
-    def _suitable(self, snapshot: Snapshot) -> list[Node]:
+    def _suitable(self, snapshot: KubeSnapshot) -> list[Node]:
         if is_local(snapshot.subject):
             return []  # its members belong on one node
         spec, known = _template(snapshot), self._nodes
@@ -168,7 +168,7 @@ class Places:
         names = (name for name, wanted in self._zones.items() if wanted.items() <= labels.items())
         return next(names, None) if self._zones else labels.get(ZONE_LABEL)
 
-    def _refused_place(self, snapshot: Snapshot, name: str) -> Place | None:
+    def _refused_place(self, snapshot: KubeSnapshot, name: str) -> Place | None:
         if asked := self._asked.get(name):  # a quota or an admission policy may refuse the Pod
             return asked[0] if time.monotonic() - asked[1] >= ROOM_WAIT_S else None
         pod = snapshot.find(POD, name)
@@ -180,7 +180,7 @@ class Places:
         is_late = age_s(pod) >= (START_WAIT_S if node else ROOM_WAIT_S)
         return place if is_late and name in snapshot.causes else None
 
-    def located(self, snapshot: Snapshot, member: MemberObserved) -> MemberObserved:
+    def located(self, snapshot: KubeSnapshot, member: MemberObserved) -> MemberObserved:
         """The member with its node and zone. A Pod whose place was refused counts as ended."""
         pod = snapshot.find(POD, member.name) or {"metadata": {}, "spec": {}}
         place, last = _place_of(pod), self._last.get(member.name, Node(None, None))
@@ -222,7 +222,7 @@ class Places:
         return pod
 
 
-def _template(snapshot: Snapshot) -> Object:
+def _template(snapshot: KubeSnapshot) -> Object:
     template = snapshot.subject.cluster.spec.pod_template
     return (template.spec if template else None) or {}
 

@@ -17,7 +17,7 @@ from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.errors import ActionError, RefusedError, StoreError, UndecidedError
 from dwcp_operator.kube import credentials, lost_secrets, recovery, restore, sites, takeover
-from dwcp_operator.kube.admission import Admission
+from dwcp_operator.kube.admission import PodPolicy
 from dwcp_operator.kube.api import (
     CLAIM,
     CLUSTER,
@@ -52,9 +52,9 @@ from dwcp_operator.kube.objects.pod import CONTAINER, PodSettings, mounts_token,
 from dwcp_operator.kube.objects.resources import fits_without, with_advice
 from dwcp_operator.kube.objects.site import peer_address
 from dwcp_operator.kube.optional_objects import OptionalObjects, has_optional_objects
-from dwcp_operator.kube.placement import Nodes, Places
+from dwcp_operator.kube.placement import NodeCache, Places
 from dwcp_operator.kube.pull_secret import PullSecret
-from dwcp_operator.kube.snapshot import Snapshot, is_ours, is_recovered, read, storage_size
+from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours, is_recovered, read, storage_size
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.change import never_joined
 from dwcp_operator.plan.observation import MemberObserved, Volume
@@ -66,7 +66,7 @@ from dwcp_operator.platform import (
     ServedBackup,
     StoredGenesis,
 )
-from dwcp_operator.resource.cluster import ClusterStatus, Condition
+from dwcp_operator.resource.cluster import ClusterStatus, StatusCondition
 from dwcp_operator.resource.pods import PodTemplate
 from dwcp_operator.secret_store import (
     Secret,
@@ -82,14 +82,14 @@ EPOCHS_BYTES_MAX: Final = 700_000
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class KubeSettings:
     """The operator's settings for all clusters."""
 
     pod: PodSettings
     access_mode: storage.AccessMode = "ReadWriteOnce"
 
 
-async def detected(api: KubeApi, settings: Settings) -> Settings:
+async def detected(api: KubeApi, settings: KubeSettings) -> KubeSettings:
     """Adapt the settings to OpenShift, which refuses user ids that it did not assign.
 
     Raises ApiError.
@@ -107,10 +107,10 @@ class KubePlatform:
         events: Events,
         http: aiohttp.ClientSession,
         metrics: OperatorMetrics,
-        settings: Settings,
+        settings: KubeSettings,
         namespace: str,
         name: str,
-        nodes: Nodes | None = None,
+        nodes: NodeCache | None = None,
     ) -> None:
         self._writer = writer
         self._events = events
@@ -122,11 +122,11 @@ class KubePlatform:
         self._optional = OptionalObjects(writer, events)
         self._gateways = Gateways(writer, events, settings.pod)
         self._pull_secret = PullSecret(writer, settings.pod)
-        self._snapshot: Snapshot | None = None
+        self._snapshot: KubeSnapshot | None = None
         self.state: ClusterState
         self._restarts: dict[str, int] = {}
         self._ages = Ages()
-        self._nodes, self._places = nodes or Nodes(), Places()
+        self._nodes, self._places = nodes or NodeCache(), Places()
         self._new_claims: set[str] = set()
         self._named: set[str] = set()
         """The replicas that may have a token. We may not list Secrets."""
@@ -136,7 +136,7 @@ class KubePlatform:
         self._is_drainable = False
 
     @property
-    def _current(self) -> Snapshot:
+    def _current(self) -> KubeSnapshot:
         assert self._snapshot is not None, "the first round reads"
         return self._snapshot
 
@@ -144,12 +144,12 @@ class KubePlatform:
     def _subject(self) -> Subject:
         return self._current.subject
 
-    def _admission(self, snapshot: Snapshot) -> Admission:
-        return Admission.of(self._writer.api, self._settings.pod, snapshot)
+    def _admission(self, snapshot: KubeSnapshot) -> PodPolicy:
+        return PodPolicy.of(self._writer.api, self._settings.pod, snapshot)
 
     # --- the resource ----------------------------------------------------------------------------
 
-    def _remember(self, snapshot: Snapshot) -> None:
+    def _remember(self, snapshot: KubeSnapshot) -> None:
         self._snapshot = snapshot
         self.state = ClusterState(
             cluster=snapshot.subject.cluster,
@@ -225,9 +225,9 @@ class KubePlatform:
         if raw is None:
             return
         status, generation = raw.get("status") or {}, raw["metadata"].get("generation", 0)
-        previous: tuple[Condition, ...] = ()
+        previous: tuple[StatusCondition, ...] = ()
         with suppress(ValidationError):
-            previous = tuple(map(Condition.model_validate, status.get("conditions", ())))
+            previous = tuple(map(StatusCondition.model_validate, status.get("conditions", ())))
         shown = unusable(previous, reason, problem, generation, utc_now())
         if shown == previous:
             return

@@ -24,11 +24,11 @@ from dwcp_operator.kube.objects import backup
 from dwcp_operator.kube.objects.names import SERVE_PORT, Object
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.retained import records_in
-from dwcp_operator.kube.snapshot import Snapshot, is_ours
+from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours
 from dwcp_operator.kube.writer import Writer
 
 
-async def serve(writer: Writer, snapshot: Snapshot, settings: PodSettings) -> None:
+async def serve(writer: Writer, snapshot: KubeSnapshot, settings: PodSettings) -> None:
     """Create the readers and, once all serve, the restore Pod. Raises ActionError, ApiError."""
     subject = snapshot.subject
     old = replace(subject, adopted_id=subject.recovered_from)
@@ -53,7 +53,7 @@ async def serve(writer: Writer, snapshot: Snapshot, settings: PodSettings) -> No
         await writer.create_pod(backup.restore_pod(subject, settings, urls, genesis))
 
 
-async def follow_readers(writer: Writer, snapshot: Snapshot, server_pod: Object) -> None:
+async def follow_readers(writer: Writer, snapshot: KubeSnapshot, server_pod: Object) -> None:
     """Delete a restore Pod that waits for a reader at an old address. Raises ApiError."""
     subject = snapshot.subject
     asked = set(re.findall(r"(https://[^/]+)/backup#", str(server_pod["spec"]["containers"])))
@@ -63,7 +63,7 @@ async def follow_readers(writer: Writer, snapshot: Snapshot, server_pod: Object)
             await writer.delete(server_pod)
 
 
-async def stop(writer: Writer, snapshot: Snapshot) -> None:
+async def stop(writer: Writer, snapshot: KubeSnapshot) -> None:
     """Delete the readers and the restore Pod. Raises ApiError."""
     subject = snapshot.subject
     for pod in await writer.api.list(POD, subject.namespace, {backup.READER_LABEL: subject.name}):

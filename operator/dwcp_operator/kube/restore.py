@@ -21,7 +21,7 @@ from dwcp_operator.kube.objects import backup, secrets
 from dwcp_operator.kube.objects.names import ORIGIN_PORT, Object, Subject
 from dwcp_operator.kube.objects.pod import SPEC_HASH
 from dwcp_operator.kube.objects.restore_keys import MEMBER, SERVER
-from dwcp_operator.kube.snapshot import Snapshot, is_ours
+from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.plan.observation import Source
 from dwcp_operator.plan.settings import restore_problem
@@ -34,7 +34,7 @@ _FILES: Final = {f"{side}.{part}" for side in (SERVER, MEMBER) for part in ("key
 _decode_origin: Callable[[bytes], Origin] = canonical_decoder_of(Origin)
 
 
-def actions(writer: Writer, snapshot: Snapshot) -> Iterator[tuple[str, Awaitable[object]]]:
+def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Awaitable[object]]]:
     """Reconcile the objects that the server and the members need for a restore."""
     subject = snapshot.subject
     if not subject.restores:
@@ -89,7 +89,7 @@ def server_trust(held: Object) -> ssl.SSLContext:
 
 
 async def served_backup(
-    http: aiohttp.ClientSession, snapshot: Snapshot, *, begun: bool
+    http: aiohttp.ClientSession, snapshot: KubeSnapshot, *, begun: bool
 ) -> ServedBackup:
     """The state of the backup server, which has checked the genesis hash."""
     name = snapshot.subject.restore_name

@@ -16,7 +16,7 @@ from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.disruption import TURNS_ANNOTATION
 from dwcp_operator.kube.objects.site import Exposure, port_of, service
 from dwcp_operator.kube.retained import records_in
-from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.site import first_policy_problem
 from dwcp_operator.resource.sites import slot_urls
@@ -29,7 +29,7 @@ from dwcp_operator.status.conditions import Reason
 from dwcp_runtime.wire.site_rules import is_address
 
 
-async def prepared(writer: Writer, snapshot: Snapshot) -> Snapshot:
+async def prepared(writer: Writer, snapshot: KubeSnapshot) -> KubeSnapshot:
     """Create a new site's key, and check that its first policy fits it.
 
     Raises ApiError, RefusedError and StoreError.
@@ -52,11 +52,11 @@ async def prepared(writer: Writer, snapshot: Snapshot) -> Snapshot:
     return snapshot
 
 
-def _public_key(snapshot: Snapshot) -> bytes:
+def _public_key(snapshot: KubeSnapshot) -> bytes:
     return site_public_key(credentials.secret_in(snapshot, SITE), snapshot.status)
 
 
-def client_url(snapshot: Snapshot, member: str) -> str:
+def client_url(snapshot: KubeSnapshot, member: str) -> str:
     """The member's URL for records. Empty if a site's new replica has none yet."""
     subject = snapshot.subject
     if not subject.is_exposed(member):
@@ -65,13 +65,13 @@ def client_url(snapshot: Snapshot, member: str) -> str:
     return url if is_address(url.removeprefix("https://")) else ""
 
 
-def _urls_in_use(snapshot: Snapshot) -> list[str]:
+def _urls_in_use(snapshot: KubeSnapshot) -> list[str]:
     pods = (name for kind, name in snapshot.objects if kind == POD.kind)
     names = filter(snapshot.subject.is_exposed, {*snapshot.subject.urls, *pods})
     return [url for name in names if (url := client_url(snapshot, name))]
 
 
-def exposure(snapshot: Snapshot, member: str) -> Exposure | None:
+def exposure(snapshot: KubeSnapshot, member: str) -> Exposure | None:
     """The address and key for a member's next Pod, if it has a site's name. Raises ActionError."""
     site = snapshot.subject.cluster.spec.site
     if site is None or not snapshot.subject.is_exposed(member):
@@ -83,7 +83,7 @@ def exposure(snapshot: Snapshot, member: str) -> Exposure | None:
     return Exposure(url, _public_key(snapshot).hex())
 
 
-def must_restart(snapshot: Snapshot, member: str) -> bool:
+def must_restart(snapshot: KubeSnapshot, member: str) -> bool:
     """True if the member's Pod has the wrong address or site key."""
     subject, site = snapshot.subject, snapshot.subject.cluster.spec.site
     if site is None or not subject.is_exposed(member) or not (pod := snapshot.find(POD, member)):
@@ -93,7 +93,7 @@ def must_restart(snapshot: Snapshot, member: str) -> bool:
     return held.url not in allowed or held.key != _public_key(snapshot).hex()
 
 
-def is_budget_open(snapshot: Snapshot) -> bool:
+def is_budget_open(snapshot: KubeSnapshot) -> bool:
     """True if a site's disruption budget allows an eviction."""
     held = snapshot.find(BUDGET, snapshot.subject.name)
     if held is None or TURNS_ANNOTATION not in held["metadata"].get("annotations", {}):
@@ -101,14 +101,14 @@ def is_budget_open(snapshot: Snapshot) -> bool:
     return bool(held["spec"].get("minAvailable") != len(snapshot.subject.members))
 
 
-def actions(writer: Writer, snapshot: Snapshot) -> Iterator[tuple[str, Awaitable[object]]]:
+def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Awaitable[object]]]:
     """Reconcile the site's Service. It exists from the start, so that DNS can point to it."""
     if (site := snapshot.subject.cluster.spec.site) is not None:
         body = service(snapshot.subject, site, _urls_in_use(snapshot))
         yield "Service for the ports of spec.site.address", writer.ensure(snapshot, body)
 
 
-def concerns(snapshot: Snapshot) -> Iterator[Concern]:
+def concerns(snapshot: KubeSnapshot) -> Iterator[Concern]:
     """A load balancer that has no address."""
     name = snapshot.subject.site_service
     held = snapshot.find(SERVICE, name) if snapshot.subject.cluster.spec.policy else None

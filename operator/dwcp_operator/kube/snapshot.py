@@ -58,7 +58,7 @@ _SEARCH: Final = re.compile(r"^search\s+[^.\s]+\.svc\.(\S+?)\.?\s+svc\.\1\.?(\s|
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class KubeSnapshot:
     """The resource and its objects, without those of other owners that have the same names.
 
     `raw` is the resource as it was read. A status is written back with its resourceVersion.
@@ -83,11 +83,11 @@ class Snapshot:
         """An object of this cluster."""
         return self.objects.get((kind.kind, name))
 
-    def with_object(self, written: Object) -> Snapshot:
+    def with_object(self, written: Object) -> KubeSnapshot:
         """The snapshot with an object that we have just written."""
         return replace(self, objects={**self.objects, _key(written): written})
 
-    def without_object(self, deleted: Object) -> Snapshot:
+    def without_object(self, deleted: Object) -> KubeSnapshot:
         """The snapshot without an object that we have just deleted."""
         return replace(self, objects={k: o for k, o in self.objects.items() if k != _key(deleted)})
 
@@ -162,8 +162,13 @@ def subject_of(raw: Mapping[str, Any], refusal: str | None = None) -> Subject:
 
 
 async def read(
-    api: KubeApi, namespace: str, name: str, *, extras: bool = True, before: Snapshot | None = None
-) -> Snapshot | None:
+    api: KubeApi,
+    namespace: str,
+    name: str,
+    *,
+    extras: bool = True,
+    before: KubeSnapshot | None = None,
+) -> KubeSnapshot | None:
     """Take a snapshot, or return None if the resource is gone or being deleted.
 
     With `extras`, also look for optional objects that the resource no longer asks for. The objects
@@ -201,7 +206,7 @@ async def read(
     concerns = tuple(retained.concerns(raw, subject, claims, leftovers))
     for one in ours.values():  # no longer needed, and they take much of an object's memory
         one["metadata"].pop("managedFields", None)
-    return Snapshot(subject, raw, ours, taken, secrets, leftovers, sources, concerns)
+    return KubeSnapshot(subject, raw, ours, taken, secrets, leftovers, sources, concerns)
 
 
 def _key(resource: Object) -> Key:
@@ -225,7 +230,7 @@ async def _unlisted(
     return [one for one in objects if one is not None]
 
 
-async def read_without_secrets(api: KubeApi, raw: Object) -> Snapshot:
+async def read_without_secrets(api: KubeApi, raw: Object) -> KubeSnapshot:
     """Read only a resource's Pods, volumes and genesis. Raises ApiError, UnreadableError."""
     subject = subject_of(raw)
     objects = await api.list(POD, subject.namespace, subject.selector)
@@ -233,7 +238,7 @@ async def read_without_secrets(api: KubeApi, raw: Object) -> Snapshot:
     if genesis := await api.get(CONFIG_MAP, subject.namespace, subject.genesis_map):
         objects.append(genesis)
     ours = {(o["kind"], o["metadata"]["name"]): o for o in objects if is_ours(subject, o, objects)}
-    return Snapshot(subject, raw, ours, frozenset())
+    return KubeSnapshot(subject, raw, ours, frozenset())
 
 
 def _given(subject: Subject) -> list[str]:
@@ -311,7 +316,7 @@ def is_ours(
     return is_labelled or resource["metadata"]["uid"] in known
 
 
-def is_recovered(snapshot: Snapshot) -> bool:
+def is_recovered(snapshot: KubeSnapshot) -> bool:
     """True for a recovered cluster, until it has begun and the user deletes the old volumes."""
     subject = snapshot.subject
     has_genesis = snapshot.find(CONFIG_MAP, subject.genesis_map) is not None
@@ -320,7 +325,7 @@ def is_recovered(snapshot: Snapshot) -> bool:
     return subject.recovered_from is not None and is_needed
 
 
-def storage_size(snapshot: Snapshot) -> str | None:
+def storage_size(snapshot: KubeSnapshot) -> str | None:
     """The largest size that was requested for a member's volume, as far as it has grown."""
     claims = (snapshot.find(CLAIM, snapshot.subject.claim(m)) for m in snapshot.subject.members)
     sizes = []

@@ -26,7 +26,7 @@ from dwcp_operator.kube.retained import (
     refilled_by,
     runs_on_a_copy,
 )
-from dwcp_operator.kube.snapshot import Snapshot, subject_of
+from dwcp_operator.kube.snapshot import KubeSnapshot, subject_of
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.status.events import EventReason
@@ -38,7 +38,7 @@ _WITH_KEYS: Final = (POD.kind, SECRET.kind, DEPLOYMENT.kind)
 Actions = Iterator[tuple[str, Awaitable[object]]]
 
 
-def actions(writer: Writer, events: Events, snapshot: Snapshot) -> Actions:
+def actions(writer: Writer, events: Events, snapshot: KubeSnapshot) -> Actions:
     """Give the leftovers an owner, so that Pods keep running and Services keep their address.
 
     Objects that hold the keys of another cluster, or of a copied member, are deleted instead.
@@ -71,13 +71,13 @@ async def _remove(writer: Writer, leftover: Object) -> None:
         await writer.delete(leftover)
 
 
-def labels(writer: Writer, snapshot: Snapshot) -> Actions:
+def labels(writer: Writer, snapshot: KubeSnapshot) -> Actions:
     """Put back the labels that objects have lost."""
     for existing, wanted in _created_once(snapshot):
         yield f"labels of {wanted['name']}", writer.ensure_labels(existing, wanted["labels"])
 
 
-def kept_objects(writer: Writer, snapshot: Snapshot) -> Actions:
+def kept_objects(writer: Writer, snapshot: KubeSnapshot) -> Actions:
     """Make claims and keys follow spec.storage: their owner, and the claims' metadata."""
     subject = snapshot.subject
     for kept in _reclaimed(snapshot):
@@ -88,7 +88,7 @@ def kept_objects(writer: Writer, snapshot: Snapshot) -> Actions:
             yield f"metadata of {kept['metadata']['name']}", writer.merge(kept, patch)
 
 
-def stamps(writer: Writer, snapshot: Snapshot) -> Actions:
+def stamps(writer: Writer, snapshot: KubeSnapshot) -> Actions:
     """Mark the claims as originals, once they can hold votes."""
     subject = snapshot.subject
     if snapshot.find(CONFIG_MAP, subject.genesis_map) is None:
@@ -150,7 +150,7 @@ def _owner_patch(subject: Subject, resource: Object) -> Object:
     }
 
 
-def _created_once(snapshot: Snapshot) -> Iterator[tuple[Object, Object]]:
+def _created_once(snapshot: KubeSnapshot) -> Iterator[tuple[Object, Object]]:
     """The objects that are never applied again, each with the metadata that it must keep."""
     subject = snapshot.subject
     wanted = [(CONFIG_MAP, subject.kept_metadata(subject.genesis_map))]
@@ -163,7 +163,7 @@ def _created_once(snapshot: Snapshot) -> Iterator[tuple[Object, Object]]:
             yield existing, metadata
 
 
-def _reclaimed(snapshot: Snapshot) -> Iterator[Object]:
+def _reclaimed(snapshot: KubeSnapshot) -> Iterator[Object]:
     """The volumes and their keys: the objects that spec.storage.reclaim applies to."""
     for place, kept in snapshot.objects.items():
         if (place[0] == CLAIM.kind or place in snapshot.subject.kept) and not is_terminating(kept):

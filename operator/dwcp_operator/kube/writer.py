@@ -11,7 +11,7 @@ from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import ApiError, KubeApi, kind_of
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.resources import with_advice
-from dwcp_operator.kube.snapshot import Key, Snapshot, is_ours
+from dwcp_operator.kube.snapshot import Key, KubeSnapshot, is_ours
 
 
 class TakenError(ActionError):
@@ -51,7 +51,7 @@ class Writer:
             what = f"cannot create the Pod {body['metadata']['name']}"
             raise ApiError(what, error.status, error.reason, message) from None
 
-    async def ensure(self, snapshot: Snapshot, body: Object) -> Object:
+    async def ensure(self, snapshot: KubeSnapshot, body: Object) -> Object:
         """Apply `body` if it or the object has changed, and return the object.
 
         Raises ApiError, TakenError.

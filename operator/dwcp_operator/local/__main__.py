@@ -15,7 +15,7 @@ if __name__ == "__main__":
 
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.local.errors import LocalError
-from dwcp_operator.local.layout import Layout, Lock
+from dwcp_operator.local.layout import Layout, SupervisorLock
 from dwcp_operator.local.supervisor import Supervisor
 
 
@@ -32,7 +32,7 @@ def main() -> int:
     parser.add_argument("--lock-fd", type=int, required=True)
     options = parser.parse_args()
     collect_rarely(5_000)
-    lock = Lock.inherit(options.lock_fd)
+    lock = SupervisorLock.inherit(options.lock_fd)
     try:
         layout = Layout(options.data)
         asyncio.run(Supervisor(layout, emit=_log).run())

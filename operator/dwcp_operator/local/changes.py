@@ -18,8 +18,8 @@ from dwcp.client import Client
 from dwcp.errors import DWCPError
 from dwcp.identity import Ed25519Signer
 from dwcp_operator.cluster.changes import (
-    Change,
     ChangeError,
+    ClusterChange,
     Emit,
     IsDone,
     Resource,
@@ -50,7 +50,7 @@ def read(layout: Layout) -> Resource:
     return Resource(cluster.manifest())
 
 
-def save(layout: Layout, change: Change, generation: int | None = None) -> Resource:
+def save(layout: Layout, change: ClusterChange, generation: int | None = None) -> Resource:
     """Check and store a change, only on top of `generation` if given. Returns what it patched."""
     if find_supervisor(read_supervisor(layout)) is None:
         raise RefusedChangeError(f"no supervisor runs: run `dwcp up {layout.flag}` first")
@@ -76,7 +76,7 @@ def _sentence(error: Mapping[str, Any]) -> str:
     return f"{where}{message}" if message.startswith(".") else f"{where}{value} {message}"
 
 
-def make(layout: Layout, change: Change, timeout_s: float, emit: Emit) -> Resource:
+def make(layout: Layout, change: ClusterChange, timeout_s: float, emit: Emit) -> Resource:
     """Save a change, and wait until it is done."""
     return follow(layout, partial(change.is_done, save(layout, change)), timeout_s, emit)
 
@@ -105,7 +105,7 @@ def follow(layout: Layout, is_done: IsDone, timeout_s: float, emit: Emit) -> Res
 
 
 @dataclass(frozen=True)
-class RotateAdminKey(Change):
+class RotateAdminKey(ClusterChange):
     """Replace the admin key."""
 
     layout: Layout
@@ -133,7 +133,7 @@ class RotateAdminKey(Change):
 
 
 @dataclass(frozen=True)
-class RotateClientKey(Change):
+class RotateClientKey(ClusterChange):
     """Give a client a new key."""
 
     layout: Layout
@@ -158,7 +158,7 @@ class RotateClientKey(Change):
 
 
 @dataclass(frozen=True)
-class AddClient(Change):
+class AddClient(ClusterChange):
     """Add a client with these rights, as in spec.access, or with all rights if None."""
 
     layout: Layout
@@ -196,7 +196,7 @@ class AddClient(Change):
 
 
 @dataclass(frozen=True)
-class RevokeClient(Change):
+class RevokeClient(ClusterChange):
     """Remove a client and its rights."""
 
     layout: Layout

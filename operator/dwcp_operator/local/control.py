@@ -23,7 +23,7 @@ from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.local.errors import NotADataDirectoryError, RefusedChangeError, StartFailedError
 from dwcp_operator.local.gateway import answers, find_gateway, running_port
-from dwcp_operator.local.layout import Layout, Lock, open_layout, read_supervisor
+from dwcp_operator.local.layout import Layout, SupervisorLock, open_layout, read_supervisor
 from dwcp_operator.local.member_processes import STOP_S_MAX, MemberProcesses
 from dwcp_operator.local.platform import LocalPlatform
 from dwcp_operator.local.processes import (
@@ -297,7 +297,7 @@ async def run_here(
         waits.cancel()
 
 
-def start_detached(layout: Layout, lock: Lock) -> subprocess.Popen[bytes]:
+def start_detached(layout: Layout, lock: SupervisorLock) -> subprocess.Popen[bytes]:
     """Start a supervisor in the background, in a session of its own; it inherits the lock."""
     forget_health(layout, open_layout(layout.root)[1])  # an earlier supervisor may have been killed
     command = [

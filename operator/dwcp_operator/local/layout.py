@@ -189,14 +189,14 @@ def open_layout(path: Path) -> tuple[Layout, ClusterFile, DWCPCluster]:
     return layout, cluster, load_manifest(layout.manifest)
 
 
-class Lock:
+class SupervisorLock:
     """The supervisor's lock on a data directory, held until it is closed or the process ends."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
 
     @classmethod
-    def take(cls, layout: Layout) -> Lock:
+    def take(cls, layout: Layout) -> SupervisorLock:
         """Take the lock. Raises AlreadyRunningError when another process holds it."""
         # Two supervisors would both start members and overwrite each other's cluster.json.
         file = layout.lock.open("ab")
@@ -211,7 +211,7 @@ class Lock:
         return cls(file)
 
     @classmethod
-    def inherit(cls, fd: int) -> Lock:
+    def inherit(cls, fd: int) -> SupervisorLock:
         """The lock that was inherited from the parent process."""
         return cls(os.fdopen(fd, "ab"))
 
@@ -242,7 +242,7 @@ Announce = Callable[[Update], None]
 
 def prepare(
     path: Path, wanted: DWCPCluster, announce: Announce = lambda _: None
-) -> tuple[Layout, Lock]:
+) -> tuple[Layout, SupervisorLock]:
     """Create the data directory, or apply the manifest to the existing one, and lock it.
 
     Raises AlreadyRunningError, RefusedChangeError, NotADataDirectoryError.
@@ -252,7 +252,7 @@ def prepare(
         check_new(path, wanted)
     # The directory will contain private keys.
     layout.root.mkdir(parents=True, exist_ok=True, mode=0o700)
-    lock = Lock.take(layout)
+    lock = SupervisorLock.take(layout)
     try:
         if layout.cluster_file.exists() and not _starts_over(layout, wanted):
             apply(layout, wanted, announce)

@@ -13,7 +13,13 @@ from dwcp_operator.cluster.changes import Emit, Resource, Restart
 from dwcp_operator.local import changes, control
 from dwcp_operator.local.errors import AlreadyRunningError, RefusedChangeError, StartFailedError
 from dwcp_operator.local.gateway import port_of
-from dwcp_operator.local.layout import Layout, Lock, open_layout, read_process, read_supervisor
+from dwcp_operator.local.layout import (
+    Layout,
+    SupervisorLock,
+    open_layout,
+    read_process,
+    read_supervisor,
+)
 from dwcp_operator.local.processes import (
     SUPERVISOR_MODULE,
     find_outdated,
@@ -74,12 +80,12 @@ def _replace_service(layout: Layout, old: psutil.Process, deadline: float) -> No
         time.sleep(control.POLL_S)
 
 
-def _take_lock(layout: Layout, deadline: float) -> Lock:
+def _take_lock(layout: Layout, deadline: float) -> SupervisorLock:
     while time.monotonic() < deadline:
         with suppress(AlreadyRunningError):
-            return Lock.take(layout)
+            return SupervisorLock.take(layout)
         time.sleep(control.POLL_S)
-    return Lock.take(layout)
+    return SupervisorLock.take(layout)
 
 
 def _replace_supervisor(layout: Layout, old: psutil.Process, deadline: float) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from dwcp.wire.quorum import agreed_highest, agreed_values, faulty_max, quorum
 from dwcp.wire.status import StoreView, agreed_store
-from dwcp_operator.plan.observation import Membership, Observed, Report
+from dwcp_operator.plan.observation import Observed, ObservedMembership, Report
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ def _state_mismatches(reports: Mapping[str, Report], f: int) -> dict[str, str]:
     }
 
 
-def has_settled(known: Membership, reports: Mapping[str, Report], trust: str) -> bool:
+def has_settled(known: ObservedMembership, reports: Mapping[str, Report], trust: str) -> bool:
     """Whether a quorum of the members has the start of their epoch."""
     shown = (reports[name] for name in known.members if name in reports)
     settled = [report for report in shown if report.settled and report.epoch >= known.epoch]

@@ -30,11 +30,11 @@ from dwcp_operator.plan.agreement import (
 )
 from dwcp_operator.plan.departures import LAG_MAX, DepartureReason, is_stranded, leaving
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
-from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
+from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class MembershipChange:
     """The members that leave, with reasons; those that join; and all next members in order."""
 
     leaving: Mapping[str, DepartureReason]
@@ -42,7 +42,7 @@ class Change:
     members: tuple[str, ...]
 
 
-def wanted_change(desired: Desired, observed: Observed) -> Change | None:
+def wanted_change(desired: Desired, observed: Observed) -> MembershipChange | None:
     """The next change of members; None if they are as they should be."""
     known, begun = observed.membership, observed.begun
     if not begun or known is None or not known.is_current or desired.hibernate or not desired.count:
@@ -56,7 +56,7 @@ def wanted_change(desired: Desired, observed: Observed) -> Change | None:
     places = iter(joining)
     kept = [name if name not in going else next(places, None) for name in present]
     members = (*(name for name in kept if name is not None), *places)
-    return Change(going, joining, members)
+    return MembershipChange(going, joining, members)
 
 
 def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]:
@@ -99,7 +99,7 @@ def _is_given_up(desired: Desired, member: MemberObserved) -> bool:
     return member.report is None and (is_late or is_stranded(desired, member))
 
 
-def change(desired: Desired, observed: Observed) -> Iterator[Step]:
+def change(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
     """The steps that lead to the desired members, and that stop former ones."""
     wanted = wanted_change(desired, observed)
     yield from _clean_up(desired, observed, wanted.joining if wanted else ())
@@ -125,8 +125,8 @@ def next_own_members(desired: Desired, observed: Observed) -> tuple[tuple[str, .
 
 
 def _advance(
-    desired: Desired, wanted: Change, observed: Observed, joining: list[MemberObserved]
-) -> Iterator[Step]:
+    desired: Desired, wanted: MembershipChange, observed: Observed, joining: list[MemberObserved]
+) -> Iterator[PlanStep]:
     known = observed.membership
     assert known is not None, "a change is wanted"
     agreed = agreement(verified_reports(observed), known.members, desired.trust)
@@ -169,7 +169,7 @@ def _has_caught_up(member: MemberObserved, agreed: Agreement) -> bool:
     return agreed.final_index - report.applied_index <= LAG_MAX
 
 
-def _without_documents(desired: Desired, wanted: Change, observed: Observed) -> list[str]:
+def _without_documents(desired: Desired, wanted: MembershipChange, observed: Observed) -> list[str]:
     """The next members that lack documents, unless enough others have them.
 
     Documents are not in the log, and former members are not asked for them.
@@ -183,7 +183,7 @@ def _without_documents(desired: Desired, wanted: Change, observed: Observed) -> 
 
 
 def _is_safe(
-    desired: Desired, wanted: Change, present: tuple[str, ...], good: Collection[str]
+    desired: Desired, wanted: MembershipChange, present: tuple[str, ...], good: Collection[str]
 ) -> bool:
     """True if a quorum can vote for the change, and a quorum of the next members works."""
     if len(good) < quorum(len(present), desired.trust):
@@ -194,12 +194,12 @@ def _is_safe(
     return len(sound) >= quorum(len(wanted.members), desired.trust)
 
 
-def is_under_way(step: Step) -> bool:
+def is_under_way(step: PlanStep) -> bool:
     """True for a step of a change. Stopping a former member does not count."""
     return not isinstance(step, steps.RemoveMember)
 
 
-def _clean_up(desired: Desired, observed: Observed, joining: tuple[str, ...]) -> Iterator[Step]:
+def _clean_up(desired: Desired, observed: Observed, joining: tuple[str, ...]) -> Iterator[PlanStep]:
     """Stop former members, once a quorum of the members has settled in the new epoch."""
     known = observed.membership
     if known is None or not known.is_current:

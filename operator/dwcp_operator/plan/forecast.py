@@ -17,7 +17,7 @@ from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.departures import LAG_MAX
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Report, Volume
 from dwcp_operator.plan.planner import plan
-from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
+from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
 
 ROUNDS_MAX: Final = 200
 
@@ -26,8 +26,8 @@ ROUNDS_MAX: Final = 200
 class Forecast:
     """The expected steps in order, and those that the planner still asks for after them."""
 
-    steps: tuple[Step, ...]
-    remaining: tuple[Step, ...]
+    steps: tuple[PlanStep, ...]
+    remaining: tuple[PlanStep, ...]
 
 
 def forecast(desired: Desired, observed: Observed) -> Forecast:
@@ -38,7 +38,7 @@ def forecast(desired: Desired, observed: Observed) -> Forecast:
         return Forecast((), (WaitFor(WaitReason.QUORUM, ()),))
     newest = max((reports[name] for name in sorted(good)), key=lambda one: one.applied_index)
     model = _Model(desired, observed, replace(newest, evidence=(), stable_checkpoint=0))
-    done: list[Step] = []
+    done: list[PlanStep] = []
     for _ in range(ROUNDS_MAX):
         model.name_learners()
         taken = [step for step in plan(model.desired, model.observed) if model.take(step)]
@@ -65,7 +65,7 @@ class _Model:
             known[name] = replace(known.get(name) or MemberObserved(name=name), identity=b"new")
         self.observed = replace(self.observed, joining=tuple(known.values()))
 
-    def take(self, step: Step) -> bool:
+    def take(self, step: PlanStep) -> bool:
         """Assume that the step succeeds. False if it changes nothing."""
         before = replace(self)
         match step:

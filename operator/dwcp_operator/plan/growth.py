@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dwcp_operator.plan.observation import Desired, MemberObserved, Volume
-from dwcp_operator.plan.steps import GrowVolume, Step, WaitFor, WaitReason
+from dwcp_operator.plan.steps import GrowVolume, PlanStep, WaitFor, WaitReason
 
 
 def has_grown(member: MemberObserved, volume_bytes: int) -> bool:
@@ -18,7 +18,7 @@ def has_grown(member: MemberObserved, volume_bytes: int) -> bool:
     return member.volume_bytes == 0 or (member.volume_bytes >= volume_bytes and not member.growing)
 
 
-def grow(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[Step]:
+def grow(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[PlanStep]:
     """Ask for larger volumes, and wait for those that still grow."""
     present = [m for m in members if m.volume is Volume.PRESENT and m.volume_bytes > 0]
     for member in present:

@@ -158,7 +158,7 @@ class Desired:
 
 
 @dataclass(frozen=True, slots=True)
-class Membership:
+class ObservedMembership:
     """The members according to the newest verified epoch record, or else to the last status.
 
     `used` are the names in any record, which are never reused. `is_current` is false if the members
@@ -335,7 +335,7 @@ class Observed:
     source: Source = Source.ABSENT
     genesis: GenesisHeld | None = None
     members: tuple[MemberObserved, ...] = field(default=())
-    membership: Membership | None = None
+    membership: ObservedMembership | None = None
     joining: tuple[MemberObserved, ...] = ()
     former: tuple[str, ...] = ()
     retained: tuple[str, ...] = ()

@@ -33,19 +33,19 @@ from dwcp_operator.plan.observation import (
 )
 from dwcp_operator.plan.rekey import rekey
 from dwcp_operator.plan.roll import is_outdated, roll
-from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
+from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
 
 SERVE_AGAIN_MS: Final = 20_000
 
 
-def plan(desired: Desired, observed: Observed) -> tuple[Step, ...]:
+def plan(desired: Desired, observed: Observed) -> tuple[PlanStep, ...]:
     """The steps that are safe now, in order; empty when everything is as wanted."""
     if desired.paused:
         return (WaitFor(WaitReason.PAUSED, ()),)
     if not observed.keys and observed.genesis is None:
         return (steps.EnsureKeys(),)
     members = observed.own(desired.members)
-    planned: list[Step] = []
+    planned: list[PlanStep] = []
     genesis = observed.genesis
     if desired.hibernate and genesis is not None and genesis.complete and not genesis.published:
         return (steps.CompleteGenesis(),)  # no member has to start for that
@@ -76,7 +76,7 @@ def plan(desired: Desired, observed: Observed) -> tuple[Step, ...]:
     return (*planned, *grow(desired, members), *changing, *rolling, *keys)
 
 
-def _unstick(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[Step]:
+def _unstick(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[PlanStep]:
     """Restart those whom an earlier revision keeps from starting. A change may need their votes."""
     causes = [(m, m.cause.reason) for m in members if m.cause and m.report is None]
     # A member that has crashed may come back by itself, but not on a revision that fails.
@@ -87,7 +87,9 @@ def _unstick(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[
             yield steps.RollMember(member.name)
 
 
-def _run(desired: Desired, genesis: GenesisHeld | None, member: MemberObserved) -> Iterator[Step]:
+def _run(
+    desired: Desired, genesis: GenesisHeld | None, member: MemberObserved
+) -> Iterator[PlanStep]:
     """Create the member's volume, and start its process."""
     if member.volume is Volume.ABSENT:
         if genesis is not None:
@@ -113,7 +115,7 @@ def _run(desired: Desired, genesis: GenesisHeld | None, member: MemberObserved) 
 
 def _serve(
     desired: Desired, observed: Observed, members: tuple[MemberObserved, ...]
-) -> Iterator[Step]:
+) -> Iterator[PlanStep]:
     """Serve the backup until every member votes, and therefore has its state."""
     if not desired.restore:
         return
@@ -133,7 +135,7 @@ def _lacks_state(member: MemberObserved) -> bool:
 
 def _begin(
     desired: Desired, observed: Observed, members: tuple[MemberObserved, ...]
-) -> Iterator[Step]:
+) -> Iterator[PlanStep]:
     """No genesis is stored: adopt the one that members hold, or create it."""
     holders = [m for m in members if m.genesis is not None]
     hashes = {m.genesis.hash for m in holders if m.genesis is not None}
@@ -155,7 +157,7 @@ def _begin(
 
 def _distribute_genesis(
     genesis: GenesisHeld, members: tuple[MemberObserved, ...]
-) -> Iterator[Step]:
+) -> Iterator[PlanStep]:
     """A genesis is stored: collect signatures, publish it, give it to all, wait for votes."""
     if genesis.complete and not genesis.published:
         yield steps.CompleteGenesis()

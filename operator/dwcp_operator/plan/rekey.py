@@ -15,10 +15,10 @@ from collections.abc import Iterator
 from dwcp.wire.quorum import quorum
 from dwcp_operator.plan.agreement import agreement, has_settled, verified_reports
 from dwcp_operator.plan.observation import Desired, Observed
-from dwcp_operator.plan.steps import ChangeKey, Step, WaitFor, WaitReason
+from dwcp_operator.plan.steps import ChangeKey, PlanStep, WaitFor, WaitReason
 
 
-def rekey(desired: Desired, observed: Observed) -> Iterator[Step]:
+def rekey(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
     """The next change of a key, or what it waits for."""
     known = observed.membership
     if known is None or not known.is_current or not known.old_keys or desired.hibernate:

@@ -26,7 +26,7 @@ from dwcp_operator.plan.agreement import (
 from dwcp_operator.plan.backoff import restart_delay_ms
 from dwcp_operator.plan.departures import LAG_MAX
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
-from dwcp_operator.plan.steps import ReportRollFailed, RollMember, Step, WaitFor, WaitReason
+from dwcp_operator.plan.steps import PlanStep, ReportRollFailed, RollMember, WaitFor, WaitReason
 
 TURN_MS: Final = 6000
 OPEN_MS: Final = 2000
@@ -36,7 +36,7 @@ DRAIN_RETRY_MS: Final = 5000
 """How often `kubectl drain` tries to evict a Pod."""
 
 
-def roll(desired: Desired, observed: Observed) -> Iterator[Step]:
+def roll(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
     """The next step of a rolling restart, if there is one."""
     if not desired.revision:
         return
@@ -71,7 +71,7 @@ def _next(
     outdated: tuple[MemberObserved, ...],
     agreed: Agreement,
     recently_ready: tuple[str, ...],
-) -> Step:
+) -> PlanStep:
     """Restart one member, or say why none can be restarted now."""
     names, good = tuple(m.name for m in outdated), agreed.good
     # Both signals must agree: a member that we cannot reach may still be voting.

@@ -28,33 +28,33 @@ class WaitReason(StrEnum):
     TURN = "WaitingForTurn"
 
 
-class Step:
+class PlanStep:
     """The base of all steps."""
 
     __slots__ = ()
 
 
-class Action(Step):
+class PlanAction(PlanStep):
     """A step that changes something."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
-class MemberAction(Action):
+class MemberAction(PlanAction):
     """An action that concerns one member."""
 
     member: str
 
 
-class ReportFault(Step):
+class ReportFault(PlanStep):
     """A fault that only a person can fix."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
-class EnsureKeys(Action):
+class EnsureKeys(PlanAction):
     """Create if missing: cluster id, admin key, clients' keys, members' tokens."""
 
 
@@ -67,17 +67,17 @@ class StartMember(MemberAction):
 
 
 @dataclass(frozen=True, slots=True)
-class CreateGenesis(Action):
+class CreateGenesis(PlanAction):
     """Create the genesis record from the verified identities. Fails if one exists."""
 
 
 @dataclass(frozen=True, slots=True)
-class ServeBackup(Action):
+class ServeBackup(PlanAction):
     """Serve the members the backup from which the cluster is restored."""
 
 
 @dataclass(frozen=True, slots=True)
-class DropBackup(Action):
+class DropBackup(PlanAction):
     """Stop serving the backup, because every member has restored it."""
 
 
@@ -93,7 +93,7 @@ class DeliverGenesis(MemberAction):
 
 
 @dataclass(frozen=True, slots=True)
-class CompleteGenesis(Action):
+class CompleteGenesis(PlanAction):
     """Publish the genesis, which every member has signed."""
 
 
@@ -113,14 +113,14 @@ class InviteMember(MemberAction):
 
 
 @dataclass(frozen=True, slots=True)
-class AnnounceMembers(Action):
+class AnnounceMembers(PlanAction):
     """Announce the joining replicas, so that members let them copy data. Not persisted."""
 
     members: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
-class OrderMembers(Action):
+class OrderMembers(PlanAction):
     """Sign an order with the admin key that sets the members of the next epoch."""
 
     members: tuple[str, ...]
@@ -179,7 +179,7 @@ class ReportStopped(ReportFault):
 
 
 @dataclass(frozen=True, slots=True)
-class WaitFor(Step):
+class WaitFor(PlanStep):
     """Wait for these members and check again."""
 
     reason: WaitReason

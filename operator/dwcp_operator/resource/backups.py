@@ -8,7 +8,7 @@ from pydantic import Field, model_validator
 
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.backup_store import ONE_STORE, BackupStore
-from dwcp_operator.resource.cluster import Condition, Metadata
+from dwcp_operator.resource.cluster import Metadata, StatusCondition
 from dwcp_operator.resource.fields import DURATION, Label, Model, Time, checked, refuse
 
 KIND: Final = "DWCPBackup"
@@ -59,7 +59,7 @@ class BackupSpec(BackupStore):
         return None if self.every is None else rules.duration_ms(self.every)
 
 
-class BackupCondition(Condition):
+class BackupCondition(StatusCondition):
     """Complete says whether the last attempt produced a valid backup."""
 
     type: Literal["Complete", "Ready", "Stalled"]  # type: ignore[assignment]

@@ -51,7 +51,7 @@ from dwcp_operator.resource.fields import (
 from dwcp_operator.resource.metadata import ExtraMetadata
 from dwcp_operator.resource.modes import Modes
 from dwcp_operator.resource.pods import (
-    Machine,
+    MachineSpec,
     Monitoring,
     Placement,
     PodTemplate,
@@ -230,7 +230,7 @@ class ClusterSpec(Model):
     image: Annotated[str, Field(min_length=1, max_length=512)] | None = None
     """Container image of the members (default: the operator's own image). With spec.machine or
     spec.site, backups and restores use it too. Kubernetes only."""
-    machine: Machine | None = None
+    machine: MachineSpec | None = None
     """A state machine of your own, which runs beside the keys. A change restarts members one at a
     time, and takes effect once all of them have the code."""
     resources: Resources = Field(default_factory=Resources, json_schema_extra=EMPTY)
@@ -367,7 +367,7 @@ class ClusterSpec(Model):
         return None if self.bootstrap is None else self.bootstrap.backup
 
 
-class Condition(Model):
+class StatusCondition(Model):
     """A Kubernetes condition that describes one aspect of the cluster's state."""
 
     type: ConditionType
@@ -519,7 +519,7 @@ class ClusterStatus(Model):
     """Hash of the genesis record, on which every client's trust is based: 64 hex digits."""
     cluster_version: int | None = None
     """The cluster version. The members raise it once all of them support a higher one."""
-    machine: Machine | None = None
+    machine: MachineSpec | None = None
     """The state machine that executes new commands."""
     oldest_machine_version: int | None = None
     """The oldest version that the machine's code must keep. Absent unless all members answer."""
@@ -548,7 +548,7 @@ class ClusterStatus(Model):
     """The certificates of the members and the gateways, unless the epoch records pin them."""
     members: Annotated[tuple[MemberStatus, ...], Field(strict=False)] = ()
     """The members."""
-    conditions: Annotated[tuple[Condition, ...], Field(strict=False)] = ()
+    conditions: Annotated[tuple[StatusCondition, ...], Field(strict=False)] = ()
     """Ready, Available and Degraded, and other conditions while they have something to report."""
 
     @property

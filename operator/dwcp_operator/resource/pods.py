@@ -157,7 +157,7 @@ def _problem(name: str) -> str | None:
     return None if is_valid else "is not MODULE:CLASS, such as ledger:Ledger"
 
 
-class Machine(Model):
+class MachineSpec(Model):
     """A state machine of your own (docs/how-to/state-machine.md)."""
 
     name: Annotated[
@@ -168,7 +168,7 @@ class Machine(Model):
     """The version that executes new commands. It cannot be lowered once the members use it."""
 
 
-def machine_setting(machine: Machine | None) -> MachineSetting | None:
+def machine_setting(machine: MachineSpec | None) -> MachineSetting | None:
     """The machine as an epoch record names it."""
     return None if machine is None else MachineSetting(machine.name, machine.version)
 
@@ -188,7 +188,7 @@ class PodTemplate(Model):
     """Where members send traces."""
     restart: Annotated[str, Field(max_length=253)] | None = None
     """The value of the annotation dwcp.dev/restart."""
-    machine: Machine | None = None
+    machine: MachineSpec | None = None
     """Members start only if they have this code. The epoch record decides what they execute."""
 
     def arguments(self) -> list[str]:

@@ -15,7 +15,7 @@ from dwcp.wire.records import DEFAULTS, Origin, Settings
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.fields import DURATION, EMPTY, Label, Model, Size, cel, checked, refuse
 from dwcp_operator.resource.modes import Modes
-from dwcp_operator.resource.pods import Machine, machine_setting
+from dwcp_operator.resource.pods import MachineSpec, machine_setting
 from dwcp_operator.resource.services import ADDRESS_PATTERN, SiteService
 from dwcp_operator.resource.store import AppendOnly
 from dwcp_runtime.addresses import join_address, split_address
@@ -168,7 +168,7 @@ class SharedPolicy(Model):
         str, Field(json_schema_extra={"pattern": rules.AGE_PATTERN}), checked(rules.age_problem)
     ] = f"{DEFAULTS.keep_ms // 3_600_000}h"
     """How long old revisions are kept. Absent: 1h."""
-    machine: Machine | None = None
+    machine: MachineSpec | None = None
     """Like spec.machine. A site approves a new version once its own members have the code."""
     founder: Label | None = None
     """The site that has the cluster, if an existing cluster grows to several sites."""

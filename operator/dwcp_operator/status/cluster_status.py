@@ -17,7 +17,7 @@ from dwcp_operator.resource.cluster import (
     Role,
     UpgradeStatus,
 )
-from dwcp_operator.resource.pods import Machine
+from dwcp_operator.resource.pods import MachineSpec
 from dwcp_operator.resource.store import DiskStatus, StoreStatus
 from dwcp_operator.status.conditions import Reason, Situation, conditions, summary, with_history
 from dwcp_operator.status.phrases import mode_reason
@@ -142,7 +142,7 @@ def machine_status(record: EpochRecord, seen: Situation) -> dict[str, object]:
         return {}
     needed = [m.report.machine_version_needed if m.report else None for m in seen.observed.members]
     oldest = min([agreed.version, *filter(None, needed)]) if all(needed) else None
-    machine = Machine(name=agreed.name, version=agreed.version)
+    machine = MachineSpec(name=agreed.name, version=agreed.version)
     return {"machine": machine, "oldest_machine_version": oldest}
 
 

@@ -20,8 +20,8 @@ from dwcp_operator.plan.agreement import (
     verified_reports,
 )
 from dwcp_operator.plan.observation import Desired, MemberObserved, NodeState, Observed, Volume
-from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
-from dwcp_operator.resource.cluster import Condition, ConditionType
+from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
+from dwcp_operator.resource.cluster import ConditionType, StatusCondition
 from dwcp_operator.resource.sites import HOW_TO
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
 from dwcp_operator.status.phrases import activities, grouped, mode_reason, waiting
@@ -110,7 +110,7 @@ class Situation:
 
     desired: Desired
     observed: Observed
-    steps: tuple[Step, ...]
+    steps: tuple[PlanStep, ...]
     agreed: Agreement
     good: tuple[str, ...]
     """Members that vote in the agreed view and are not known to be faulty."""
@@ -150,18 +150,18 @@ class Situation:
         return self.desired.hibernate and self.begun and not self.desired.paused
 
 
-def situation(desired: Desired, observed: Observed, steps: tuple[Step, ...]) -> Situation:
+def situation(desired: Desired, observed: Observed, steps: tuple[PlanStep, ...]) -> Situation:
     """Evaluate an observation once for all conditions."""
     agreed = agreement(verified_reports(observed), desired.members, desired.trust)
     return Situation(desired, observed, steps, agreed, tuple(sorted(agreed.good)))
 
 
-def with_history(seen: Situation, previous: tuple[Condition, ...]) -> Situation:
+def with_history(seen: Situation, previous: tuple[StatusCondition, ...]) -> Situation:
     """Add what depends on the conditions of the previous status."""
     return replace(_with_planned(seen, previous), refusing=_refusing(seen, previous))
 
 
-def _refusing(seen: Situation, previous: tuple[Condition, ...]) -> tuple[str, ...]:
+def _refusing(seen: Situation, previous: tuple[StatusCondition, ...]) -> tuple[str, ...]:
     """The lasting refusals that a quorum has reported, until at most f members still do.
 
     With one threshold, a liar could turn the condition on and off while honest members disagree.
@@ -176,7 +176,7 @@ def _refusing(seen: Situation, previous: tuple[Condition, ...]) -> tuple[str, ..
     return tuple(sorted(one for one in names if not site or one.endswith(f"/{site.name})")))
 
 
-def _with_planned(seen: Situation, previous: tuple[Condition, ...]) -> Situation:
+def _with_planned(seen: Situation, previous: tuple[StatusCondition, ...]) -> Situation:
     """Decide whether members are missing on purpose.
 
     The reason of Degraded carries this from one status to the next, until all members vote, or one
@@ -202,8 +202,8 @@ def _with_planned(seen: Situation, previous: tuple[Condition, ...]) -> Situation
 
 
 def conditions(
-    seen: Situation, generation: int, previous: tuple[Condition, ...], now: str
-) -> tuple[Condition, ...]:
+    seen: Situation, generation: int, previous: tuple[StatusCondition, ...], now: str
+) -> tuple[StatusCondition, ...]:
     """All but Ready and Stalled. `now` (RFC 3339) is the transition time of those that changed."""
     before = {c.type: c for c in previous}
     verdicts = _all(with_history(seen, previous))
@@ -214,12 +214,12 @@ def condition(
     kind: ConditionType,
     verdict: tuple[Status, str, str],
     generation: int,
-    old: Condition | None,
+    old: StatusCondition | None,
     now: str,
-) -> Condition:
+) -> StatusCondition:
     """A condition with this status, reason and message. `old` is the one that it replaces."""
     status, reason, message = verdict
-    return Condition(
+    return StatusCondition(
         type=kind,
         status=status,
         reason=str(reason),
@@ -340,7 +340,7 @@ def _accepts_writes(seen: Situation, votes: str) -> Verdict:
 _HIBERNATED = "spec.hibernate is true: the members are stopped, and their volumes are kept"
 
 
-_ACTION_REASONS: Final[dict[type[Step], Reason]] = {
+_ACTION_REASONS: Final[dict[type[PlanStep], Reason]] = {
     steps.EnsureKeys: Reason.CREATING_KEYS,
     steps.CreateVolume: Reason.STARTING_MEMBERS,
     steps.StartMember: Reason.STARTING_MEMBERS,
@@ -365,7 +365,7 @@ def _progressing(seen: Situation) -> Verdict:
     if seen.desired.paused:
         message = "the annotation dwcp.dev/paused is set: nothing is done until it is removed"
         return "False", Reason.PAUSED, message
-    acts = [step for step in seen.steps if isinstance(step, steps.Action)]
+    acts = [step for step in seen.steps if isinstance(step, steps.PlanAction)]
     waits = [s for s in seen.steps if isinstance(s, WaitFor)]
     if acts:
         return "True", _ACTION_REASONS[type(acts[0])], activities(acts)
@@ -489,7 +489,7 @@ def _degraded_during_bootstrap(seen: Situation) -> Verdict:
     return "False", Reason.BOOTSTRAPPING, "the cluster is being created"
 
 
-def _trouble(step: Step) -> tuple[Reason, str] | None:
+def _trouble(step: PlanStep) -> tuple[Reason, str] | None:
     match step:
         case steps.ReportLostVolume(member):
             return Reason.VOLUME_LOST, (

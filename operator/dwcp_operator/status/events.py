@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, Literal
 
-from dwcp_operator.resource.cluster import ClusterStatus, Condition
+from dwcp_operator.resource.cluster import ClusterStatus, StatusCondition
 from dwcp_operator.status.conditions import PLANNED, Reason
 from dwcp_operator.status.phrases import listed
 
@@ -157,7 +157,7 @@ _REASONS: dict[str, EventReason] = {
 """Reasons of the condition Progressing that cause an event, whatever its status was."""
 
 
-def _condition(old: Condition | None, new: Condition) -> Transition | None:
+def _condition(old: StatusCondition | None, new: StatusCondition) -> Transition | None:
     if new.type == "Progressing" and new.reason in _REASONS:
         known = old is not None and old.reason == new.reason
         return None if known else Transition(_REASONS[new.reason], new.message)

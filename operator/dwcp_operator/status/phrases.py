@@ -8,9 +8,9 @@ from typing import Final
 
 from dwcp.wire.records import ModePolicy
 from dwcp_operator.plan import steps
-from dwcp_operator.plan.steps import Step, WaitFor, WaitReason
+from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
 
-_ACTIVITIES: Final[dict[type[Step], str]] = {
+_ACTIVITIES: Final[dict[type[PlanStep], str]] = {
     steps.EnsureKeys: "creating keys",
     steps.CreateVolume: "creating the volume of {0}",
     steps.StartMember: "starting {0}",
@@ -49,9 +49,9 @@ _WAITS: Final[dict[WaitReason, str]] = {
 }
 
 
-def activities(actions: Iterable[Step]) -> str:
+def activities(actions: Iterable[PlanStep]) -> str:
     """Describe the current actions. Those of one kind share a phrase."""
-    members: dict[type[Step], list[str]] = {}
+    members: dict[type[PlanStep], list[str]] = {}
     for step in actions:
         names = [step.member] if hasattr(step, "member") else getattr(step, "members", ())
         members.setdefault(type(step), []).extend(names)

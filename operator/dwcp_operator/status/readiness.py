@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dwcp_operator.plan.steps import WaitReason
-from dwcp_operator.resource.cluster import ClusterStatus, Condition, ConditionType
+from dwcp_operator.resource.cluster import ClusterStatus, ConditionType, StatusCondition
 from dwcp_operator.status.conditions import Reason, Status, condition
 from dwcp_operator.status.events import EventReason
 
@@ -83,7 +83,7 @@ class Readiness:
 _READY: Final[_Verdict] = ("True", Reason.READY, "the cluster matches its spec, and accepts writes")
 
 
-def _ready(shown: Mapping[ConditionType, Condition]) -> _Verdict:
+def _ready(shown: Mapping[ConditionType, StatusCondition]) -> _Verdict:
     progressing = shown["Progressing"]
     if progressing.reason == Reason.PAUSED:  # nobody checks that the spec is applied
         return "False", progressing.reason, progressing.message
@@ -97,7 +97,7 @@ def _ready(shown: Mapping[ConditionType, Condition]) -> _Verdict:
     return _READY
 
 
-def _problem(shown: Mapping[ConditionType, Condition]) -> Condition | None:
+def _problem(shown: Mapping[ConditionType, StatusCondition]) -> StatusCondition | None:
     """The condition that says what is wrong, if anything is."""
     available, progressing = shown["Available"], shown["Progressing"]
     if progressing.reason == Reason.PAUSED:
@@ -114,8 +114,8 @@ def _is_passing(status: ClusterStatus) -> bool:
 
 
 def unusable(
-    previous: tuple[Condition, ...], reason: str, problem: str, generation: int, now: str
-) -> tuple[Condition, ...]:
+    previous: tuple[StatusCondition, ...], reason: str, problem: str, generation: int, now: str
+) -> tuple[StatusCondition, ...]:
     """The conditions of a cluster for which nothing can be done. Nobody asks its members."""
     shown = {c.type: c for c in previous}
     statuses: dict[ConditionType, Status] = {

@@ -11,7 +11,7 @@ import pytest
 from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.encryption import CHUNK_BYTES, HEAD_BYTES, SEALED_BYTES, decrypt, encrypt
 from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.storage import DAY_S, Directory
+from dwcp_operator.backups.storage import DAY_S, DirectoryStorage
 
 KEY = bytes(range(32))
 NOON_ON_THE_NINTH_S = 8.5 * DAY_S
@@ -27,7 +27,7 @@ def catalog(tmp_path: Path) -> Catalog:
     others = [name(6, 1), f"demo-{name(2)}", "demo-mine.dwcpbackup", f"{name(9)}.1.tmp"]
     for file in [name(day, number) for day in (2, 4, 8) for number in (0, 1)] + others:
         (tmp_path / file).touch()
-    return Catalog(Directory(tmp_path), KEY)
+    return Catalog(DirectoryStorage(tmp_path), KEY)
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_a_clock_jump_neither_deletes_backups_early_nor_keeps_them_for_ever(
     tmp_path: Path, jump_days: int, wrong_for: int
 ) -> None:
     """A backup every six hours, kept for five days. The clock is wrong during some of them."""
-    catalog, true_s = Catalog(Directory(tmp_path), KEY), {}
+    catalog, true_s = Catalog(DirectoryStorage(tmp_path), KEY), {}
     for number in range(90):
         now_s = (1000 + number / 4) * DAY_S
         clock_s = now_s + jump_days * DAY_S * (30 <= number < 30 + wrong_for)

@@ -22,7 +22,7 @@ from dwcp_operator.backups.catalog import Catalog, time_text
 from dwcp_operator.backups.encryption import encrypt, read_key
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay
-from dwcp_operator.backups.storage import Directory
+from dwcp_operator.backups.storage import DirectoryStorage
 from dwcp_replica.consensus.epochs import past_epochs
 from dwcp_replica.store.store import ROOT, Root, Store
 from dwcp_runtime.wire.backup import (
@@ -84,7 +84,7 @@ async def history(tmp_path_factory: pytest.TempPathFactory) -> History:
 def catalog(history: History, tmp_path: Path) -> Catalog:
     """A copy of the good backups in `tmp_path`."""
     shutil.copytree(history.root / "good", tmp_path, dirs_exist_ok=True)
-    return Catalog(Directory(tmp_path), read_key(history.key))
+    return Catalog(DirectoryStorage(tmp_path), read_key(history.key))
 
 
 def at(stamp_ms: int) -> tuple[str, str]:

@@ -54,7 +54,7 @@ async def test_the_pods_back_up_and_restore_a_cluster(
     bucket = {"url": "s3://backups/pods/", "endpoint": s3["AWS_ENDPOINT_URL"], "secretName": "s3"}
     store = {"s3": bucket, "keySecretName": "key"} if where == "s3" else {"claim": "backups"}
     raw = {**resource(cluster="demo", incremental=5, **store), "kind": "DWCPBackup"}
-    attempt = build.Attempt(DWCPBackup.model_validate(raw), "uid", "permit")
+    attempt = build.BackupJob(DWCPBackup.model_validate(raw), "uid", "permit")
     pod = build.backup_pod(attempt, subject(), SETTINGS)
     async with History(tmp_path / "old") as old:
         await old.begin()

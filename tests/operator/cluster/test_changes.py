@@ -6,12 +6,12 @@ import pytest
 
 from dwcp_operator.cluster.actions import offers_of
 from dwcp_operator.cluster.changes import (
-    Change,
     ChangeError,
-    HandOver,
+    ClusterChange,
     Hibernate,
-    Remove,
-    Replace,
+    MoveLeader,
+    RemoveMembers,
+    ReplaceMembers,
     Resource,
     Restart,
     RotateKey,
@@ -42,16 +42,16 @@ IDLE = Resource(
 ALL = (
     Scale(4),
     SetMode("Hybrid"),
-    Replace(("a",)),
-    Remove(("a",)),
+    ReplaceMembers(("a",)),
+    RemoveMembers(("a",)),
     RotateKey("a"),
     Restart(),
-    HandOver(),
+    MoveLeader(),
     Hibernate(is_on=True),
 )
 
 
-def saved(now: Resource, *changes: Change) -> Resource:
+def saved(now: Resource, *changes: ClusterChange) -> Resource:
     for change in changes:
         change.check(now)
         now = Resource(patched(now.raw, change.patch(now)))
@@ -63,25 +63,27 @@ def showing(now: Resource, **status: object) -> Resource:
 
 
 @pytest.mark.parametrize("change", ALL, ids=lambda one: type(one).__name__)
-def test_an_idle_operator_is_no_success_and_a_paused_one_a_refusal(change: Change) -> None:
+def test_an_idle_operator_is_no_success_and_a_paused_one_a_refusal(change: ClusterChange) -> None:
     assert not change.is_done(IDLE, saved(IDLE, change))
     with pytest.raises(ChangeError, match="is paused"):
         change.check(Resource(patched(IDLE.raw, annotation(PAUSED_ANNOTATION, "true"))))
 
 
 def test_changes_of_members_add_up() -> None:
-    now = saved(IDLE, Scale(10), Replace(("a",)), Remove(("b", "b")), Replace(("c",)))
+    now = saved(
+        IDLE, Scale(10), ReplaceMembers(("a",)), RemoveMembers(("b", "b")), ReplaceMembers(("c",))
+    )
     assert (now.leaving, now.spec["replicas"]) == ({"a", "b", "c"}, 9)
     with pytest.raises(ChangeError, match="b is already leaving"):
-        saved(now, Remove(("b",)))
+        saved(now, RemoveMembers(("b",)))
     later = showing(now, membership={"names": list("cdefghijk")})
-    assert [Replace((name,)).is_done(IDLE, later) for name in "ac"] == [True, False]
+    assert [ReplaceMembers((name,)).is_done(IDLE, later) for name in "ac"] == [True, False]
 
 
 def test_a_change_that_was_overruled_fails() -> None:
     now = saved(IDLE, Scale(10), SetMode("Auto"), Hibernate(is_on=False))
     now = Resource(patched(now.raw, annotation(REMOVE_MEMBERS_ANNOTATION, "b")))
-    for change in (Scale(4), SetMode("Internet"), Hibernate(is_on=True), Replace(("a",))):
+    for change in (Scale(4), SetMode("Internet"), Hibernate(is_on=True), ReplaceMembers(("a",))):
         with pytest.raises(ChangeError, match="somebody has"):
             change.is_done(IDLE, now)
 

@@ -12,7 +12,7 @@ from dwcp.net.http import open_session
 from dwcp_operator.cluster.reconciler import IDLE_S, Reconciler
 from dwcp_operator.kube import sites
 from dwcp_operator.kube.objects.site import Exposure, service
-from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.snapshot import KubeSnapshot
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import platform_of, reconciler, refreshed
 from support.kube.rounds import condition, rounds, status_of
@@ -117,7 +117,7 @@ def test_the_record_decides_where_a_member_is() -> None:
     """Another site's address takes no port, and that of a member without a Pod stays taken."""
     urls = {"demo-paris-0": "https://old:7001", "demo-ohio-0": "https://paris.example:7004"}
     raw = {"status": {"policy": {"site": "paris", "line": "", "key": "ab" * 32}}}
-    snapshot = Snapshot(replace(subject(site=SITE), urls=urls), raw, {}, frozenset())
+    snapshot = KubeSnapshot(replace(subject(site=SITE), urls=urls), raw, {}, frozenset())
     assert sites.exposure(snapshot, "demo-paris-0") == Exposure("https://old:7001", "ab" * 32)
     assert sites.exposure(snapshot, "demo-paris-1") == Exposure(urls["demo-ohio-0"], "ab" * 32)
 

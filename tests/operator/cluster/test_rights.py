@@ -11,8 +11,8 @@ from dwcp_operator.cluster.rights import (
     RECHECK_S,
     RETRY_S,
     AccessError,
+    ClientRoster,
     RightsReconciler,
-    Roster,
     administrator,
     describe_rights,
     rights_of,
@@ -60,7 +60,7 @@ def test_the_status_describes_rights_in_words(access: Access | None, words: str)
 async def test_a_failure_to_read_rights_is_retried_after_a_delay() -> None:
     clock = [100.0]
     reconciler = RightsReconciler(lambda: clock[0])
-    app = Roster({"app": b"k" * 32}, frozenset({"app"}))
+    app = ClientRoster({"app": b"k" * 32}, frozenset({"app"}))
     assert reconciler.is_due({"app": None}, app)
 
     def connect(_: str) -> Client:
@@ -77,7 +77,7 @@ async def test_a_failure_to_read_rights_is_retried_after_a_delay() -> None:
 
 async def test_rights_are_not_read_before_any_client_has_joined() -> None:
     """All keys are new. The first client in an epoch is unrestricted, and sets up the rest then."""
-    reconciler, new = RightsReconciler(lambda: 1.0), Roster({"app": b"k" * 32}, frozenset())
+    reconciler, new = RightsReconciler(lambda: 1.0), ClientRoster({"app": b"k" * 32}, frozenset())
 
     def connect(_: str) -> Client:
         raise AssertionError("nobody could answer")
@@ -85,7 +85,7 @@ async def test_rights_are_not_read_before_any_client_has_joined() -> None:
     assert not reconciler.has_applied({"app": None})
     assert await reconciler.apply({"app": None}, new, connect) == ()
     assert reconciler.has_applied({"app": None})
-    there = Roster(new.keys, frozenset({"app"}))
+    there = ClientRoster(new.keys, frozenset({"app"}))
     assert reconciler.is_due({"app": None}, there), "it has come: the log is asked"
 
 

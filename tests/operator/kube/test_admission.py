@@ -11,7 +11,7 @@ import pytest
 from pydantic import ValidationError
 
 from dwcp_operator.errors import RefusedError
-from dwcp_operator.kube.admission import ACCOUNT_LABEL, Admission
+from dwcp_operator.kube.admission import ACCOUNT_LABEL, PodPolicy
 from dwcp_operator.kube.api import ApiError
 from dwcp_operator.kube.objects import backup, gateway
 from dwcp_operator.kube.objects.names import RESTORED_LABEL, Object, Subject
@@ -79,7 +79,7 @@ def all_pods(owner: Subject) -> list[Object]:
     return [
         pod(owner, "demo-0", SETTINGS, owner.cluster.template, with_token=True),
         gateway.deployment(owner, owner.cluster.spec.gateway, SETTINGS)["spec"]["template"],
-        backup.backup_pod(backup.Attempt(wanted, "uid", "demo-1800000000"), owner, SETTINGS),
+        backup.backup_pod(backup.BackupJob(wanted, "uid", "demo-1800000000"), owner, SETTINGS),
         backup.restore_pod(owner, SETTINGS),
     ]
 
@@ -145,15 +145,15 @@ async def test_templates_that_break_a_member_or_reach_a_key_are_refused_with_a_r
     async with serving() as (server, api):
         neighbors(server)
         for spec, reason in (*REFUSED_BY_THE_CRD, *REFUSED_BY_THE_OPERATOR):
-            refusals = await Admission(
+            refusals = await PodPolicy(
                 api, SETTINGS, subject(podTemplate={"spec": spec})
             ).refusals()
             assert [r for r in refusals if r.startswith("spec.podTemplate") and reason in r], spec
         copied = subject(podTemplate={"metadata": {"labels": {RESTORED_LABEL: "x"}}})
-        assert RESTORED_LABEL in "".join(await Admission(api, SETTINGS, copied).refusals())
+        assert RESTORED_LABEL in "".join(await PodPolicy(api, SETTINGS, copied).refusals())
         fine = {**with_claim("logs"), "serviceAccountName": "mesh", "hostPID": False}
         fine["volumes"] += [TOKEN, {"name": "s", "secret": {"secretName": "api-clients"}}]
-        admission = Admission(api, SETTINGS, subject(podTemplate={"spec": fine}))
+        admission = PodPolicy(api, SETTINGS, subject(podTemplate={"spec": fine}))
         assert await admission.refusals() == ()
         server.away = True
         with pytest.raises(ApiError):
@@ -168,7 +168,7 @@ async def test_a_cluster_cannot_be_named_after_the_account_of_somebody_else() ->
         await rounds(reconciler(api, http), 3)
         assert not server.names("pods")
         assert "give the cluster another name" in condition(server, "Stalled")["message"]
-        admission = Admission(api, SETTINGS, subject(gateway={}))
+        admission = PodPolicy(api, SETTINGS, subject(gateway={}))
         for check in (admission.gateway, admission.job):
             with pytest.raises(RefusedError):
                 await check()
@@ -181,7 +181,7 @@ async def test_the_operators_settings_restrict_images_and_templates() -> None:
     async with serving() as (_, api):
 
         async def refusal(**spec: Any) -> str:
-            return "".join(await Admission(api, settings, subject(**spec)).refusals())
+            return "".join(await PodPolicy(api, settings, subject(**spec)).refusals())
 
         assert not await refusal(image="corp/dwcp:2", podTemplate={"spec": with_sidecar()})
         assert "allowedImages" in await refusal(image="evil/dwcp:2")

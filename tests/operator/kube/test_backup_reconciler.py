@@ -18,7 +18,7 @@ from dwcp_operator.kube.backup_reconciler import BackupReconciler
 from dwcp_operator.kube.objects import secrets as build
 from dwcp_operator.kube.objects import storage
 from dwcp_operator.kube.objects.pod import PodSettings
-from dwcp_operator.kube.platform import Settings
+from dwcp_operator.kube.platform import KubeSettings
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.secret_store import SecretId
 from dwcp_runtime.wire.backup import Permit
@@ -56,7 +56,7 @@ def backup(**spec: Any) -> dict[str, Any]:
 def loop(api: Any, metrics: OperatorMetrics | None = None) -> BackupReconciler:
     writer = Writer(api, lambda: None)
     return BackupReconciler(
-        writer, Settings(PodSettings("dwcp:1")), metrics or OperatorMetrics(), "shop", "nightly"
+        writer, KubeSettings(PodSettings("dwcp:1")), metrics or OperatorMetrics(), "shop", "nightly"
     )
 
 

@@ -18,7 +18,7 @@ from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.gateways import Gateways, gateway_status
 from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.pod import PodSettings
-from dwcp_operator.kube.snapshot import Snapshot, read
+from dwcp_operator.kube.snapshot import KubeSnapshot, read
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.secret_store import (
     SecretId,
@@ -43,7 +43,7 @@ class Stage:
     def pass_time(self, span: timedelta) -> None:
         self._now += span
 
-    async def snapshot(self) -> Snapshot:
+    async def snapshot(self) -> KubeSnapshot:
         snapshot = await read(self._api, "shop", "demo")
         assert snapshot is not None
         return snapshot

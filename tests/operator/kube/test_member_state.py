@@ -7,7 +7,7 @@ import time
 import pytest
 
 from dwcp_operator.kube.member_state import Ages, member_state
-from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.snapshot import KubeSnapshot
 from support.kube.apiserver import now
 from support.kube.subjects import resource, subject
 
@@ -31,5 +31,7 @@ def test_a_new_timestamp_is_new_whatever_its_clock_says(skew_s: int) -> None:
 
 def test_a_running_pod_without_its_annotation_counts_as_outdated() -> None:
     """The planner does not restart a member whose revision is empty."""
-    snapshot = Snapshot(subject(), resource(), {("Pod", "demo-0"): {"metadata": {}}}, frozenset())
+    snapshot = KubeSnapshot(
+        subject(), resource(), {("Pod", "demo-0"): {"metadata": {}}}, frozenset()
+    )
     assert member_state(snapshot, "demo-0", Ages(), begun=True).revision == "unknown"

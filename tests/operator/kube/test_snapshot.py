@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp_operator.kube.snapshot import Snapshot
+from dwcp_operator.kube.snapshot import KubeSnapshot
 from support.kube.subjects import resource, subject
 
 
@@ -15,5 +15,5 @@ def test_a_former_member_that_is_being_deleted_is_left_alone() -> None:
     going = pod("demo-8", deletionTimestamp="2026-01-01T00:00:00Z")
     pods = (pod("demo-0"), pod("demo-7"), going)
     objects = {("Pod", str(p["metadata"]["name"])): p for p in pods}  # type: ignore[index]
-    snapshot = Snapshot(subject(), resource(), objects, frozenset())
+    snapshot = KubeSnapshot(subject(), resource(), objects, frozenset())
     assert snapshot.orphans == ("demo-7",)

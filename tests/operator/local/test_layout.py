@@ -14,7 +14,7 @@ from dwcp_operator.local.errors import (
 )
 from dwcp_operator.local.layout import (
     Layout,
-    Lock,
+    SupervisorLock,
     apply,
     open_layout,
     prepare,
@@ -93,7 +93,7 @@ def test_a_refused_change_changes_nothing(
     with pytest.raises(RefusedChangeError, match=sentence):
         prepare(tmp_path / "d", wanted)
     assert [*open_layout(tmp_path / "d")[1:]] == before
-    Lock.take(layout).release()
+    SupervisorLock.take(layout).release()
 
 
 def test_fixed_fields_can_be_corrected_before_the_founding(tmp_path: Path) -> None:
@@ -126,7 +126,7 @@ def test_a_second_supervisor_is_refused(tmp_path: Path) -> None:
     with pytest.raises(AlreadyRunningError, match="already running"):
         prepare(tmp_path / "d", manifest())
     lock.release()
-    Lock.take(layout).release()
+    SupervisorLock.take(layout).release()
 
 
 def test_a_missing_or_foreign_directory_is_refused_and_unchanged(tmp_path: Path) -> None:

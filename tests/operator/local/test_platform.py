@@ -18,7 +18,7 @@ from dwcp_operator.errors import ActionError, StoreError, UnreadableError
 from dwcp_operator.local.layout import Layout, apply, open_layout, prepare
 from dwcp_operator.local.member_processes import MemberProcesses
 from dwcp_operator.local.platform import FORMER_FILE, FORMER_KEPT, LocalPlatform
-from dwcp_operator.plan.observation import Desired, Membership, Observed, Volume
+from dwcp_operator.plan.observation import Desired, Observed, ObservedMembership, Volume
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.manifest import load_manifest
@@ -65,7 +65,7 @@ async def created(layout: Layout) -> Genesis:
 async def upkeep(platform: LocalPlatform, *members: str, former: str = "demo-0") -> None:
     """Run the upkeep with a record of these members."""
     platform.set_members(members, ())
-    known = Membership(1, members, frozenset({*members, former}))
+    known = ObservedMembership(1, members, frozenset({*members, former}))
     observed = Observed(membership=known, retained=tuple(platform.state.retained))
     for _, action in platform.upkeep(situation(Desired("demo", members), observed, ())):
         await action

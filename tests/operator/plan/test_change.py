@@ -20,8 +20,8 @@ from dwcp_operator.plan.observation import (
     EvidenceSeen,
     GenesisHeld,
     MemberObserved,
-    Membership,
     Observed,
+    ObservedMembership,
     Report,
     Rolling,
     Volume,
@@ -32,9 +32,9 @@ from dwcp_operator.plan.steps import (
     CreateVolume,
     InviteMember,
     OrderMembers,
+    PlanStep,
     RemoveMember,
     StartMember,
-    Step,
     WaitFor,
     WaitReason,
 )
@@ -85,7 +85,7 @@ class World:
             keys=True,
             genesis=genesis,
             members=tuple(self._member(name) for name in self.members),
-            membership=Membership(self.epoch, self.members, self.used),
+            membership=ObservedMembership(self.epoch, self.members, self.used),
             joining=tuple(self._learner(name) for name in self.joining),
             former=tuple(sorted(extra)),
         )
@@ -127,7 +127,7 @@ class World:
         wanted = wanted_change(self.desired(), self.observed())
         return replace(self, joining=() if wanted is None else wanted.joining)
 
-    def acted(self, step: Step) -> World:
+    def acted(self, step: PlanStep) -> World:
         match step:
             case CreateVolume(name):
                 assert name in self.joining, "only new members get new volumes"
@@ -377,7 +377,8 @@ def test_members_do_not_change_while_the_newest_record_is_unverified() -> None:
     world = World(7)
     assert world.observed().membership is not None
     remembered = replace(
-        world.observed(), membership=Membership(3, NAMES, frozenset(NAMES), is_current=False)
+        world.observed(),
+        membership=ObservedMembership(3, NAMES, frozenset(NAMES), is_current=False),
     )
     assert plan(world.desired(), remembered) == ()
 

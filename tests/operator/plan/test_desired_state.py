@@ -10,7 +10,7 @@ import pytest
 from dwcp_operator.plan.desired_state import RollReason, desired, roll_reason, rollout
 from dwcp_operator.plan.observation import GenesisHeld, MemberObserved, Observed, Volume
 from dwcp_operator.plan.planner import plan
-from dwcp_operator.plan.steps import ReportRollFailed, Step
+from dwcp_operator.plan.steps import PlanStep, ReportRollFailed
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster, UpgradeStatus
 from dwcp_operator.status.cluster_status import upgrade_status
 from dwcp_operator.status.conditions import situation
@@ -59,7 +59,7 @@ class Story:
         self.status: ClusterStatus | None = None
         self.upgrade: UpgradeStatus | None = None
 
-    def round(self, wanted: DWCPCluster, observed: Observed) -> tuple[Step, ...]:
+    def round(self, wanted: DWCPCluster, observed: Observed) -> tuple[PlanStep, ...]:
         target = rollout(wanted, self.status)
         want = desired(wanted, target, 0)
         steps = plan(want, observed)
@@ -82,7 +82,7 @@ def test_what_all_members_run_together_is_remembered_as_stable() -> None:
     assert story.upgrade.updated == 4
 
 
-def failed_story(**upgrade: Any) -> tuple[Story, tuple[Step, ...]]:
+def failed_story(**upgrade: Any) -> tuple[Story, tuple[PlanStep, ...]]:
     story, good, bad = Story(), revision_of(**GOOD), revision_of(**BAD)
     story.round(cluster(**GOOD), seen(*[good] * 4))
     wanted = cluster(**BAD, upgrade=upgrade)

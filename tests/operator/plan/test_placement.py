@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from dwcp.wire.quorum import down_max
-from dwcp_operator.plan.change import Change, wanted_change
+from dwcp_operator.plan.change import MembershipChange, wanted_change
 from dwcp_operator.plan.departures import STRANDED_MS, DepartureReason
 from dwcp_operator.plan.observation import (
     Cause,
@@ -19,10 +19,10 @@ from dwcp_operator.plan.observation import (
     Desired,
     GenesisHeld,
     MemberObserved,
-    Membership,
     Node,
     NodeState,
     Observed,
+    ObservedMembership,
     Rolling,
     Volume,
 )
@@ -59,12 +59,12 @@ class World:
         return Desired(cluster="demo", members=names, **self.wanted), Observed(
             genesis=GenesisHeld(b"g", {}, frozenset(), published=True),
             members=tuple(self.members),
-            membership=Membership(0, names, frozenset(self.used)),
+            membership=ObservedMembership(0, names, frozenset(self.used)),
             joining=tuple(self.joining),
             nodes=tuple(Node(name, name[0]) for name in self.nodes),
         )
 
-    def change(self) -> Change | None:
+    def change(self) -> MembershipChange | None:
         return wanted_change(*self.state())
 
     def settle(self, rng: Random) -> int:

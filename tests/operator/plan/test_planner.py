@@ -31,13 +31,13 @@ from dwcp_operator.plan.steps import (
     DeliverGenesis,
     DropBackup,
     EnsureKeys,
+    PlanStep,
     ReportForeignGenesis,
     ReportForeignVolume,
     ReportLostVolume,
     ReportStopped,
     ServeBackup,
     StartMember,
-    Step,
     WaitFor,
     WaitReason,
 )
@@ -125,7 +125,7 @@ class World:
             report=report_of(name) if ready else None,
         )
 
-    def act(self, step: Step) -> World:
+    def act(self, step: PlanStep) -> World:
         match step:
             case EnsureKeys():
                 return replace(self, keys=True)

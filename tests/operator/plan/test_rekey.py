@@ -10,13 +10,13 @@ from dwcp_operator.plan.observation import (
     Desired,
     GenesisHeld,
     MemberObserved,
-    Membership,
     Observed,
+    ObservedMembership,
     Rolling,
     Volume,
 )
 from dwcp_operator.plan.planner import plan
-from dwcp_operator.plan.steps import ChangeKey, Step, WaitFor, WaitReason
+from dwcp_operator.plan.steps import ChangeKey, PlanStep, WaitFor, WaitReason
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
@@ -38,7 +38,7 @@ class World:
             keys=True,
             genesis=HELD,
             members=tuple(self._member(name) for name in NAMES),
-            membership=Membership(self.epoch, NAMES, frozenset(NAMES), old_keys=self.old),
+            membership=ObservedMembership(self.epoch, NAMES, frozenset(NAMES), old_keys=self.old),
         )
 
     def _member(self, name: str) -> MemberObserved:
@@ -52,7 +52,7 @@ class World:
             name=name, volume=Volume.PRESENT, running=True, identity=b"k", report=report
         )
 
-    def steps(self) -> tuple[Step, ...]:
+    def steps(self) -> tuple[PlanStep, ...]:
         return plan(DESIRED, self.observed())
 
 

@@ -27,10 +27,10 @@ from dwcp_operator.plan.observation import (
 )
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.steps import (
+    PlanStep,
     ReportRollFailed,
     RollMember,
     StartMember,
-    Step,
     WaitFor,
     WaitReason,
 )
@@ -116,7 +116,7 @@ class World:
             stable_state="s",
         )
 
-    def act(self, step: Step) -> World:
+    def act(self, step: PlanStep) -> World:
         match step:
             case RollMember(name):
                 i = names(self.n).index(name)

@@ -18,8 +18,8 @@ from dwcp_operator.plan.observation import (
     Desired,
     GenesisHeld,
     MemberObserved,
-    Membership,
     Observed,
+    ObservedMembership,
     SiteRule,
     Volume,
 )
@@ -120,7 +120,7 @@ def test_no_site_is_evicted_while_another_member_is_down(talk: SitesConversation
 
 def test_reports_of_the_epoch_before_do_not_stop_a_former_member() -> None:
     """A liar can show the new record while the other sites' reports are seconds old."""
-    known = Membership(5, SITES, frozenset(SITES))
+    known = ObservedMembership(5, SITES, frozenset(SITES))
     old, new = (healthy_report(epoch=epoch, primary="ohio", settled=True) for epoch in (4, 5))
     assert not has_settled(known, {"ohio": old, "tokyo": old, "perth": new}, "Byzantine")
     assert has_settled(known, {"ohio": new, "tokyo": new, "perth": new}, "Byzantine")

@@ -29,6 +29,7 @@ from dwcp_operator.plan.steps import (
     EnsureKeys,
     GrowVolume,
     InviteMember,
+    PlanStep,
     ReportForeignVolume,
     ReportLostVolume,
     ReportRollFailed,
@@ -36,12 +37,11 @@ from dwcp_operator.plan.steps import (
     RollMember,
     ServeBackup,
     StartMember,
-    Step,
     StopMember,
     WaitFor,
     WaitReason,
 )
-from dwcp_operator.resource.cluster import ClusterStatus, Condition, ConditionType
+from dwcp_operator.resource.cluster import ClusterStatus, ConditionType, StatusCondition
 from dwcp_operator.status.cluster_status import cluster_status
 from dwcp_operator.status.conditions import Reason, conditions, situation, spread_level, summary
 from support.kube.reports import healthy_report
@@ -79,7 +79,7 @@ def observed(*reports: Report | None, begun: bool = True) -> Observed:
     )
 
 
-def verdicts(seen: Observed, *steps: Step) -> dict[str, tuple[str, str]]:
+def verdicts(seen: Observed, *steps: PlanStep) -> dict[str, tuple[str, str]]:
     computed = conditions(situation(DESIRED, seen, steps), 3, (), NOW)
     assert tuple(c.type for c in computed) == get_args(ConditionType)[:-3], (
         "all but SitesIndependent, Ready and Stalled"
@@ -307,7 +307,7 @@ def test_members_at_different_checkpoints_do_not_mismatch() -> None:
         (ReportStopped("demo-1", 78), "MemberStopped", "its log says"),
     ],
 )
-def test_degraded_says_what_to_do(step: Step, reason: str, help_: str) -> None:
+def test_degraded_says_what_to_do(step: PlanStep, reason: str, help_: str) -> None:
     seen = situation(DESIRED, observed(report(), None, report(), report()), (step,))
     by_type = {c.type: c for c in conditions(seen, 3, (), NOW)}
     assert (by_type["Degraded"].status, by_type["Degraded"].reason) == ("True", reason)
@@ -332,7 +332,7 @@ def test_transition_times_stay_while_the_status_stays() -> None:
     assert {c.last_transition_time for c in again} == {THEN}
     assert {c.observed_generation for c in again} == {4}
     down = situation(DESIRED, observed(report(), report(), None, None), ())
-    later: dict[str, Condition] = {c.type: c for c in conditions(down, 4, again, NOW)}
+    later: dict[str, StatusCondition] = {c.type: c for c in conditions(down, 4, again, NOW)}
     assert later["Available"].last_transition_time == NOW
     assert later["ByzantineFault"].last_transition_time == THEN
 
@@ -409,7 +409,7 @@ def test_a_rolling_update_is_progressing_and_a_failed_one_needs_attention() -> N
     assert failed["Available"][0] == "True"
 
 
-def verdicts_of(desired: Desired, seen: Observed, *steps: Step) -> dict[str, tuple[str, str]]:
+def verdicts_of(desired: Desired, seen: Observed, *steps: PlanStep) -> dict[str, tuple[str, str]]:
     computed = conditions(situation(desired, seen, steps), 3, (), NOW)
     return {c.type: (c.status, c.reason) for c in computed}
 
@@ -495,7 +495,7 @@ def test_the_summary_names_the_worst_thing(
 
 def test_a_cluster_that_failed_over_is_not_settled_until_its_mode_is_back() -> None:
     wanted = replace(DESIRED, mode=ModePolicy(first="Datacenter"))
-    computed: tuple[Condition, ...] = ()
+    computed: tuple[StatusCondition, ...] = ()
     for runs, progressing in (
         ("Internet", ("True", "SwitchingMode")),
         ("Datacenter", ("False", "Settled")),
@@ -519,7 +519,7 @@ def test_a_cluster_that_failed_over_is_not_settled_until_its_mode_is_back() -> N
         *((WaitFor(why, ("demo-1",)), why) for why in WaitReason if why != "Paused"),
     ],
 )
-def test_progress_shows_as_long_as_its_step_is_planned(step: Step, reason: str) -> None:
+def test_progress_shows_as_long_as_its_step_is_planned(step: PlanStep, reason: str) -> None:
     seen = observed(*[report()] * 4)
     during = conditions(situation(DESIRED, seen, (step,)), 3, (), THEN)
     after = conditions(situation(DESIRED, seen, ()), 3, during, NOW)

@@ -1,11 +1,11 @@
 from __future__ import annotations
 
-from dwcp_operator.resource.cluster import ClusterStatus, Condition
+from dwcp_operator.resource.cluster import ClusterStatus, StatusCondition
 from dwcp_operator.status.cluster_status import CONFIRMATIONS, QuorumLossFilter
 
 
 def status(verdict: str, reason: str) -> ClusterStatus:
-    available = Condition(
+    available = StatusCondition(
         type="Available",
         status=verdict,  # type: ignore[arg-type]
         reason=reason,

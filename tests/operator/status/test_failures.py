@@ -14,7 +14,7 @@ from dwcp_operator.plan.observation import (
     Report,
     Volume,
 )
-from dwcp_operator.resource.cluster import ClusterStatus, Condition, MemberStatus
+from dwcp_operator.resource.cluster import ClusterStatus, MemberStatus, StatusCondition
 from dwcp_operator.status.conditions import Situation, situation
 from dwcp_operator.status.failures import GRACE_S, FailureClock, failing_since, with_failing
 from support.kube.reports import healthy_report
@@ -45,7 +45,7 @@ def seen(*, down: int = 0, lags: bool = False, **changes: bool) -> Situation:
 
 
 def status(lost_since: str | None = None, **since: str) -> ClusterStatus:
-    available = Condition(
+    available = StatusCondition(
         type="Available",
         status="False" if lost_since else "True",
         reason="x",

@@ -23,7 +23,7 @@ from dwcp_operator.plan.observation import (
     RequestResult,
     Volume,
 )
-from dwcp_operator.plan.steps import ReportRollFailed, RollMember, Step, WaitFor, WaitReason
+from dwcp_operator.plan.steps import PlanStep, ReportRollFailed, RollMember, WaitFor, WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.status.cluster_status import cluster_status
 from dwcp_operator.status.conditions import situation
@@ -59,7 +59,7 @@ class Story:
     def see(
         self,
         *unusual: MemberObserved,
-        step: Step | None = None,
+        step: PlanStep | None = None,
         for_s: float = 1,
         begun: bool = True,
         failure: str = "",

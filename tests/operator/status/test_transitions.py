@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from dwcp_operator.resource.cluster import ClusterStatus, Condition, MemberStatus
+from dwcp_operator.resource.cluster import ClusterStatus, MemberStatus, StatusCondition
 from dwcp_operator.status.events import transitions
 
 
-def condition(kind: Any, status: Any) -> Condition:
-    return Condition(
+def condition(kind: Any, status: Any) -> StatusCondition:
+    return StatusCondition(
         type=kind,
         status=status,
         reason="R",

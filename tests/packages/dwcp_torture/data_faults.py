@@ -16,7 +16,7 @@ from typing import Final
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.wire.codes import Code
-from dwcp_operator.backups.attempt import Attempt, Policy
+from dwcp_operator.backups.attempt import Attempt, BackupPolicy
 from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.download import NotTakenError
 from dwcp_operator.backups.errors import BackupError
@@ -142,7 +142,7 @@ def _start_from_backup(layout: Layout, folder: Path) -> Layout:
     catalog = Catalog(open_storage(str(folder)), None)
     with TemporaryDirectory(dir=folder) as scratch:
         attempt = Attempt(layout.root, None, catalog, Path(scratch), "", lambda _warning: None)
-        row = attempt.run(Policy(0, None, 0), STEP_S_MAX, None, lambda _removed: None)
+        row = attempt.run(BackupPolicy(0, None, 0), STEP_S_MAX, None, lambda _removed: None)
     manifest = open_layout(layout.root)[2]
     source = BackupSource.model_validate({"file": row["file"], "genesisHash": row["genesis"]})
     spec = manifest.spec.model_copy(update={"bootstrap": Bootstrap(backup=source)})

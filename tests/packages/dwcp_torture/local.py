@@ -22,7 +22,7 @@ import psutil
 from dwcp.net.http import open_session
 from dwcp.net.member_client import MemberClient, ask_all
 from dwcp.wire.quorum import liars, quorum
-from dwcp_operator.cluster.changes import Replace, SetMode
+from dwcp_operator.cluster.changes import ReplaceMembers, SetMode
 from dwcp_operator.local import changes, control
 from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.layout import ClusterFile, Layout, open_layout, prepare
@@ -289,7 +289,7 @@ class LocalCluster:
         await self._replace(name, dice)
 
     async def _replace(self, name: str, _dice: Random) -> None:
-        layout, replacement = self._layout, Replace((name,))
+        layout, replacement = self._layout, ReplaceMembers((name,))
         async with _in_time(f"{name} was not replaced"):
             while name in changes.read(layout).members or find_members(layout, [name]):
                 # It is refused while the members elect a leader, and once the member has left.

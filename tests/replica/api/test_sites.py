@@ -28,10 +28,10 @@ from dwcp.wire.operations import RangeRequest
 from dwcp.wire.records import NO_ADMIN, AdminChange
 from dwcp.wire.signing import ZERO_HASH, Signer
 from dwcp.wire.sites import VALID_MS, Approval, Prefix, SiteMember, SitesOrder
-from dwcp_operator.backups.attempt import Attempt, Policy
+from dwcp_operator.backups.attempt import Attempt, BackupPolicy
 from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.download import Downloader, NotTakenError, make_permit
-from dwcp_operator.backups.storage import Directory
+from dwcp_operator.backups.storage import DirectoryStorage
 from dwcp_replica.api import backup, connect, connection_limit
 from dwcp_replica.net.tls import server_context
 from dwcp_runtime.wire.backup import Permit
@@ -181,9 +181,11 @@ async def test_a_backup_waits_for_no_other_site_once_it_has_the_documents(tmp_pa
         stack.push_async_callback(hostile.cleanup)
         tls = server_context(tokyo.data / "tls.crt", tokyo.data / "tls.key")
         await web.TCPSite(hostile, "127.0.0.1", tokyo.client_port, ssl_context=tls).start()
-        attempt = Attempt(tmp_path, permit, Catalog(Directory(tmp_path), None), tmp_path, "", print)
+        attempt = Attempt(
+            tmp_path, permit, Catalog(DirectoryStorage(tmp_path), None), tmp_path, "", print
+        )
         with suppress(NotTakenError):  # without tokyo, the newest entries may have no proof yet
-            await asyncio.to_thread(attempt.run, Policy(0, None, 0), timeout_s=0)
+            await asyncio.to_thread(attempt.run, BackupPolicy(0, None, 0), timeout_s=0)
     assert (tmp_path / "documents-test-paris-0").exists()
     assert had_documents == {False}
 

@@ -25,7 +25,7 @@ from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.objects.pod import PodSettings
-from dwcp_operator.kube.platform import KubePlatform, Settings
+from dwcp_operator.kube.platform import KubePlatform, KubeSettings
 from dwcp_operator.kube.writer import Writer
 from dwcp_runtime.wire.epochs import VoteSig
 from support.kube.apiserver import ApiServer
@@ -55,7 +55,7 @@ def platform_of(
         Events(api, "test"),
         http,
         OperatorMetrics(),
-        Settings(PodSettings(image)),
+        KubeSettings(PodSettings(image)),
         "shop",
         "demo",
     )

@@ -30,7 +30,7 @@ from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, ApiError, KubeApi
 from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.objects.names import CLUSTER_LABEL, Object
 from dwcp_operator.kube.objects.pod import PodSettings
-from dwcp_operator.kube.platform import KubePlatform, Settings
+from dwcp_operator.kube.platform import KubePlatform, KubeSettings
 from dwcp_operator.kube.snapshot import read_without_secrets
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.platform import MemberContact, StoredGenesis
@@ -67,7 +67,7 @@ class _ReadOnlyPlatform(KubePlatform):
 
     def __init__(self, api: KubeApi, http: aiohttp.ClientSession, raw: Object) -> None:
         where = raw["metadata"]["namespace"], raw["metadata"]["name"]
-        unused = OperatorMetrics(), Settings(PodSettings("", None))
+        unused = OperatorMetrics(), KubeSettings(PodSettings("", None))
         super().__init__(Writer(api, _never), Events(api, ""), http, *unused, *where)
         self._raw = raw
 

@@ -22,7 +22,7 @@ from dwcp_console.standalone import serve
 from dwcp_console.users import UserSession
 from dwcp_operator.kube.api import CLUSTER, KubeApi
 from dwcp_operator.kube.console.actions import refusals
-from dwcp_operator.kube.console.site import KubeSite, User, row_of
+from dwcp_operator.kube.console.site import KubeSite, KubeUser, row_of
 from dwcp_operator.kube.objects.names import Object
 
 
@@ -53,9 +53,9 @@ class PersonalSite(KubeSite):
             raise errors.Refused(Code.INVALID_ARGUMENT, f"this console shows only {self._cluster}")
         return await super()._resource(request)
 
-    def _user(self, request: web.Request) -> User:
+    def _user(self, request: web.Request) -> KubeUser:
         del request  # it has the secret path, or it would not have been routed here
-        return User("", self._api, math.inf)
+        return KubeUser("", self._api, math.inf)
 
 
 async def serve_personal(

@@ -55,7 +55,7 @@ _NAME: Final = "[a-z0-9-]{1,63}"
 
 
 @dataclass(frozen=True, slots=True)
-class User:
+class KubeUser:
     """A signed-in user. `api` has the user's credentials."""
 
     name: str
@@ -109,7 +109,7 @@ class KubeSite:
 
     def __init__(self, api: KubeApi) -> None:
         self._api = api
-        self._users: dict[str, User] = {}
+        self._users: dict[str, KubeUser] = {}
         self._watched: dict[str, _Watched] = {}
         self._backends: dict[tuple[bytes | None, ...], tuple[Backend, float]] = {}
         self.documents = OpenDocuments()
@@ -159,7 +159,7 @@ class KubeSite:
         if len(earlier) >= SESSIONS_PER_USER_MAX:
             del self._users[earlier[0]]
         key = secrets.token_urlsafe(32)
-        self._users[key] = User(name, api, time.monotonic() + SESSION_S)
+        self._users[key] = KubeUser(name, api, time.monotonic() + SESSION_S)
         return key
 
     def sign_out(self, request: web.Request) -> None:
@@ -223,7 +223,7 @@ class KubeSite:
         """The actions on a cluster. The API server checks the user's rights for each."""
         return KubeActions(*await self._resource(request))
 
-    def _user(self, request: web.Request) -> User:
+    def _user(self, request: web.Request) -> KubeUser:
         user = self._users.get(request.cookies.get(COOKIE, ""))
         if user is None or user.expires_s <= time.monotonic():
             raise errors.Refused(Code.UNAUTHENTICATED, "sign in first")

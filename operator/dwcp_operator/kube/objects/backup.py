@@ -55,7 +55,7 @@ _RESULT: Final = "/dev/termination-log"
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
+class BackupJob:
     """One attempt at a backup; `name` is its Pod's."""
 
     backup: DWCPBackup
@@ -80,13 +80,13 @@ class Attempt:
         }
 
 
-def permit(attempt: Attempt, signed: bytes) -> Object:
+def permit(attempt: BackupJob, signed: bytes) -> Object:
     """The admin's permit for one attempt, valid for 15 minutes."""
     data = {"permit": base64.b64encode(signed).decode()}
     return manifest("v1", "Secret", attempt.metadata(), type="Opaque", data=data)
 
 
-def backup_pod(attempt: Attempt, subject: Subject, settings: PodSettings) -> Object:
+def backup_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> Object:
     """The Pod that writes one backup, and describes it in its termination message."""
     spec = attempt.backup.spec
     client_secret = subject.client_secret(subject.cluster.spec.clients[0])

@@ -20,13 +20,13 @@ from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.kube.api import BACKUP, ApiError, KubeApi
 from dwcp_operator.kube.backup_reconciler import BackupReconciler
 from dwcp_operator.kube.events import Events
-from dwcp_operator.kube.placement import Nodes
+from dwcp_operator.kube.placement import NodeCache
 from dwcp_operator.kube.platform import KubePlatform, detected
 from dwcp_operator.kube.process.crd_check import warn_if_old
 from dwcp_operator.kube.process.elector import Elector, LeaseLostError
 from dwcp_operator.kube.process.loops import Loop, Loops, Name
-from dwcp_operator.kube.process.options import Options
-from dwcp_operator.kube.process.scope import RESOURCES, Scope, survey
+from dwcp_operator.kube.process.options import OperatorOptions
+from dwcp_operator.kube.process.scope import RESOURCES, WatchScope, survey
 from dwcp_operator.kube.writer import Writer
 from dwcp_runtime.http_server import HttpServer, runner_of
 
@@ -45,7 +45,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Health:
+class OperatorHealth:
     """The current health, with ages in seconds."""
 
     leads: bool
@@ -71,12 +71,12 @@ class Health:
 class Operator:
     """One operator process. It ends the process if it loses the Lease."""
 
-    def __init__(self, options: Options, api: KubeApi, scope: Scope) -> None:
+    def __init__(self, options: OperatorOptions, api: KubeApi, scope: WatchScope) -> None:
         self._options = options
         self._settings = options.settings
         self._api = api
         self._scope = scope
-        self._nodes = Nodes()
+        self._nodes = NodeCache()
         self._http = open_session()
         self._elector = Elector(api, options.lease_namespace, LEASE_NAME, options.identity)
         self._leads = asyncio.Event()
@@ -88,7 +88,7 @@ class Operator:
         self._server = HttpServer(runner_of(app, shutdown_s=0.5))
 
     @classmethod
-    async def start(cls, options: Options, scope: Scope | None) -> Self:
+    async def start(cls, options: OperatorOptions, scope: WatchScope | None) -> Self:
         """Start without waiting for the Lease. Raises OSError if the port is in use."""
         api = await KubeApi.connect()
         self = cls(options, api, scope or await survey(api))
@@ -168,9 +168,9 @@ class Operator:
 
     # --- health ----------------------------------------------------------------------------------
 
-    def health(self) -> Health:
+    def health(self) -> OperatorHealth:
         """The current health."""
-        return Health(
+        return OperatorHealth(
             leads=self._elector.held,
             age_s=self.loops.age_s(),
             contact_age_s=time.monotonic() - self._elector.contact_at,

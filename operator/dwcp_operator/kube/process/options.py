@@ -11,7 +11,7 @@ from typing import Any, Final, get_args
 from dwcp_operator.kube.api import IN_CLUSTER
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.objects.storage import AccessMode
-from dwcp_operator.kube.platform import Settings
+from dwcp_operator.kube.platform import KubeSettings
 from dwcp_runtime.addresses import join_address
 
 PULL_POLICIES: Final = ("Always", "IfNotPresent", "Never")
@@ -22,7 +22,7 @@ class OptionError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class OperatorOptions:
     """The options of the process. Empty `namespaces` means all namespaces."""
 
     identity: str
@@ -31,10 +31,10 @@ class Options:
     http_host: str
     http_port: int
     liveness_url: str
-    settings: Settings
+    settings: KubeSettings
 
 
-def from_environment() -> Options:
+def from_environment() -> OperatorOptions:
     """Read the variables `DWCP_*`. Raises OptionError."""
     api_host = os.environ.get(IN_CLUSTER)
     host = _text("DWCP_HTTP_HOST", "127.0.0.1" if api_host is None else "")
@@ -50,14 +50,14 @@ def from_environment() -> Options:
         allowed_template_fields=_allowed("DWCP_ALLOWED_TEMPLATE_FIELDS"),
     )
     access_mode = _choice("DWCP_VOLUME_ACCESS_MODE", get_args(AccessMode), "ReadWriteOnce")
-    return Options(
+    return OperatorOptions(
         identity=_text("DWCP_IDENTITY", f"{socket.gethostname()}_{os.getpid()}"),
         lease_namespace=lease_namespace,
         namespaces=_names("DWCP_NAMESPACES"),
         http_host=host,
         http_port=_port("DWCP_HTTP_PORT", 8080),
         liveness_url=f"http://{liveness}/healthz",
-        settings=Settings(pod, access_mode),
+        settings=KubeSettings(pod, access_mode),
     )
 
 

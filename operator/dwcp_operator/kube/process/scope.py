@@ -32,7 +32,7 @@ OWNED: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Scope:
+class WatchScope:
     """What cannot be watched. The namespace None stands for all namespaces."""
 
     is_known: bool = True
@@ -51,7 +51,7 @@ class Scope:
         return any(await asyncio.gather(*checks))
 
 
-async def survey(api: KubeApi, namespaces: Collection[str | None] = ()) -> Scope:
+async def survey(api: KubeApi, namespaces: Collection[str | None] = ()) -> WatchScope:
     """Ask the API server which kinds it serves, and whether we may watch them in `namespaces`."""
     try:
         missing = tuple([kind for kind in (*RESOURCES, *OPTIONAL) if not await api.serves(kind)])
@@ -62,5 +62,5 @@ async def survey(api: KubeApi, namespaces: Collection[str | None] = ()) -> Scope
             if not all(answers):
                 forbidden[where] = served[answers.index(False)]
     except ApiError:
-        return Scope(is_known=False)
-    return Scope(missing=missing, forbidden=forbidden)
+        return WatchScope(is_known=False)
+    return WatchScope(missing=missing, forbidden=forbidden)

@@ -8,7 +8,7 @@ import pytest
 
 from dwcp_operator.kube.objects.names import Subject
 from dwcp_operator.kube.objects.pod import SPEC_HASH, PodSettings, mounts_token, pod
-from dwcp_operator.kube.platform import Settings, detected
+from dwcp_operator.kube.platform import KubeSettings, detected
 from support.kube.apiserver import serving
 from support.kube.subjects import adopting, subject
 
@@ -185,7 +185,7 @@ async def test_only_openshift_chooses_the_ids_itself(is_openshift: bool) -> None
         if is_openshift:
             kinds = [{"kind": "SecurityContextConstraints"}]
             server.documents["/apis/security.openshift.io/v1"] = {"resources": kinds}
-        settings = await detected(api, Settings(SETTINGS))
+        settings = await detected(api, KubeSettings(SETTINGS))
     context = build(subject(), settings.pod)["spec"]["securityContext"]
     ids = set() if is_openshift else {"runAsUser", "runAsGroup", "fsGroup"}
     assert context.keys() == {"runAsNonRoot", "seccompProfile", *ids}

@@ -12,9 +12,9 @@ from dwcp_operator.kube.api import CLUSTER, ApiError
 from dwcp_operator.kube.process import loops as pace
 from dwcp_operator.kube.process import operator as process
 from dwcp_operator.kube.process.loops import IDLE_ROUNDS_PER_S, IDLE_S_MIN, Loops, Name
-from dwcp_operator.kube.process.operator import AGE_S_MAX, Health, Operator
+from dwcp_operator.kube.process.operator import AGE_S_MAX, Operator, OperatorHealth
 from dwcp_operator.kube.process.options import from_environment
-from dwcp_operator.kube.process.scope import Scope
+from dwcp_operator.kube.process.scope import WatchScope
 from support.kube.apiserver import serving
 from support.replica.wait import until
 
@@ -87,7 +87,7 @@ async def test_a_recreated_resource_waits_for_the_loop_of_the_deleted_one() -> N
 
 
 def is_alive(loops: Loops) -> bool:
-    return Health(leads=True, age_s=loops.age_s(), contact_age_s=0.0).problem() is None
+    return OperatorHealth(leads=True, age_s=loops.age_s(), contact_age_s=0.0).problem() is None
 
 
 async def test_health_fails_while_a_round_does_not_end() -> None:
@@ -149,7 +149,7 @@ async def test_a_loop_starts_again_after_a_404_until_kopf_has_seen_the_deletion(
 ) -> None:
     monkeypatch.setattr(process, "GONE_CHECK_S", 0)
     async with serving() as (_, api):
-        operator = Operator(from_environment(), api, Scope())
+        operator = Operator(from_environment(), api, WatchScope())
         operator._leads.set()
         three = b'dwcp_operator_reconcile_seconds_count{kind="full"} 3.0'
         await operator.reconcile(DEMO, lambda: three in operator.metrics.render())

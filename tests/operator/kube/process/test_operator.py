@@ -12,7 +12,7 @@ from dwcp_operator.kube.api import CLUSTER
 from dwcp_operator.kube.process.loops import Name
 from dwcp_operator.kube.process.operator import Operator
 from dwcp_operator.kube.process.options import from_environment
-from dwcp_operator.kube.process.scope import Scope
+from dwcp_operator.kube.process.scope import WatchScope
 from dwcp_operator.resource.sites import SLOTS
 from support.kube.apiserver import serving
 from support.kube.rounds import condition
@@ -43,7 +43,7 @@ async def test_a_crash_shows_in_the_status_and_warns_once() -> None:
     async with serving() as (server, api):
         # A real API server would refuse this status, which lacks the members' names.
         server.put("dwcpclusters", {**resource(), "status": {"membership": {"epoch": 1}}})
-        operator = Operator(from_environment(), api, Scope())
+        operator = Operator(from_environment(), api, WatchScope())
         await operator._elector.acquire()
         operator._leads.set()
         for _ in range(2):
@@ -61,7 +61,10 @@ async def test_sites_that_hang_do_not_use_up_the_connections_to_members() -> Non
     )
     async with silent, serving() as (_, api):
         url = f"http://127.0.0.1:{silent.sockets[0].getsockname()[1]}"
-        async with Operator(from_environment(), api, Scope())._http as http, asyncio.timeout(20):
+        async with (
+            Operator(from_environment(), api, WatchScope())._http as http,
+            asyncio.timeout(20),
+        ):
             probe = Probe(http, "silent", url, timeout_s=60)
             asking = [asyncio.create_task(probe.notice()) for _ in range(12 * SLOTS)]
             writers = [await accepted.get() for _ in asking]
