@@ -52,7 +52,7 @@ from dwcp_operator.kube.platform import KubePlatform, KubeSettings
 from dwcp_operator.kube.process.loops import Loops, Name
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.plan.observation import RequestResult
-from dwcp_replica.net.tls import temporary_context
+from dwcp_runtime.self_signed import temporary_context
 from support.kube.apiserver import ApiServer, now
 
 API_PORT = 7419

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import os
+import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Final
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
+
+from dwcp_runtime.certificates import TlsFiles
 
 _VALID: Final = timedelta(days=36525)
 """A hundred years. The certificate is pinned, so an expiry date would only cause an outage."""
@@ -67,3 +74,26 @@ def is_pair(key_pem: bytes, certificate_pem: bytes) -> bool:
     """True if the certificate belongs to the key. Raises ValueError if one of them is damaged."""
     certificate = x509.load_pem_x509_certificate(certificate_pem)
     return certificate.public_key() == load_key(key_pem).public_key()
+
+
+def temporary_context(name: str) -> ssl.SSLContext:
+    """For the client port of a member whose directory is refused: probes must reach it.
+
+    The ssl module reads only files, and the container's file system is read-only, so the key
+    goes through a pipe.
+    """
+    key = make_key_pem()
+    with _piped(make_certificate_pem(key, name)) as certificate_path, _piped(key) as key_path:
+        return TlsFiles(certificate_path, key_path).context()
+
+
+@contextmanager
+def _piped(data: bytes) -> Iterator[Path]:
+    """A path from which `data` can be read once. It must fit into a pipe's buffer."""
+    reading, writing = os.pipe()
+    try:
+        with os.fdopen(writing, "wb") as pipe:
+            pipe.write(data)
+        yield Path(f"/dev/fd/{reading}")
+    finally:
+        os.close(reading)

@@ -31,7 +31,7 @@ that neither must be computed at a start. Other replicas read the state through 
 read transaction. The file grows while a view is open, because its pages cannot be reused.
 
 Files: `live/` (LMDB), `header` (see above), `copy.tmp/` while defragmenting, and `damaged` if the
-next start must check all records (scrubber.py).
+next start must check all records (`Scrubber`).
 """
 
 from __future__ import annotations

@@ -39,7 +39,6 @@ from dwcp_replica.durable.faults import (
     RemovedMember,
 )
 from dwcp_replica.durable.retained_log import RetainedLog
-from dwcp_replica.net.tls import server_context, temporary_context
 from dwcp_replica.node import process_status, restore_backup
 from dwcp_replica.node.clients.admission import Admission
 from dwcp_replica.node.config import (
@@ -58,7 +57,8 @@ from dwcp_replica.node.startup import recover
 from dwcp_replica.node.supervisor import TaskSupervisor, leaves
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.records import View
-from dwcp_runtime.certificates import renewing_context
+from dwcp_runtime.certificates import TlsFiles, renewing_context
+from dwcp_runtime.self_signed import temporary_context
 from dwcp_runtime.waiting import wait_at_most
 from dwcp_runtime.wire.backup import ResultMarks
 from dwcp_runtime.wire.log import Entry
@@ -170,7 +170,7 @@ class ReplicaProcess:
             return renewing_context(files, self.metrics.tls)
         if directory is None:
             return temporary_context(self.config.name)
-        return server_context(directory.tls_certificate_path, directory.tls_key_path)
+        return TlsFiles(directory.tls_certificate_path, directory.tls_key_path).context()
 
     def _refuse(self, fault: DataFault) -> int | None:
         """Record why this process cannot run. Returns the exit code, or None to stay up."""

@@ -49,7 +49,6 @@ from dwcp_replica.consensus.epochs.directory import OUTSIDERS
 from dwcp_replica.durable.archive import Archive
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.proofs import ProofArchive
-from dwcp_replica.net.tls import server_context
 from dwcp_replica.node.clients.admission import Admission
 from dwcp_replica.node.config import Address
 from dwcp_replica.node.documents.document_thread import DocumentThread
@@ -71,6 +70,7 @@ from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.lease_voter import LeaseVoter
 from dwcp_replica.store.machine import load_machine
 from dwcp_replica.store.store import Outcome
+from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.waiting import monotonic_ms, wait_at_most
 from dwcp_runtime.wire.gossip import GossipMessage
 from dwcp_runtime.wire.peer import Forward, PeerMessage
@@ -239,7 +239,7 @@ class RunningReplica:
         """Listen for peers. Raises OSError when the address cannot be bound, and MachineError."""
         self._check_machine()
         directory = self._directory
-        context = server_context(directory.tls_certificate_path, directory.tls_key_path)
+        context = TlsFiles(directory.tls_certificate_path, directory.tls_key_path).context()
         await self.mesh.start(listen, context)
 
     def _check_machine(self) -> None:

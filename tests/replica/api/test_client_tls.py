@@ -24,8 +24,8 @@ from dwcp.wire.records import SignedGenesis
 from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_operator.admin.errors import NoAnswerError
 from dwcp_replica.__main__ import main
-from dwcp_replica.net.tls import temporary_context
 from dwcp_replica.node.config import EXIT_REFUSED
+from dwcp_runtime.self_signed import temporary_context
 from support.replica.authority import Authority
 from support.replica.harness import Tasks
 from support.replica.wait import until

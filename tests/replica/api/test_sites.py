@@ -33,7 +33,7 @@ from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.download import Downloader, NotTakenError, make_permit
 from dwcp_operator.backups.storage import DirectoryStorage
 from dwcp_replica.api import backup, connect, connection_limit
-from dwcp_replica.net.tls import server_context
+from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.wire.backup import Permit
 from support.backups.ledger import audited
 from support.client.members import signer
@@ -179,7 +179,7 @@ async def test_a_backup_waits_for_no_other_site_once_it_has_the_documents(tmp_pa
         hostile = web.ServerRunner(web.Server(answer))
         await hostile.setup()
         stack.push_async_callback(hostile.cleanup)
-        tls = server_context(tokyo.data / "tls.crt", tokyo.data / "tls.key")
+        tls = TlsFiles(tokyo.data / "tls.crt", tokyo.data / "tls.key").context()
         await web.TCPSite(hostile, "127.0.0.1", tokyo.client_port, ssl_context=tls).start()
         attempt = Attempt(
             tmp_path, permit, Catalog(DirectoryStorage(tmp_path), None), tmp_path, "", print

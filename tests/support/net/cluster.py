@@ -18,7 +18,7 @@ from dwcp_replica.net.hello import (
 )
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.net.server import PeerServer
-from dwcp_replica.net.tls import server_context
+from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.self_signed import (
     certificate_fingerprint,
     make_certificate_pem,
@@ -116,7 +116,7 @@ class Listener:
         self.received.append((sender, message))
 
     async def __aenter__(self) -> Self:
-        context = server_context(self._keys.certificate, self._keys.key)
+        context = TlsFiles(self._keys.certificate, self._keys.key).context()
         await self.server.start("127.0.0.1", self._port, context)
         return self
 
