@@ -74,4 +74,4 @@ def test_the_writes_of_a_request_reach_the_records_together(
     ]
     log.run(*creations, PutRequest(b"0"), PutRequest(b"0", lease=7), PutRequest(b"1"))
     assert log.store.revision == 13
-    assert counts == [11], "ten keys, and one block of events"
+    assert counts == [13], "ten keys, one block of events, and two of the audit trail"
