@@ -36,6 +36,7 @@ from dwcp.wire.shared_replies import SALT_BYTES, sign_together
 from dwcp.wire.watch import LAST, Page, WatchEvent, encode_events, page_signing_bytes
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.log import Batch
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.client.members import OK, Members, results
 
 replace = msgspec.structs.replace
@@ -185,7 +186,7 @@ def receipts(history: History) -> Count:
 
 
 def in_the_store(history: History, operation: FrontierVote | NetworkReport) -> Count:
-    store = Store(history.genesis)
+    store = Store(history.genesis, records=MemoryRecords())
     frontiers = store.key_store.frontiers
     frontiers.create("notes", b"", 1)
 

@@ -62,7 +62,7 @@ from dwcp_replica.store.machine import Embedded, Results
 from dwcp_replica.store.member_operations import MemberOperations, check_member
 from dwcp_replica.store.meter import WRITE_UNITS
 from dwcp_replica.store.modes import ModeTable
-from dwcp_replica.store.records import MemoryRecords, StateRecords, Target
+from dwcp_replica.store.records import StateRecords, Target
 from dwcp_replica.store.refusals import (
     Refusal,
     answer_dropped,
@@ -140,7 +140,8 @@ class Store:
         self,
         genesis: EpochRecord,
         limits: StoreLimits | None = None,
-        records: StateRecords | None = None,
+        *,
+        records: StateRecords,
         results: Results | None = None,
     ) -> None:
         self._limits = limits or StoreLimits()
@@ -169,7 +170,7 @@ class Store:
         self._known_failures: dict[int, int] = {}
         self.in_entry = False
         """True while entry `applied_index` is being executed."""
-        self.storage: StateRecords = MemoryRecords() if records is None else records
+        self.storage = records
         self.machine, self._results = Embedded(self.storage), results or Results()
         self._load()
 

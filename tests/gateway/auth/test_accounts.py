@@ -27,6 +27,7 @@ from dwcp_cli.group import dwcp as command
 from dwcp_gateway.auth import account_store
 from dwcp_gateway.auth.accounts import Accounts, User
 from dwcp_replica.store.store import Store
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.client.members import signer
 from support.gateway.guarded import cluster
 from support.gateway.json_api import b64
@@ -173,7 +174,7 @@ async def test_members_that_are_behind_cannot_keep_old_users_valid(
     """Serializable reads get an old state, as from a liar and a member that is cut off."""
     async with cluster(tmp_path) as members:
         one, other = await members.gateway(), await members.gateway()
-        old = Store(members.loopback.members.genesis)
+        old = Store(members.loopback.members.genesis, records=MemoryRecords())
         await other.ok("kv/put", key=KEY)
         read = Store.read
         monkeypatch.setattr(

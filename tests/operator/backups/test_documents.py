@@ -46,6 +46,7 @@ from dwcp_runtime.wire.backup import (
     parts_of,
 )
 from dwcp_runtime.wire.log import Batch, batch_digest
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.client.members import Members
 
 KEYS = Members()
@@ -68,7 +69,7 @@ def copy(text: str, name: str = "notes", compacted: int = 0) -> Document:
 
 def state(agreed: str = "", stamp_ms: int = 1) -> list[BackupPart]:
     """A certified state in which the frontier of "notes" is after these letters."""
-    store, batch = Store(KEYS.genesis), Batch(stamp_ms, ())
+    store, batch = Store(KEYS.genesis, records=MemoryRecords()), Batch(stamp_ms, ())
     store.apply(1, batch)
     for name in INCARNATIONS:
         store.key_store.frontiers.create(name, b"", len(INCARNATIONS))

@@ -32,6 +32,7 @@ from dwcp_runtime.wire.backup import (
     framed,
 )
 from dwcp_runtime.wire.log import Batch, batch_digest
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.client.watching import Watching
 from support.replica.harness import Tasks
 from support.replica.membership import catch_up, reach
@@ -62,7 +63,7 @@ class Forgery:
 
     def parts(self, stamp_ms: int, *records: CertifiedRecord) -> list[BackupPart]:
         """A backup whose state has this agreed time."""
-        keys, store = self.keys, Store(self.keys.genesis)
+        keys, store = self.keys, Store(self.keys.genesis, records=MemoryRecords())
         store.apply(1, Batch(stamp_ms, (), None, stamp_ms))
         signed = vote_signing_bytes(keys.scope, "checkpoint", self.header, store.digest())
         votes = tuple(VoteSig(n, keys.signers[n].sign(signed)) for n in range(3))

@@ -17,7 +17,6 @@ from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.backup.state import Importer
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.layout import TRAIL, after
-from dwcp_replica.store.records import MemoryRecords
 from dwcp_runtime.wire.backup import (
     BackupDamagedError,
     BackupEnd,
@@ -28,6 +27,7 @@ from dwcp_runtime.wire.backup import (
     framed,
     parts_of,
 )
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.replica.backups import from_backup, imported, keys, permit, take, write
 from support.replica.harness import Tasks
 

@@ -7,7 +7,7 @@ from dwcp.wire.documents.operations import Discard, Make, Remove
 from dwcp.wire.documents.strategies import DocumentSettings, StrategiesSetRequest
 from dwcp_replica.documents.quotas import Quotas
 from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_replica.store.records import MemoryRecords
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.client.documents import write
 from support.crdt.costly import operation
 from support.crdt.people import document, rules, signers

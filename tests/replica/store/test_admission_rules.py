@@ -12,6 +12,7 @@ from dwcp_replica.consensus.log.request_pool import PENDING_MAX, RequestPool
 from dwcp_replica.store.admission_rules import SPARE_PLACES, AdmissionRules, Verdict
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Store
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.driver import GENESIS
 
 KEYS = [bytes([100 + number]) * 32 for number in range(9)]
@@ -20,7 +21,10 @@ KEYS = [bytes([100 + number]) * 32 for number in range(9)]
 def fill(pool: RequestPool, key: bytes, operation: Operation) -> int:
     """Send requests until the member is busy. Returns how many it took."""
     clients = tuple(ClientIdentity(f"c{key[0]}", key) for key in KEYS)
-    rules = AdmissionRules(Store(msgspec.structs.replace(GENESIS, clients=clients)), pool.has_room)
+    rules = AdmissionRules(
+        Store(msgspec.structs.replace(GENESIS, clients=clients), records=MemoryRecords()),
+        pool.has_room,
+    )
     for count in range(PENDING_MAX):
         body = EnvelopeBody(1, count + 1, 0, (operation,))
         envelope = Envelope(key, msgspec.msgpack.encode(body), bytes(64))
@@ -45,13 +49,15 @@ def test_a_client_whose_writes_are_refused_can_still_renew_leases() -> None:
 def test_a_members_request_is_not_taken_from_a_client_connection() -> None:
     body = msgspec.msgpack.encode(EnvelopeBody(0, 0, 0, (NetworkReport(1),)))
     report = Envelope(GENESIS.members[0].identity, body, bytes(64))
-    refusal = AdmissionRules(Store(GENESIS), RequestPool().has_room).check(report, is_client=False)
+    refusal = AdmissionRules(Store(GENESIS, records=MemoryRecords()), RequestPool().has_room).check(
+        report, is_client=False
+    )
     assert isinstance(refusal, Refusal)
     assert "key of a member" in refusal.failure.message
 
 
 def test_copies_of_a_request_reach_the_engine_once_a_second_but_one_is_timed() -> None:
-    rules = AdmissionRules(Store(GENESIS), RequestPool().has_room)
+    rules = AdmissionRules(Store(GENESIS, records=MemoryRecords()), RequestPool().has_room)
     body = EnvelopeBody(1, 1, 0, (PutRequest(b"k"),))
     envelope = Envelope(GENESIS.clients[0].key, msgspec.msgpack.encode(body), bytes(64))
     copies = [(0.0, False), (0.1, False), (0.2, True), (0.3, True), (1.5, True)]

@@ -40,9 +40,9 @@ from dwcp_replica.store.kv import ranges
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.tables import KeyLimits
 from dwcp_replica.store.kv.watch_events import read_page, trimmed
-from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.store import Store, StoreLimits
 from dwcp_runtime.wire.log import Batch
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.consensus.conversation import Conversation
 from support.store.driver import ALICE, BOB, GENESIS, Driver, results_of
 from support.store.driver import envelope as signed
@@ -59,7 +59,7 @@ def test_an_envelope_of_reads_does_not_stop_the_cluster() -> None:
     loop at once for 100 s (measured: 25 ms per read). There would be no heartbeats or votes, and
     each primary in turn would look dead. The answer is small, so answer_bytes does not help."""
     talk = Conversation()
-    store = Store(talk.genesis)
+    store = Store(talk.genesis, records=MemoryRecords())
     key = talk.client.public_key
 
     def envelope(session: int, sequence: int, operations: tuple[Operation, ...]) -> Envelope:
@@ -345,7 +345,9 @@ def test_a_client_cannot_fill_every_entry_with_expensive_work() -> None:
     for at in range(20):
         kinds.append(type(results_of(driver.one(signed(mine, 1 + at, scan)))[0]))
         driver.store.commit()
-        driver.store = Store(GENESIS, limits, driver.store.storage)  # a restart forgives nothing
+        driver.store = Store(
+            GENESIS, limits, records=driver.store.storage
+        )  # a restart forgives nothing
     assert set(kinds) == {RangeResponse, Deferred}
     assert 2 <= kinds.count(RangeResponse) <= 6
 

@@ -17,7 +17,7 @@ from dwcp_replica.consensus.state_ranges import (
     record_hash,
     record_size,
 )
-from dwcp_replica.store.records import MemoryRecords
+from dwcp_sim.world.memory_records import MemoryRecords
 
 
 def key_of(number: int) -> bytes:

@@ -40,7 +40,7 @@ from dwcp.wire.operations import (
 from dwcp.wire.watch import LAST, Pull, WatchEvent, watched
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.watch_events import read_page
-from dwcp_replica.store.records import MemoryRecords
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.lease_clock import pass_time
 
 UNLIMITED = 2**62

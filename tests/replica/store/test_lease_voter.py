@@ -29,6 +29,7 @@ from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.clients.leases import IDS, TTL_S, VOTE_CENSOR
 from dwcp_sim.run import Simulation
 from dwcp_sim.world import limits
+from dwcp_sim.world.memory_records import MemoryRecords
 from dwcp_sim.world.network import Link, Machine
 from support.store.driver import ALICE, BOB, GENESIS, NOW_MS
 
@@ -45,7 +46,7 @@ class Alone:
         member = structs.replace(GENESIS.members[0], identity=self.signer.public_key)
         genesis = structs.replace(GENESIS, members=(member,), trust="Crash", protocol="raft")
         core = Replica(genesis=genesis, me=0, signer=self.signer, verifier=Ed25519Verifier())
-        self.store = Store(genesis)
+        self.store = Store(genesis, records=MemoryRecords())
         self.keys = self.store.key_store
         self.voter = LeaseVoter(genesis.hash(), core, self.store)
         self.votes: list[Envelope] = []

@@ -19,8 +19,8 @@ from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.machine import load_machine
-from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.store import Store
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.driver import GENESIS
 from support.store.failing import Log
 from support.store.machines import BANK_1, BANK_2, TALLY, Bank, with_machine
@@ -167,7 +167,7 @@ CHANGES = {
 def test_a_replay_with_changed_code_shows_no_result(change: str, tmp_path: Path) -> None:
     log = Log(BANK_1, ResultsFile(tmp_path))
     log.apply(first := log.signed(Command(b"1")), log.signed(Command(b"2")))
-    store = Store(GENESIS, results=reopened(tmp_path))
+    store = Store(GENESIS, records=MemoryRecords(), results=reopened(tmp_path))
     store.enter(log.store.record)
     store.apply(1, log.batches[0])
     with pytest.MonkeyPatch.context() as code:

@@ -23,10 +23,10 @@ from dwcp_operator.resource.manifest import load_manifest
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.store import failures
 from dwcp_replica.store.modes import HAND_OVER_GAP_MS_MIN, REPORTS_LIVE, WantedLeader
-from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.log import Batch
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.driver import ALICE, BOB, NOW_MS
 from support.store.member_log import AUTO, GBPS, MemberLog, genesis_of, unsigned_envelope
 
@@ -216,7 +216,7 @@ def test_the_mode_and_the_reports_survive_a_restart() -> None:
 
 
 def test_a_cluster_that_never_reports_has_no_record_of_modes() -> None:
-    store = Store(genesis_of(4, AUTO))
+    store = Store(genesis_of(4, AUTO), records=MemoryRecords())
     store.apply(1, Batch(NOW_MS, ()))
     assert not [key for key, _ in store.records() if key.startswith(b"\x05")]
 

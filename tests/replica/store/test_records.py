@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store.layout import EVENT
-from dwcp_replica.store.records import MemoryRecords, StateRecords
+from dwcp_replica.store.records import StateRecords
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.durable.states import read
 
 Make = Callable[[], StateRecords]

@@ -106,7 +106,7 @@ def stored(driver: Driver) -> list[int]:
 
 def restart(driver: Driver, limits: StoreLimits) -> None:
     driver.store.commit()
-    driver.store = Store(GENESIS, limits, driver.store.storage)
+    driver.store = Store(GENESIS, limits, records=driver.store.storage)
 
 
 TWO_SESSIONS = StoreLimits(sessions=SessionLimits(per_client=2))

@@ -23,10 +23,10 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store import layout
 from dwcp_replica.store.limits import StoreLimits
-from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.log import Batch
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.driver import (
     ALICE,
     BOB,
@@ -157,7 +157,7 @@ def test_incremental_digest_equals_from_scratch_and_replay(
 
     This also holds for a store that was restarted between any two envelopes.
     """
-    driver, replay = Driver(), Store(GENESIS)
+    driver, replay = Driver(), Store(GENESIS, records=MemoryRecords())
     kept = MemoryRecords()
     for event in events:
         match event:
@@ -269,7 +269,7 @@ def test_an_operation_gets_its_full_budget_or_is_deferred_with_all_later_ones() 
 
 
 def test_entries_apply_in_order_only() -> None:
-    store = Store(GENESIS)
+    store = Store(GENESIS, records=MemoryRecords())
     store.apply(1, Batch(1, ()))
     with pytest.raises(AssertionError, match="entry 3 after 1"):
         store.apply(3, Batch(1, ()))

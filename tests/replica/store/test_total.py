@@ -35,9 +35,9 @@ from dwcp_replica.store.failed_steps import PAUSE_MS, OverruledError
 from dwcp_replica.store.kv import ranges
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.modes import ModeTable
-from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Store
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.driver import ALICE, BOB, GENESIS, NOW_MS, open_envelope, results_of
 from support.store.failing import Log, fail_to_put, of_member
 from support.store.machines import TALLY

@@ -10,8 +10,8 @@ import pytest
 
 from dwcp.wire.operations import Compare, PutRequest, RangeRequest, TxnRequest
 from dwcp_replica.store.layout import EVENT, HISTORY, LEASE, LIVE, record_bytes
-from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.undo import UndoRecords
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.failing import Log
 
 BLOCKS = (EVENT + b"a", EVENT + b"b")

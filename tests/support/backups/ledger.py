@@ -27,6 +27,7 @@ from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.backup import FORMAT, BackupEpochs, BackupHead, BackupPart, framed
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest
 from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_sim.world.memory_records import MemoryRecords
 from dwcp_sim.world.process import reraise
 from support.client.members import Members, signer
 
@@ -58,7 +59,7 @@ class Ledger:
         self.record, self.hash = members.genesis, members.genesis.hash()
         self.certified: list[CertifiedRecord] = []
         self.entries: list[Entry] = []
-        self.store = Store(self.record)
+        self.store = Store(self.record, records=MemoryRecords())
         self.store.on_error(reraise)
         self._sequences = {"ann": 0, "bob": 0}
         for name in self._sequences:

@@ -31,6 +31,7 @@ from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_runtime.wire.log import Batch
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.client.members import Members, server_tls
 from support.replica.ports import free_port
 
@@ -45,7 +46,7 @@ class LoopbackMember:
         self.verifier = cluster.members.verifier
         self.replies = ReplyRoutes()
         self.replies.note_time(cluster.stamp_ms)
-        self.store = Store(self.genesis)
+        self.store = Store(self.genesis, records=MemoryRecords())
         self.deaf = False
         self.is_led = True
         self.loses = 0
@@ -217,7 +218,7 @@ class Loopback:
         certificates = tuple(node.certificate for node in self.nodes)
         self.members = replace(self.members, urls=urls, certificates=certificates)
         for node in self.nodes:
-            node.be(Store(self.members.genesis))
+            node.be(Store(self.members.genesis, records=MemoryRecords()))
             node.work()
         return self
 

@@ -35,6 +35,7 @@ from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_runtime.wire.log import Batch
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.client.members import Members, results
 
 _T = TypeVar("_T")
@@ -77,7 +78,9 @@ class World:
         self.now_ms = 1000
         self.log: list[Batch] = []
         self.ordered: set[bytes] = set()
-        self.stores = [Store(self.members.genesis, store_limits) for _ in range(n)]
+        self.stores = [
+            Store(self.members.genesis, store_limits, records=MemoryRecords()) for _ in range(n)
+        ]
         self.store_limits = store_limits
         self.outcomes: dict[int, TicketOutcome] = {}
         self.truth: dict[bytes, Outcome] = {}
@@ -170,7 +173,7 @@ class World:
 
     def read_all(self) -> dict[bytes, KeyValue]:
         """Execute the whole log, then read all keys in a separate session."""
-        reader = Store(self.members.genesis, self.store_limits)
+        reader = Store(self.members.genesis, self.store_limits, records=MemoryRecords())
         for index, batch in enumerate(self.log, start=1):
             reader.apply(index, batch)
         stamp_ms, key = reader.stamp_ms, self.members.client

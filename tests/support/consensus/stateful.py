@@ -20,10 +20,10 @@ from dwcp_replica.consensus.effects import (
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.restore import OwnState
 from dwcp_replica.store.checkpoint_store import CheckpointStore
-from dwcp_replica.store.records import MemoryRecords, MemoryView
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.log import Entry, decode_batch
 from dwcp_runtime.wire.peer import PeerMessage
+from dwcp_sim.world.memory_records import MemoryRecords, MemoryView
 from support.consensus.conversation import Conversation
 
 

@@ -13,8 +13,8 @@ from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.operations import RangeRequest, RangeResponse
 from dwcp.wire.records import Origin, SignedGenesis
 from dwcp_replica.store.backup.state import Importer
-from dwcp_replica.store.records import MemoryRecords
 from dwcp_runtime.wire.backup import Permit, parts_of
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.replica.harness import Place, RawClient, Tasks
 
 

@@ -36,6 +36,7 @@ from dwcp_replica.store.kv.watch_events import read_page
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_runtime.wire.log import Batch
+from dwcp_sim.world.memory_records import MemoryRecords
 from dwcp_sim.world.process import reraise
 from support.store.driver import GENESIS, NOW_MS
 
@@ -213,7 +214,7 @@ class _Comparison:
         self._limits = StoreLimits(
             envelope_budget=dice.pick(400, 70_000), entry_budget=dice.pick(900, 200_000)
         )
-        self._calm = _Copy(Store(self._genesis, self._limits))
+        self._calm = _Copy(Store(self._genesis, self._limits, records=MemoryRecords()))
         self._workload = _Workload(dice, self._calm.store)
         self._log: list[tuple[EpochRecord, Batch, _Result]] = []
         self._start()
@@ -253,7 +254,7 @@ class _Comparison:
 
     def _start(self) -> None:
         self._directory = StateDirectory.open(self._path, 2**28)
-        self._disturbed = _Copy(Store(self._genesis, self._limits, self._directory.records))
+        self._disturbed = _Copy(Store(self._genesis, self._limits, records=self._directory.records))
 
     def _restart(self) -> None:
         self._dice.pick(self._directory.close, self.close)()  # stopped, or killed

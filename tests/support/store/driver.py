@@ -11,6 +11,7 @@ from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Settings, sta
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_runtime.wire.log import Batch
+from dwcp_sim.world.memory_records import MemoryRecords
 from dwcp_sim.world.process import reraise
 
 ALICE = Ed25519Signer(b"a" * 32)
@@ -73,7 +74,7 @@ def envelope(
 
 class Driver:
     def __init__(self, limits: StoreLimits | None = None, genesis: EpochRecord = GENESIS) -> None:
-        self.store = Store(genesis, limits)
+        self.store = Store(genesis, limits, records=MemoryRecords())
         self.store.on_error(reraise)
         self.stamp_ms = NOW_MS
         self._nonce = 0

@@ -14,9 +14,9 @@ from dwcp.wire.operations import (
     Operation,
 )
 from dwcp_replica.store.kv.mvcc import Mvcc
-from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_runtime.wire.log import Batch, Entry
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.driver import GENESIS, NOW_MS, envelope, open_envelope, results_of
 from support.store.machines import with_machine
 
@@ -80,7 +80,7 @@ class Log:
             self.apply(of_member(member, report))
 
     def replayed(self, results: Any = None, *, looks_ahead: bool = True) -> Store:
-        store = Store(GENESIS, results=results)
+        store = Store(GENESIS, records=MemoryRecords(), results=results)
         store.enter(self.store.record)
         for index, batch in enumerate(self.batches if looks_ahead else (), 1):
             header = Header(0, 0, index, bytes(32), bytes(32), bytes(64))

@@ -25,7 +25,7 @@ from dwcp_replica.store.kv import operations
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.tables import KeyLimits
 from dwcp_replica.store.meter import Meter
-from dwcp_replica.store.records import MemoryRecords
+from dwcp_sim.world.memory_records import MemoryRecords
 
 UNLIMITED = 2**62
 START_MS = 1_000_000

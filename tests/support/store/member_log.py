@@ -16,6 +16,7 @@ from dwcp.wire.records import EpochRecord, Member, ModePolicy, Settings
 from dwcp.wire.reports import NetworkReport
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.log import Batch
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.driver import ALICE, BOB, GENESIS, NOW_MS
 
 AUTO = ModePolicy(detect=True, rtt_low_us=10_000, rtt_high_us=50_000, rate_bps=10**9)
@@ -34,7 +35,7 @@ class MemberLog:
 
     def __init__(self, n: int = 4, policy: ModePolicy = AUTO) -> None:
         self.genesis = genesis_of(n, policy)
-        self.store = Store(self.genesis)
+        self.store = Store(self.genesis, records=MemoryRecords())
         self.now_ms = NOW_MS
         self._session = 0
         self._sequence = 0

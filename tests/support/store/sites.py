@@ -14,8 +14,8 @@ from dwcp.wire.records import ClientIdentity, EpochRecord
 from dwcp.wire.signing import ZERO_HASH, digest
 from dwcp.wire.sites import Policy, Prefix, Site, SiteClient, SiteList, Sites
 from dwcp_replica.store.limits import StoreLimits
-from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.store import Store
+from dwcp_sim.world.memory_records import MemoryRecords
 from dwcp_sim.world.process import reraise
 from support.store.driver import GENESIS, Driver, results_of
 from support.store.failing import Flaky
@@ -64,7 +64,7 @@ class SitesStore(Driver):
         super().__init__()
         self.genesis = replace(GENESIS, clients=(ClientIdentity("paris", key_of("paris")),))
         self.records = Flaky()
-        self.store = Store(self.genesis, limits, self.records)
+        self.store = Store(self.genesis, limits, records=self.records)
         self._machine = machine
         self.store.enter(with_machine(self.genesis, machine))
         self.store.on_error(reraise)

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from dwcp.wire.records import Settings
 from dwcp_replica.store.kv.quota import Quota
 from dwcp_replica.store.store import Store
+from dwcp_sim.world.memory_records import MemoryRecords
 from dwcp_sim.world.process import reraise
 from support.store.driver import GENESIS, Driver, envelope, results_of
 
@@ -19,7 +20,7 @@ class SmallStore(Driver):
     def __init__(self, **settings: Any) -> None:
         super().__init__()
         self.genesis = replace(GENESIS, encoded_settings=Settings(**settings).encoded())
-        self.store = Store(self.genesis)
+        self.store = Store(self.genesis, records=MemoryRecords())
         self.store.on_error(reraise)
         self._session, self._sequence = self.open(), 0
 

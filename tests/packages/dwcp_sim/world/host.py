@@ -67,7 +67,6 @@ from dwcp_replica.net.throttle import Throttle
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.lease_voter import POLL_MS, LeaseVoter
-from dwcp_replica.store.records import MemoryRecords, MemoryView
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_runtime.wire.log import Entry, decode_batch
@@ -79,6 +78,7 @@ from dwcp_sim.world.connection import Connection
 from dwcp_sim.world.crypto import member_of
 from dwcp_sim.world.disk import Disk
 from dwcp_sim.world.liar import Liar
+from dwcp_sim.world.memory_records import MemoryRecords, MemoryView
 from dwcp_sim.world.network import Machine, World
 from dwcp_sim.world.observer import Observer
 from dwcp_sim.world.process import Process, reraise
@@ -193,7 +193,7 @@ class Host:
         self.up = True
         self.incarnation += 1
         self.records = MemoryRecords(self.committed)
-        self.store = Store(self.genesis, limits.STORE, self.records)
+        self.store = Store(self.genesis, limits.STORE, records=self.records)
         self.store.on_error(reraise)  # in a simulation, a bug in the store is a finding
         self.checkpoints = CheckpointStore(self.store)
         self._admission = AdmissionRules(self.store, lambda *asked: self.core.has_room(*asked))  # noqa: PLW0108

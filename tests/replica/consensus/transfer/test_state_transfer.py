@@ -20,7 +20,6 @@ from dwcp_replica.consensus.effects import (
 )
 from dwcp_replica.consensus.state_ranges import listing_of
 from dwcp_replica.consensus.transfer import state_transfer
-from dwcp_replica.store.records import MemoryRecords
 from dwcp_runtime.wire.peer import Entries, PeerMessage
 from dwcp_runtime.wire.state import (
     FetchState,
@@ -30,6 +29,7 @@ from dwcp_runtime.wire.state import (
     StatePage,
     WantedRange,
 )
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.consensus.stateful import Stateful, left_behind
 
 Change = Callable[[PeerMessage], PeerMessage]

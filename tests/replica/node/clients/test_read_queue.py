@@ -17,6 +17,7 @@ from dwcp_replica.node.clients.read_queue import (
 )
 from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.replica.wait import until
 from support.store.driver import GENESIS
 
@@ -32,7 +33,7 @@ async def test_clients_take_turns_and_reading_yields_to_the_event_loop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(read_queue, "SLICE_S_MAX", 0.0)
-    queue = ReadQueue(Store(GENESIS))
+    queue = ReadQueue(Store(GENESIS, records=MemoryRecords()))
     served: list[bytes] = []
     turns = 0
 
@@ -62,7 +63,7 @@ async def test_clients_take_turns_and_reading_yields_to_the_event_loop(
 async def test_keys_are_counted_before_a_request_needs_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_queue, "SLICE_S_MAX", 0.0)
     monkeypatch.setattr(read_queue, "INDEX_PAUSE_S", 0.001)
-    store = Store(GENESIS)
+    store = Store(GENESIS, records=MemoryRecords())
     for number in range(500):
         store.key_store.execute(PutRequest(b"%d" % number), 0)
     task = asyncio.create_task(ReadQueue(store).refresh_index())
@@ -73,7 +74,7 @@ async def test_keys_are_counted_before_a_request_needs_it(monkeypatch: pytest.Mo
 
 
 async def test_waiting_queries_are_limited_for_each_client_and_in_total() -> None:
-    queue = ReadQueue(Store(GENESIS))
+    queue = ReadQueue(Store(GENESIS, records=MemoryRecords()))
     first = [_query(b"a", n) for n in range(QUERIES_MAX // 4)]
     for query in first:
         assert queue.admits(query)
@@ -89,7 +90,7 @@ async def test_waiting_queries_are_limited_for_each_client_and_in_total() -> Non
             queue.hold(query)
             admitted += 1
     assert admitted == QUERIES_MAX - QUERIES_MAX // 4 + 1
-    large = ReadQueue(Store(GENESIS))
+    large = ReadQueue(Store(GENESIS, records=MemoryRecords()))
     for n in range(32):
         large.hold(_query(bytes([n]), size=1024 * 1024))
     assert not large.admits(_query(b"z"))
@@ -108,7 +109,7 @@ def test_a_query_that_would_write_is_refused() -> None:
 
 
 async def test_the_large_reads_of_one_client_leave_room_for_the_others() -> None:
-    queue = ReadQueue(Store(GENESIS))
+    queue = ReadQueue(Store(GENESIS, records=MemoryRecords()))
     while queue.admits(query := _query(b"a", size=1024 * 1024)):
         queue.hold(query)
     assert queue.admits(_query(b"b", size=1024 * 1024))
@@ -116,7 +117,7 @@ async def test_the_large_reads_of_one_client_leave_room_for_the_others() -> None
 
 async def test_a_query_that_has_waited_too_long_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(read_queue, "WAIT_S_MAX", -1.0)
-    queue, ended = ReadQueue(Store(GENESIS)), []
+    queue, ended = ReadQueue(Store(GENESIS, records=MemoryRecords())), []
     queue.hold(query := _query(b"a"))
     queue.enter(query, BODY, lambda *_: ended.append("read"), lambda: ended.append("refused"), 0)
     task = asyncio.create_task(queue.run())

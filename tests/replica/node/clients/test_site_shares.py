@@ -24,6 +24,7 @@ from dwcp_replica.node.engine.site_time import SiteTime
 from dwcp_replica.store.admission_rules import SPARE_PLACES, AdmissionRules, Verdict
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.peer import Forward
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.replica.site_keys import clients_of, sites_genesis
 
 RECORD = sites_genesis()
@@ -62,7 +63,7 @@ def test_a_client_that_becomes_a_member_cannot_make_the_leader_propose_an_invali
 def test_a_site_has_one_share_of_the_admitted_requests() -> None:
     pool = RequestPool()
     pool.enter_epoch(RECORD)
-    rules = AdmissionRules(Store(RECORD), pool.has_room)
+    rules = AdmissionRules(Store(RECORD, records=MemoryRecords()), pool.has_room)
     *admitted, refused = flood(PENDING_MAX // 4 - SPARE_PLACES + 1)
     assert all(pool.add(one, 0) for one in admitted)
     assert rules.check(refused, is_client=True) is Verdict.BUSY
@@ -70,7 +71,7 @@ def test_a_site_has_one_share_of_the_admitted_requests() -> None:
 
 
 def test_a_site_has_one_share_of_the_reads() -> None:
-    reads = ReadQueue(Store(RECORD))
+    reads = ReadQueue(Store(RECORD, records=MemoryRecords()))
     for key in islice(cycle(HOSTILE), QUERIES_MAX // 4):
         reads.hold(Query(key, b"", bytes(64)))
     assert not reads.admits(Query(HOSTILE[0], b"", bytes(64)))
@@ -78,7 +79,7 @@ def test_a_site_has_one_share_of_the_reads() -> None:
 
 
 def test_a_site_has_one_share_of_the_watches() -> None:
-    pulls = PendingPulls(Store(RECORD), pytest.fail, pytest.fail)
+    pulls = PendingPulls(Store(RECORD, records=MemoryRecords()), pytest.fail, pytest.fail)
     keys = [*islice(cycle(HOSTILE), PULLS_MAX // 4 + 1), HONEST]
     entered = [pulls.enter(key, Pull(n, b"k", b"", (1, LAST)), print) for n, key in enumerate(keys)]
     assert entered[-3:] == [True, False, True]

@@ -20,7 +20,7 @@ from dwcp.wire.records import Settings
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.mvcc import AT_ONCE_KEYS_MAX, PUT_DONE
-from dwcp_replica.store.records import MemoryRecords
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.key_store import START_MS, make, run
 from support.store.lease_clock import pass_time
 from support.store.small_store import MIB, SmallStore

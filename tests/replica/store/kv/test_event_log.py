@@ -19,7 +19,7 @@ from dwcp.wire.operations import (
 from dwcp_replica.store.kv.event_log import BLOCK_EVENT_BYTES_MAX, BLOCK_PLACE_MIN, BLOCK_REVISIONS
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.layout import EVENT, after
-from dwcp_replica.store.records import MemoryRecords
+from dwcp_sim.world.memory_records import MemoryRecords
 
 ANSWER_BYTES = 1 << 20
 EVERYTHING = (b"\0", b"\0")

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from dwcp.wire.operations import DeleteRangeRequest, PutRequest, RangeRequest
 from dwcp_replica.store.kv import index, mvcc
 from dwcp_replica.store.layout import LIVE, after
-from dwcp_replica.store.records import MemoryRecords
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.key_store import make, run
 
 KEY = st.integers(0, 30).map(lambda number: LIVE + bytes([number]))

@@ -31,7 +31,7 @@ from dwcp_replica.store.kv import recent_writes
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.watch_events import read_page, trimmed
 from dwcp_replica.store.limits import StoreLimits
-from dwcp_replica.store.records import MemoryRecords
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.consensus.stateful import Stateful
 from support.store.driver import BOB
 

@@ -28,8 +28,8 @@ from dwcp_replica.store.kv import index, mvcc, pending_deletes, ranges
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.tables import KeyLimits
 from dwcp_replica.store.layout import ATTACHED, HISTORY, LIVE, PENDING, after, record_bytes, signed
-from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.store import Store
+from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.key_store import UNLIMITED, make, run
 from support.store.small_store import MIB, SmallStore
 

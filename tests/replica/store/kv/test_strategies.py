@@ -16,7 +16,7 @@ from dwcp.wire.documents.strategies import (
 )
 from dwcp.wire.operations import Access, AccessSetRequest, Failure
 from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_replica.store.records import MemoryRecords
+from dwcp_sim.world.memory_records import MemoryRecords
 
 ADMIN, USER = bytes([1]) * 32, bytes([2]) * 32
 MANUAL = StrategyRule("notes", "Name", ("title",), "Manual")

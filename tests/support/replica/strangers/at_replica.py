@@ -47,11 +47,11 @@ from dwcp_replica.node.genesis import MemberGenesis
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.watch_events import read_page
-from dwcp_replica.store.records import MemoryRecords
 from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest
 from dwcp_runtime.wire.peer import PrePrepare
+from dwcp_sim.world.memory_records import MemoryRecords
 from dwcp_sim.world.process import reraise
 from support.consensus.conversation import Conversation
 from support.replica.mutations import Target
@@ -341,6 +341,6 @@ def bootstrap(path: Path) -> list[Target]:
 
 
 def _strict(genesis: EpochRecord) -> Store:
-    store = Store(genesis)
+    store = Store(genesis, records=MemoryRecords())
     store.on_error(reraise)
     return store
