@@ -74,7 +74,7 @@ class Cluster:
             self.submit(hosts, 1, PutRequest(b"%d" % self.puts, bytes([self.puts]) * size))
 
     def executed(self, host: Host) -> int:
-        return -1 if host.store.target else host.store.key_store.keys.revision - 1
+        return -1 if host.store.is_fetching_state else host.store.key_store.keys.revision - 1
 
     def wait(self, time_ms: int) -> None:
         self.world.run(self.world.now_ms + time_ms, lambda: False)

@@ -20,7 +20,7 @@ from dwcp.wire.sites import sites_of
 from dwcp_operator.backups.audit import Audit
 from dwcp_operator.backups.catalog import time_text
 from dwcp_operator.plan.differences import differences, setting_changes
-from dwcp_replica.store.layout import OK, Change
+from dwcp_replica.store.layout import OK, TrailChange
 from dwcp_replica.store.trail import ATTEMPTS, CHANGES, Request
 from dwcp_runtime.wire.log import WALL_MS_MAX
 
@@ -39,7 +39,7 @@ class Filter:
     from_revision: int | None = None
     to_revision: int | None = None
 
-    def takes(self, client: str, change: Change) -> bool:
+    def takes(self, client: str, change: TrailChange) -> bool:
         """True for a row to show. One about a range matches all keys in that range."""
         key, prefix = self.key, self.prefix
         return (
@@ -51,7 +51,7 @@ class Filter:
         )
 
 
-def _spans(change: Change, key: bytes) -> bool:
+def _spans(change: TrailChange, key: bytes) -> bool:
     return change.key <= key and (key < change.range_end or change.range_end == b"\0")
 
 
@@ -84,7 +84,7 @@ def rows(audit: Audit, wanted: Filter) -> Iterator[Fields]:
         at_revision = 0 if wall_ms is None else revision
         request = Request(new.start_index, 0, new.epoch, wall_ms or 0)
         for operation, phrases in _differences(old, new).items():
-            change = Change(at_revision, operation, detail="; ".join(phrases))
+            change = TrailChange(at_revision, operation, detail="; ".join(phrases))
             if phrases and wanted.takes("", change):
                 more = {"epoch": new.epoch, "approvers": tuple(_approvers(old, new))}
                 yield _fields(request, change, names) | more
@@ -101,7 +101,7 @@ def rows(audit: Audit, wanted: Filter) -> Iterator[Fields]:
         yield from configuration(*step)
 
 
-def _fields(request: Request, change: Change, names: Mapping[bytes, str]) -> Fields:
+def _fields(request: Request, change: TrailChange, names: Mapping[bytes, str]) -> Fields:
     fields: Fields = {
         "revision": change.revision or None,
         "time": _time(request.wall_ms),

@@ -104,17 +104,17 @@ class _HeldNodes:
         self._env = env
 
     def get(self, name: bytes) -> bytes | None:
-        """See digest.Nodes."""
+        """See digest.DigestNodes."""
         if name in self.held:
             return self.held[name]
         return self._env.stored_node(name)
 
     def set(self, name: bytes, node: bytes | None) -> None:
-        """See digest.Nodes."""
+        """See digest.DigestNodes."""
         self.held[name] = self.changed[name] = node
 
     def fail(self) -> NoReturn:
-        """See digest.Nodes. Raises DiskFailure."""
+        """See digest.DigestNodes. Raises DiskFailure."""
         if self._env.guard is not None:
             self._env.guard.note_damage()
         raise DiskFailure("a record of the state is damaged: a restart repairs it")
@@ -218,7 +218,7 @@ class LmdbRecords:
     # --- records ---------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
-        """See store.records.Reading."""
+        """See store.records.ReadableRecords."""
         held = self._held.values
         if key in held:
             return held[key]
@@ -235,11 +235,11 @@ class LmdbRecords:
     def scan(
         self, low: bytes, high: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See store.records.Reading."""
+        """See store.records.ReadableRecords."""
         return self._merged(low, high, reverse=reverse, has_values=True)
 
     def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
-        """See store.records.Reading."""
+        """See store.records.ReadableRecords."""
         return map(itemgetter(0), self._merged(low, high, reverse=False, has_values=False))
 
     def _merged(
@@ -281,19 +281,19 @@ class LmdbRecords:
             changed_key = next(held, None)
 
     def set(self, key: bytes, value: bytes) -> None:
-        """See store.records.Records."""
+        """See store.records.WritableRecords."""
         check_record(key, value)
         self._hold(key, value)
 
     def update(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """See store.records.Records."""
+        """See store.records.WritableRecords."""
         check_records(changes)
         self._digest.will_change(changes)
         self._held.update(changes)
         self._changed.update(changes)
 
     def remove(self, key: bytes) -> None:
-        """See store.records.Records."""
+        """See store.records.WritableRecords."""
         if self.get(key) is not None:
             self._hold(key, None)
 
@@ -303,7 +303,7 @@ class LmdbRecords:
         self._changed[key] = value
 
     def digest(self) -> bytes:
-        """See store.records.Records. Raises DiskFailure."""
+        """See store.records.WritableRecords. Raises DiskFailure."""
         return self.ranges().table().digest
 
     def ranges(self) -> RangeDigest:

@@ -69,7 +69,7 @@ class FailureReporter:
         while True:
             signer = self._signer()
             report = self._store.failed.report_due(signer.public_key)
-            if report is not None and self._store.target is None:
+            if report is not None and not self._store.is_fetching_state:
                 self._submit(member_envelope(self._genesis, signer, report))
             if report is not None or self._store.failed.state.pending:
                 await asyncio.sleep(REPORT_EVERY_S)

@@ -105,7 +105,7 @@ class ModeAgent:
             key: us / 1000 for key in keys if (us := self.links.link_to(key).rtt_us)
         }
         self._engine.round_trip_ms = (self.reach.rtt_us or 0) // 1000
-        if self._store.target is None and self._engine.status.me is not None:
+        if not self._store.is_fetching_state and self._engine.status.me is not None:
             self._report()
             self._ask()
             self._place()

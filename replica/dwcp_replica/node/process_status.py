@@ -223,7 +223,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
 def _machine_version_needed(running: RunningReplica) -> int | None:
     """The oldest version that has left the data, or entries that are kept for a replay."""
     status, records = running.engine.status, running.engine.core.chain.records
-    if status.record.settings.machine is None or running.store.target is not None:
+    if status.record.settings.machine is None or running.store.is_fetching_state:
         return None
     kept = (one for one, later in pairwise(records) if later.start_index > status.history_base)
     machines = [one.settings.machine for one in (*kept, status.record)]

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from dwcp_replica.store.machine import Results
+from dwcp_replica.store.machine import ResultMarks
 from dwcp_runtime.files import PRIVATE
 from dwcp_runtime.wire.backup import RESULT_MARKS_MAX, RESULTS_HASH_BYTES, ResultMark
 
@@ -23,7 +23,7 @@ _SLOT: Final = struct.Struct(f">{_MARK.size}sL")
 """A mark and its checksum, so that a damaged slot is not taken for another result."""
 
 
-class ResultsFile(Results):
+class ResultsFile(ResultMarks):
     """Results that outlive the process."""
 
     def __init__(self, volume: Path) -> None:
@@ -38,7 +38,7 @@ class ResultsFile(Results):
         return tuple(mark for mark in marks if mark.index > after)
 
     def keep(self, mark: ResultMark) -> None:
-        """See Results."""
+        """See ResultMarks."""
         data = _MARK.pack(mark.index, mark.place, mark.hash)
         flags = os.O_WRONLY | os.O_CREAT
         with suppress(OSError), os.fdopen(os.open(self._path, flags, PRIVATE), "wb", 0) as file:
@@ -46,6 +46,6 @@ class ResultsFile(Results):
             file.write(_SLOT.pack(data, zlib.crc32(data)))
 
     def clear(self) -> None:
-        """See Results."""
+        """See ResultMarks."""
         super().clear()
         self._path.unlink(missing_ok=True)

@@ -277,7 +277,7 @@ class RunningReplica:
 
     def _key_store(self) -> KeyStore | None:
         """The store with the documents' agreed settings; None in a transfer or after `close`."""
-        return None if self._is_closed or self.store.target is not None else self.store.key_store
+        return None if self._is_closed or self.store.is_fetching_state else self.store.key_store
 
     def _submit(self, envelope: Envelope) -> None:
         """Submit this replica's own request to the log, if it is a member."""
@@ -312,7 +312,7 @@ class RunningReplica:
         # even have lost some (engine.md, Reads beside the log).
         if (
             self.mute is not None
-            or self.store.target is not None
+            or self.store.is_fetching_state
             or executed < self._last_index_at_start
         ):
             return False

@@ -89,7 +89,7 @@ def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
     checkpoints = CheckpointStore(store)
     # the state that a cluster began with is not in its log
     is_blank = genesis.previous != ZERO_HASH and store.is_blank
-    applied = None if store.target is not None or is_blank else store.applied_index
+    applied = None if store.is_fetching_state or is_blank else store.applied_index
     verifier = Ed25519Verifier()
     core = Replica(
         genesis=genesis,

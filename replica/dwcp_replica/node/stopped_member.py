@@ -88,7 +88,7 @@ def backup_of(volume: Path, genesis: EpochRecord) -> Generator[BackupPart, None,
         if recovered.wal is not None:
             stack.callback(recovered.wal.close)
         outline = recovered.core.outline(recovered.checkpoints.saved)
-        if outline is None or recovered.store.target is not None:
+        if outline is None or recovered.store.is_fetching_state:
             raise ForeignDirectory("it has no certified state")
         results = ResultsFile(copy).read(recovered.checkpoints.saved)
         head = BackupHead(

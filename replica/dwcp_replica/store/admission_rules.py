@@ -70,7 +70,7 @@ class AdmissionRules:
         has_room = self._has_room(envelope, SPARE_PLACES) or (
             LeaseKeepAliveRequest in map(type, body.operations) and self._has_room(envelope, 0)
         )
-        return body if has_room and self._store.target is None else Verdict.BUSY
+        return body if has_room and not self._store.is_fetching_state else Verdict.BUSY
 
     def take(
         self, envelope: Envelope, body: EnvelopeBody, now_s: float, *, is_timed: bool = False

@@ -38,7 +38,7 @@ class CheckpointStore:
         self._backups: list[View] = []
         self._log_bytes = 0
         self._before = self._measure()
-        if store.target is None:
+        if not store.is_fetching_state:
             self._keep(self.saved)
 
     @property
@@ -138,7 +138,7 @@ class CheckpointStore:
     def resume_saving(self) -> None:
         """Save a checkpoint that had to wait, and open its view again if the records closed it."""
         self._commit()
-        if self._store.target is None and not self.holds(self.saved):
+        if not self._store.is_fetching_state and not self.holds(self.saved):
             self._keep(self.saved)
 
     def _commit(self) -> None:

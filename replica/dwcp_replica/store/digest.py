@@ -57,7 +57,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(StateRange).decode
 
 
-class Nodes(Protocol):
+class DigestNodes(Protocol):
     """The storage of ranges and listings."""
 
     def get(self, name: bytes, /) -> bytes | None:
@@ -115,7 +115,7 @@ class RangeDigest:
         self,
         get: Callable[[bytes], bytes | None],
         scan: Callable[[bytes, bytes | None], Iterator[tuple[bytes, bytes]]],
-        nodes: Nodes,
+        nodes: DigestNodes,
         table: RangeTable,
     ) -> None:
         self._get, self._scan, self._nodes = get, scan, nodes

@@ -25,7 +25,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.reports import REPORTED_STEPS_MAX, FailureReport, FailureReported, Step
 from dwcp_replica.store.failures import STALE_REPORT
 from dwcp_replica.store.layout import decoder, encode
-from dwcp_replica.store.records import Records
+from dwcp_replica.store.records import WritableRecords
 from dwcp_runtime.wire.log import Batch
 
 FAILED: Final = b"\x06"
@@ -70,7 +70,7 @@ _NO_REPORT: Final = FailureReport(0, ())
 class FailedSteps:
     """The failed steps, and the members' reports of them."""
 
-    def __init__(self, records: Records) -> None:
+    def __init__(self, records: WritableRecords) -> None:
         self._records = records
         data = records.get(FAILED)
         self.state = self._saved = _State() if data is None else _decode(data)

@@ -6,7 +6,7 @@
     13  revision, place in it        Event: one change of a key, and its value before
     13  fe, revision, block in it    up to 32 small events of one revision
     13  ff, number of the block      up to 32 small events, see kv/event_log.py
-    14  lease id                     Lease
+    14  lease id                     StoredLease
     15  01, owner                    the number of leases that a client or a site owns
     15  02                           a Voter for each member that has voted on leases
     16  lease id, key                (nothing): a key attached to a lease
@@ -83,14 +83,14 @@ LAST: Final = 2**32
 FROM_KEY: Final = b"\0"
 """The `range_end` that means all keys from `key` on."""
 OK: Final = "ok"
-"""The outcome of a Change that took effect."""
+"""The outcome of a TrailChange that took effect."""
 NO_CHANGE: Final = "no_change"
 
 Place = tuple[int, int, int]
 """(revision, position in the revision, number of earlier events of the key) of an event."""
 
 
-class Version(Struct, frozen=True, array_like=True, gc=False):
+class KeyVersion(Struct, frozen=True, array_like=True, gc=False):
     """One version of a key."""
 
     create_revision: int
@@ -111,12 +111,12 @@ class Tip(Struct, frozen=True, array_like=True, gc=False):
 class Live(Struct, frozen=True, array_like=True, gc=False):
     """An existing key."""
 
-    now: Version
+    now: KeyVersion
     tip: Tip
 
 
 class Uncopied(Struct, array_like=True, gc=False):
-    """A Version whose value is still in its record."""
+    """A KeyVersion whose value is still in its record."""
 
     create_revision: int
     mod_revision: int
@@ -140,19 +140,19 @@ class Event(Struct, frozen=True, array_like=True, gc=False):
 
     key: bytes
     deleted: bool
-    previous: Version | None
+    previous: KeyVersion | None
     earlier: Place | None
     jump: Place | None
     history: bytes
 
 
-class Change(Struct, array_like=True, gc=False):
+class TrailChange(Struct, array_like=True, gc=False):
     """A row of the audit trail: what operation number `position` of an envelope did to one thing.
 
     - `revision`: that of the key's change, or else the newest one at that time.
     - `range_end`: the row is about an interval. If it is OK, `count` keys in it were deleted.
     - `lease`: the lease that was granted or has ended, or that the key has after a put.
-    - `subject`: the `Lease.owner` of an ended lease, or the key of a client whose rights were set.
+    - `subject`: the owner of an ended lease, or the key of a client whose rights were set.
     - `outcome`: OK, NO_CHANGE, "comparison_failed", or the name of a gRPC code.
     - `user`: for whom the client claims to have acted.
     """
@@ -170,7 +170,7 @@ class Change(Struct, array_like=True, gc=False):
     position: int = 0
 
 
-class Lease(Struct, frozen=True, array_like=True):
+class StoredLease(Struct, frozen=True, array_like=True):
     """A lease of `ttl` seconds, which the client or site `owner` has granted.
 
     `renewal` is the number of its latest renewal, or of its grant, and `stamp_ms` is the agreed
@@ -273,7 +273,7 @@ def clamped(key: bytes) -> bytes:
     return key if len(key) <= MAX_KEY_BYTES else key[:MAX_KEY_BYTES] + b"\0"
 
 
-def key_value(key: bytes, version: Version) -> KeyValue:
+def key_value(key: bytes, version: KeyVersion) -> KeyValue:
     """Convert a version into the form that clients see."""
     return KeyValue(
         key,

@@ -90,7 +90,10 @@ class LeaseVoter:
 
     def has_news(self) -> bool:
         """True if `poll` should be called before `due_ms`, to start the timers of renewals."""
-        return self._store.target is None and self._store.key_store.keys.head.renewals > self._seen
+        return (
+            not self._store.is_fetching_state
+            and self._store.key_store.keys.head.renewals > self._seen
+        )
 
     def due_ms(self) -> int:
         """When `poll` should be called next."""
@@ -116,7 +119,7 @@ class LeaseVoter:
             return None
         store = self._store
         # While the log is replayed, the state may lack a renewal that this member has seen before.
-        if store.target is not None or store.applied_index < self._replay_upto:
+        if store.is_fetching_state or store.applied_index < self._replay_upto:
             return None
         keys = store.key_store
         if keys.keys.head.renewals < self._seen:

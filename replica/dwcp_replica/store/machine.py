@@ -1,7 +1,7 @@
 """Executes the commands of a user's machine (dwcp.machine), and checks replays of them.
 
 The record of an entry's epoch names the machine and its version. That is only a promise of the
-code's author, so the state also has a running hash of all answers and writes. `Results` remembers
+code's author, so the state also has a running hash of all answers and writes. `ResultMarks` keeps
 this hash for recent entries, outside the state, which is saved only at checkpoints. A replay that
 gets another hash stops before it answers, signs a checkpoint or saves anything.
 """
@@ -22,7 +22,7 @@ from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.layout import after, decoder, encode
-from dwcp_replica.store.records import BulkRecords, Records, check_record
+from dwcp_replica.store.records import BulkRecords, WritableRecords, check_record
 from dwcp_replica.store.undo import UndoRecords
 from dwcp_runtime.wire.backup import RESULTS_HASH_BYTES, ResultMark
 
@@ -57,7 +57,7 @@ def load_machine(setting: MachineSetting) -> type[public.Machine]:
     )
 
 
-class Results:
+class ResultMarks:
     """The hashes that entries had when they were first executed. A member keeps them in a file."""
 
     def __init__(self) -> None:
@@ -103,7 +103,7 @@ class Results:
 class _StoredRecords(public.Records):
     """The machine's part of the state, for one command."""
 
-    def __init__(self, records: Records) -> None:
+    def __init__(self, records: WritableRecords) -> None:
         super().__init__()
         self._records = records
 
@@ -129,7 +129,7 @@ class _StoredRecords(public.Records):
         return sorted(self._written.items())
 
 
-class Embedded:
+class MachineRunner:
     """Connects a user's machine to the replicated state. Code is imported only for a command."""
 
     def __init__(self, records: BulkRecords) -> None:

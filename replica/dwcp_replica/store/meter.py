@@ -29,7 +29,7 @@ class OverBudgetError(Exception):
     """The operation needs more work than its budget allows. The caller undoes it."""
 
 
-class Meter:
+class WorkMeter:
     """`used` is the work so far. Only its differences matter, so it is not part of the state."""
 
     def __init__(self) -> None:

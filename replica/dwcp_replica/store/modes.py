@@ -36,7 +36,7 @@ from dwcp_replica.consensus.modes.reach import Reach, median
 from dwcp_replica.consensus.state.cluster_clock import BEHIND_MS, INHERITED_MS
 from dwcp_replica.store import failures
 from dwcp_replica.store.layout import decoder, encode
-from dwcp_replica.store.records import Records
+from dwcp_replica.store.records import WritableRecords
 
 MODES: Final = b"\x05"
 REPORTS_LIVE: Final = 12
@@ -95,7 +95,7 @@ class ModeTable:
     They are stored in one record.
     """
 
-    def __init__(self, genesis: EpochRecord, records: Records) -> None:
+    def __init__(self, genesis: EpochRecord, records: WritableRecords) -> None:
         self._records = records
         self._record = genesis
         data = records.get(MODES)

@@ -1,4 +1,4 @@
-"""`Records`: the ordered map of keys and values in which every state machine keeps its state.
+"""Records: the ordered map of keys and values in which every state machine keeps its state.
 
 Besides reading and writing, records provide what replication needs:
 
@@ -32,7 +32,7 @@ Target = tuple[int, bytes]
 """The stable checkpoint that a state transfer aims at: its index and its state digest."""
 
 
-class Reading(Protocol):
+class ReadableRecords(Protocol):
     """Read access to the records as they are at one moment."""
 
     def get(self, key: bytes) -> bytes | None:
@@ -54,7 +54,7 @@ class Reading(Protocol):
         ...
 
 
-class Records(Reading, Protocol):
+class WritableRecords(ReadableRecords, Protocol):
     """The records of a state. Only one batch writes at a time."""
 
     def set(self, key: bytes, value: bytes) -> None:
@@ -66,7 +66,7 @@ class Records(Reading, Protocol):
         ...
 
 
-class BulkRecords(Records, Protocol):
+class BulkRecords(WritableRecords, Protocol):
     """Records as they are stored, without a layer that follows each change."""
 
     def update(self, changes: Mapping[bytes, bytes | None]) -> None:

@@ -54,7 +54,7 @@ from dwcp.wire.operations import CloseSession, Dropped, Failure, OpenSession, wr
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import SITE_CLIENTS_MAX, sites_of
 from dwcp_replica.store.failures import TOO_MANY_SESSIONS
-from dwcp_replica.store.records import Reading
+from dwcp_replica.store.records import ReadableRecords
 from dwcp_replica.store.refusals import Refusal, RefusalReason
 
 SHORT_SHARE: Final = 8
@@ -415,7 +415,7 @@ class Sessions:
         changed, self._changed = self._changed, {}
         return ((key, self._record_bytes(key)) for key in changed)
 
-    def load(self, records: Reading, next_number: int, known_from_ms: int) -> None:
+    def load(self, records: ReadableRecords, next_number: int, known_from_ms: int) -> None:
         """Load all sessions from these records. The next new one gets `next_number`."""
         self.next_number, self.known_from_ms = next_number, known_from_ms
         by_number = {

@@ -11,7 +11,7 @@ this program:
 Execution is total: if a step raises an exception, the step is undone and the others go on. See
 failed_steps.py.
 
-The whole state is in `Records`. The first byte of a key is the kind of record:
+The whole state is in records. The first byte of a key is the kind of record:
 
     00  index, agreed time and counters      03  a user's machine, and a hash of its results
     01  a session                            04  the state of that machine
@@ -58,7 +58,7 @@ from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.operations import OPERATIONS
 from dwcp_replica.store.layout import encode
 from dwcp_replica.store.limits import StoreLimits
-from dwcp_replica.store.machine import Embedded, Results
+from dwcp_replica.store.machine import MachineRunner, ResultMarks
 from dwcp_replica.store.member_operations import MemberOperations, check_member
 from dwcp_replica.store.meter import WRITE_UNITS
 from dwcp_replica.store.modes import ModeTable
@@ -132,8 +132,8 @@ class ForeignStateError(Exception):
 class Store:
     """The state of the cluster as of log entry `applied_index`.
 
-    It is loaded from the records. Raises ForeignStateError. During a state transfer, `target` is
-    the checkpoint that is being fetched, and nothing can be executed or read.
+    It is loaded from the records. Raises ForeignStateError. While `is_fetching_state`, nothing
+    can be executed or read.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class Store:
         limits: StoreLimits | None = None,
         *,
         records: StateRecords,
-        results: Results | None = None,
+        results: ResultMarks | None = None,
     ) -> None:
         self._limits = limits or StoreLimits()
         self._first_record = genesis
@@ -171,7 +171,7 @@ class Store:
         self.in_entry = False
         """True while entry `applied_index` is being executed."""
         self.storage = records
-        self.machine, self._results = Embedded(self.storage), results or Results()
+        self.machine, self._results = MachineRunner(self.storage), results or ResultMarks()
         self._load()
 
     @property
@@ -195,7 +195,7 @@ class Store:
     @property
     def has_garbage(self) -> bool:
         """True if a compaction or a large delete needs more entries, even without requests."""
-        is_paused = self.storage.target is not None or self.failed.is_paused("keys", self.stamp_ms)
+        is_paused = self.is_fetching_state or self.failed.is_paused("keys", self.stamp_ms)
         return not is_paused and self._has_garbage
 
     def on_error(self, handler: Callable[[Exception], None]) -> None:
@@ -231,7 +231,7 @@ class Store:
         The caller can do other work in between. It must complete the iteration before the next
         entry and before `digest`. Raises only the exceptions in failed_steps.FATAL.
         """
-        assert self.storage.target is None, "the state is being fetched"
+        assert not self.is_fetching_state, "the state is being fetched"
         assert index == self.applied_index + 1, f"entry {index} after {self.applied_index}"
         assert not self.in_entry, f"entry {index} before the last one was executed to its end"
         self.applied_index = index
@@ -268,7 +268,7 @@ class Store:
         otherwise. This replica may be behind, so only facts are returned that no later entry can
         change.
         """
-        if self.storage.target is not None or self._results.expected is not None:
+        if self.is_fetching_state or self._results.expected is not None:
             return None
         if not self._keys.access.knows(envelope.client):
             refusal = self.check(envelope, body)
@@ -306,7 +306,7 @@ class Store:
 
         The limits are those of one envelope.
         """
-        assert self.storage.target is None, "the state is being fetched"
+        assert not self.is_fetching_state, "the state is being fetched"
         results = self.guarded(lambda: encode(self._run_all(operations, client)))
         return self.revision, results or encode((failures.INTERNAL,) * len(operations))
 
@@ -347,16 +347,16 @@ class Store:
         return self.storage.scan(ROOT)
 
     @property
-    def target(self) -> Target | None:
-        """The checkpoint of a running state transfer, or None."""
-        return self.storage.target
+    def is_fetching_state(self) -> bool:
+        """True during a state transfer."""
+        return self.storage.target is not None
 
     def begin_transfer(self, target: Target) -> None:
         """Start a state transfer. Nothing can be executed or read until `end_transfer`."""
         self.storage.set_target(target)
 
     def end_transfer(self) -> None:
-        """End a state transfer. The records must be those of the checkpoint `target`."""
+        """End a state transfer. The records must be those of its checkpoint."""
         assert self.storage.target is not None, "a transfer was begun"
         index, state = self.storage.target
         assert self.storage.digest() == state, "the records are not those of the checkpoint"
@@ -398,7 +398,7 @@ class Store:
         self.enter(self.record)
         self.failed: FailedSteps = FailedSteps(self.storage)
         self.members = MemberOperations(self.modes, self._keys, self.failed)
-        if self.storage.target is not None:
+        if self.is_fetching_state:
             return
         record = self.storage.get(ROOT)
         if record is not None:

@@ -28,7 +28,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
 from dwcp_replica.store.kv.mvcc import PUT_DONE, Mvcc
 from dwcp_replica.store.kv.operations import OPERATIONS
-from dwcp_replica.store.layout import OK, TRAIL, Change, decoder, encode, number
+from dwcp_replica.store.layout import OK, TRAIL, TrailChange, decoder, encode, number
 from dwcp_replica.store.refusals import EXECUTED
 from dwcp_runtime.wire.volume import trail_bytes
 
@@ -53,12 +53,12 @@ class Request(Struct, frozen=True, array_like=True, gc=False):
     site: str = ""
 
 
-Row = tuple[Request, Change]
+Row = tuple[Request, TrailChange]
 Log = tuple[int, str]
 """The kind and the site."""
 Listener = Callable[[Iterable[Row]], None]
 _Result = TypeVar("_Result")
-_decode_block = decoder(list[tuple[Request, list[Change]]])
+_decode_block = decoder(list[tuple[Request, list[TrailChange]]])
 
 
 class Trail:
@@ -69,7 +69,7 @@ class Trail:
         self._records = keys.records
         self.users: Sequence[bytes] = ()
         """Those of the current step's envelope."""
-        self.noted: list[Change] = []
+        self.noted: list[TrailChange] = []
         """The rows of the latest step."""
 
     def enter(self, record: EpochRecord) -> None:
@@ -106,21 +106,21 @@ class Trail:
             self.noted.append(change)
         changed.clear()
 
-    def note_switch(self) -> Change:
+    def note_switch(self) -> TrailChange:
         """Note an order. The next epoch's record has its content, but no date and no revision."""
-        self.noted.append(change := Change(self._keys.revision, "switch"))
+        self.noted.append(change := TrailChange(self._keys.revision, "switch"))
         return change
 
     def _without_effect_on_keys(
         self, operation: wire.Operation, result: wire.Result
-    ) -> Iterator[Change]:
+    ) -> Iterator[TrailChange]:
         if type(result) is wire.Deferred:
             return
         for one in islice(_writes(operation), ATTEMPTED_KEYS_MAX):
             if (audit := OPERATIONS[type(one)].audit) is None:
                 continue
             fields: dict[str, Any] = {"operation": one.__struct_config__.tag, **audit(one, result)}
-            change = Change(self._keys.revision, **fields)
+            change = TrailChange(self._keys.revision, **fields)
             if type(result) is wire.Failure and not result.message.startswith(EXECUTED):
                 # Only the code, because a machine's message may quote its command.
                 change.outcome = Code(result.code).name.lower()
@@ -128,7 +128,7 @@ class Trail:
                 change.outcome = "comparison_failed"
             yield change
 
-    def _append(self, log: Log, request: Request, changes: list[Change]) -> None:
+    def _append(self, log: Log, request: Request, changes: list[TrailChange]) -> None:
         if not changes:
             return
         record = encode((request, changes))

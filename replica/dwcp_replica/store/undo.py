@@ -39,20 +39,20 @@ class UndoRecords:
         """What `extend` has counted, but not yet added to the growing record."""
 
     def get(self, key: bytes) -> bytes | None:
-        """See Reading."""
+        """See ReadableRecords."""
         if key == self._growing[0]:
             self._join_parts()
         return self._held[key] if key in self._held else self._records.get(key)
 
     def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
-        """See Reading."""
+        """See ReadableRecords."""
         self.flush()
         return self._records.keys(low, high)
 
     def scan(
         self, low: bytes, high: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See Reading. Returns nothing if `high` is not above `low`."""
+        """See ReadableRecords. Returns nothing if `high` is not above `low`."""
         if high is not None and high <= low:
             return iter(())
         if low and high == low + b"\0":  # a scan would sort all changes that are still in memory
@@ -62,7 +62,7 @@ class UndoRecords:
         return self._records.scan(low, high, reverse=reverse)
 
     def set(self, key: bytes, value: bytes | None) -> None:
-        """See Records. None removes the record."""
+        """See WritableRecords. None removes the record."""
         old = self.get(key)
         if old and value and key[0] == LIVE[0]:  # the usual case, and much faster
             self.size_bytes += len(value) - len(old)
@@ -97,7 +97,7 @@ class UndoRecords:
             self._growing = (key, number + 1, value, join)
 
     def remove(self, key: bytes) -> None:
-        """See Records."""
+        """See WritableRecords."""
         self.set(key, None)
 
     def move_to_history(self, data: Mapping[bytes, bytes], history: Mapping[bytes, bytes]) -> None:

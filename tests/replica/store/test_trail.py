@@ -11,7 +11,7 @@ from dwcp.wire.accounts import AccountsSetRequest
 from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
 from dwcp.wire.envelope import EnvelopeBody
 from dwcp.wire.reports import LeaseVote
-from dwcp_replica.store.layout import TRAIL, Change
+from dwcp_replica.store.layout import TRAIL, TrailChange
 from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Store
 from dwcp_replica.store.trail import ATTEMPTS, BLOCK_BYTES, CHANGES
@@ -45,8 +45,8 @@ def test_a_row_says_who_changed_what_and_when() -> None:
     store.apply(2, Batch(NOW_MS, (sent, sent), wall_ms=77))
     assert table(store, "index wall_ms client") == [(2, 77, "alice")] * 2
     assert [change for _, change in store.trail.rows()] == [
-        Change(2, "put", b"k", user=b"ann", position=2),
-        Change(3, "delete", b"k", position=3),
+        TrailChange(2, "put", b"k", user=b"ann", position=2),
+        TrailChange(3, "delete", b"k", position=3),
     ]
 
 

@@ -51,7 +51,9 @@ class Stateful(Conversation):
             verifier=self.verifier,
             records=self.records[me],
             state=self.checkpoints[me],
-            own=OwnState(None if store.target else store.applied_index, store.storage.digest()),
+            own=OwnState(
+                None if store.is_fetching_state else store.applied_index, store.storage.digest()
+            ),
             draw=self.rng[me].randrange,
         )
         self.checkpoints[me].stable(replica.stable_index)

@@ -228,9 +228,9 @@ class _Comparison:
             if dice.chance(0.05):
                 self._restart()
             is_wanted = calm.checkpoints.saved and dice.chance(0.7 if missed > 1 else 0.02)
-            if is_wanted or self._disturbed.store.target:
+            if is_wanted or self._disturbed.store.is_fetching_state:
                 self._transfer()
-            if not self._disturbed.store.target:
+            if not self._disturbed.store.is_fetching_state:
                 self._catch_up()
                 self._compare_events()
         stored = ((key, value) for key, value in calm.store.records() if key >= b"\x10")

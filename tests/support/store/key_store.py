@@ -24,7 +24,7 @@ from dwcp.wire.operations import (
 from dwcp_replica.store.kv import operations
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.tables import KeyLimits
-from dwcp_replica.store.meter import Meter
+from dwcp_replica.store.meter import WorkMeter
 from dwcp_sim.world.memory_records import MemoryRecords
 
 UNLIMITED = 2**62
@@ -104,7 +104,7 @@ def run(store: KeyStore, operation: Any) -> Any:
 def check(operation: Any) -> Any:
     """The failure of an operation that is invalid in any state, or None."""
     rule = operations.OPERATIONS[type(operation)].check
-    return rule and rule(operation, Meter())
+    return rule and rule(operation, WorkMeter())
 
 
 ADMIN, USER = bytes([1]) * 32, bytes([2]) * 32

@@ -165,7 +165,7 @@ class PendingPulls:
         return AGAIN_S if self._arrived else max(AGAIN_S, PROGRESS_S - waited_s)
 
     async def _serve(self) -> None:
-        while self._store.target is None:
+        while not self._store.is_fetching_state:
             for waiting in dict.fromkeys(self._due()):
                 if waiting.queued_as is not None or not self._is_waiting(waiting):
                     continue

@@ -137,7 +137,7 @@ class ReadQueue:
     def _refresh_slice(self) -> bool:
         """Returns True if there is more to do."""
         until_s = time.monotonic() + SLICE_S_MAX
-        while self._store.target is None and self._store.key_store.keys.index.refresh():
+        while not self._store.is_fetching_state and self._store.key_store.keys.index.refresh():
             if time.monotonic() >= until_s:
                 return True
         return False
@@ -147,7 +147,7 @@ class ReadQueue:
         began_s = time.monotonic()
         is_late = began_s - waiting.since_s > WAIT_S_MAX or not self._has_executed(waiting.index)
         # The state was usable when the query was admitted, but may not be now.
-        if is_late or self._store.target is not None or self._store.failed.state.pending:
+        if is_late or self._store.is_fetching_state or self._store.failed.state.pending:
             waiting.refuse()
             return
         revision, results = self._store.read(waiting.query.client, waiting.body.operations)

@@ -98,7 +98,7 @@ class LogCompactor:
             return False
         # A deletion moves values into the history. Only the compaction after it makes the commit
         # small, so execution must go on even if all keys were deleted.
-        deleted_bytes = store.record.settings.quota_bytes if store.target is None else 0
+        deleted_bytes = 0 if store.is_fetching_state else store.record.settings.quota_bytes
         return self._state.records.unsaved_bytes > HELD_BYTES_MAX + 2 * deleted_bytes
 
     @property
@@ -117,7 +117,7 @@ class LogCompactor:
             self._tried_index = store.applied_index
         is_long = store.applied_index - self._tried_index >= ENTRIES_MAX * self._spread
         is_large = self._wal.total_bytes - self._kept_bytes >= self._enough_bytes * self._spread
-        return (is_long or is_large or self._is_wanted) and store.target is None
+        return (is_long or is_large or self._is_wanted) and not store.is_fetching_state
 
     async def start_over(self, records: list[Record], saved: int, disk: Executor) -> None:
         """Start a new segment with these records. `run` then removes the older ones.

@@ -244,7 +244,7 @@ class Engine:
 
     def backup(self) -> tuple[Outline, View | None] | None:
         """A backup's outline and a snapshot of the saved state; None if there is no proof yet."""
-        if self._store.target is not None:
+        if self._store.is_fetching_state:
             return None
         outline = self.core.outline(self._checkpoints.saved)
         if outline is None:
@@ -506,7 +506,7 @@ class Engine:
 
     def _save_now(self) -> None:
         """Save the changes that wait in memory. Raises DiskFull."""
-        if self._store.target is not None:
+        if self._store.is_fetching_state:
             self._checkpoints.save()
         self.resume()
         if self._compactor.is_state_stuck(self._store):
@@ -558,7 +558,7 @@ class Engine:
     def _begin_next(self) -> None:
         following, store = self._next, self._store
         # Within an entry, the members would change their clients and quota at different requests.
-        if following is None or store.target is not None or store.in_entry:
+        if following is None or store.is_fetching_state or store.in_entry:
             return
         if store.applied_index >= following.start_index:
             self._next = None

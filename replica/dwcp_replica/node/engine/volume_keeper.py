@@ -118,7 +118,7 @@ class VolumeKeeper:
             await self._keep_spare()
             self._limit_evidence()
             await self._finish_copy()
-            is_busy = self._store.target is None and self._report_and_defragment()
+            is_busy = not self._store.is_fetching_state and self._report_and_defragment()
             self._cut_idle_log()
             self._engine.resume()
             self._state.check(CHECK_S)

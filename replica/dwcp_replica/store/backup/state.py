@@ -41,7 +41,7 @@ from dwcp_replica.store.backup.documents import PART_BYTES, DocumentImporter
 from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.failed_steps import FAILED, MachineError, OverruledError
 from dwcp_replica.store.layout import TRAIL, after
-from dwcp_replica.store.machine import Results
+from dwcp_replica.store.machine import ResultMarks
 from dwcp_replica.store.modes import MODES
 from dwcp_replica.store.records import KEY_BYTES_MAX, VALUE_BYTES_MAX, StateRecords, View
 from dwcp_replica.store.store import ROOT, Root, Store
@@ -154,7 +154,7 @@ class Importer:
         self.images: dict[str, bytes] = {}
         self._records = records
         self._verifier = verifier
-        self._results = Results()
+        self._results = ResultMarks()
         self._head: BackupHead | None = None
         self._chain: RecordChain | None = None
         self._store: Store | None = None

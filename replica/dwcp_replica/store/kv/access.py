@@ -40,7 +40,7 @@ from dwcp.wire.sites import Sites
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.leases import Leases
 from dwcp_replica.store.layout import ACCESS, FROM_KEY, after, decoder, encode, record_bytes
-from dwcp_replica.store.meter import Meter
+from dwcp_replica.store.meter import WorkMeter
 from dwcp_replica.store.sites.site_rights import MACHINE_KEY, SiteRights
 from dwcp_replica.store.undo import UndoRecords
 
@@ -75,7 +75,7 @@ AccessRule = Callable[["AccessTable", ClientRights, Any], bool]
 class AccessTable:
     """The permissions of clients, by public key (32 bytes)."""
 
-    def __init__(self, records: UndoRecords, leases: Leases, meter: Meter) -> None:
+    def __init__(self, records: UndoRecords, leases: Leases, meter: WorkMeter) -> None:
         self._records = records
         self._meter = meter
         self._latest: tuple[bytes, ClientRights | None] | None = None

@@ -21,7 +21,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.reports import DiskReport, DiskReported
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.layout import DISKS, encode
-from dwcp_replica.store.records import Records
+from dwcp_replica.store.records import WritableRecords
 from dwcp_runtime.wire.volume import MIB
 
 TURN_MS_MIN: Final = 30_000
@@ -58,7 +58,7 @@ class Disks(Struct, frozen=True, array_like=True):
 class DiskTable:
     """The record with the members' reports."""
 
-    def __init__(self, records: Records) -> None:
+    def __init__(self, records: WritableRecords) -> None:
         self._records = records
 
     @property

@@ -30,7 +30,7 @@ from dwcp_replica.store.layout import (
     event_place,
     revision_block_key,
 )
-from dwcp_replica.store.records import Records
+from dwcp_replica.store.records import WritableRecords
 from dwcp_replica.store.undo import UndoRecords
 
 BLOCK_REVISIONS: Final = 32
@@ -50,7 +50,7 @@ _decode_event = decoder(Event)
 class EventLog:
     """The events in `records`."""
 
-    def __init__(self, records: Records) -> None:
+    def __init__(self, records: WritableRecords) -> None:
         self._records = records
 
     def get(self, revision: int, sub: int) -> bytes | None:

@@ -15,7 +15,7 @@ from typing import Any, Final
 from sortedcontainers import SortedSet
 
 from dwcp_replica.store.layout import LIVE, after
-from dwcp_replica.store.records import Reading
+from dwcp_replica.store.records import ReadableRecords
 
 KEY_WEIGHT: Final = 256
 """A key weighs this much more than its length. The time to pass it grows with its weight."""
@@ -27,7 +27,7 @@ _END: Final = after(LIVE)
 class KeyIndex:
     """Counts the record keys of existing keys. Change the records first, then the index."""
 
-    def __init__(self, records: Reading) -> None:
+    def __init__(self, records: ReadableRecords) -> None:
         self._records = records
         self._bounds = [LIVE, _END]
         """Block n has the keys from bound n up to bound n + 1."""

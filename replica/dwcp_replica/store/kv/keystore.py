@@ -14,7 +14,7 @@ from typing import Any, Final, get_args
 from dwcp.wire.operations import READ_KINDS, Deferred, Failure, KeyOperation, Result, reads_only
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import PUT_DONE, AppendOnlyError
-from dwcp_replica.store.kv.operations import OPERATIONS, Rules
+from dwcp_replica.store.kv.operations import OPERATIONS, OperationRules
 from dwcp_replica.store.kv.tables import Tables
 from dwcp_replica.store.layout import encode
 from dwcp_replica.store.meter import OverBudgetError
@@ -102,7 +102,7 @@ def _with_sites(inner: _Applier) -> _Applier:
     return apply
 
 
-def _with_quota(rules: Rules, inner: _Applier) -> _Applier:
+def _with_quota(rules: OperationRules, inner: _Applier) -> _Applier:
     """Refuse new data beyond the quota, and end the alarm when the data has shrunk."""
 
     def apply(store: Tables, operation: Any, bytes_max: int, client: bytes) -> _Answer:
@@ -121,7 +121,7 @@ def _with_quota(rules: Rules, inner: _Applier) -> _Applier:
     return apply
 
 
-def _with_checks(rules: Rules, inner: _Applier) -> _Applier:
+def _with_checks(rules: OperationRules, inner: _Applier) -> _Applier:
     """Refuse an operation that is invalid, that its client may not send, or that CORRUPT stops."""
 
     def apply(store: Tables, operation: Any, bytes_max: int, client: bytes) -> _Answer:
@@ -135,7 +135,7 @@ def _with_checks(rules: Rules, inner: _Applier) -> _Applier:
     return apply
 
 
-def _metered(rules: Rules) -> _Applier:
+def _metered(rules: OperationRules) -> _Applier:
     """Execute an operation, and limit and charge its answer."""
     execute = rules.execute
     assert execute is not None, "the key-value store executes this operation"

@@ -55,7 +55,7 @@ from dwcp_replica.store.layout import (
     OUTLIVED,
     OWNED,
     VOTERS,
-    Lease,
+    StoredLease,
     Voter,
     after,
     clamped,
@@ -83,11 +83,11 @@ _QUOTA_BYTES_PER_LEASE: Final = 16 * 640
 Voters = dict[bytes, Voter]
 """By the members' public keys."""
 
-_decode_lease = decoder(Lease)
+_decode_lease = decoder(StoredLease)
 _decode_voters = decoder(Voters)
 
 
-def vote_of(member: bytes, lease: Lease, voters: Voters) -> bool | None:
+def vote_of(member: bytes, lease: StoredLease, voters: Voters) -> bool | None:
     """A member's vote on a lease: True if expired, False if halfway, None if no vote counts."""
     sequence, expired = lease.votes.get(member, (0, False))
     voter = voters.get(member)
@@ -224,7 +224,7 @@ class Leases:
         self._records.set(VOTERS, encode(voters))
         return LeaseVoted()
 
-    def has_enough_votes(self, lease: Lease, voters: Voters) -> bool:
+    def has_enough_votes(self, lease: StoredLease, voters: Voters) -> bool:
         """True if enough current members have voted that the lease has expired."""
         return sum(bool(vote_of(key, lease, voters)) for key in self._members) >= self._needed
 
@@ -235,16 +235,16 @@ class Leases:
 
     # --- looking up ---------------------------------------------------------------------------
 
-    def get(self, id_: int) -> Lease | None:
+    def get(self, id_: int) -> StoredLease | None:
         """Return a lease, or None."""
         data = self._records.get(LEASE + signed(id_))
         return None if data is None else _decode_lease(data)
 
-    def renewed_by(self, renewal: int, id_: int) -> Lease | None:
+    def renewed_by(self, renewal: int, id_: int) -> StoredLease | None:
         """Return a lease if its latest renewal has this number, or None."""
         return lease if (lease := self.get(id_)) and lease.renewal == renewal else None
 
-    def items(self) -> Iterator[tuple[int, Lease]]:
+    def items(self) -> Iterator[tuple[int, StoredLease]]:
         """All leases, with their ids."""
         for key, data in self._records.scan(LEASE, after(LEASE)):
             yield unsigned(key[1:]), _decode_lease(data)
@@ -282,7 +282,7 @@ class Leases:
         most = CREDITS_PER_RENEWAL * head.leases + RENEWALS_PER_VOTE
         return {kind: min(voter.credits[kind] + earned, most) for kind in (False, True)}
 
-    def _left_ms(self, member: bytes, lease: Lease, voters: Voters) -> int:
+    def _left_ms(self, member: bytes, lease: StoredLease, voters: Voters) -> int:
         """Estimate in how many milliseconds a member votes that the lease has expired."""
         ttl_ms, voter = lease.ttl * 1000, voters.get(member)
         since_ms = max(lease.stamp_ms, voter.since_ms if voter else 0)
@@ -291,7 +291,7 @@ class Leases:
         return min(max(since_ms + ttl_ms - self.stamp_ms, low), high)
 
     def _renew(self, id_: int, ttl_s: int, owner: bytes) -> None:
-        lease = Lease(ttl_s, owner, self._keys.head.next_renewal(), self.stamp_ms, {})
+        lease = StoredLease(ttl_s, owner, self._keys.head.next_renewal(), self.stamp_ms, {})
         self._records.set(LEASE + signed(id_), encode(lease))
         if self._renewed is not None:
             self._renewed[id_] = None
@@ -306,7 +306,7 @@ class Leases:
         else:
             self._records.remove(OWNED + client)
 
-    def _end(self, id_: int, lease: Lease, cause: str) -> int:
+    def _end(self, id_: int, lease: StoredLease, cause: str) -> int:
         """Delete a lease and its keys in one revision. Returns the number of keys."""
         earlier = len(self._keys.changed)
         prefix = ATTACHED + signed(id_)

@@ -46,12 +46,12 @@ from dwcp_replica.store.layout import (
     LAST,
     LEASE,
     LIVE,
-    Change,
     Event,
+    KeyVersion,
     Live,
     Place,
     Tip,
-    Version,
+    TrailChange,
     bounds,
     decoder,
     encode,
@@ -64,7 +64,7 @@ from dwcp_replica.store.meter import (
     SEEK_UNITS,
     WRITE_UNITS,
     WRITTEN_KEY_BYTES_PER_UNIT,
-    Meter,
+    WorkMeter,
 )
 from dwcp_replica.store.undo import UndoRecords
 
@@ -115,7 +115,7 @@ class Mvcc:
         self.head = head
         self.append_only: tuple[bytes, ...] = ()
         """The epoch's append-only prefixes."""
-        self.meter = Meter()
+        self.meter = WorkMeter()
         self.records = KeyRecords(records, self.meter)
         self._sub = self._deleted_bytes = 0
         self._event_log = EventLog(self.records)
@@ -124,7 +124,7 @@ class Mvcc:
         self.ranges = Ranges(self)
         self._written: set[bytes] | None = None
         self.recent = RecentWrites(head.revision)
-        self.changed: list[Change] = []
+        self.changed: list[TrailChange] = []
         """What the current operation has changed. The audit trail empties this after each one."""
 
     def take_written(self) -> set[bytes] | None:
@@ -150,12 +150,12 @@ class Mvcc:
         data = self.records.get(LIVE + key) or b""
         live = _decode_live(data) if data else None
         if live is None:
-            now = Version(revision, revision, 1, request.value, request.lease)
+            now = KeyVersion(revision, revision, 1, request.value, request.lease)
         else:
             old = live.now
             value = old.value if request.ignore_value else request.value
             lease = old.lease if request.ignore_lease else request.lease
-            now = Version(old.create_revision, revision, old.version + 1, value, lease)
+            now = KeyVersion(old.create_revision, revision, old.version + 1, value, lease)
             if request.prev_kv:
                 if stored_bytes(prev_kv := key_value(key, old)) > answer_bytes_max:
                     return failures.ANSWER_TOO_LARGE
@@ -357,7 +357,7 @@ class Mvcc:
             self.meter.charge(1, len(data))
             yield position, _decode_event(data)
 
-    def at(self, key: bytes, revision: int, sub: int = LAST) -> Version | None:
+    def at(self, key: bytes, revision: int, sub: int = LAST) -> KeyVersion | None:
         """Return the version of a key at a position of the history, or None.
 
         It must not be compacted.
@@ -383,15 +383,19 @@ class Mvcc:
         self.head.add_change(encode(keys))
         self._sub += len(keys)
         if self._sub <= AUDITED_KEYS_MAX:
-            self.changed += (Change(revision, "delete", key) for key in keys)
+            self.changed += (TrailChange(revision, "delete", key) for key in keys)
         else:
-            self.changed.append(Change(revision, "delete", keys[0], 0, keys[-1] + b"\0", len(keys)))
+            self.changed.append(
+                TrailChange(revision, "delete", keys[0], 0, keys[-1] + b"\0", len(keys))
+            )
         if self._written is not None:
             self._written.update(keys)
         for key in keys[-WRITES_MAX:]:
             self.recent.add(revision, key)
 
-    def _write(self, key: bytes, live: Live | None, now: Version | None, size_bytes: int) -> None:
+    def _write(
+        self, key: bytes, live: Live | None, now: KeyVersion | None, size_bytes: int
+    ) -> None:
         """Add an event to the current revision: the key becomes `now`, or is deleted (None)."""
         if self.append_only and (live or (now and now.lease)):
             self._require_mutable(key)
@@ -424,7 +428,7 @@ class Mvcc:
             records.set(ATTACHED + signed(lease) + key, b"")
         head.add_change(encode((key, now)))
         self._sub += 1
-        self.changed.append(Change(revision, "delete" if now is None else "put", key, lease))
+        self.changed.append(TrailChange(revision, "delete" if now is None else "put", key, lease))
         if self._written is not None:
             self._written.add(key)
         self.recent.add(revision, key)
@@ -452,11 +456,11 @@ class Mvcc:
             charge(1 + len(record[0]) // SCANNED_KEY_BYTES_PER_UNIT, len(record[1]))
             yield record
 
-    def version_at(self, live: Live, moment: Place) -> Version | None:
+    def version_at(self, live: Live, moment: Place) -> KeyVersion | None:
         """Return the version that an existing key had at `moment`."""
         return live.now if live.tip.place <= moment else self.before(live.tip.place, moment)
 
-    def before(self, place: Place, moment: Place) -> Version | None:
+    def before(self, place: Place, moment: Place) -> KeyVersion | None:
         """Return a key's version at `moment`. `place` is the position of the key's newest event."""
         if place <= moment:
             return None

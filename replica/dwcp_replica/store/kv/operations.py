@@ -23,8 +23,8 @@ from dwcp_replica.store.kv import browse, txn
 from dwcp_replica.store.kv.access import AccessRule, AccessTable, ClientRights
 from dwcp_replica.store.kv.frontiers import documents_max
 from dwcp_replica.store.kv.tables import Tables
-from dwcp_replica.store.layout import NO_CHANGE, OK, Change, clamped, encode
-from dwcp_replica.store.meter import Meter
+from dwcp_replica.store.layout import NO_CHANGE, OK, TrailChange, clamped, encode
+from dwcp_replica.store.meter import WorkMeter
 
 DETAIL_LENGTH_MAX: Final = 1024
 _LEASE_ID_BYTES: Final = 9
@@ -41,14 +41,14 @@ def _anyone(*_: object) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Rules:
+class OperationRules:
     """Everything that the store knows about one kind of operation."""
 
     execute: Callable[[Tables, Any, int, bytes], Result] | None
     """Also gets the largest size of the answer, and the client. None if it concerns no `Tables`:
     then store.py or member_operations.py executes it, and only `audit` and `since` apply."""
     who: AccessRule = _admins
-    check: Callable[[Any, Meter], Failure | None] | None = None
+    check: Callable[[Any, WorkMeter], Failure | None] | None = None
     """Finds what is invalid in any state."""
     adds_data: bool = False
     """True if the quotas can refuse it."""
@@ -62,7 +62,7 @@ class Rules:
     """Gets the operation and its result once that is paid for, and returns what is sent."""
     audit: Callable[[Any, Any], dict[str, Any]] | None = lambda *_: {}
     """Gets a write that has added nothing to `Mvcc.changed`, and its result. Returns fields of its
-    `Change`, without values, payloads or passwords. None if the trail leaves it out."""
+    `TrailChange`, without values, payloads or passwords. None if the trail leaves it out."""
     since: int = 1
     """The cluster version that added it."""
 
@@ -116,7 +116,7 @@ def _create_document(
     store.note_document(one)
     if store.frontiers.agreed(one.document) is None:  # the result does not show this
         key = document_key(one.document)
-        store.keys.changed.append(Change(store.revision, "document_create", key))
+        store.keys.changed.append(TrailChange(store.revision, "document_create", key))
     owner, owners = store.access.document_owner(client)
     count_max = documents_max(store.quota.quota_bytes) // owners
     return store.frontiers.create(one.document, owner, count_max)
@@ -172,123 +172,125 @@ def _rights(access: wire.Access) -> Iterator[str]:
 
 # --- the table ------------------------------------------------------------------------------------
 
-OPERATIONS: Final[dict[type, Rules]] = {
+OPERATIONS: Final[dict[type, OperationRules]] = {
     # keys
-    wire.PutRequest: Rules(
+    wire.PutRequest: OperationRules(
         lambda s, one, size, _: s.keys.check_put(one) or s.keys.put(one, size),
         _by_keys,
         txn.check_put,
         adds_data=True,
         audit=lambda one, _: {"key": clamped(one.key), "lease": one.lease, "outcome": NO_CHANGE},
     ),
-    wire.RangeRequest: Rules(
+    wire.RangeRequest: OperationRules(
         lambda s, one, size, _: s.keys.range(one, size), _by_keys, txn.check_key
     ),
-    wire.DeleteRangeRequest: Rules(
+    wire.DeleteRangeRequest: OperationRules(
         lambda s, one, size, _: s.keys.delete_range(one, size),
         _by_keys,
         txn.check_key,
         audit=_audit_delete,
     ),
-    wire.TxnRequest: Rules(  # the trail has its puts and deletes
+    wire.TxnRequest: OperationRules(  # the trail has its puts and deletes
         lambda s, one, size, _: s.transactions.execute(one, size),
         AccessTable.may_transact,
         txn.check_txn,
         adds_data=True,
         answer_bytes=lambda s, _: s.transactions.answer_bytes,
     ),
-    wire.PageRequest: Rules(
+    wire.PageRequest: OperationRules(
         lambda s, one, *_: s.keys.check_range(one) or s.keys.ranges.page(one),
         _by_keys,
         txn.check_key,
         answer_bytes=lambda _, page: len(page.kvs) + len(page.next_key),
         shorten=_hash_page,
     ),
-    wire.ListRequest: Rules(
+    wire.ListRequest: OperationRules(
         lambda s, one, *_: browse.list_keys(s.keys, one),
         _by_keys,
         answer_bytes=lambda _, result: browse.list_bytes(result),
     ),
-    wire.HistoryRequest: Rules(
+    wire.HistoryRequest: OperationRules(
         lambda s, one, *_: browse.history(s.keys, one),
         _by_keys,
         answer_bytes=lambda _, result: browse.history_bytes(result),
     ),
     # leases
-    wire.LeaseGrantRequest: Rules(
+    wire.LeaseGrantRequest: OperationRules(
         lambda s, one, _, client: s.leases.grant(one, s.access.lease_owner(client)),
         AccessTable.may_grant,
         adds_data=True,
         audit=lambda one, result: {"lease": one.id if type(result) is Failure else result.id},
     ),
-    wire.LeaseRevokeRequest: Rules(
+    wire.LeaseRevokeRequest: OperationRules(
         lambda s, one, *_: s.leases.revoke(one),
         AccessTable.may_revoke,
         audit=lambda one, _: {"lease": one.id},
     ),
-    wire.LeaseKeepAliveRequest: Rules(
+    wire.LeaseKeepAliveRequest: OperationRules(
         lambda s, one, *_: s.leases.keep_alive(one),
         AccessTable.may_renew,
         despite_corrupt=True,  # leases go on expiring
         audit=None,
     ),
-    wire.LeaseTimeToLiveRequest: Rules(
+    wire.LeaseTimeToLiveRequest: OperationRules(
         lambda s, one, *_: s.leases.time_to_live(one),
         AccessTable.may_see_lease,
         answer_bytes=lambda _, result: sum(map(len, result.keys)),
     ),
-    wire.LeaseLeasesRequest: Rules(
+    wire.LeaseLeasesRequest: OperationRules(
         lambda s, *_: s.leases.list(),
         _anyone,
         answer_bytes=lambda _, result: len(result.leases) * _LEASE_ID_BYTES,
     ),
     # maintenance
-    wire.StatusRequest: Rules(_status, _anyone),
-    wire.HashKVRequest: Rules(lambda s, one, *_: s.keys.hash(one)),
-    wire.DefragmentRequest: Rules(_defragment),
-    wire.CompactionRequest: Rules(
+    wire.StatusRequest: OperationRules(_status, _anyone),
+    wire.HashKVRequest: OperationRules(lambda s, one, *_: s.keys.hash(one)),
+    wire.DefragmentRequest: OperationRules(_defragment),
+    wire.CompactionRequest: OperationRules(
         lambda s, one, *_: s.keys.compact(one),
         audit=lambda one, _: {"detail": f"below revision {one.revision}"},
     ),
-    wire.AlarmRequest: Rules(
+    wire.AlarmRequest: OperationRules(
         _alarm,
         despite_corrupt=True,
         audit=lambda one, _: {"detail": f"{one.action.lower()} {one.alarm}"},
     ),
     # rights
-    wire.AccessSetRequest: Rules(lambda s, one, *_: s.access.set(one), audit=_audit_access),
-    wire.AccessGetRequest: Rules(
+    wire.AccessSetRequest: OperationRules(
+        lambda s, one, *_: s.access.set(one), audit=_audit_access
+    ),
+    wire.AccessGetRequest: OperationRules(
         lambda s, one, *_: s.access.get(one), _anyone, returns_settings=True
     ),
-    accounts.AccountsSetRequest: Rules(
+    accounts.AccountsSetRequest: OperationRules(
         lambda s, one, *_: s.accounts.set(one), audit=_audit_accounts
     ),
-    accounts.AccountsGetRequest: Rules(_get_accounts, _anyone, returns_settings=True),
+    accounts.AccountsGetRequest: OperationRules(_get_accounts, _anyone, returns_settings=True),
     # documents
-    wire.DocumentRequest: Rules(_edit_document, _by_keys, audit=None),
-    names.DocumentCreateRequest: Rules(
+    wire.DocumentRequest: OperationRules(_edit_document, _by_keys, audit=None),
+    names.DocumentCreateRequest: OperationRules(
         _create_document, _by_keys, returns_settings=True, audit=_audit_document
     ),
-    names.DocumentDeleteRequest: Rules(
+    names.DocumentDeleteRequest: OperationRules(
         _delete_document, _by_keys, returns_settings=True, audit=_audit_document
     ),
-    names.DocumentListRequest: Rules(
+    names.DocumentListRequest: OperationRules(
         lambda s, one, _, client: s.frontiers.names(one, partial(s.access.may_list, client)),
         _anyone,
         returns_settings=True,
     ),
-    frontiers.FrontierGetRequest: Rules(
+    frontiers.FrontierGetRequest: OperationRules(
         lambda s, one, *_: s.frontiers.get(one.document), _by_keys, returns_settings=True
     ),
-    strategies.StrategiesSetRequest: Rules(lambda s, one, *_: s.strategies.set(one)),
-    strategies.StrategiesGetRequest: Rules(
+    strategies.StrategiesSetRequest: OperationRules(lambda s, one, *_: s.strategies.set(one)),
+    strategies.StrategiesGetRequest: OperationRules(
         lambda s, *_: s.strategies.get(), _anyone, returns_settings=True
     ),
     # outside the key-value store
-    wire.Command: Rules(None),
-    HandOverRequest: Rules(None),
-    wire.OpenSession: Rules(None, audit=None),
-    wire.CloseSession: Rules(None, audit=None),
-    **dict.fromkeys(wire.MEMBER_KINDS, Rules(None, audit=None)),
+    wire.Command: OperationRules(None),
+    HandOverRequest: OperationRules(None),
+    wire.OpenSession: OperationRules(None, audit=None),
+    wire.CloseSession: OperationRules(None, audit=None),
+    **dict.fromkeys(wire.MEMBER_KINDS, OperationRules(None, audit=None)),
 }
 assert OPERATIONS.keys() == set(get_args(wire.Operation)), "each operation has a row"

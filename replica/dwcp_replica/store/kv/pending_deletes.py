@@ -48,7 +48,7 @@ from dwcp_replica.store.layout import (
     record_bytes,
     signed,
 )
-from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, UNLIMITED, WRITE_UNITS, Meter
+from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, UNLIMITED, WRITE_UNITS, WorkMeter
 from dwcp_replica.store.sites.prefix_usage import PrefixUsage
 from dwcp_replica.store.undo import UndoRecords
 
@@ -129,12 +129,12 @@ class _Gaps:
 
 
 class KeyRecords:
-    """The records of the key space, as they will be when no key is pending (records.Records).
+    """The records of the key space, as they will be when no key is pending (WritableRecords).
 
     A scan must stay within one kind of record. After `records` were undone, call `undone`.
     """
 
-    def __init__(self, records: UndoRecords, meter: Meter) -> None:
+    def __init__(self, records: UndoRecords, meter: WorkMeter) -> None:
         self._records = records
         self._meter = meter
         self._event_log = EventLog(records)
@@ -178,7 +178,7 @@ class KeyRecords:
     # --- reading -------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
-        """See Reading."""
+        """See ReadableRecords."""
         if self._pending:
             if self._is_pending(key):
                 return self._tombstone(key[1:]) if key.startswith(DEAD) else None
@@ -191,7 +191,7 @@ class KeyRecords:
     def scan(
         self, low: bytes, high: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See Reading. Events can only be read in ascending order."""
+        """See ReadableRecords. Events can only be read in ascending order."""
         if not self._pending:
             return self._records.scan(low, high, reverse=reverse)
         kind = low[:1]
@@ -212,7 +212,7 @@ class KeyRecords:
         return stored
 
     def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
-        """See Reading."""
+        """See ReadableRecords."""
         if self._pending and low.startswith((LIVE, ATTACHED)):
             return self._visible(self._records.keys, low, high)
         if self._pending and low.startswith((DEAD, EVENT)):
@@ -343,7 +343,7 @@ class KeyRecords:
     # --- writing -------------------------------------------------------------------------------
 
     def set(self, key: bytes, value: bytes | None) -> None:
-        """See Records. None removes the record."""
+        """See WritableRecords. None removes the record."""
         if self._pending:
             self._before_write(key)
         if self.usage.state.prefixes and key.startswith(LIVE):
@@ -351,7 +351,7 @@ class KeyRecords:
         self._records.set(key, value)
 
     def remove(self, key: bytes) -> None:
-        """See Records."""
+        """See WritableRecords."""
         self.set(key, None)
 
     def _before_write(self, record_key: bytes) -> None:

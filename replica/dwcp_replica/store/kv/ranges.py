@@ -29,11 +29,11 @@ from dwcp_replica.store.layout import (
     LAST,
     LIVE,
     VERSION_OVERHEAD_BYTES,
+    KeyVersion,
     Live,
     Newest,
     Tip,
     Uncopied,
-    Version,
     bounds,
     decoder,
     encode,
@@ -192,7 +192,7 @@ class Ranges:
         bytes_max, weight = _page_bytes(request), DROPPED_BYTES_PER_BYTE if keys_only else 1
         keys_bytes = values_bytes = charged_bytes = 0
         charge = self._keys.meter.charge
-        one: Uncopied | Version | None
+        one: Uncopied | KeyVersion | None
         self._keys.seek()
         span = request.key, request.range_end, revision
         # This loop is most of a list's cost. For most keys, it calls no Python function.
@@ -288,7 +288,7 @@ class Ranges:
                 return merge(records, tombstones, key=lambda one: one[0][1:], reverse=reverse)
         return records
 
-    def _version(self, record_key: bytes, data: bytes, revision: int) -> Version | None:
+    def _version(self, record_key: bytes, data: bytes, revision: int) -> KeyVersion | None:
         """The version at a revision of the key that has this Live record or tombstone."""
         moment = (revision, LAST, LAST)
         if record_key.startswith(LIVE):

@@ -1,6 +1,6 @@
 """The state that operations work on: keys, leases, permissions, documents' names and alarms.
 
-It is kept in any `Records`. Compactions and large deletes are spread over many log entries, so no
+It is kept in any records. Compactions and large deletes are spread over many log entries, so no
 single entry takes long. Their progress is part of the replicated state.
 """
 

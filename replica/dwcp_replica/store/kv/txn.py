@@ -35,7 +35,7 @@ from dwcp.wire.operations import (
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import PUT_DONE, Mvcc
 from dwcp_replica.store.layout import FROM_KEY, stored_bytes
-from dwcp_replica.store.meter import Meter
+from dwcp_replica.store.meter import WorkMeter
 
 _COMPARISONS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "EQUAL": eq,
@@ -56,12 +56,14 @@ _FIELDS: Final = {
 # --- checks of the request ------------------------------------------------------------------------
 
 
-def check_key(request: RangeRequest | PageRequest | DeleteRangeRequest, _: Meter) -> Failure | None:
+def check_key(
+    request: RangeRequest | PageRequest | DeleteRangeRequest, _: WorkMeter
+) -> Failure | None:
     """Refuse a request without a key. Returns None if it has one."""
     return None if request.key else failures.KEY_NOT_PROVIDED
 
 
-def check_txn(operation: TxnRequest, meter: Meter) -> Failure | None:
+def check_txn(operation: TxnRequest, meter: WorkMeter) -> Failure | None:
     """Refuse a transaction that is invalid in any state, or return None. Raises OverBudgetError."""
     if (failure := _check_counts(operation, MAX_TXN_OPERATIONS)) is not None:
         return failure
@@ -72,7 +74,7 @@ def check_txn(operation: TxnRequest, meter: Meter) -> Failure | None:
     return None
 
 
-def check_put(request: PutRequest, _: Meter | None = None) -> Failure | None:
+def check_put(request: PutRequest, _: WorkMeter | None = None) -> Failure | None:
     """Refuse a put that is invalid in any state, or return None."""
     if not request.key:
         return failures.KEY_NOT_PROVIDED
@@ -112,7 +114,7 @@ def _check_counts(request: TxnRequest, operations_max: int) -> Failure | None:
 class _Touched:
     """The keys that a branch writes, and the intervals that it deletes."""
 
-    def __init__(self, meter: Meter) -> None:
+    def __init__(self, meter: WorkMeter) -> None:
         self._meter = meter
         self.puts: set[bytes] = set()
         self.deletes: list[tuple[bytes, bytes]] = []
@@ -134,7 +136,7 @@ class _Touched:
         )
 
 
-def _touched(branch: tuple[TxnOperation, ...], meter: Meter) -> _Touched | None:
+def _touched(branch: tuple[TxnOperation, ...], meter: WorkMeter) -> _Touched | None:
     """The changes of a branch, or None if it writes a key twice or both writes and deletes it.
 
     Only one branch of a nested transaction is executed, so both may write the same key. As in etcd,

@@ -25,7 +25,7 @@ from dwcp_replica.store.layout import (
     record_bytes,
     signed,
 )
-from dwcp_replica.store.records import Records
+from dwcp_replica.store.records import WritableRecords
 
 SLICE_BYTES: Final = 2 * 1024**2
 """An entry counts keys of this size. That is at most 8,192 keys."""
@@ -64,7 +64,7 @@ _decode_live = decoder(Live)
 class PrefixUsage:
     """Keeps the Usage. Without sites it is empty, and has no record."""
 
-    def __init__(self, records: Records) -> None:
+    def __init__(self, records: WritableRecords) -> None:
         self._records = records
         data = records.get(USAGE)
         self.state = self._saved = Usage() if data is None else _decode(data)

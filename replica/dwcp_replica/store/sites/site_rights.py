@@ -20,7 +20,7 @@ class SiteRights:
     def __init__(self, sites: Sites) -> None:
         self.access: dict[bytes, Access] = {}
         self.owners: dict[bytes, bytes] = {}
-        """The `Lease.owner` of each client's new leases. It outlasts the site's keys."""
+        """The `StoredLease.owner` of each client's new leases. It outlasts the site's keys."""
         self._sites = {_SITE + listed.site.encode() for listed in sites.lists}
         self.count = len(sites.policy.sites)
         self._founder = _SITE + (sites.policy.founder or "").encode()

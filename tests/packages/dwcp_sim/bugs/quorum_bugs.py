@@ -335,7 +335,7 @@ def fast_reads_without_revision(patches: Patches) -> None:
 
 def fast_reads_while_replaying(patches: Patches) -> None:
     """After a restart, a replica answers reads before it has executed its log again."""
-    patches.set(Host, "may_read", lambda self, _reads: self.store.target is None)
+    patches.set(Host, "may_read", lambda self, _reads: not self.store.is_fetching_state)
 
 
 def fast_reads_in_a_sealed_epoch(patches: Patches) -> None:

@@ -94,7 +94,7 @@ def log_cut_without_snapshot(patches: Patches) -> None:
     """Old log entries are deleted before the state is on disk."""
 
     def compacted_log(self: Host) -> list[Record] | None:
-        if not self._saving_due or self.store.target is not None:
+        if not self._saving_due or self.store.is_fetching_state:
             return None
         self._saving_due = False
         return self.core.durable()

@@ -128,9 +128,9 @@ class Checker:
         index = host.store.applied_index
         self._position[host.me] = (host.incarnation, index)
         self._held_at_start[host.me] = host.core.status().last
-        if host.store.target is None:
+        if not host.store.is_fetching_state:
             self._reached[host.me] = max(self._reached.get(host.me, 0), index)
-        if index and host.store.target is None:
+        if index and not host.store.is_fetching_state:
             self._check_same_state(host, index, host.store.digest())
 
     def durable(self, host: Host, record: Record) -> None:
@@ -271,7 +271,9 @@ class Checker:
         """
         start, mine = self._records[epoch], self._promises[host.me]
         leads = not start.start_index or start.start_hash in mine.entries
-        held = (leads and host.store.target is None) or mine.of(epoch).stable > start.start_index
+        held = (leads and not host.store.is_fetching_state) or mine.of(
+            epoch
+        ).stable > start.start_index
         if not held and self._reached.get(host.me, 0) < start.start_index:
             self._fail(host, f"promise: a vote in epoch {epoch} without its start")
 

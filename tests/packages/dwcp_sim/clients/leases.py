@@ -63,7 +63,7 @@ def keep_voting(world: World, hosts: Sequence[Host], *, liars_vote: bool) -> Non
 
 
 def _vote_for_all(host: Host) -> None:
-    if host.store.target is None and (leases := list(host.store.key_store.leases.items())):
+    if not host.store.is_fetching_state and (leases := list(host.store.key_store.leases.items())):
         renewals = tuple(sorted((lease.renewal, id_) for id_, lease in leases))
         vote = LeaseVote(host.world.now_ms + 1, 1, 0, renewals)
         host.feed(Submit(member_envelope(host.genesis.hash(), host.signer, vote)))

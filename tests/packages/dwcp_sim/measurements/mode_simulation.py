@@ -120,7 +120,7 @@ class ModeSimulation(Simulation):
         if self._over:
             return
         self.world.after(self._every_ms, self._round, host, reporter)
-        if not host.up or host.store.target is not None:
+        if not host.up or host.store.is_fetching_state:
             return
         network = self._reported_network(host)
         now_ms = host.core.clock_ms

@@ -199,7 +199,7 @@ class Host:
         self._admission = AdmissionRules(self.store, lambda *asked: self.core.has_room(*asked))  # noqa: PLW0108
         self._throttle = Throttle()
         self._paused: dict[int, deque[tuple[PeerMessage, int]]] = {}
-        applied = None if self.store.target else self.store.applied_index
+        applied = None if self.store.is_fetching_state else self.store.applied_index
         self.core = Replica(
             genesis=self.genesis,
             me=self.genesis.member_with(self.identity),
@@ -463,7 +463,7 @@ class Host:
 
     def may_read(self, operations: tuple[Read, ...]) -> bool:
         """True if this member has executed everything that it may have confirmed earlier."""
-        held, applied = self.store.target is None, self.store.applied_index
+        held, applied = not self.store.is_fetching_state, self.store.applied_index
         if self.disk.mute is not None or not held or applied < self._read_from:
             return False
         return may_be_old(operations) or self.core.status().shows_newest(applied)
@@ -505,7 +505,7 @@ class Host:
 
     def _compacted_log(self) -> list[Record] | None:
         """If a snapshot is due, take it and return the records of the compacted log."""
-        if not self._saving_due or self.store.target is not None:
+        if not self._saving_due or self.store.is_fetching_state:
             return None
         self._saving_due = False
         self._saving = self.records.committed

@@ -68,7 +68,7 @@ class MemberReads:
     def answer_pulls(self) -> None:
         """Answer the pulls for which there are new events."""
         host = self._host
-        if host.store.target is not None or host.number is None:
+        if host.store.is_fetching_state or host.number is None:
             return
         for client, (pull, answer) in list(self._waiting.items()):
             keys = host.store.key_store.keys

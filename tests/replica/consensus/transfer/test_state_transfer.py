@@ -237,7 +237,7 @@ def test_a_checkpoint_that_no_quorum_signed_starts_no_transfer(
     talk.wait(4000)
     assert not talk.of(3, TransferStarted)
     assert reason in {e.reason for e in talk.of(3, MessageRefused)}  # type: ignore[union-attr]
-    assert talk.stores[3].target is None
+    assert not talk.stores[3].is_fetching_state
 
 
 def test_unrequested_state_is_refused() -> None:
@@ -270,7 +270,7 @@ def test_a_transfer_resumes_after_a_crash(monkeypatch: pytest.MonkeyPatch) -> No
             for _ in range(200):
                 talk.now_ms += 50
                 talk.wait(50)
-                if talk.stores[3].target is not None:
+                if talk.stores[3].is_fetching_state:
                     break
             for _ in range(6):
                 talk.deliver_once()
