@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
 from typing import Any, Final, TypeVar
 
@@ -13,8 +13,10 @@ from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
     MAX_TXN_DEPTH,
     Grant,
+    KeyValue,
     ListRequest,
     Operation,
+    RangeRequest,
     TxnRequest,
     reads_only,
 )
@@ -22,6 +24,13 @@ from dwcp.wire.operations import (
 _T = TypeVar("_T")
 _TEXTS: Final = frozenset({"key", "value", "range_end"})
 _PARTS: Final = frozenset({"compare", "success", "failure", "grants"})
+_SORT_KEYS: Final[dict[str, Callable[[KeyValue], Any]]] = {
+    "KEY": lambda kv: kv.key,
+    "VERSION": lambda kv: kv.version,
+    "CREATE": lambda kv: kv.create_revision,
+    "MOD": lambda kv: kv.mod_revision,
+    "VALUE": lambda kv: kv.value,
+}
 
 
 def prefix_end(prefix: str | bytes) -> bytes:
@@ -99,6 +108,33 @@ class KeyRights:
                 if (end := grant.range_end or grant.key + b"\0") > key:
                     key = end
         return key
+
+
+def is_pruned(kv: KeyValue, request: RangeRequest) -> bool:
+    """True if the request's filters on revisions leave this version out."""
+    return (
+        (request.max_mod_revision != 0 and kv.mod_revision > request.max_mod_revision)
+        or (request.min_mod_revision != 0 and kv.mod_revision < request.min_mod_revision)
+        or (request.max_create_revision != 0 and kv.create_revision > request.max_create_revision)
+        or (request.min_create_revision != 0 and kv.create_revision < request.min_create_revision)
+    )
+
+
+def is_filtered(request: Any) -> bool:
+    """True if a RangeRequest, ours or etcd's, asks only for keys with certain revisions."""
+    return bool(
+        request.min_mod_revision
+        or request.max_mod_revision
+        or request.min_create_revision
+        or request.max_create_revision
+    )
+
+
+def sorted_kvs(kvs: list[KeyValue], request: RangeRequest) -> list[KeyValue]:
+    """Sort the keys as requested. Equal ones stay in ascending key order, even if descending."""
+    if request.sort_order == "NONE" and request.sort_target == "KEY":
+        return kvs
+    return sorted(kvs, key=_SORT_KEYS[request.sort_target], reverse=request.sort_order == "DESCEND")
 
 
 def as_bytes(text: str | bytes) -> bytes:

@@ -14,6 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dwcp import errors
+from dwcp.keys import is_filtered, is_pruned, sorted_kvs
 from dwcp.results import Header
 from dwcp.scan import RESTARTS_MAX, decode_kvs, first_page, next_page
 from dwcp.wire.codes import Code
@@ -24,13 +25,6 @@ from dwcp_gateway.backend import Backend
 from dwcp_gateway.proto import rpc_pb2 as pb
 
 COUNTS_MAX: Final = 1024
-_SORTED_BY: Final[dict[str, Callable[[KeyValue], bytes | int]]] = {
-    "KEY": lambda kv: kv.key,
-    "VERSION": lambda kv: kv.version,
-    "CREATE": lambda kv: kv.create_revision,
-    "MOD": lambda kv: kv.mod_revision,
-    "VALUE": lambda kv: kv.value,
-}
 _BYTES: Final = [bytes((number,)) for number in range(256)]
 _Part = TypeVar("_Part")
 
@@ -92,12 +86,12 @@ async def read_large_range(backend: Backend, asked: RangeRequest) -> tuple[Heade
     """Read all keys of a range, and filter and sort them here. Raises errors.DWCPError."""
 
     def wanted(data: bytes) -> list[KeyValue]:
-        return [] if asked.count_only else [kv for kv in decode_kvs(data) if _passes(kv, asked)]
+        kvs = () if asked.count_only else decode_kvs(data)
+        return [kv for kv in kvs if not is_pruned(kv, asked)]
 
     keys_only = asked.count_only or (asked.keys_only and asked.sort_target != "VALUE")
     pages = await _read_pages(backend, replace(asked, limit=0, keys_only=keys_only), wanted)
-    kvs = [kv for part in pages.parts for kv in part]
-    kvs.sort(key=_SORTED_BY[asked.sort_target], reverse=asked.sort_order == "DESCEND")
+    kvs = sorted_kvs([kv for part in pages.parts for kv in part], asked)
     more = 0 < asked.limit < len(kvs)
     if more:
         del kvs[asked.limit :]
@@ -181,20 +175,3 @@ class _Varints(dict[int, bytes]):
         encoded = _BYTES[number & 127 | 128] + self[high] if high else _BYTES[number]
         self[number] = encoded
         return encoded
-
-
-def is_filtered(asked: RangeRequest | pb.RangeRequest) -> bool:
-    """True if a range asks only for keys with certain revisions."""
-    return bool(
-        asked.min_mod_revision
-        or asked.max_mod_revision
-        or asked.min_create_revision
-        or asked.max_create_revision
-    )
-
-
-def _passes(kv: KeyValue, asked: RangeRequest) -> bool:
-    modified, created = kv.mod_revision, kv.create_revision
-    return asked.min_mod_revision <= modified <= (
-        asked.max_mod_revision or modified
-    ) and asked.min_create_revision <= created <= (asked.max_create_revision or created)

@@ -9,10 +9,11 @@ from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import structs
 
+from dwcp.keys import is_filtered, is_pruned, sorted_kvs
 from dwcp.wire.operations import (
     MAX_PAGE_BYTES,
     PAGE_BYTES,
@@ -65,13 +66,6 @@ TOMBSTONES_MAX: Final = 256
 EVENTS_MAX: Final = 8192
 """After that many tombstones, a read of the past looks at up to this many later events instead."""
 
-_SORT_KEYS: Final[dict[str, Callable[[KeyValue], Any]]] = {
-    "KEY": lambda kv: kv.key,
-    "VERSION": lambda kv: kv.version,
-    "CREATE": lambda kv: kv.create_revision,
-    "MOD": lambda kv: kv.mod_revision,
-    "VALUE": lambda kv: kv.value,
-}
 _decode_live = decoder(Live)
 _decode_dead = decoder(Tip)
 _decode_newest = decoder(Newest)
@@ -85,24 +79,6 @@ def _page_bytes(request: PageRequest) -> int:
     return min(request.size_bytes, PAGE_BYTES if request.keys_only else MAX_PAGE_BYTES)
 
 
-def _is_pruned(kv: KeyValue, request: RangeRequest) -> bool:
-    return (
-        (request.max_mod_revision != 0 and kv.mod_revision > request.max_mod_revision)
-        or (request.min_mod_revision != 0 and kv.mod_revision < request.min_mod_revision)
-        or (request.max_create_revision != 0 and kv.create_revision > request.max_create_revision)
-        or (request.min_create_revision != 0 and kv.create_revision < request.min_create_revision)
-    )
-
-
-def _is_filtered(request: RangeRequest) -> bool:
-    return bool(
-        request.min_mod_revision
-        or request.max_mod_revision
-        or request.min_create_revision
-        or request.max_create_revision
-    )
-
-
 def _fetch_max(request: RangeRequest) -> int | None:
     """The number of keys to read before sorting: one more than the limit, to know about `more`.
 
@@ -111,7 +87,7 @@ def _fetch_max(request: RangeRequest) -> int | None:
     """
     if request.count_only:
         return 0
-    needs_all = request.sort_order != "NONE" or _is_filtered(request)
+    needs_all = request.sort_order != "NONE" or is_filtered(request)
     if request.limit <= 0 or (needs_all and request.sort_target != "KEY"):
         return None
     return min(request.limit + 1, sys.maxsize)  # `islice` takes no larger number
@@ -119,13 +95,6 @@ def _fetch_max(request: RangeRequest) -> int | None:
 
 def _is_reversed(request: RangeRequest) -> bool:
     return request.sort_order == "DESCEND" and request.sort_target == "KEY"
-
-
-def _sorted(kvs: list[KeyValue], request: RangeRequest) -> list[KeyValue]:
-    """Sort the keys as requested. Equal ones stay in ascending key order, even if descending."""
-    if request.sort_order == "NONE" and request.sort_target == "KEY":
-        return kvs
-    return sorted(kvs, key=_SORT_KEYS[request.sort_target], reverse=request.sort_order == "DESCEND")
 
 
 def _gather(
@@ -137,8 +106,8 @@ def _gather(
     """
     fetch_max, counter = _fetch_max(request), itertools.count()
     wanted: Iterator[KeyValue] = map(itemgetter(0), zip(kvs, counter, strict=False))
-    if _is_filtered(request):
-        wanted = (kv for kv in wanted if not _is_pruned(kv, request))
+    if is_filtered(request):
+        wanted = (kv for kv in wanted if not is_pruned(kv, request))
     drops_values = request.keys_only and request.sort_target != "VALUE"
     kept: list[KeyValue] = []
     size_bytes = 0
@@ -147,7 +116,7 @@ def _gather(
         size_bytes += stored_bytes(kept[-1])
         if size_bytes > HELD_BYTES_MAX:
             if request.limit > 0:
-                kept = _sorted(kept, request)[: request.limit + 1]
+                kept = sorted_kvs(kept, request)[: request.limit + 1]
                 size_bytes = sum(map(stored_bytes, kept))
             if size_bytes > HELD_BYTES_MAX // 2:
                 return None, 0, True
@@ -162,14 +131,14 @@ class Ranges:
 
     def read(self, request: RangeRequest, answer_bytes_max: int) -> RangeResponse | Failure:
         """Read keys at a revision that `Mvcc.check_range` has accepted."""
-        if not (request.range_end or request.revision > 0 or _is_filtered(request)):
+        if not (request.range_end or request.revision > 0 or is_filtered(request)):
             return self._get(request, answer_bytes_max)
         kvs, count = self._fetch(request)
         if kvs is None:
             return failures.ANSWER_TOO_LARGE
         if request.count_only:
             return RangeResponse(count=count)
-        kvs = _sorted(kvs, request)
+        kvs = sorted_kvs(kvs, request)
         more = 0 < request.limit < len(kvs)
         if more:
             kvs = kvs[: request.limit]
