@@ -86,7 +86,10 @@ from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch
 
 ROOT: Final = b"\x00"
 REFUSED_REMEMBERED_MAX: Final = 1024
-"""For each client, so that one cannot push out the answers that another waits for."""
+"""For each client, so that one cannot push out the answers that another waits for.
+
+A client that sends an older one again gets a timeout instead of the refusal.
+"""
 _NOT_FOR_KEYS: Final = {kind for kind, rules in OPERATIONS.items() if rules.execute is None}
 _DEFERRED: Final = Deferred()
 _NO_BODY: Final = EnvelopeBody(session=0, sequence=0, acked=0, operations=())

@@ -64,7 +64,7 @@ class OperationRules:
     """Gets a write that has added nothing to `Mvcc.changed`, and its result. Returns fields of its
     `TrailChange`, without values, payloads or passwords. None if the trail leaves it out."""
     since: int = 1
-    """The cluster version that added it."""
+    """The cluster version that added it. This is not checked inside transactions."""
 
 
 # --- execution ------------------------------------------------------------------------------------
