@@ -77,8 +77,9 @@ from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_operator.status.readiness import unusable
 
-EPOCHS_BYTES_MAX: Final = 700_000
+EPOCHS_BYTES_MAX: Final = 950_000
 """A Secret is limited to one megabyte."""
+EPOCHS_WARNING_BYTES: Final = 700_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,10 +281,13 @@ class KubePlatform:
         yield "restarts", self._report_restarts()
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
-        """Lost Secrets, and why gateways or the restore server do not run."""
+        """Lost or nearly full Secrets, and why gateways or the restore server do not run."""
         snapshot, name = self._current, self._subject.restore_name
         yield from lost_secrets.concerns(snapshot, begun=self.state.genesis is not None)
         yield from sites.concerns(snapshot)
+        if (stored := self.state.genesis) and len(stored.epochs or b"") > EPOCHS_WARNING_BYTES:
+            text = f"{EPOCHS_FILE} is outgrowing the Secrets: plan a restore into a new cluster"
+            yield Concern(EventReason.MANY_CHANGES, "Many changes", text)
         if (cause := snapshot.causes.get(name)) is not None:
             yield Concern(cause.reason, f"Restore: {cause.reason}", f"{name}: {cause.text}")
         if seen.begun and not seen.desired.paused:
@@ -571,7 +575,7 @@ class KubePlatform:
             raise ActionError(
                 f"{EPOCHS_FILE} has more than {EPOCHS_BYTES_MAX} bytes and does not fit into the "
                 "clients' Secrets, so new clients may not find the cluster. It grows with each "
-                "change of members, keys or clients: restore a backup into a new cluster"
+                "change of members, keys, clients or settings: restore a backup into a new cluster"
             )
         return changed
 

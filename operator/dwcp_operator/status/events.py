@@ -53,6 +53,7 @@ class EventReason(StrEnum):
     ADMIN_KEY_MISUSED = "AdminKeyMisused"
     POLICY_AGREED = "PolicyAgreed"
     READ_ONLY_DATA = "ReadOnlyData"
+    MANY_CHANGES = "ManyChanges"
     SECRET_MISSING = "SecretMissing"  # noqa: S105 - a reason
     SECRET_RESTORED = "SecretRestored"  # noqa: S105 - a reason
     AUTHORITY_REPLACED = "AuthorityReplaced"

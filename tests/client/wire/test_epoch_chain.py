@@ -20,7 +20,7 @@ from dwcp.wire.epoch_chain import (
     successor_fault,
 )
 from dwcp.wire.records import EpochRecord, Settings
-from dwcp_operator.kube.platform import EPOCHS_BYTES_MAX
+from dwcp_operator.kube.platform import EPOCHS_WARNING_BYTES
 from support.client.epochs import Epochs
 from support.consensus.conversation import Conversation
 
@@ -161,7 +161,7 @@ def test_a_secret_holds_a_thousand_changes_of_members_and_clients() -> None:
     for number in range(1000):
         epochs.add_client() if number % 10 == 0 else epochs.replace_member(number % 4)
     file = records_file(epochs.certified)
-    assert len(file) < EPOCHS_BYTES_MAX
+    assert len(file) < EPOCHS_WARNING_BYTES
     assert read_records(file) == tuple(epochs.certified)
     with pytest.raises(msgspec.DecodeError):
         read_records(file[:20] + bytes(20) + file[40:])

@@ -20,8 +20,10 @@ from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.kube.objects import secrets
-from dwcp_operator.kube.platform import EPOCHS_BYTES_MAX, KubePlatform
+from dwcp_operator.kube.platform import EPOCHS_BYTES_MAX, EPOCHS_WARNING_BYTES, KubePlatform
+from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.resource.access import rotation_annotation
+from dwcp_operator.status.conditions import situation
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import platform_of, published
 from support.kube.subjects import UID, resource
@@ -107,6 +109,14 @@ async def test_records_that_do_not_fit_into_a_secret_are_reported() -> None:
         await stage.ask_for("app", "batch")
         files = secrets.data_of(server.objects["secrets", "shop", "demo-client-batch"])
         assert [one.record for one in read_records(files[secrets.EPOCHS])] == [chain.current]
+
+        seen = situation(Desired("demo", ("demo-0",)), Observed(), ())
+        assert "ManyChanges" not in {one.reason for one in stage.platform.concerns(seen)}
+        many = (ClientIdentity("other", os.urandom(32)) for _ in range(EPOCHS_WARNING_BYTES // 32))
+        chain.add(CertifiedRecord(successor(chain.current, clients=tuple(many)), 0, ()))
+        await stage.genesis.publish()
+        await stage.platform.read()
+        assert "ManyChanges" in {one.reason for one in stage.platform.concerns(seen)}
 
         many = (ClientIdentity("other", os.urandom(32)) for _ in range(EPOCHS_BYTES_MAX // 32))
         chain.add(CertifiedRecord(successor(chain.current, clients=tuple(many)), 0, ()))
