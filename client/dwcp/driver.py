@@ -39,7 +39,7 @@ from dwcp.subscription import Subscription, Subscriptions
 from dwcp.wire.codes import Code
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.names import DocumentDeleteRequest, DocumentNames
-from dwcp.wire.envelope import Busy, ClaimSession, Envelope, Rejected
+from dwcp.wire.envelope import BusyReply, ClaimSession, Envelope, Rejected
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.hello import EpochNotice, GatewayNotice, client_hello
 from dwcp.wire.operations import Failure, Operation, StatusRequest, StatusResponse
@@ -57,7 +57,7 @@ if TYPE_CHECKING:  # loaded when a program uses them: most never do
     from dwcp.tracing.client_spans import ClientSpans
 
 _Response = TypeVar("_Response")
-_REFUSALS: Final = (Busy, Rejected)
+_REFUSALS: Final = (BusyReply, Rejected)
 _decode_pull: Final = decoder_of(Pull)
 _log = logging.getLogger("dwcp")
 

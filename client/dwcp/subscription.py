@@ -14,7 +14,7 @@ from dwcp._session.reply_checker import ReplyChecker
 from dwcp._watches.broadcast import Interest, Streams
 from dwcp._watches.watch_core import WatchCore
 from dwcp.results import WatchResponse
-from dwcp.wire.envelope import Busy, Rejected
+from dwcp.wire.envelope import BusyReply, Rejected
 from dwcp.wire.watch import Filter, Page, Pull, size_bytes_of
 
 EVENTS_WAITING_MAX: Final = 1000
@@ -233,7 +233,7 @@ class Subscriptions:
         self.core.epoch_changed()
         self._carry_out()
 
-    def received(self, member: int, message: Page | Busy | Rejected) -> None:
+    def received(self, member: int, message: Page | BusyReply | Rejected) -> None:
         """A member answered a pull."""
         self.core.received(member, message)
         if self._timer is None:

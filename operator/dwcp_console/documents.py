@@ -26,8 +26,8 @@ from dwcp.client import Client
 from dwcp.crdt import (
     BadEdit,
     BadValue,
+    OperationRefused,
     OutboxFull,
-    Refused,
     StoreFull,
     Transaction,
     conflicts,
@@ -236,7 +236,7 @@ class _Seen:
     graph: Graph
 
     def now(self, elements: list[int], sequence: ElementSequence, graph: Graph) -> list[int]:
-        """The current numbers of these elements, which a compaction changes. Raises Refused."""
+        """The numbers of these elements after any compaction. Raises errors.Refused."""
         if graph is self.graph:
             return elements
         numbers = []
@@ -282,7 +282,7 @@ class OpenDocument:
         try:
             with self.doc.edit() as transaction:
                 self._apply(transaction, edit)
-        except Refused as refused:
+        except OperationRefused as refused:
             raise errors.Refused(Code.PERMISSION_DENIED, str(refused)) from None
         except (BadEdit, BadValue) as error:
             raise errors.Refused(Code.INVALID_ARGUMENT, str(error)) from None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.chain import EntryHeader, vote_signing_bytes
 from dwcp.wire.epoch_chain import signer_name
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp_console.monitor import PATIENCE_S, Epochs
@@ -48,7 +48,7 @@ def statements(
     """The two contradicting statements of a proof."""
     scope = scope_of(genesis, record)
 
-    def proposal(header: Header) -> SignedStatement:
+    def proposal(header: EntryHeader) -> SignedStatement:
         return SignedStatement(header.signing_bytes(scope), header.sig)
 
     match proof:

@@ -25,7 +25,7 @@ from dwcp.wire.chain import VoteSig
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.documents.frontiers import Frontier, FrontierVote
 from dwcp.wire.documents.operations import Operation
-from dwcp.wire.envelope import Busy, Envelope, Rejected, Reply, signed_refusal
+from dwcp.wire.envelope import BusyReply, Envelope, Rejected, Reply, signed_refusal
 from dwcp.wire.envelope import reply_signing_bytes as reply_bytes
 from dwcp.wire.epoch_chain import CertifiedRecord, slot_signing_bytes, successor
 from dwcp.wire.operations import KeyValue, RangeRequest, RangeResponse
@@ -108,7 +108,7 @@ def through_the_log(history: History, kind: str) -> Count:
     def say(key: int, epoch: int) -> None:
         number, scope, signer = history.number(key, epoch), history.scopes[epoch], KEYS.signers[key]
         reply = Reply(REQUEST, 7, 3, OK, epoch, 1, number, UNSIGNED)
-        busy = Busy(REQUEST, 1000, epoch, number, UNSIGNED)
+        busy = BusyReply(REQUEST, 1000, epoch, number, UNSIGNED)
         rejected = Rejected(REQUEST, "malformed", "no", epoch, number, UNSIGNED)
         messages = {
             "reply": history.signed(key, reply, reply_bytes),

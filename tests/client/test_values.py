@@ -24,7 +24,7 @@ ARGUMENTS: dict[type, tuple[object, ...]] = {
     dwcp.Refused: (dwcp.Code.NOT_FOUND, "no lease", "grant one"),
     dwcp.Compacted: (7, "scan again"),
     dwcp.TooLarge: (9, 8),
-    crdt.Refused: ("author", "use another key"),
+    crdt.OperationRefused: ("author", "use another key"),
 }
 ERRORS = [
     cls(*ARGUMENTS.get(cls, ("what happened",)))

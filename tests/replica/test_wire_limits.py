@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Certificate, Header, VoteSig
+from dwcp.wire.chain import Certificate, EntryHeader, VoteSig
 from dwcp_runtime.wire.log import DoubleVote, Entry, batch_digest
 from dwcp_runtime.wire.peer import Entries, PeerMessage, ViewChange, decode_message, encode_message
 from support.replica.stalled import GENESIS
 
-HEADER = Header(0, 1, 1, batch_digest(b""), GENESIS.start_hash, bytes(64))
+HEADER = EntryHeader(0, 1, 1, batch_digest(b""), GENESIS.start_hash, bytes(64))
 LARGE = bytes(1024 * 1024)
 
 

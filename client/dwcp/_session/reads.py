@@ -49,7 +49,7 @@ from dwcp._session.reply_checker import (
 from dwcp._session.request_pacer import FULL_QUERY, RequestPacer
 from dwcp.limits.transfer import TLS_RECORD_BYTES, transfer_ms
 from dwcp.results import Answered
-from dwcp.wire.envelope import Busy, Rejected, Reply
+from dwcp.wire.envelope import BusyReply, Rejected, Reply
 from dwcp.wire.operations import (
     Deferred,
     LeaseTimeToLiveResponse,
@@ -288,7 +288,7 @@ class Reads:
         match message:
             case QueryReply():
                 finding = self._vote(asked, member, message)
-            case Busy() | Rejected():
+            case BusyReply() | Rejected():
                 asked.busy.add(member)
             case Reply():
                 return Finding(refused="another-request")

@@ -42,7 +42,7 @@ from msgspec import Struct
 from dwcp.wire.codes import ANSWER_DROPPED
 from dwcp.wire.committed_reply import Committed, proves
 from dwcp.wire.envelope import (
-    Busy,
+    BusyReply,
     Rejected,
     Reply,
     decode_results,
@@ -58,7 +58,7 @@ from dwcp.wire.shared_replies import SharedReply, shared_signing_bytes
 from dwcp.wire.signing import Scope, Verifier
 from dwcp.wire.watch import Page, page_signing_bytes
 
-ReplicaMessage = Reply | Committed | QueryReply | Busy | Rejected
+ReplicaMessage = Reply | Committed | QueryReply | BusyReply | Rejected
 """What a replica sends to a client."""
 
 Content = tuple[int, int, bytes]
@@ -252,7 +252,7 @@ class ReplyChecker:
                 signed_bytes = query_reply_signing_bytes(scope, message, hashed)
             case Page():
                 signed_bytes = page_signing_bytes(scope, message)
-            case Busy() | Rejected():
+            case BusyReply() | Rejected():
                 # Bound to our signature: a liar could send honest members a copy of the envelope
                 # with a broken one, and show us their rejections.
                 signed_bytes = refusal_signing_bytes(scope, message, envelope_sig)
@@ -358,7 +358,7 @@ class Collector:
         match message:
             case QueryReply():
                 return Finding(refused="another-request")
-            case Busy():
+            case BusyReply():
                 self._busy[member] = message.retry_after_ms
             case Rejected():
                 self._rejected[member] = message

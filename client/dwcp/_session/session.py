@@ -69,7 +69,7 @@ from dwcp._session.reply_checker import (
 )
 from dwcp._session.request_pacer import FULL_ENVELOPE, RequestPacer
 from dwcp._session.request_sampler import SAMPLE_BYTES_MAX, RequestSampler
-from dwcp.errors import Busy as BusyError
+from dwcp.errors import Busy
 from dwcp.limits import Backoff, Owner, transfer_ms
 from dwcp.wire.codes import ANSWER_DROPPED, SESSION_EVICTED
 from dwcp.wire.committed_reply import Committed
@@ -391,7 +391,7 @@ class SessionCore:
         """Put reads into the next envelope."""
         try:
             self._waiting.add(group)
-        except BusyError as busy:
+        except Busy as busy:
             self._out.outcomes.append(ended(group, shed(group, str(busy))))
 
     # --- sending ---------------------------------------------------------------------------

@@ -49,7 +49,7 @@ from msgspec import Struct, field
 
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.wire.codes import Code
-from dwcp.wire.envelope import Busy, Rejected
+from dwcp.wire.envelope import BusyReply, Rejected
 from dwcp.wire.quorum import agreed_highest
 from dwcp.wire.signing import SIGNATURE_BYTES
 from dwcp.wire.watch import (
@@ -297,7 +297,7 @@ class WatchCore:
         """True if the request is a pull that was sent to this member."""
         return (member, request) in self._asked
 
-    def received(self, member: int, message: Page | Busy | Rejected) -> None:
+    def received(self, member: int, message: Page | BusyReply | Rejected) -> None:
         """Handle a message from `member`. Invalid messages change nothing."""
         watch = self._asked.get((member, message.request))
         if watch is None:
@@ -307,7 +307,7 @@ class WatchCore:
             self._pull(watch, member)
         elif (reason := self._checker.refuse(member, message, bytes(SIGNATURE_BYTES))) is not None:
             self.refused[reason] += 1
-        elif isinstance(message, Busy):
+        elif isinstance(message, BusyReply):
             self._forget(member, watch.claims[member])
         elif isinstance(message, Rejected):
             self._deny(watch, member, message)

@@ -27,7 +27,7 @@ from dwcp.crdt.conflicts import (
     conflicts,
     settle,
 )
-from dwcp.crdt.document import Authors, Document, Received, Refused, Rules
+from dwcp.crdt.document import Authors, Document, OperationRefused, Received, Rules
 from dwcp.crdt.document_state import BadEdit
 from dwcp.crdt.history import Resolutions, show
 from dwcp.crdt.replication import sync
@@ -50,11 +50,11 @@ __all__ = [
     "Manual",
     "MultiValue",
     "Operation",
+    "OperationRefused",
     "Outbox",
     "OutboxFull",
     "Priority",
     "Received",
-    "Refused",
     "Resolutions",
     "Rules",
     "StoreFull",

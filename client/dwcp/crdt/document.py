@@ -134,7 +134,7 @@ class ImageInput:
     operations: tuple[Operation, ...]
 
     def image(self, *, forgets: bool = False) -> bytes:
-        """Compute the image at the frontier. All replicas get the same digest. Raises Refused."""
+        """Compute the image at the frontier, the same on all replicas. Raises OperationRefused."""
         scratch = Document(self.name, self.rules)
         return scratch.build_image(self.last, self.operations, forgets=forgets)
 
@@ -154,7 +154,7 @@ class _Unseen:
         return stamp_of(dot) > self._stamps.get(session_of(dot), -1)
 
 
-class Refused(NotExecuted):
+class OperationRefused(NotExecuted):
     """The operation can never become valid. `reason` is a fixed word that says why."""
 
     def __init__(self, reason: str, message: str) -> None:
@@ -262,7 +262,7 @@ class Document:
             if reason is not None:
                 return self._hold(name, operation, reason)
             self._apply(name, operation, body)
-        except Refused as refused:
+        except OperationRefused as refused:
             self.refused[refused.reason] += 1
             return Received("refused", (), refused.reason)
         return Received("applied", (name, *self._release(name)))
@@ -287,20 +287,22 @@ class Document:
         """Decode the body and check everything that doesn't depend on other operations."""
         # This comes first, so that a forged operation cannot make us decode a large body.
         if not self.is_signed(operation):
-            raise Refused("signature", "the author's signature does not verify")
+            raise OperationRefused("signature", "the author's signature does not verify")
         try:
             body = decode_metered(operation.body)
         except OverBudget as error:
-            raise Refused("budget", str(error)) from None
+            raise OperationRefused("budget", str(error)) from None
         except BadValue as error:
-            raise Refused("edit", str(error)) from None
+            raise OperationRefused("edit", str(error)) from None
         except msgspec.DecodeError as error:
-            raise Refused("malformed", str(error)) from None
+            raise OperationRefused("malformed", str(error)) from None
         # All documents share one signing scope, so an edit could be replayed in another one.
         if body.document != self.name:
-            raise Refused("document", f"an operation of {body.document!r} for {self.name!r}")
+            raise OperationRefused(
+                "document", f"an operation of {body.document!r} for {self.name!r}"
+            )
         if len(body.dots) != DOT_BYTES * (len(body.heads) + len(body.names)):
-            raise Refused("malformed", "each predecessor needs one dot")
+            raise OperationRefused("malformed", "each predecessor needs one dot")
         return body
 
     def _unresolved(self, operation: Operation, body: OperationHeader) -> bytes | int | None:
@@ -310,7 +312,7 @@ class Document:
         # operations).
         allowed = self._rules.authors.may_write(self.name, operation.author, body.epoch)
         if allowed is False:
-            raise Refused("author", f"the author may not write in epoch {body.epoch}")
+            raise OperationRefused("author", f"the author may not write in epoch {body.epoch}")
         if allowed is None:
             return body.epoch
         return self._missing(body)
@@ -326,7 +328,7 @@ class Document:
         return None
 
     def _predecessors(self, body: OperationHeader) -> list[int]:
-        """An operation's predecessors by their hashes. None may be missing. Raises Refused."""
+        """An operation's predecessors by hash. None may be missing. Raises OperationRefused."""
         graph, numbers = self.graph, []
         for name, dot in zip((*body.heads, *body.names), dots_in(body), strict=True):
             number = graph.numbers.get(name)
@@ -334,7 +336,7 @@ class Document:
                 # A false dot that is covered must count as forgotten even here, where we know
                 # better. A replica that lacks the operation could not tell, and would differ.
                 if name != NO_HASH and not graph.coverage.covers(dot):
-                    raise Refused("links", "a dot is not that of its predecessor")
+                    raise OperationRefused("links", "a dot is not that of its predecessor")
                 number = FORGOTTEN
             numbers.append(number)
         return numbers
@@ -382,7 +384,7 @@ class Document:
                     self._hold(name, operation, reason)
                     continue
                 self._apply(name, operation, decode_operation_body(operation.body))
-            except Refused as refused:
+            except OperationRefused as refused:
                 self.refused[refused.reason] += 1
                 continue
             applied.append(name)
@@ -390,17 +392,17 @@ class Document:
         return tuple(applied)
 
     def _apply(self, name: bytes, operation: Operation, body: OperationBody) -> None:
-        """Validate and apply an operation, completely or not at all. Raises Refused."""
+        """Validate and apply an operation, completely or not at all. Raises OperationRefused."""
         count = len(self._operations)
         if name not in self.failed:
             try:
                 return self._merge(name, operation, body)
-            except Refused:
+            except OperationRefused:
                 raise
             except Exception as error:  # noqa: BLE001 - every replica would stop at this operation
                 self._fail(name, error)
             self._rebuild(self._operations[:count])
-        raise Refused("internal", "merging the operation failed")
+        raise OperationRefused("internal", "merging the operation failed")
 
     def _fail(self, name: bytes, error: Exception) -> None:
         """Report an internal error, and remember its operation."""
@@ -418,7 +420,7 @@ class Document:
             # All edits are checked before the first is applied, so a refusal changes nothing.
             self._state.check(body.edits, [len(self.graph), *by_hash])
         except (BadEdit, BadValue) as error:
-            raise Refused("edit", str(error)) from None
+            raise OperationRefused("edit", str(error)) from None
         number = self._record(name, operation, body, by_hash, links)
         self._state.apply(body.edits, [number, *numbers], lambda: _Unseen(self.graph, number, body))
 
@@ -432,20 +434,22 @@ class Document:
         if FORGOTTEN in numbers:
             lamport = max(lamport, min(body.lamport, graph.image_lamport + 1))
         if body.previous > len(numbers):
-            raise Refused("links", "`previous` refers to no operation")
+            raise OperationRefused("links", "`previous` refers to no operation")
         counter = body.counter if body.previous else 1
         if body.previous and numbers[body.previous - 1] != FORGOTTEN:
             own = graph.links(numbers[body.previous - 1])
             if own.author != author:
-                raise Refused("links", "`previous` refers to another author's operation")
+                raise OperationRefused("links", "`previous` refers to another author's operation")
             counter = own.counter + 1
         # With an invented Lamport time, an author would win every conflict. After a compaction,
         # an honest author may have counted from a forgotten operation, so only our result counts.
         if body.counter != counter or (body.lamport != lamport and self._image is None):
-            raise Refused("links", f"lamport must be {lamport}, and counter {counter}")
+            raise OperationRefused("links", f"lamport must be {lamport}, and counter {counter}")
         # Otherwise a removed client could go on editing the newest version in its old epoch.
         if any(parent.epoch > body.epoch for parent in parents):
-            raise Refused("links", f"epoch {body.epoch} is older than that of a predecessor")
+            raise OperationRefused(
+                "links", f"epoch {body.epoch} is older than that of a predecessor"
+            )
         return Links(author, counter, lamport, body.epoch, dot_of(author, body))
 
     def _record(
@@ -471,8 +475,8 @@ class Document:
         """Edit the document. When the block ends, all edits become one signed operation.
 
         The transaction's `operation` then contains it, or None if there were no edits. If the block
-        raises an exception, the document stays unchanged. Raises Refused if the author may not
-        write in this epoch.
+        raises an exception, the document stays unchanged. Raises OperationRefused if the author
+        may not write in this epoch.
         """
         self._may_edit(signer, epoch)
         self._join_heads(signer, epoch)
@@ -501,10 +505,10 @@ class Document:
             advice = f"use a client's key that may write documents/{self.name}"
             if isinstance(authors := self._rules.authors, EpochAuthors) and authors.policy:
                 advice += ". Both `spec.policy.prefixes` and its site's `spec.access` must allow it"
-            raise Refused("author", f"this key may not write in epoch {epoch}: {advice}")
+            raise OperationRefused("author", f"this key may not write in epoch {epoch}: {advice}")
         newest = max((self.graph.links(number).epoch for number in self.graph.heads), default=0)
         if epoch < newest:
-            raise Refused("links", f"epoch {epoch} has ended: use {newest} or later")
+            raise OperationRefused("links", f"epoch {epoch} has ended: use {newest} or later")
 
     def _join_heads(self, signer: Signer, epoch: int) -> None:
         """Merge heads first if there are more than one operation may name."""
@@ -537,20 +541,22 @@ class Document:
     def numbers_below(self, frontier: Collection[bytes]) -> list[int]:
         """The operations after the image that a frontier includes, in ascending order.
 
-        Raises Refused("unknown") if part of the frontier has not arrived yet.
+        Raises OperationRefused("unknown") if part of the frontier has not arrived yet.
         """
         graph = self.graph
         if missing := [name for name in frontier if name not in graph]:
-            raise Refused("unknown", f"{len(missing)} operations of the frontier are not here yet")
+            raise OperationRefused(
+                "unknown", f"{len(missing)} operations of the frontier are not here yet"
+            )
         return graph.beyond((), [graph.numbers[name] for name in frontier])
 
     def image_input(self, frontier: Collection[bytes]) -> ImageInput:
-        """Collect the input for the next image. Raises Refused like `numbers_below`."""
+        """Collect the input for the next image. Raises OperationRefused like `numbers_below`."""
         below = sorted(self.numbers_below(frontier), key=self.graph.order)
         return ImageInput(self.name, self._rules, self._image, tuple(self.operations(below)))
 
     def collect(self, frontier: Collection[bytes]) -> None:
-        """Replace the operations up to a frontier by the next image. Raises Refused.
+        """Replace the operations up to a frontier by the next image. Raises OperationRefused.
 
         Replicas that have the same image and the same operations show the same document.
         """
@@ -591,7 +597,7 @@ class Document:
         self._rebuild(operations)
         # Without that operation, our image would differ from those of the other members.
         if self.failed:
-            raise Refused("internal", "the image would lack an operation that failed")
+            raise OperationRefused("internal", "the image would lack an operation that failed")
         # Otherwise each replaced key would leave its last sessions behind.
         latest = [self.graph.links(number) for number in self.graph.latest_of_all()]
         epoch = max((one.epoch for one in latest), default=0)

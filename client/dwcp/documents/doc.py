@@ -175,7 +175,7 @@ class Doc:
         Raises:
             BadEdit: If the edit is invalid or too large.
             OutboxFull: If 10,000 edits of this document are not safe yet.
-            dwcp.crdt.Refused: If this client's key was revoked, or a policy forbids the edit.
+            dwcp.crdt.OperationRefused: If this client was revoked, or a policy forbids the edit.
             DocumentFileError: If the edit cannot be saved. If the disk is full, the error is also
                 a `NotExecuted`, and the document stays unchanged.
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
-from dwcp.crdt import Document, Refused
+from dwcp.crdt import Document, OperationRefused
 from dwcp.crdt.replication.image_transfer import ImageDownload, WrongImage
 from dwcp.limits import transfer_ms
 from dwcp.net.ask import as_answered
@@ -37,7 +37,7 @@ class ImageFetcher:
     ) -> bytes | None:
         """An agreed image: computed from the document's operations if possible, or else fetched."""
         if frontier.number == document.compactions + 1:
-            with suppress(Refused):
+            with suppress(OperationRefused):
                 compute = document.image_input(frontier.heads).image
                 image = await asyncio.to_thread(compute, forgets=frontier.forgets)
                 if image_digest(image) == frontier.image:

@@ -24,7 +24,7 @@ from dwcp.limits.transfer import TLS_RECORD_BYTES, transfer_ms
 from dwcp.net.ask import as_answered
 from dwcp.net.tls import Trust
 from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, Records
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, RecordsPage
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import (
     EpochRecord,
@@ -46,7 +46,7 @@ T = TypeVar("T")
 ClientT = TypeVar("ClientT", bound="MemberClient")
 
 _decode_status: Callable[[bytes], StatusView] = json_decoder_of(StatusView)
-_decode_records: Callable[[bytes], Records] = canonical_decoder_of(Records)
+_decode_records: Callable[[bytes], RecordsPage] = canonical_decoder_of(RecordsPage)
 _decode_evidence: Callable[[bytes], list[EvidenceView]] = json_decoder_of(list[EvidenceView])
 _decode_readiness: Callable[[bytes], dict[str, str]] = json_decoder_of(dict[str, str])
 

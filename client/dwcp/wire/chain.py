@@ -24,7 +24,7 @@ _POSITION: Final = struct.Struct(">QQQ")
 """Epoch, term and index."""
 
 
-class Header(Struct, frozen=True, array_like=True):
+class EntryHeader(Struct, frozen=True, array_like=True):
     """APPEND: an entry's position in the log, signed by the leader of its term.
 
     `batch` is the digest of the entry's body. `prev` is the hash of the entry at index-1.
@@ -55,7 +55,7 @@ VoteKind = Literal["prepare", "commit", "checkpoint"]
 
 
 def vote_signing_bytes(
-    scope: Scope, kind: VoteKind, header: Header, state: bytes | None = None
+    scope: Scope, kind: VoteKind, header: EntryHeader, state: bytes | None = None
 ) -> bytes:
     """The bytes that a voter signs. `state` is the state digest of a checkpoint vote."""
     position = _POSITION.pack(header.epoch, header.term, header.index)
@@ -83,6 +83,6 @@ class Certificate(Struct, frozen=True, array_like=True):
     """
 
     kind: VoteKind
-    header: Header
+    header: EntryHeader
     state: StateDigest
     votes: Annotated[tuple[VoteSig, ...], Meta(max_length=1024)]

@@ -10,7 +10,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from dwcp.wire.chain import Certificate, Header, vote_signing_bytes
+from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
 from dwcp.wire.envelope import Reply
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord
@@ -33,7 +33,7 @@ class Committed(Struct, frozen=True, array_like=True, tag="committed"):
     """
 
     reply: Reply
-    headers: Annotated[tuple[Header, ...], Meta(max_length=HEADERS_MAX)]
+    headers: Annotated[tuple[EntryHeader, ...], Meta(max_length=HEADERS_MAX)]
     certificate: Certificate | None
 
     @property

@@ -2,7 +2,7 @@
 
 A client signs an envelope with one or more operations. Replicas order envelopes in batches, one
 batch per log entry, and answer with a signed `Reply`. A replica that does not accept an envelope
-answers `Busy` or `Rejected`.
+answers `BusyReply` or `Rejected`.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class Reply(Struct, frozen=True, array_like=True, tag="reply"):
     sig: Signature
 
 
-class Busy(Struct, frozen=True, array_like=True, tag="busy"):
+class BusyReply(Struct, frozen=True, array_like=True, tag="busy"):
     """The replica's queue is full.
 
     The client should send the envelope again after `retry_after_ms`.
@@ -142,7 +142,7 @@ class Rejected(Struct, frozen=True, array_like=True, tag="rejected"):
     sig: Signature
 
 
-_Refusal = TypeVar("_Refusal", Busy, Rejected)
+_Refusal = TypeVar("_Refusal", BusyReply, Rejected)
 _decode_body: Callable[[bytes], EnvelopeBody] = canonical_decoder_of(EnvelopeBody)
 
 
@@ -168,7 +168,9 @@ def reply_signing_bytes(scope: Scope, reply: Reply) -> bytes:
     return scope.signing_bytes("reply", payload)
 
 
-def refusal_signing_bytes(scope: Scope, refusal: Busy | Rejected, envelope_sig: bytes) -> bytes:
+def refusal_signing_bytes(
+    scope: Scope, refusal: BusyReply | Rejected, envelope_sig: bytes
+) -> bytes:
     """The bytes that a replica signs when it refuses a request.
 
     They include the client's signature (`envelope_sig`, 64 bytes, or zeros if the envelope could
@@ -176,7 +178,7 @@ def refusal_signing_bytes(scope: Scope, refusal: Busy | Rejected, envelope_sig: 
     the copy rejected, and show this rejection to the client: both copies have the same digest.
     """
     parts = [refusal.request, envelope_sig, refusal.epoch.to_bytes(8, "big")]
-    if isinstance(refusal, Busy):
+    if isinstance(refusal, BusyReply):
         kind = "busy"
         parts.append(refusal.retry_after_ms.to_bytes(8, "big"))
     else:

@@ -70,7 +70,7 @@ class CertifiedRecord(Struct, frozen=True, array_like=True):
     votes: Annotated[tuple[VoteSig, ...], Meta(max_length=VOTES_MAX)]
 
 
-class Records(Struct, frozen=True, array_like=True, tag="records"):
+class RecordsPage(Struct, frozen=True, array_like=True, tag="records"):
     """Consecutive epoch records."""
 
     records: Annotated[tuple[CertifiedRecord, ...], Meta(max_length=256)]

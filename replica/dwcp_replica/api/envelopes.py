@@ -12,7 +12,14 @@ from aiohttp import web
 
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Busy, ClaimSession, Envelope, Rejected, Reply
+from dwcp.wire.envelope import (
+    MAX_ENVELOPE_BYTES,
+    BusyReply,
+    ClaimSession,
+    Envelope,
+    Rejected,
+    Reply,
+)
 from dwcp.wire.hello import GatewayNote, RefusalNote, TraceNote
 from dwcp.wire.query import Query, QueryReply
 from dwcp.wire.watch import Pull
@@ -95,7 +102,7 @@ class EnvelopeHandler:
             )
             raise RequestError(504, "timeout", message)
         # Only a reply shows that the caller had a valid signature. Anybody can get a refusal.
-        if not isinstance(answer, Busy | Rejected):
+        if not isinstance(answer, BusyReply | Rejected):
             trust(request)
         return _respond(answer)
 
@@ -131,7 +138,7 @@ def _respond(answer: Answer) -> web.Response:
     match answer:
         case Reply() | Committed() | QueryReply():
             status = 200
-        case Busy():
+        case BusyReply():
             status = 503
             headers["Retry-After"] = str(math.ceil(answer.retry_after_ms / 1000))
         case Rejected():

@@ -17,7 +17,7 @@ import msgspec
 from aiohttp import web
 
 from dwcp.wire.decoders import canonical_decoder_of
-from dwcp.wire.epoch_chain import Records, first_page
+from dwcp.wire.epoch_chain import RecordsPage, first_page
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.api.envelopes import MESSAGE_PACK
 from dwcp_replica.api.host import Host
@@ -53,7 +53,7 @@ class EpochsHandler:
         if records is None:
             raise not_running(self._host.readiness())
         first = bisect_right(records, int(text), key=lambda one: one.record.epoch)
-        body = msgspec.msgpack.encode(Records(first_page(records[first : first + RECORDS_MAX])))
+        body = msgspec.msgpack.encode(RecordsPage(first_page(records[first : first + RECORDS_MAX])))
         return web.Response(body=body, content_type=MESSAGE_PACK)
 
     async def keys(self, request: web.Request) -> web.Response:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Protocol
 
 from dwcp.crdt import Operation
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.documents.gossip import ClientGossip
 from dwcp.wire.documents.operations import Receipt
 from dwcp.wire.envelope import Envelope, Rejected
@@ -217,7 +217,7 @@ class Host(Protocol):
         ...
 
     def retained_entries(
-        self, after: int, last: Header, records: dict[int, CertifiedRecord]
+        self, after: int, last: EntryHeader, records: dict[int, CertifiedRecord]
     ) -> Iterator[Entry] | None:
         """Read entries and their epoch records from disk (RetainedLog.entries). Blocks."""
         ...

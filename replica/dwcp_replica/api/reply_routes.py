@@ -10,13 +10,13 @@ from typing import Final, Protocol
 import msgspec
 
 from dwcp.wire.committed_reply import Committed
-from dwcp.wire.envelope import Busy, Envelope, Rejected, Reply
+from dwcp.wire.envelope import BusyReply, Envelope, Rejected, Reply
 from dwcp.wire.hello import EpochNotice
 from dwcp.wire.query import QueryReply
 from dwcp.wire.shared_replies import SharedReplies
 from dwcp.wire.watch import Page
 
-Answer = Reply | Committed | QueryReply | Page | Busy | Rejected
+Answer = Reply | Committed | QueryReply | Page | BusyReply | Rejected
 """What goes to a client, as one tagged MessagePack frame."""
 
 REVOKED: Final = "revoked"

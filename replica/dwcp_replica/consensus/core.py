@@ -13,7 +13,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from dwcp.limits import transfer_ms
-from dwcp.wire.chain import Certificate, Header, vote_signing_bytes
+from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
 from dwcp.wire.quorum import faulty_max, liars
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer, Verifier
@@ -360,7 +360,7 @@ class Core:
         self.membership.verifier.remember(self.signer.public_key, message, sig)
         return sig
 
-    def vote_prepare(self, header: Header) -> Prepare:
+    def vote_prepare(self, header: EntryHeader) -> Prepare:
         """Sign and count this replica's PREPARE (Raft: ack) for an entry of its log."""
         # In a view the log only grows, so an honest member prepares one entry at each index. Two
         # quorums share an honest member, so only one entry there can get a certificate.
@@ -371,7 +371,7 @@ class Core:
         self.certificates.prepares.add(self.me, VerifiedVote(header, header.hash(), b"", sig))
         return Prepare(header, self.me, sig)
 
-    def vote_commit(self, header: Header) -> Commit:
+    def vote_commit(self, header: EntryHeader) -> Commit:
         """Sign and count this replica's COMMIT (Raft: cert-ack) for a prepared entry."""
         # A COMMIT promises that this replica shows the certificate to every later view and epoch.
         # Each quorum of statements then contains it, and keeps the entry (epochs.md, CERT-ACK).
@@ -386,7 +386,7 @@ class Core:
         self.certificates.commits.add(self.me, VerifiedVote(header, header.hash(), b"", sig))
         return Commit(header, self.me, sig)
 
-    def vote_checkpoint(self, header: Header, state: bytes) -> CheckpointVote:
+    def vote_checkpoint(self, header: EntryHeader, state: bytes) -> CheckpointVote:
         """Sign and count this replica's checkpoint vote for an executed entry."""
         # A stable checkpoint proves that its entry is final. One of an entry that is only prepared
         # could be contradicted by the next view (epochs.md, Checkpoints).

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from msgspec import structs
 
-from dwcp.wire.chain import Certificate, Header
+from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, Records
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, RecordsPage
 from dwcp.wire.records import CLUSTER_VERSION, EpochRecord, Member, version_problem
 from dwcp.wire.signing import Signer, Verifier
 from dwcp.wire.sites import SitesOrder
@@ -249,7 +249,7 @@ class Replica:
         """The epoch records that are kept. Only the engine may change them."""
         return self._manager.past.chain
 
-    def proof_of(self, index: int) -> tuple[tuple[Header, ...], Certificate | None] | None:
+    def proof_of(self, index: int) -> tuple[tuple[EntryHeader, ...], Certificate | None] | None:
         """The proof that `index` is final, or None if there is no certificate yet."""
         return catchup.proof_of(self._core, index)
 
@@ -537,10 +537,10 @@ class Replica:
         kind, phase = type(message), core.phase
         if kind in _VOTING and not (phase.sealed or phase.waiting) and kind in self._handlers:
             self._handlers[kind](core, sender, message)  # the same as below, without the search
-        elif isinstance(message, Records):
+        elif isinstance(message, RecordsPage):
             self._take_records(sender, message)
         elif isinstance(message, EpochBound):
-            self._take_records(sender, Records(message.records))
+            self._take_records(sender, RecordsPage(message.records))
             manager.mute_state.answered(self._core, sender, message)
         elif isinstance(message, SwitchRequest):
             epoch_switch.on_request(core, sender, message)
@@ -566,7 +566,7 @@ class Replica:
             elif not is_idle:
                 core.out.refuse(sender, message, "protocol")  # a message of the other driver
 
-    def _take_records(self, sender: int, message: Records) -> None:
+    def _take_records(self, sender: int, message: RecordsPage) -> None:
         """Process epoch records that another replica sent.
 
         Each is checked against the newest one before it.

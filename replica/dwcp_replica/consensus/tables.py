@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from dwcp.wire.epoch_chain import Records
+from dwcp.wire.epoch_chain import RecordsPage
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.driver import Handler
@@ -93,7 +93,7 @@ OUTSIDERS_MAY_SEND: Final = (
     FetchBodies,
     FetchCheckpoint,
     FetchState,
-    Records,
+    RecordsPage,
     History,
     StableCheckpoint,
     StateChunk,

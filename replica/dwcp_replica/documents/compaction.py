@@ -11,7 +11,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
-from dwcp.crdt import Document, Refused
+from dwcp.crdt import Document, OperationRefused
 from dwcp.wire.documents.frontiers import FRONTIER_HEADS_MAX
 from dwcp_runtime.wire.volume import MIB
 
@@ -79,7 +79,7 @@ def is_acceptable(document: Document, now: Due, heads: Collection[bytes]) -> boo
     """True if all operations up to these heads are due, and at least half as many as ours."""
     try:
         numbers = document.numbers_below(heads)
-    except Refused:
+    except OperationRefused:
         return False
     ours = document.numbers_below(proposal(document, now))
     return max(numbers, default=-1) < now.count and 2 * len(numbers) >= len(ours)

@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp_replica.consensus.effects import BranchRecord, ElectionRecord, EntryRecord, Record
 from dwcp_replica.durable.faults import DiskFailure, ForeignDirectory
 from dwcp_replica.durable.files import NO_SPACE
@@ -42,7 +42,7 @@ _log = logging.getLogger(__name__)
 class Archived(Struct, frozen=True, array_like=True):
     """What was kept of the segments that were deleted together."""
 
-    headers: tuple[Header, ...]
+    headers: tuple[EntryHeader, ...]
     elections: tuple[AnyElection, ...]
 
 
@@ -103,7 +103,7 @@ def _epoch_of(name: str) -> int:
 
 def _evidence(segments: Sequence[Path], first_epoch: int) -> dict[int, Archived]:
     """The evidence in these segments, by epoch."""
-    headers: defaultdict[int, dict[Header, None]] = defaultdict(dict)
+    headers: defaultdict[int, dict[EntryHeader, None]] = defaultdict(dict)
     elections: defaultdict[int, dict[bytes, AnyElection]] = defaultdict(dict)
     for path in segments:
         for record in _records(path):

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp_replica.consensus.effects import EntryRecord, EpochBegun, Record
 from dwcp_replica.durable.segment import SegmentError, read_payloads
@@ -45,7 +45,7 @@ class RetainedLog:
     archive: Path
 
     def entries(
-        self, after: int, last: Header, records: dict[int, CertifiedRecord]
+        self, after: int, last: EntryHeader, records: dict[int, CertifiedRecord]
     ) -> Iterator[Entry] | None:
         """The entries above index `after` that lead to `last`, or None if one is missing.
 

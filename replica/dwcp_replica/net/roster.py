@@ -18,7 +18,7 @@ from collections.abc import Container, Iterable, Sequence
 
 from dwcp.wire.documents.gossip import Claim, ImagePart
 from dwcp.wire.documents.operations import SyncMessage
-from dwcp.wire.epoch_chain import Records
+from dwcp.wire.epoch_chain import RecordsPage
 from dwcp.wire.records import EpochRecord, Member
 from dwcp_replica.net.hello import LocalMember
 from dwcp_runtime.wire.epochs import History
@@ -135,7 +135,7 @@ class Roster:
             return False
         if isinstance(message, SyncMessage | Claim | ImagePart):
             return number not in self.leaving
-        is_answer = isinstance(message, Records | History | StableCheckpoint | StateChunk)
+        is_answer = isinstance(message, RecordsPage | History | StableCheckpoint | StateChunk)
         return number in self._retired or not is_answer
 
     def others(self) -> Iterable[int]:

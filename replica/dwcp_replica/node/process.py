@@ -17,7 +17,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from dwcp import tracing
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.records import EpochRecord, Identity, SignedGenesis, scope_of
 from dwcp.wire.sites import SitesOrder
@@ -398,7 +398,7 @@ class ReplicaProcess:
         return None if self.running is None else self.running.certified
 
     def retained_entries(
-        self, after: int, last: Header, records: dict[int, CertifiedRecord]
+        self, after: int, last: EntryHeader, records: dict[int, CertifiedRecord]
     ) -> Iterator[Entry] | None:
         """Read entries and their epoch records from disk (RetainedLog.entries). Blocks."""
         assert self._directory is not None, "opened"

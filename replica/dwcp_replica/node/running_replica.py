@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.epoch_chain import CertifiedRecord, Records
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordsPage
 from dwcp.wire.query import Read, may_be_old
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, scope_of
@@ -384,7 +384,7 @@ class RunningReplica:
 
     def introduce(self, records: tuple[CertifiedRecord, ...]) -> None:
         """Pass the invitation's epoch records to the engine, which verifies them."""
-        self.engine.inbox.put(FromPeer(0, Records(records)))
+        self.engine.inbox.put(FromPeer(0, RecordsPage(records)))
 
     def _entered(self, event: EpochEntered) -> None:
         """Switch all parts to the new epoch record."""

@@ -37,7 +37,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.chain import Certificate, Header
+from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.operations import MAX_HEADS, DocumentName, Operation
 from dwcp.wire.epoch_chain import CertifiedRecord
@@ -113,7 +113,7 @@ class BackupEpochs(Struct, frozen=True, array_like=True, tag="backup-epochs"):
 class BackupLinks(Struct, frozen=True, array_like=True, tag="backup-links"):
     """Headers of entries that are not restored. They link the last entry to a certificate."""
 
-    headers: tuple[Header, ...]
+    headers: tuple[EntryHeader, ...]
 
 
 class Witness(Struct, frozen=True, array_like=True):

@@ -8,7 +8,7 @@
 | the slot's pre-prepare, NEW-VIEW | `SlotProposal`. Above view 0 it has a quorum of `SlotChange` |
 | the slot's PREPARE, COMMIT | `SlotVote` |
 | the slot's VIEW-CHANGE | `SlotChange`, with the highest prepared certificate |
-| the epoch record with its q-certificate | `CertifiedRecord`, sent in `Records` |
+| the epoch record with its q-certificate | `CertifiedRecord`, sent in `RecordsPage` |
 | READY | `EpochReady` |
 
 The slot's views start at 0. All of these messages are signed under the record of the epoch that
@@ -22,8 +22,8 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.chain import Certificate, Header, Index, MemberId, VoteSig
-from dwcp.wire.epoch_chain import VOTES_MAX, CertifiedRecord, Records, SlotPhase
+from dwcp.wire.chain import Certificate, EntryHeader, Index, MemberId, VoteSig
+from dwcp.wire.epoch_chain import VOTES_MAX, CertifiedRecord, RecordsPage, SlotPhase
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Count, Hash, Scope, Signature, digest
 from dwcp.wire.sites import SitesOrder
@@ -58,7 +58,7 @@ class SwitchProof(Struct, frozen=True, array_like=True, tag="switch-proof"):
     """
 
     entry: Entry
-    links: Annotated[tuple[Header, ...], Meta(max_length=8192)]
+    links: Annotated[tuple[EntryHeader, ...], Meta(max_length=8192)]
     certificate: Certificate
 
 
@@ -78,9 +78,9 @@ class Seal(Struct, frozen=True, array_like=True, tag="seal"):
 
     epoch: Count
     checkpoint: Certificate | None
-    log: tuple[Header, ...]
+    log: tuple[EntryHeader, ...]
     prepared: Certificate | None
-    branch: tuple[Header, ...]
+    branch: tuple[EntryHeader, ...]
     elections: tuple[ElectionRef, ...]
     trigger: Trigger
     member: MemberId
@@ -188,7 +188,7 @@ class History(Struct, frozen=True, array_like=True, tag="history"):
 
     epoch: Count
     entries: tuple[Entry, ...]
-    links: tuple[Header, ...]
+    links: tuple[EntryHeader, ...]
     certificate: Certificate | None
 
 
@@ -222,7 +222,7 @@ EpochMessage = (
     | SlotChange
     | FetchValue
     | SlotValue
-    | Records
+    | RecordsPage
     | EpochReady
     | FetchHistory
     | History

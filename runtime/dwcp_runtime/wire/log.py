@@ -8,7 +8,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from dwcp.wire.chain import Header, MemberId, StateDigest, View, VoteKind
+from dwcp.wire.chain import EntryHeader, MemberId, StateDigest, View, VoteKind
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.signing import Count, Hash, Signature, digest
@@ -59,7 +59,7 @@ def batch_digest(body: bytes) -> bytes:
 class Entry(Struct, frozen=True, array_like=True):
     """A header with its body (the MessagePack of a Batch)."""
 
-    header: Header
+    header: EntryHeader
     body: bytes
 
 
@@ -77,8 +77,8 @@ class Equivocation(Struct, frozen=True, array_like=True, tag="equivocation"):
     not follow the first.
     """
 
-    first: Header
-    second: Header
+    first: EntryHeader
+    second: EntryHeader
 
 
 class DoubleVote(Struct, frozen=True, array_like=True, tag="double-vote"):
@@ -90,10 +90,10 @@ class DoubleVote(Struct, frozen=True, array_like=True, tag="double-vote"):
 
     kind: VoteKind
     member: MemberId
-    first: Header
+    first: EntryHeader
     first_state: StateDigest
     first_sig: Signature
-    second: Header
+    second: EntryHeader
     second_state: StateDigest
     second_sig: Signature
 
@@ -106,8 +106,8 @@ class Fork(Struct, frozen=True, array_like=True, tag="fork"):
     starts one view twice, from logs of different length (epochs.md, Equivocation proof).
     """
 
-    first: Header
-    other: Annotated[tuple[Header, ...], Meta(min_length=1, max_length=8192)]
+    first: EntryHeader
+    other: Annotated[tuple[EntryHeader, ...], Meta(min_length=1, max_length=8192)]
 
 
 Evidence = Equivocation | DoubleVote | Fork

@@ -33,7 +33,7 @@ from msgspec import Meta, Struct
 
 from dwcp.wire.chain import (
     Certificate,
-    Header,
+    EntryHeader,
     Index,
     MemberId,
     View,
@@ -56,7 +56,7 @@ class PrePrepare(Struct, frozen=True, array_like=True, tag="pre-prepare"):
 class Prepare(Struct, frozen=True, array_like=True, tag="prepare"):
     """A backup votes for an entry. The header contains the primary's signature."""
 
-    header: Header
+    header: EntryHeader
     member: MemberId
     sig: Signature
 
@@ -67,7 +67,7 @@ class Commit(Struct, frozen=True, array_like=True, tag="commit"):
     Sent once the prepared certificate is on disk.
     """
 
-    header: Header
+    header: EntryHeader
     member: MemberId
     sig: Signature
 
@@ -75,7 +75,7 @@ class Commit(Struct, frozen=True, array_like=True, tag="commit"):
 class CheckpointVote(Struct, frozen=True, array_like=True, tag="checkpoint"):
     """A replica's digest of the state after an entry. Castro and Liskov 1999, section 4.3."""
 
-    header: Header
+    header: EntryHeader
     state: Hash
     member: MemberId
     sig: Signature
@@ -95,9 +95,9 @@ class ViewChange(Struct, frozen=True, array_like=True, tag="view-change"):
     epoch: Count
     view: View
     checkpoint: Certificate | None
-    log: tuple[Header, ...]
+    log: tuple[EntryHeader, ...]
     prepared: Certificate | None
-    branch: tuple[Header, ...]
+    branch: tuple[EntryHeader, ...]
     elections: tuple[ElectionRef, ...]
     member: MemberId
     sig: Signature
@@ -163,7 +163,7 @@ class VoteCertificate(Struct, frozen=True, array_like=True, tag="vote-certificat
         )
 
 
-class Election(Struct, frozen=True, array_like=True, tag="election"):
+class ViewCertificate(Struct, frozen=True, array_like=True, tag="election"):
     """The election certificate (EC) of a PBFT view: a quorum's VIEW-CHANGEs, sorted by member.
 
     The start of the view is computed from them.
@@ -178,14 +178,14 @@ class Election(Struct, frozen=True, array_like=True, tag="election"):
         return digest("election", msgspec.msgpack.encode(self))
 
 
-AnyElection = Election | VoteCertificate
+AnyElection = ViewCertificate | VoteCertificate
 """The election certificate (EC) of a term or view. It proves where the term may start."""
 
 
 class NewView(Struct, frozen=True, array_like=True, tag="new-view"):
     """The proof that a new primary's view may start, and the view's first entry, which is empty."""
 
-    election: Election
+    election: ViewCertificate
     first: Entry
 
 
@@ -221,7 +221,7 @@ class VoteRequest(Struct, frozen=True, array_like=True, tag="vote-request"):
     term: View
     pre: bool
     checkpoint: Certificate | None
-    log: tuple[Header, ...]
+    log: tuple[EntryHeader, ...]
     elections: tuple[ElectionRef, ...]
     transfer: Transfer | None = None
 
@@ -348,7 +348,7 @@ class Entries(Struct, frozen=True, array_like=True, tag="entries"):
     """
 
     entries: tuple[Entry, ...]
-    links: tuple[Header, ...]
+    links: tuple[EntryHeader, ...]
     certificate: Certificate
     elections: tuple[AnyElection, ...]
 

@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 
 from dwcp.identity import Ed25519Signer
 from dwcp.wire import epoch_chain
-from dwcp.wire.chain import Header, VoteSig
+from dwcp.wire.chain import EntryHeader, VoteSig
 from dwcp.wire.epoch_chain import CertifiedRecord, records_file, sign_anchor, slot_signing_bytes
 from dwcp.wire.records import (
     EpochRecord,
@@ -49,8 +49,8 @@ GENESIS = EpochRecord(
 )
 
 
-def header(batch: str, signer: Ed25519Signer) -> Header:
-    unsigned = Header(0, 1, 1, digest(batch), GENESIS.start_hash, bytes(64))
+def header(batch: str, signer: Ed25519Signer) -> EntryHeader:
+    unsigned = EntryHeader(0, 1, 1, digest(batch), GENESIS.start_hash, bytes(64))
     sig = signer.sign(unsigned.signing_bytes(scope_of(GENESIS, GENESIS)))
     return msgspec.structs.replace(unsigned, sig=sig)
 
@@ -107,7 +107,8 @@ def successor(previous: EpochRecord, leader: int, **more: object) -> CertifiedRe
 def later_lie(record: EpochRecord, by: int) -> Equivocation:
     """Two entries for the same log position, signed in a later epoch."""
     unsigned = [
-        Header(record.epoch, 1, 1, digest(batch), record.start_hash, bytes(64)) for batch in "ab"
+        EntryHeader(record.epoch, 1, 1, digest(batch), record.start_hash, bytes(64))
+        for batch in "ab"
     ]
     one, other = (
         msgspec.structs.replace(h, sig=SIGNERS[by].sign(h.signing_bytes(scope_of(GENESIS, record))))

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.crdt import BadEdit, BadValue, Document, Received, Refused
+from dwcp.crdt import BadEdit, BadValue, Document, OperationRefused, Received
 from dwcp.crdt.pending_operations import HELD_BYTES_PER_AUTHOR_MAX, HELD_PER_AUTHOR_MAX
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.documents.operations import (
@@ -425,14 +425,14 @@ class TestEditing:
 
     def test_a_key_that_may_not_write_cannot_edit(self) -> None:
         replica = document(members=Members(barred={0: {signers(8)[5].public_key}}))
-        with pytest.raises(Refused), replica.edit(signers(8)[5], epoch=0):
+        with pytest.raises(OperationRefused), replica.edit(signers(8)[5], epoch=0):
             pass
 
     def test_an_edit_in_an_ended_epoch_is_refused(self) -> None:
         replica = document(members=Members(newest=2))
         with replica.edit(signers(8)[0], epoch=2) as transaction:
             transaction.set("a", 1)
-        with pytest.raises(Refused, match="use 2"), replica.edit(signers(8)[0], epoch=1):
+        with pytest.raises(OperationRefused, match="use 2"), replica.edit(signers(8)[0], epoch=1):
             pass
 
     def test_a_run_typed_letter_by_letter_is_one_insertion(self) -> None:

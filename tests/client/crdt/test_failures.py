@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dwcp.crdt import Document, Received, Refused
+from dwcp.crdt import Document, OperationRefused, Received
 from dwcp.crdt.objects import Counter
 from dwcp.wire.documents.operations import Assign, Increment
 from support.crdt.costly import operation, text
@@ -58,5 +58,5 @@ def test_a_stored_operation_that_fails_does_not_prevent_loading(
     replica = Document.restore(whole.dump(), rules())
     assert replica.view() == {"t": "a", "beside": 1}
     assert (list(replica.failed), list(replica.held)) == ([POISON.hash()], [AFTER])
-    with pytest.raises(Refused, match="would lack"):
+    with pytest.raises(OperationRefused, match="would lack"):
         whole.image_input(whole.heads).image()

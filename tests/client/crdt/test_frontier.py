@@ -9,7 +9,7 @@ from random import Random
 import msgspec
 import pytest
 
-from dwcp.crdt import Document, Refused
+from dwcp.crdt import Document, OperationRefused
 from dwcp.crdt.replication.sync import SyncState, generate, receive
 from support.crdt.histories import history, merged, random_edit, shuffled_image, typed
 from support.crdt.people import document, rules
@@ -99,10 +99,10 @@ def test_edits_that_do_not_follow_the_frontier_stay() -> None:
 def test_a_frontier_must_have_arrived_and_never_moves_back() -> None:
     a = document()
     first, second = typed(a, 0, "1"), typed(a, 0, "2")
-    with pytest.raises(Refused, match="not here yet"):
+    with pytest.raises(OperationRefused, match="not here yet"):
         a.collect([b"u" * 32])
     a.collect([second.hash()])
-    with pytest.raises(Refused):
+    with pytest.raises(OperationRefused):
         a.collect([first.hash()])
     a.collect([second.hash()])
     assert (a.heads, a.view(), a.compactions) == ([second.hash()], {"text": "21"}, 2)

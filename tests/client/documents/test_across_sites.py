@@ -8,7 +8,7 @@ import pytest
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.crdt import Operation, Refused
+from dwcp.crdt import Operation, OperationRefused
 from dwcp.documents._sync.synchronizer import Synchronizer
 from dwcp.documents.strategies import choose
 from dwcp.wire.documents.operations import SyncMessage
@@ -97,7 +97,7 @@ async def test_edits_receipts_and_compaction_go_on_after_a_flood(
             )
             await shows(ben.doc("all/notes"), "hello", 30)
             assert ben.doc("all/notes").view() == {"body": "x" * 3 * 16 * 2000 + "hello"}
-            with pytest.raises(Refused, match="documents/paris/plan"):
+            with pytest.raises(OperationRefused, match="documents/paris/plan"):
                 typed(ben.doc("paris/plan"), "not mine")
         app, guest = (key("perth", name).public_key for name in ("app", "guest"))
         assert threads[0]._owner(app) == threads[0]._owner(guest)

@@ -19,7 +19,7 @@ from dwcp.net import websocket
 from dwcp.net.connection import Connection
 from dwcp.net.websocket import SEND_BUFFER_BYTES_MAX
 from dwcp.wire.decoders import MAX_FRAME_BYTES
-from dwcp.wire.envelope import Busy
+from dwcp.wire.envelope import BusyReply
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp_replica.api.connect import check_hello
 from support.client.members import Members, server_tls
@@ -29,7 +29,7 @@ MEMBERS = Members()
 TLS, CERTIFICATE = server_tls(2)
 IDENTITY = MEMBERS.genesis.members[2].identity
 HELLO = msgspec.msgpack.encode(ServerHello(bytes(range(32)), IDENTITY))
-BUSY = Busy(bytes(32), 5, 0, 0, bytes(64))
+BUSY = BusyReply(bytes(32), 5, 0, 0, bytes(64))
 
 Script = Callable[[web.WebSocketResponse], Awaitable[None]]
 

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body, decode_results
-from dwcp.wire.epoch_chain import Records
+from dwcp.wire.epoch_chain import RecordsPage
 from dwcp.wire.operations import MAX_TXN_DEPTH, TxnRequest
 from dwcp.wire.query import QueryBody, decode_query_body
 from dwcp.wire.records import CLUSTER_VERSION, decode_genesis
@@ -34,7 +34,7 @@ def test_garbage_raises_only_decode_error(decode, data: bytes) -> None:  # type:
         (decode_body, EnvelopeBody(1, 1, 0, ())),
         (decode_query_body, QueryBody(bytes(16), ())),
         (decode_genesis, MEMBERS.signed_genesis()),
-        (decode_frame, Records(())),
+        (decode_frame, RecordsPage(())),
         (decode_batch, Batch(0, (Envelope(bytes(32), b"request", bytes(64)),))),
     ],
 )

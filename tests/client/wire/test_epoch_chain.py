@@ -13,7 +13,7 @@ from dwcp.wire.epoch_chain import (
     RECENT_MAX,
     CertifiedRecord,
     RecordChain,
-    Records,
+    RecordsPage,
     read_records,
     records_file,
     sign_anchor,
@@ -54,7 +54,7 @@ def test_a_file_keeps_more_records_than_a_message_may_carry(talk: Conversation) 
     many = talk.replicas[1].certified * 200
     assert read_records(records_file(many)) == tuple(many)
     with pytest.raises(msgspec.ValidationError):
-        msgspec.msgpack.decode(msgspec.msgpack.encode(Records(many)), type=Records)
+        msgspec.msgpack.decode(msgspec.msgpack.encode(RecordsPage(many)), type=RecordsPage)
 
 
 def changed(one: CertifiedRecord, **fields: object) -> CertifiedRecord:

@@ -16,7 +16,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.epoch_chain import Records
+from dwcp.wire.epoch_chain import RecordsPage
 from dwcp.wire.records import scope_of
 from dwcp_operator.backups.catalog import Catalog, time_text
 from dwcp_operator.backups.encryption import encrypt, read_key
@@ -290,7 +290,7 @@ async def test_members_that_send_forged_or_old_data_are_skipped(
             return web.Response(body=framed(BackupWitnesses(own)) + framed(BackupEnd(None)))
         if request.path.endswith("/backup"):
             return web.Response(body=answers.pop(0))
-        return web.Response(body=msgspec.msgpack.encode(Records(())))
+        return web.Response(body=msgspec.msgpack.encode(RecordsPage(())))
 
     runner = web.ServerRunner(web.Server(answer))
     await runner.setup()

@@ -14,7 +14,7 @@ from dwcp.crdt import Document, Operation, Rules
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.columns import Column
 from dwcp.crdt.image import Image, ObjectImage
-from dwcp.wire.chain import Certificate, Header, VoteSig, vote_signing_bytes
+from dwcp.wire.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
 from dwcp.wire.documents.frontiers import Frontier, compress_image, decompress_image, image_digest
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.operations import DocumentRequest
@@ -78,7 +78,7 @@ def state(agreed: str = "", stamp_ms: int = 1) -> list[BackupPart]:
         frontier = Frontier(tuple(notes.heads), image_digest(notes.image), 1, 1)
         store.key_store.frontiers.restart({"notes": frontier})
     body = msgspec.msgpack.encode(batch)
-    header = Header(0, 1, 1, batch_digest(body), KEYS.genesis.start_hash, bytes(64))
+    header = EntryHeader(0, 1, 1, batch_digest(body), KEYS.genesis.start_hash, bytes(64))
     header = msgspec.structs.replace(
         header, sig=KEYS.signers[0].sign(header.signing_bytes(KEYS.scope))
     )

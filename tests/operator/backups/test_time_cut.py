@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp_operator.backups.time_cut import TimeCut
 from dwcp_runtime.wire.log import Batch, Entry
 
@@ -28,7 +28,10 @@ def test_a_restore_ends_at_the_point(
 ) -> None:
     """One entry in each unit of agreed time, in parts of `part` entries."""
     entries = [
-        (Entry(Header(0, 1, i + 1, bytes(32), bytes(32), bytes(64)), b""), Batch(i, (), None, wall))
+        (
+            Entry(EntryHeader(0, 1, i + 1, bytes(32), bytes(32), bytes(64)), b""),
+            Batch(i, (), None, wall),
+        )
         for i, wall in enumerate(walls)
     ]
     cut = TimeCut(at)

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
-from dwcp.wire.chain import Certificate, Header, VoteSig, vote_signing_bytes
+from dwcp.wire.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
 from dwcp.wire.epoch_chain import CertifiedRecord, records_file
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import Policy, Site, SiteList, Sites
@@ -53,7 +53,7 @@ class Forgery:
     def __init__(self, new: tuple[int, ...] = (4, 5, 6)) -> None:
         world = Watching()
         self.keys = keys = world.members
-        header = Header(0, 1, 1, batch_digest(BODY), keys.genesis.start_hash, bytes(64))
+        header = EntryHeader(0, 1, 1, batch_digest(BODY), keys.genesis.start_hash, bytes(64))
         self.header = replace(header, sig=keys.signers[0].sign(header.signing_bytes(keys.scope)))
         members = (*map(world.stranger, new), *keys.genesis.members[len(new) :])
         self.certified = world.next_record(

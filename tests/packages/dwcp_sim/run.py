@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, Final
 
-from dwcp.wire.epoch_chain import Records
+from dwcp.wire.epoch_chain import RecordsPage
 from dwcp.wire.records import (
     ClientIdentity,
     EpochRecord,
@@ -388,7 +388,7 @@ class Simulation:
             other.peers = [peer for peer in self.all_hosts if peer.me != other.me]
         host.start()
         if known:
-            host.feed(FromPeer(0, Records(known)))
+            host.feed(FromPeer(0, RecordsPage(known)))
         for client in self.clients:
             client.connect_to(host)
         return host

@@ -14,7 +14,14 @@ import pytest
 
 from dwcp import system
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Busy, ClaimSession, Envelope, Rejected, Reply
+from dwcp.wire.envelope import (
+    MAX_ENVELOPE_BYTES,
+    BusyReply,
+    ClaimSession,
+    Envelope,
+    Rejected,
+    Reply,
+)
 from dwcp.wire.hello import GATEWAYS_LISTED_MAX, GatewayNote
 from dwcp.wire.operations import PutResponse, RangeRequest
 from dwcp.wire.records import EpochRecord, Settings, SignedGenesis
@@ -241,7 +248,7 @@ async def test_a_full_queue_answers_busy_until_it_drains(tmp_path: Path) -> None
             for envelope in surplus:
                 await _send(ws, envelope)
                 busy = await _receive(ws)
-                assert isinstance(busy, Busy)
+                assert isinstance(busy, BusyReply)
                 assert busy.request == envelope.digest()
                 assert busy.retry_after_ms > 0
             for stopped in cluster.places[2:]:

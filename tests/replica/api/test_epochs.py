@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
-from dwcp.wire.epoch_chain import RecordChain, Records
+from dwcp.wire.epoch_chain import RecordChain, RecordsPage
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp_runtime.wire.switch import AdminSwitch
 from support.replica.harness import Tasks
@@ -76,9 +76,9 @@ async def test_a_new_cluster_lists_no_epoch_records_and_refuses_an_invalid_from(
     url = f"{shared_cluster.places[0].url}/dwcp/v1/epochs"
     code, body, _ = await shared_cluster.http.call("GET", url)
     assert code == 200
-    assert msgspec.msgpack.decode(body, type=Records) == Records(())
+    assert msgspec.msgpack.decode(body, type=RecordsPage) == RecordsPage(())
     for word in ("-1", "x", "9" * 19):
         code, _, _ = await shared_cluster.http.call("GET", f"{url}?from={word}")
         assert code == 400, word
     chain = RecordChain(client.records.genesis, Ed25519Verifier())
-    assert chain.extend(msgspec.msgpack.decode(body, type=Records).records) is None
+    assert chain.extend(msgspec.msgpack.decode(body, type=RecordsPage).records) is None

@@ -13,7 +13,7 @@ from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
 from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.envelope import Busy, Rejected, Reply, decode_results
+from dwcp.wire.envelope import BusyReply, Rejected, Reply, decode_results
 from dwcp.wire.operations import AlarmRequest, Failure, PutRequest, RangeRequest, RangeResponse
 from dwcp.wire.query import MAX_QUERY_BYTES, QueryBody, QueryReply
 from dwcp_replica.node.clients import read_queue
@@ -144,7 +144,7 @@ async def test_a_restarted_replica_answers_no_query_until_it_has_executed_its_lo
         query = client.query(READ)
         answer = await cluster.http.post(alone, query)
         behind = running.store.applied_index < running.engine.status.last
-        assert isinstance(answer, Busy if behind else QueryReply)
+        assert isinstance(answer, BusyReply if behind else QueryReply)
         for place in cluster.places[:3]:
             cluster.start(place)
         await cluster.http.all_ready(cluster.places)
@@ -177,7 +177,7 @@ async def test_a_member_does_not_hide_a_write_that_it_has_voted_to_commit(
         old = await cluster.http.post(place, client.query(RangeRequest(b"k", serializable=True)))
         assert old.revision < written.revision
         monkeypatch.setattr(read_queue, "WAIT_S_MAX", 0.05)
-        assert isinstance(await cluster.http.post(place, client.query(READ)), Busy)
+        assert isinstance(await cluster.http.post(place, client.query(READ)), BusyReply)
         monkeypatch.setattr(read_queue, "WAIT_S_MAX", 60)
         reading = asyncio.create_task(cluster.http.post(place, client.query(READ)))
         await until(lambda: member.admission.reads._early, what="the read waits")
@@ -185,7 +185,7 @@ async def test_a_member_does_not_hide_a_write_that_it_has_voted_to_commit(
         assert (await reading).revision == written.revision
         # Its votes say nothing about the writes of another epoch.
         member.admission.enter(msgspec.structs.replace(member.record, epoch=1), 3, member.signer)
-        assert isinstance(await cluster.http.post(place, client.query(READ)), Busy)
+        assert isinstance(await cluster.http.post(place, client.query(READ)), BusyReply)
 
 
 @pytest.mark.slow

@@ -2,12 +2,12 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.envelope import Busy, Reply
+from dwcp.wire.envelope import BusyReply, Reply
 from dwcp_replica.api.reply_routes import ReplyRoutes, encode_answer
 from support.replica.harness import decode_answer
 
 REPLY = Reply(bytes(32), 1, 2, b"\x90", 0, 1, 3, bytes(64))
-BUSY = Busy(bytes(32), 5, 0, 3, bytes(64))
+BUSY = BusyReply(bytes(32), 5, 0, 3, bytes(64))
 
 
 class Outlet:

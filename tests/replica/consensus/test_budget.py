@@ -7,7 +7,7 @@ import cProfile
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.budget import (
     SHARE_BYTES_MAX,
@@ -23,7 +23,7 @@ from support.consensus.conversation import Conversation
 
 MIB = 1024 * 1024
 LIAR = 3
-HEADER = Header(0, 1, 1, bytes(32), bytes(32), bytes(64))
+HEADER = EntryHeader(0, 1, 1, bytes(32), bytes(32), bytes(64))
 
 
 def proposal(epoch: int, term: int, index: int, body: bytes) -> PrePrepare:

@@ -11,7 +11,6 @@ from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import ElectionRecord, Tick
 from dwcp_runtime.wire.log import Batch, ElectionRef
 from dwcp_runtime.wire.peer import (
-    Election,
     Entries,
     Fetch,
     FetchRequests,
@@ -19,6 +18,7 @@ from dwcp_runtime.wire.peer import (
     NewView,
     Offer,
     Status,
+    ViewCertificate,
     encode_message,
 )
 from support.consensus.conversation import WALL_MS, Conversation
@@ -57,7 +57,7 @@ def test_elections_of_one_view_do_not_pile_up_on_disk() -> None:
         changes = {**stage.changes(2), 1: stage.change(2, log[:length])}
         for others in combinations((0, 2, 3), 2):
             members = sorted((1, *others))
-            election = Election(0, 2, tuple(changes[m] for m in members))
+            election = ViewCertificate(0, 2, tuple(changes[m] for m in members))
             wrong = stage.entry(2, 99, log[-1].hash(), Batch(0, ()))
             stage.receive(3, 1, NewView(election, wrong))
     written = sum(isinstance(record, ElectionRecord) for record in stage.records[3]) - before

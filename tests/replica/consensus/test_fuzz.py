@@ -40,7 +40,7 @@ QUESTIONS = {
 }
 QUESTIONS |= {"FetchValue", "FetchHistory", "FetchEpoch", "EpochBound"}
 """When mutated, these are still valid requests, or hints that nobody trusts."""
-FOLLOWED = {"Records", "Panics", "SwitchProof"}
+FOLLOWED = {"RecordsPage", "Panics", "SwitchProof"}
 """A replica ignores these once it has acted on them. tests/replica/consensus/epochs forges them."""
 
 

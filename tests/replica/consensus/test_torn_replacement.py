@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Header, VoteSig
+from dwcp.wire.chain import EntryHeader, VoteSig
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.consensus.effects import EntryRecord
@@ -49,11 +49,11 @@ def entries_of(talk: Conversation, member: int) -> list[Entry]:
 def first_entry(talk: Conversation, term: int, late_ms: int, *requests: Envelope) -> Entry:
     """An entry at index 1, signed by the leader of `term`."""
     body = msgspec.msgpack.encode(Batch(talk.now_ms - late_ms, requests))
-    header = Header(0, term, 1, batch_digest(body), talk.genesis.start_hash, bytes(64))
+    header = EntryHeader(0, term, 1, batch_digest(body), talk.genesis.start_hash, bytes(64))
     return Entry(signed_again(talk, header, talk.genesis.primary(term)), body)
 
 
-def votes_sent(talk: Conversation) -> set[Header]:
+def votes_sent(talk: Conversation) -> set[EntryHeader]:
     """Take the messages in flight, and return what the victim votes for in them."""
     return {m.header for s, _, m in talk.step() if s == VICTIM and isinstance(m, Prepare)}
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp_replica.consensus.effects import EntryRecord, EpochBegun
 from dwcp_replica.durable.retained_log import RetainedLog
@@ -19,7 +19,8 @@ def test_final_entries_are_read_as_long_as_they_are_retained(tmp_path: Path) -> 
     final, previous = [], bytes(32)
     for index in range(1, 31):
         lost, kept = (
-            Entry(Header(0, term, index, bytes(32), previous, bytes(64)), b"") for term in (1, 2)
+            Entry(EntryHeader(0, term, index, bytes(32), previous, bytes(64)), b"")
+            for term in (1, 2)
         )
         wal.append([EntryRecord(lost), EntryRecord(kept)])
         final.append(kept)
@@ -46,7 +47,7 @@ def test_entries_come_with_the_records_of_their_epochs(tmp_path: Path) -> None:
     wal, _, _ = open_wal(log.wal, 500)
     chain, previous = Epochs(), bytes(32)
     for index in range(1, 6):
-        entry = Entry(Header(index, 1, index, bytes(32), previous, bytes(64)), b"")
+        entry = Entry(EntryHeader(index, 1, index, bytes(32), previous, bytes(64)), b"")
         wal.append([EpochBegun(chain.next())])
         wal.append([EntryRecord(entry)])
         previous = entry.header.hash()

@@ -6,7 +6,7 @@ import dataclasses
 
 import msgspec
 
-from dwcp.wire.epoch_chain import Records
+from dwcp.wire.epoch_chain import RecordsPage
 from dwcp_replica.net.hello import LocalMember
 from dwcp_replica.net.roster import Roster
 from dwcp_runtime.wire.epochs import FetchHistory
@@ -79,4 +79,4 @@ def test_a_former_member_fetches_nothing_even_before_the_epoch_is_ready() -> Non
     assert not roster.is_denied(4, FetchHistory(1))
     roster.enter(roster.local, GENESIS)
     assert roster.is_denied(4, FetchHistory(1))
-    assert not roster.is_denied(4, Records(()))
+    assert not roster.is_denied(4, RecordsPage(()))

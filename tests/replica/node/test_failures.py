@@ -13,7 +13,7 @@ import pytest
 
 from dwcp import Client, errors
 from dwcp.wire.codes import Code
-from dwcp.wire.envelope import Busy, decode_results
+from dwcp.wire.envelope import BusyReply, decode_results
 from dwcp.wire.operations import PutResponse, RangeRequest
 from dwcp.wire.records import Settings
 from dwcp_operator.backups.replay import Replay
@@ -161,7 +161,9 @@ async def test_if_half_of_the_members_are_updated_only_they_answer(
             lambda: all(len(world.member(one).store.failed.state.reports) == 2 for one in old),
             what="both reports in the log",
         )
-        assert isinstance(await cluster.http.post(old[0], client.query(RangeRequest(b"bad"))), Busy)
+        assert isinstance(
+            await cluster.http.post(old[0], client.query(RangeRequest(b"bad"))), BusyReply
+        )
         assert not unanswered.done()
         unanswered.cancel()
         with pytest.raises(BackupFaultError, match="fails here"):

@@ -13,7 +13,7 @@ import pytest
 from dwcp import Client
 from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.envelope import Busy
+from dwcp.wire.envelope import BusyReply
 from dwcp.wire.epoch_chain import Invitation, RecordChain, sign_anchor
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.records import Member
@@ -149,10 +149,10 @@ async def test_a_removed_member_confirms_no_later_write(tmp_path: Path) -> None:
         pull = Pull(1, b"after", b"", (1, LAST), (), prev_kv=False, prompt_at=1)
         removed.admission.watch(cluster.client.public_key, pull, answers.append, lambda: True)
         await until(lambda: len(answers) == 2, what="the answer to a watch")
-        assert isinstance(answers[1], Busy)
+        assert isinstance(answers[1], BusyReply)
         removed.admission.ask(client.query(RangeRequest(b"after")), answers.append)
         await until(lambda: len(answers) == 3, what="the answer to a read")
-        assert isinstance(answers[2], Busy), "it would count towards a quorum of the old epoch"
+        assert isinstance(answers[2], BusyReply), "it would count towards a quorum of the old epoch"
 
 
 @pytest.mark.slow

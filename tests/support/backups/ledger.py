@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
-from dwcp.wire.chain import Certificate, Header, VoteKind, VoteSig, vote_signing_bytes
+from dwcp.wire.chain import Certificate, EntryHeader, VoteKind, VoteSig, vote_signing_bytes
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.epoch_chain import CertifiedRecord, records_file, slot_signing_bytes, successor
 from dwcp.wire.operations import MemberOperation, OpenSession, Operation
@@ -128,7 +128,7 @@ class Ledger:
         batch = Batch(index, envelopes, switch, WALL_MS + 1000 * index)
         body = msgspec.msgpack.encode(batch)
         top = self.entries[-1].header.hash() if self.entries else self.record.start_hash
-        header = Header(self.record.epoch, 1, index, batch_digest(body), top, bytes(64))
+        header = EntryHeader(self.record.epoch, 1, index, batch_digest(body), top, bytes(64))
         signed = header.signing_bytes(scope_of(self._genesis.record, self.record))
         self.entries.append(Entry(replace(header, sig=self._signers[0].sign(signed)), body))
         self.store.apply(index, batch)

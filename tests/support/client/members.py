@@ -13,7 +13,7 @@ import msgspec
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.envelope import (
-    Busy,
+    BusyReply,
     Envelope,
     Rejected,
     Reply,
@@ -112,8 +112,8 @@ class Members:
         salts = [bytes([n]) * SALT_BYTES for n in range(2)]
         return sign_together(self.scope, self.signers[reply.member], [other, reply], salts)[1]
 
-    def busy(self, member: int, envelope: Envelope, wait_ms: int) -> Busy:
-        unsigned = Busy(envelope.digest(), wait_ms, 0, member, bytes(64))
+    def busy(self, member: int, envelope: Envelope, wait_ms: int) -> BusyReply:
+        unsigned = BusyReply(envelope.digest(), wait_ms, 0, member, bytes(64))
         return signed_refusal(unsigned, self.scope, self.signers[member], envelope.sig)
 
     def rejected(self, member: int, envelope: Envelope, reason: str, message: str) -> Rejected:

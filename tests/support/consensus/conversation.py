@@ -13,9 +13,9 @@ from random import Random
 
 import msgspec
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.epoch_chain import CertifiedRecord, Records
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordsPage
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import (
     CLUSTER_VERSION,
@@ -427,7 +427,7 @@ class Conversation:
         self.transcript += [f"{me}: {describe_event(event)}" for event in ready.events]
 
 
-def describe_header(header: Header) -> str:
+def describe_header(header: EntryHeader) -> str:
     return f"v{header.term} i{header.index} {header.hash().hex()[:4]}"
 
 
@@ -484,7 +484,7 @@ def describe_ending(message: PeerMessage) -> str:
             return f" {message.phase} v{message.view} {message.value.hex()[:4]}"
         case SlotChange():
             return f" v{message.view} {'prepared' if message.prepared else 'nothing'}"
-        case Records(records):
+        case RecordsPage(records):
             return f" {' '.join(describe_epoch(one) for one in records)}"
         case EpochReady() | SwitchRequest() | Panic():
             return f" e{message.epoch} of {message.member}"

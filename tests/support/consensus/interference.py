@@ -12,8 +12,8 @@ from typing import get_args
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, Header, vote_signing_bytes
-from dwcp.wire.epoch_chain import RecordChain, Records
+from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
+from dwcp.wire.epoch_chain import RecordChain, RecordsPage
 from dwcp.wire.records import CLUSTER_VERSION, Protocol, scope_of
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.effects import Alarm, FromPeer, MessageRefused, Order, Ready
@@ -144,7 +144,9 @@ def has_same_meaning(changed: PeerMessage, message: PeerMessage) -> bool:
             and some_of(changed.pages, message.pages)
             and some_of(changed.ranges, message.ranges)
         )
-    if isinstance(changed, Records | EpochBound) and isinstance(message, Records | EpochBound):
+    if isinstance(changed, RecordsPage | EpochBound) and isinstance(
+        message, RecordsPage | EpochBound
+    ):
         genuine = {one.record.hash() for one in message.records}
         return any(one.record.hash() in genuine for one in changed.records)
     if isinstance(changed, Fork) and isinstance(message, Fork):  # a prefix is also a valid proof
@@ -202,7 +204,7 @@ def in_order(certificate: Certificate) -> Certificate:
     return msgspec.structs.replace(certificate, votes=tuple(votes))
 
 
-def unsigned(header: Header) -> Header:
+def unsigned(header: EntryHeader) -> EntryHeader:
     return msgspec.structs.replace(header, sig=bytes(64))
 
 
@@ -418,7 +420,7 @@ def deliver_without_proposals(talk: Conversation, member: int, *, votes: bool) -
     """Deliver messages, but drop slot proposals to one member, and optionally all COMMITs."""
     for _ in range(12):
         for source, target, message in talk.step():
-            lost = isinstance(message, SlotProposal | Records) and target == member
+            lost = isinstance(message, SlotProposal | RecordsPage) and target == member
             commit = isinstance(message, SlotVote) and message.phase == "slot-commit"
             if not lost and (votes or not commit):
                 talk.receive(target, source, message)
@@ -542,7 +544,7 @@ SCRIPTS = (
 )
 
 
-def header_of(talk: Conversation, index: int) -> Header:
+def header_of(talk: Conversation, index: int) -> EntryHeader:
     """A header that the primary has signed, from a member's disk."""
     entries = [getattr(record, "entry", None) for record in talk.records[1]]
     return next(e.header for e in entries if e is not None and e.header.index == index)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, Header
+from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.effects import (
     CertificateRecord,
@@ -36,7 +36,9 @@ def equivocation(talk: Conversation) -> Equivocation:
     return Equivocation(first, signed_again(talk, first, 0, batch=bytes(32)))
 
 
-def signed_again(talk: Conversation, header: Header, member: int, **changes: object) -> Header:
+def signed_again(
+    talk: Conversation, header: EntryHeader, member: int, **changes: object
+) -> EntryHeader:
     """A copy of a header with these changes, signed by `member`."""
     changed = msgspec.structs.replace(header, **changes)
     record = talk.replicas[1].status().record

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import msgspec
 
-from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.chain import EntryHeader, vote_signing_bytes
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.effects import Submit
@@ -14,12 +14,12 @@ from dwcp_runtime.wire.log import Batch, Entry, batch_digest
 from dwcp_runtime.wire.peer import (
     Bodies,
     Commit,
-    Election,
     FetchBodies,
     NewView,
     PeerMessage,
     Prepare,
     PrePrepare,
+    ViewCertificate,
     ViewChange,
 )
 from support.consensus.conversation import Conversation
@@ -58,17 +58,17 @@ class ScriptedLiar(Conversation):
         """An entry signed by the liar, whose body is served to anyone who asks."""
         body = msgspec.msgpack.encode(batch)
         self.bodies[batch_digest(body)] = body
-        header = Header(0, term, index, batch_digest(body), prev, bytes(64))
+        header = EntryHeader(0, term, index, batch_digest(body), prev, bytes(64))
         sig = self.signers[self.liar].sign(header.signing_bytes(self.scope))
         return Entry(msgspec.structs.replace(header, sig=sig), body)
 
-    def change(self, view: int, log: tuple[Header, ...]) -> ViewChange:
+    def change(self, view: int, log: tuple[EntryHeader, ...]) -> ViewChange:
         """The liar's VIEW-CHANGE."""
         change = ViewChange(0, view, None, log, None, (), (), self.liar, bytes(64))
         sig = self.signers[self.liar].sign(change.signing_bytes(self.scope))
         return msgspec.structs.replace(change, sig=sig)
 
-    def log_of(self, member: int) -> tuple[Header, ...]:
+    def log_of(self, member: int) -> tuple[EntryHeader, ...]:
         return tuple(logged.header for logged in self.core(member).log.after(0))
 
     def changes(self, view: int) -> dict[int, ViewChange]:
@@ -79,7 +79,7 @@ class ScriptedLiar(Conversation):
         for target in targets:
             self.receive(target, self.liar, message)
 
-    def commit(self, header: Header) -> Commit:
+    def commit(self, header: EntryHeader) -> Commit:
         sig = self.signers[self.liar].sign(vote_signing_bytes(self.scope, "commit", header))
         return Commit(header, self.liar, sig)
 
@@ -111,7 +111,7 @@ def two_starts(stage: ScriptedLiar) -> tuple[NewView, NewView]:
     changes = {**stage.changes(2), 1: stage.change(2, short)}
     new_views = []
     for members, log in (((1, 2, 3), short), ((0, 1, 2), long)):
-        election = Election(0, 2, tuple(changes[m] for m in members))
+        election = ViewCertificate(0, 2, tuple(changes[m] for m in members))
         batch = Batch(stage.now_ms, ())
         new_views.append(NewView(election, stage.entry(2, len(log) + 1, log[-1].hash(), batch)))
     return new_views[0], new_views[1]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp_replica.consensus.effects import EnteredRecord, EntryRecord, Record
 from dwcp_replica.durable.archive import Archived
 from dwcp_replica.durable.recovery import Damage, segment_path
@@ -19,7 +19,7 @@ ENTERED = EnteredRecord(1, bytes(32))
 
 
 def entry_record(number: int, body: bytes = b"body") -> EntryRecord:
-    header = Header(0, 1, number, bytes(32), bytes(32), bytes(64))
+    header = EntryHeader(0, 1, number, bytes(32), bytes(32), bytes(64))
     return EntryRecord(Entry(header, body))
 
 

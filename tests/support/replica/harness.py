@@ -34,7 +34,7 @@ from dwcp.limits import Limit
 from dwcp.net.http import Connector
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
-    Busy,
+    BusyReply,
     Envelope,
     EnvelopeBody,
     Rejected,
@@ -43,7 +43,7 @@ from dwcp.wire.envelope import (
     envelope_signing_bytes,
     reply_signing_bytes,
 )
-from dwcp.wire.epoch_chain import Invitation, RecordChain, Records, sign_anchor
+from dwcp.wire.epoch_chain import Invitation, RecordChain, RecordsPage, sign_anchor
 from dwcp.wire.operations import (
     OpenSession,
     Operation,
@@ -80,7 +80,7 @@ from dwcp_torture.links import Links
 from support.replica.ports import free_port
 from support.replica.wait import until
 
-Answer = Reply | Committed | QueryReply | Busy | Rejected
+Answer = Reply | Committed | QueryReply | BusyReply | Rejected
 _answers: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)
 _log = logging.getLogger("dwcp_replica.tests")
 CLUSTER = "test"
@@ -265,7 +265,7 @@ class Http:
 
         async def ask(place: Place) -> Answer:
             deadline = time.monotonic() + 20
-            while isinstance(answer := await self.post(place, envelope), Busy):
+            while isinstance(answer := await self.post(place, envelope), BusyReply):
                 assert time.monotonic() < deadline, f"{place.name} stays busy"
                 await asyncio.sleep(answer.retry_after_ms / 1000)
             return answer
@@ -489,7 +489,7 @@ class RawClient:
         """Fetch and verify one replica's epoch records. Return the newest epoch."""
         code, body, _ = await http.call("GET", f"{place.url}/dwcp/v1/epochs?from=0")
         assert code == 200
-        fault = self.records.extend(msgspec.msgpack.decode(body, type=Records).records)
+        fault = self.records.extend(msgspec.msgpack.decode(body, type=RecordsPage).records)
         assert fault is None, fault
         return self.records.current.epoch
 

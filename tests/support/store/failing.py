@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.operations import (
     Operation,
@@ -83,7 +83,7 @@ class Log:
         store = Store(GENESIS, records=MemoryRecords(), results=results)
         store.enter(self.store.record)
         for index, batch in enumerate(self.batches if looks_ahead else (), 1):
-            header = Header(0, 0, index, bytes(32), bytes(32), bytes(64))
+            header = EntryHeader(0, 0, index, bytes(32), bytes(32), bytes(64))
             store.look_ahead(Entry(header, msgspec.msgpack.encode(batch)), GENESIS)
         for index, batch in enumerate(self.batches, 1):
             store.apply(index, batch)

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.epoch_chain import CertifiedRecord, Records, first_page
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordsPage, first_page
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.signing import Verifier, digest
@@ -148,7 +148,7 @@ class EpochManager:
         # A short message causes a long answer. The allowance keeps a liar from using up the
         # bandwidth.
         if following and core.afford(sender, _size_bytes(following)):
-            core.out.send(sender, Records(following))
+            core.out.send(sender, RecordsPage(following))
 
     def fill_gap(self, core: Core, certified: CertifiedRecord) -> bool:
         """Keep a skipped record while entries or the state are missing. False if it is invalid."""
@@ -177,7 +177,7 @@ class EpochManager:
 
     def announce(self, core: Core, certified: CertifiedRecord) -> None:
         """Send a newly decided record to all known replicas."""
-        message = Records((certified,))
+        message = RecordsPage((certified,))
         core.out.broadcast(message)
         for place in self._outside():
             core.out.send(OUTSIDERS + place, message)

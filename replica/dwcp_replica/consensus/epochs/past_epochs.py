@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from dwcp.wire.chain import Certificate
-from dwcp.wire.epoch_chain import RECENT_MAX, CertifiedRecord, RecordChain, Records
+from dwcp.wire.epoch_chain import RECENT_MAX, CertifiedRecord, RecordChain, RecordsPage
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Verifier
 from dwcp_replica.consensus.core import Core
@@ -111,9 +111,9 @@ class PastEpochs:
         """Drop old records, unless their entries are still here or are not executed yet."""
         self.chain.prune(RECENT_MAX, min(self.history.base.index, applied))
 
-    def records_for(self, epoch: int) -> Records:
+    def records_for(self, epoch: int) -> RecordsPage:
         """The records that a replica needs to verify entries and checkpoints of an ended epoch."""
-        return Records(self.chain.after(epoch - 1, 2))
+        return RecordsPage(self.chain.after(epoch - 1, 2))
 
     def add_checkpoint(self, certificate: Certificate) -> None:
         """Keep a stable checkpoint of an ended epoch."""

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.epoch_chain import successor
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.sites import sites_of
@@ -157,5 +157,5 @@ def diverged_terms(one: LogBranch, other: LogBranch) -> set[int]:
 
 
 def _terms_above(chain: LogBranch, index: int) -> set[int]:
-    headers: tuple[Header, ...] = chain.headers
+    headers: tuple[EntryHeader, ...] = chain.headers
     return {header.term for header in headers if header.index > index}

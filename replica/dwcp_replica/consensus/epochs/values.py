@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs import records, seals
 from dwcp_replica.consensus.log.chain import LogBranch
@@ -23,7 +23,7 @@ from dwcp_runtime.wire.switch import Switch
 class Waiting:
     """Something is still being fetched. `headers` are those of entries whose body is missing."""
 
-    headers: tuple[Header, ...] = ()
+    headers: tuple[EntryHeader, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class Invalid:
     """The SEALs or the record are not valid. `reason` is a fixed word."""
 
     reason: str
-    header: Header | None = None
+    header: EntryHeader | None = None
 
 
 def value_of(core: Core, shown: tuple[Seal, ...], ask: int) -> SlotValue | Waiting | Invalid:

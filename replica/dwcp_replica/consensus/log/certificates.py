@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from msgspec import Struct
 
-from dwcp.wire.chain import Certificate, Header, VoteKind, VoteSig, vote_signing_bytes
+from dwcp.wire.chain import Certificate, EntryHeader, VoteKind, VoteSig, vote_signing_bytes
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Scope, Verifier
@@ -65,7 +65,7 @@ class Membership:
         key = self.key(member)
         return key is not None and self.verifier.verify(key, message, sig)
 
-    def is_valid_header(self, header: Header) -> bool:
+    def is_valid_header(self, header: EntryHeader) -> bool:
         """True if the header belongs to this epoch and is signed by the leader of its term."""
         # Terms start at 1 in each epoch, and belong to other members there (epochs.md, Chain).
         if header.epoch != self.record.epoch:
@@ -104,7 +104,7 @@ class Membership:
 class VerifiedVote(Struct, frozen=True):
     """A verified vote with its signature."""
 
-    header: Header
+    header: EntryHeader
     hash: bytes
     state: bytes
     sig: bytes

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from msgspec import Struct
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.envelope import Envelope
 from dwcp_runtime.wire.log import Batch, Entry, decode_batch
 from dwcp_runtime.wire.switch import Switch
@@ -30,7 +30,7 @@ class LogEntry(Struct, frozen=True):
     """An entry of the log, with values that are derived from it."""
 
     entry: Entry
-    header: Header
+    header: EntryHeader
     hash: bytes
     stamp_ms: int
     requests: tuple[bytes, ...]
@@ -208,11 +208,11 @@ class LogBranch:
     """A chain that another member shows: a certified base, and the signed headers after it."""
 
     base: Point
-    headers: tuple[Header, ...]
+    headers: tuple[EntryHeader, ...]
     hashes: tuple[bytes, ...]
 
     @classmethod
-    def of(cls, base: Point, headers: Iterable[Header]) -> LogBranch:
+    def of(cls, base: Point, headers: Iterable[EntryHeader]) -> LogBranch:
         """Create a branch and compute its hashes."""
         listed = tuple(headers)
         return cls(base, listed, tuple(header.hash() for header in listed))

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Protocol
 
-from dwcp.wire.chain import Certificate, Header
+from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Scope
 from dwcp_replica.consensus.log.certificates import Membership
@@ -71,11 +71,11 @@ class SignedLog(Protocol):
     @property
     def checkpoint(self) -> Certificate | None: ...  # noqa: D102
     @property
-    def log(self) -> tuple[Header, ...]: ...  # noqa: D102
+    def log(self) -> tuple[EntryHeader, ...]: ...  # noqa: D102
     @property
     def prepared(self) -> Certificate | None: ...  # noqa: D102
     @property
-    def branch(self) -> tuple[Header, ...]: ...  # noqa: D102
+    def branch(self) -> tuple[EntryHeader, ...]: ...  # noqa: D102
     @property
     def elections(self) -> tuple[ElectionRef, ...]: ...  # noqa: D102
     @property
@@ -217,7 +217,7 @@ def _base(membership: Membership, checkpoint: Certificate | None) -> Point:
 def _branch(
     membership: Membership,
     base: Point,
-    headers: Iterable[Header],
+    headers: Iterable[EntryHeader],
     below_view: int,
     known: _TermStarts,
 ) -> LogBranch:
@@ -258,7 +258,7 @@ def entries_max(record: EpochRecord) -> int:
     return window(record) + IN_FLIGHT_MAX
 
 
-def is_too_long(record: EpochRecord, base: Point, headers: Iterable[Header]) -> bool:
+def is_too_long(record: EpochRecord, base: Point, headers: Iterable[EntryHeader]) -> bool:
     """True if other members would refuse a statement that shows these headers.
 
     Catch-up can bring this many final entries, if the checkpoints between them are missing.
@@ -310,7 +310,9 @@ def _certified(
     return chain.prefix(header.index)
 
 
-def refs_for(headers: Iterable[Header], starts: Starts, base_term: int) -> tuple[ElectionRef, ...]:
+def refs_for(
+    headers: Iterable[EntryHeader], starts: Starts, base_term: int
+) -> tuple[ElectionRef, ...]:
     """References to the certificates that these headers need, sorted by term."""
     refs: dict[tuple[int, bytes], ElectionRef] = {}
     at_term = base_term

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.certificates import VoteSet
 from dwcp_replica.consensus.log.chain import LogEntry
@@ -115,7 +115,7 @@ def on_prepare(core: PbftCore, sender: int, message: Prepare) -> None:
     return None
 
 
-def is_redundant(core: PbftCore, header: Header) -> bool:
+def is_redundant(core: PbftCore, header: EntryHeader) -> bool:
     """True for a vote that a prepared certificate has made unnecessary.
 
     Its signature need not be checked.

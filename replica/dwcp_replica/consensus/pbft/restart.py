@@ -9,7 +9,7 @@ from __future__ import annotations
 from dwcp_replica.consensus.effects import ViewChangeReason
 from dwcp_replica.consensus.pbft import view_change
 from dwcp_replica.consensus.pbft.state import PbftCore
-from dwcp_runtime.wire.peer import Election
+from dwcp_runtime.wire.peer import ViewCertificate
 
 
 def resume(core: PbftCore, entered: int) -> None:
@@ -21,7 +21,7 @@ def resume(core: PbftCore, entered: int) -> None:
         core.view.move_to(core.pbft.changes.mine.view)
         core.leave_view()
         core.pbft.changes.add(core.pbft.changes.mine)
-    elif entered > 1 and isinstance(core.view.election, Election):
+    elif entered > 1 and isinstance(core.view.election, ViewCertificate):
         first = core.log.at(core.view.start)
         if first is not None and first.header.term == entered:
             core.view.restore_start(core.view.election, core.view.start, first.entry)

@@ -10,7 +10,7 @@ from dwcp_replica.consensus.core import Core, Setup
 from dwcp_replica.consensus.effects import Record, ViewChangeRecord
 from dwcp_replica.consensus.state.timers import Readmission
 from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import Election, NewView, PeerMessage, ViewChange
+from dwcp_runtime.wire.peer import NewView, PeerMessage, ViewCertificate, ViewChange
 
 
 class ViewChanges:
@@ -32,7 +32,7 @@ class ViewChanges:
         """The VIEW-CHANGEs whose election certificates are still being fetched."""
         self.timer_ms: int | None = None
         """Since when a quorum asks for this view or a later one, or None."""
-        self.election: Election | None = None
+        self.election: ViewCertificate | None = None
         """As the next primary: the chosen VIEW-CHANGEs, while their entries are being fetched."""
         self.elected_ms = 0
         self.excluded: set[int] = set()
@@ -69,7 +69,7 @@ class ViewChanges:
         """Stop waiting for the NEW-VIEW."""
         self.timer_ms = None
 
-    def elect(self, election: Election, now_ms: int) -> None:
+    def elect(self, election: ViewCertificate, now_ms: int) -> None:
         """As the next primary, choose the VIEW-CHANGEs from which the view starts."""
         self.election, self.elected_ms = election, now_ms
 
@@ -179,7 +179,7 @@ class PbftCore(Core):
     def new_view(self) -> NewView | None:
         """The NEW-VIEW of the view that was entered last, or None in the first view."""
         election, first = self.view.election, self.view.first
-        return NewView(election, first) if isinstance(election, Election) and first else None
+        return NewView(election, first) if isinstance(election, ViewCertificate) and first else None
 
     def leave_view(self) -> None:
         """Also stop the timer of the view change. It belonged to the view that is left."""

@@ -8,7 +8,7 @@ for as long as the replica waits.
 
 from __future__ import annotations
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import ViewChangeReason
 from dwcp_replica.consensus.log.elections import size_bytes
@@ -210,7 +210,7 @@ def resend_proposal(core: PbftCore, proposal: PrePrepare) -> None:
             core.out.send(member, proposal)
 
 
-def prepared_covers(core: PbftCore, header: Header) -> bool:
+def prepared_covers(core: PbftCore, header: EntryHeader) -> bool:
     """True if the prepared certificate of the current view covers the entry."""
     prepared = core.certificates.prepared_in(core.view.number)
     return prepared is not None and prepared.header.index >= header.index

@@ -17,7 +17,7 @@ from enum import Enum
 
 import msgspec
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp_replica.consensus.budget import size_of
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import (
@@ -41,7 +41,7 @@ from dwcp_replica.consensus.pbft.state import PbftCore
 from dwcp_replica.consensus.rules import adoption, election_store, evidence, peers, proposals
 from dwcp_replica.consensus.rules.statements import shown_certificate
 from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import Bodies, Election, Elections, NewView, ViewChange
+from dwcp_runtime.wire.peer import Bodies, Elections, NewView, ViewCertificate, ViewChange
 
 
 class NoStart(Enum):
@@ -213,7 +213,7 @@ def elect(core: PbftCore, changes: list[ViewChange]) -> None:
         return
     chosen = sorted(usable[: core.q], key=lambda c: c.member)
     core.pbft.changes.elect(
-        Election(core.record.epoch, core.view.number, tuple(chosen)), core.now_ms
+        ViewCertificate(core.record.epoch, core.view.number, tuple(chosen)), core.now_ms
     )
     lead(core)
 
@@ -258,7 +258,7 @@ def lead(core: PbftCore) -> None:
             )
 
 
-def exclude_changes_with(core: PbftCore, header: Header) -> None:
+def exclude_changes_with(core: PbftCore, header: EntryHeader) -> None:
     """Try again without the VIEW-CHANGEs that show this invalid or unavailable entry."""
     sometimes("a new primary left out a statement with an entry that nobody has")
     core.pbft.changes.drop_election()
@@ -274,7 +274,7 @@ def exclude_changes_with(core: PbftCore, header: Header) -> None:
         act_on_view_changes(core)
 
 
-def verified_start(core: PbftCore, sender: int, election: Election) -> LogBranch | NoStart:
+def verified_start(core: PbftCore, sender: int, election: ViewCertificate) -> LogBranch | NoStart:
     """Compute the start of a view from its election certificate, or return why there is none."""
     try:
         return start_of(core.membership, election, core.elections.verified)
@@ -383,7 +383,7 @@ def first_entry(branch: LogBranch, first: Entry) -> LogEntry | str:
     return proposals.first_entry(branch.tip, first)
 
 
-def save_election(core: PbftCore, election: Election, start: Point) -> None:
+def save_election(core: PbftCore, election: ViewCertificate, start: Point) -> None:
     """Store a view's certificate and those of the views that it inherits, before their entries."""
     # Later VIEW-CHANGEs and SEALs of this replica show these entries, and are invalid unless it can
     # send the certificates, also after a restart (epochs.md, EC).

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.chain import Header, VoteSig
+from dwcp.wire.chain import EntryHeader, VoteSig
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import ViewChangeReason, ViewChangeStarted
 from dwcp_replica.consensus.log.chain import LogBranch, LogEntry, Point
@@ -318,7 +318,7 @@ def highest_certified(core: RaftCore) -> Point | None:
 
 def shown_tip(core: RaftCore, message: VoteRequest) -> Point:
     """The last entry of a candidate's log."""
-    top: Header | None = message.log[-1] if message.log else None
+    top: EntryHeader | None = message.log[-1] if message.log else None
     if top is None and message.checkpoint is not None:
         top = message.checkpoint.header
     if top is None:

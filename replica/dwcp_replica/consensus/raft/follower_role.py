@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.chain import Certificate, Header
+from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.log.elections import MissingElectionsError
@@ -239,7 +239,7 @@ def stage(core: RaftCore, sender: int, term: int, entry: Entry) -> str | None:
     return "invalid-entry" if logged is None else gather(core, term, below.index, logged)
 
 
-def starts_at(core: RaftCore, sender: int, header: Header, below: Point) -> bool:
+def starts_at(core: RaftCore, sender: int, header: EntryHeader, below: Point) -> bool:
     """True if the header's term is known to begin after `below`.
 
     Otherwise asks for its certificate.

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp_replica.consensus.budget import EARLY_MAX
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
@@ -41,14 +41,14 @@ class Adopted:
 class MissingEntries:
     """The bodies of these entries are missing, or entries before the start of the log."""
 
-    headers: tuple[Header, ...]
+    headers: tuple[EntryHeader, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class InvalidEntry:
     """The chain contains an entry that no honest replica can have stored."""
 
-    header: Header
+    header: EntryHeader
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ def adopt(core: Core, branch: LogBranch, view: int, first: LogEntry | None = Non
     return Adopted(entries[0].header.index - 1 if entries else branch.tip.index, entries)
 
 
-def own_header(core: Core) -> Header:
+def own_header(core: Core) -> EntryHeader:
     """The header of an entry in this log, or that of the stable checkpoint."""
     entries = core.log.after(core.log.base.index)
     if entries or core.checkpoints.stable is None:
@@ -125,7 +125,7 @@ def collect(core: Core, branch: LogBranch) -> Collected | MissingEntries | Inval
     if branch.hash_at(low) is None or core.log.hash_at(low) != branch.hash_at(low):
         return MissingEntries(())  # catch-up fetches the entries before the checkpoint
     entries: list[LogEntry] = []
-    missing: list[Header] = []
+    missing: list[EntryHeader] = []
     stamp_ms = core.log.stamp_at(low)
     for header, hash_ in zip(branch.headers, branch.hashes, strict=True):
         if header.index <= low:
@@ -146,7 +146,7 @@ def collect(core: Core, branch: LogBranch) -> Collected | MissingEntries | Inval
     return MissingEntries(tuple(missing)) if missing else Collected(entries, stamp_ms)
 
 
-def body_of(core: Core, header: Header) -> bytes | None:
+def body_of(core: Core, header: EntryHeader) -> bytes | None:
     """Find a body among fetched and replaced entries, in the log, or in the prepared branch."""
     cached = core.bodies.get(header.batch)
     if cached is not None:
@@ -157,7 +157,7 @@ def body_of(core: Core, header: Header) -> bytes | None:
     return None
 
 
-def ask_bodies(core: Core, to: int, headers: tuple[Header, ...]) -> None:
+def ask_bodies(core: Core, to: int, headers: tuple[EntryHeader, ...]) -> None:
     """Ask a member for bodies, or all members if `to` is this replica."""
     if not headers:
         return

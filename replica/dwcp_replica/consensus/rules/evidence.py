@@ -9,7 +9,7 @@ from __future__ import annotations
 from itertools import pairwise
 from typing import Final
 
-from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.chain import EntryHeader, vote_signing_bytes
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import EvidenceFound, EvidenceRecord
 from dwcp_replica.consensus.log.certificates import Membership
@@ -19,7 +19,7 @@ PROOF_BYTES: Final = 4096
 """The approximate size of a proof in a message."""
 
 
-def contradicts(first: Header, second: Header) -> bool:
+def contradicts(first: EntryHeader, second: EntryHeader) -> bool:
     """True if no honest leader signs both headers."""
     # An honest member that leads again in a later term may well sign another entry at the same
     # index. Only two entries of one term prove a lie.
@@ -95,7 +95,7 @@ def kind_of(proof: Evidence) -> str:
     return "fork" if isinstance(proof, Fork) else "equivocation"
 
 
-def check_header(core: Core, header: Header) -> bool:
+def check_header(core: Core, header: EntryHeader) -> bool:
     """Compare a verified header with the log. Returns True if it proves that a leader lied."""
     for index in (header.index, header.index - 1, header.index + 1):
         logged = core.log.at(index)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Envelope, envelope_signing_bytes
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.log.chain import LogEntry, Point
@@ -92,7 +92,7 @@ def sign_entry(core: Core, batch: Batch) -> Entry:
     """Create and sign the next entry of the current view."""
     tip = core.log.tip
     body = msgspec.msgpack.encode(batch)
-    header = Header(
+    header = EntryHeader(
         epoch=core.record.epoch,
         term=core.view.number,
         index=tip.index + 1,

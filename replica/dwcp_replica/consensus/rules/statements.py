@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dwcp.wire.chain import Certificate, Header
+from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp_replica.consensus.core import Core
 
 
-def shown_certificate(core: Core, low: int) -> tuple[Certificate | None, tuple[Header, ...]]:
+def shown_certificate(core: Core, low: int) -> tuple[Certificate | None, tuple[EntryHeader, ...]]:
     """The highest prepared certificate above the checkpoint, and its branch if not in the log.
 
     A branch that leaves the log below the stable checkpoint is left out. It contradicts the

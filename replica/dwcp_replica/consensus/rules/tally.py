@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from dwcp.wire.chain import Certificate, Header, vote_signing_bytes
+from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.log.certificates import VerifiedVote, VoteSet
 from dwcp_replica.consensus.log.chain import LogEntry
@@ -61,7 +61,7 @@ def count(core: Core, sender: int, message: Prepare | Commit, votes: VoteSet) ->
     return is_new
 
 
-def check_against_final(core: Core, header: Header) -> None:
+def check_against_final(core: Core, header: EntryHeader) -> None:
     """Convict the primary if it signed a header that contradicts a final entry."""
     if core.log.hash_at(header.index) != header.hash() and core.membership.is_valid_header(header):
         evidence.check_header(core, header)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp.wire.chain import Certificate, Header
+from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.log.certificates import VerifiedVote, VoteSet
 from dwcp_replica.consensus.log.chain import Point
@@ -36,7 +36,7 @@ class Checkpoints:
         self.postponed: Certificate | None = None
         """A stable checkpoint whose entry is not in the log yet."""
         self.votes = VoteSet("checkpoint")
-        self.headers: dict[bytes, Header] = {}
+        self.headers: dict[bytes, EntryHeader] = {}
         """The headers that other members have voted for, by hash."""
         self._my_vote: CheckpointVote | None = None
         self.my_states: dict[int, bytes] = {}

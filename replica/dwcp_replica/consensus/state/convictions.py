@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp_replica.consensus.effects import EvidenceFound
 
 
@@ -22,7 +22,7 @@ class Convictions:
     def __init__(self) -> None:
         self.convicted: dict[int, EvidenceFound] = {}
         self.earlier: dict[int, EvidenceFound] = {}
-        self.headers: dict[int, Header] = {}
+        self.headers: dict[int, EntryHeader] = {}
         """Headers that came with a vote and are not in the log, by index."""
 
     def convict(self, proof: EvidenceFound) -> None:
@@ -37,7 +37,7 @@ class Convictions:
                 if number is not None:
                     self.earlier[number] = EvidenceFound(number, proof.kind, proof.evidence)
 
-    def note_header(self, header: Header) -> None:
+    def note_header(self, header: EntryHeader) -> None:
         """Keep a verified header, to compare it with the proposal that may still come."""
         self.headers[header.index] = header
 

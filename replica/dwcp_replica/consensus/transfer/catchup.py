@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, Header
+from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.chain import LogEntry
@@ -158,7 +158,7 @@ def certificate_from(core: Core, index: int) -> Certificate | None:
     return final if final is not None and final.header.index >= index else None
 
 
-def proof_of(core: Core, index: int) -> tuple[tuple[Header, ...], Certificate | None] | None:
+def proof_of(core: Core, index: int) -> tuple[tuple[EntryHeader, ...], Certificate | None] | None:
     """The proof for clients that `index` is final: headers up to a certificate's entry.
 
     If the log begins above `index`, there are no headers, and the certificate is a stable

@@ -14,7 +14,7 @@ from dwcp.identity import Ed25519Verifier
 from dwcp.wire.codes import Code
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
-    Busy,
+    BusyReply,
     Envelope,
     EnvelopeBody,
     Rejected,
@@ -300,8 +300,8 @@ class Admission:
         unsigned = Rejected(request, reason, message, self._epoch, self.me, bytes(SIGNATURE_BYTES))
         return signed_refusal(unsigned, self._scope, self._signer, envelope_sig)
 
-    def _busy(self, request: bytes, envelope_sig: bytes) -> Busy:
-        unsigned = Busy(request, RETRY_AFTER_MS, self._epoch, self.me, bytes(SIGNATURE_BYTES))
+    def _busy(self, request: bytes, envelope_sig: bytes) -> BusyReply:
+        unsigned = BusyReply(request, RETRY_AFTER_MS, self._epoch, self.me, bytes(SIGNATURE_BYTES))
         return signed_refusal(unsigned, self._scope, self._signer, envelope_sig)
 
     def _denied(self, request: bytes, failure: Failure) -> Rejected:
@@ -309,7 +309,7 @@ class Admission:
         self._metrics.refused(reason)
         return self._rejected(request, bytes(SIGNATURE_BYTES), reason, failure.message)
 
-    def _page(self, request: bytes, seen: PulledEvents, events: bytes) -> Page | Busy:
+    def _page(self, request: bytes, seen: PulledEvents, events: bytes) -> Page | BusyReply:
         unsigned = bytes(SIGNATURE_BYTES)
         if self._was_removed_before(self._store.applied_index):
             return self._busy(request, unsigned)

@@ -20,7 +20,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dwcp.limits import FairQueue, Owner
-from dwcp.wire.envelope import Busy, Rejected
+from dwcp.wire.envelope import BusyReply, Rejected
 from dwcp.wire.operations import Failure
 from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events
 from dwcp_replica.api.reply_routes import Answer
@@ -80,7 +80,7 @@ class PendingPulls:
     def __init__(
         self,
         store: Store,
-        sign: Callable[[bytes, PulledEvents, bytes], Page | Busy],
+        sign: Callable[[bytes, PulledEvents, bytes], Page | BusyReply],
         deny: Callable[[bytes, Failure], Rejected],
         charge: Callable[[bytes, float], None] = lambda _client, _cost_s: None,
     ) -> None:

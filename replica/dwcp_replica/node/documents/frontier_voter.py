@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from dwcp.crdt import Document, Refused
+from dwcp.crdt import Document, OperationRefused
 from dwcp.documents.fetch_image import ImageFetcher
 from dwcp.documents.file import Marks
 from dwcp.wire.documents.frontiers import Frontier, FrontierVote, image_digest
@@ -186,7 +186,7 @@ class FrontierVoter:
         for document in work:
             try:
                 await self._vote(agreed.votes, document, dues[document])
-            except Refused as error:
+            except OperationRefused as error:
                 _log.error(
                     "frontier-refused", extra={"document": document.name, "detail": str(error)}
                 )

@@ -19,7 +19,7 @@ import msgspec
 
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits import FairQueue
-from dwcp.wire.chain import Certificate, Header, vote_signing_bytes
+from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
 from dwcp.wire.envelope import Envelope, envelope_signing_bytes
 from dwcp.wire.query import Query, query_signing_bytes
 from dwcp.wire.records import EpochRecord, scope_of
@@ -113,7 +113,7 @@ class SignatureFinder:
             if envelope.client in self._clients:
                 yield self.envelope(envelope)
 
-    def _headers(self, headers: Iterable[Header]) -> Iterator[Check]:
+    def _headers(self, headers: Iterable[EntryHeader]) -> Iterator[Check]:
         for header in headers:
             key = self._keys[self._record.primary(header.term)]
             yield (key, header.signing_bytes(self.scope), header.sig)

@@ -22,8 +22,8 @@ from typing import Any, Final
 
 import msgspec
 
-from dwcp.crdt import Refused
-from dwcp.wire.chain import Certificate, Header
+from dwcp.crdt import OperationRefused
+from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import (
@@ -401,7 +401,7 @@ class Importer:
         self._records.set(ROOT, msgspec.msgpack.encode(root))
         return self._records.digest()
 
-    def _link(self, header: Header) -> None:
+    def _link(self, header: EntryHeader) -> None:
         # Entries have no certificates of their own. The hash chain up to the final one is all that
         # keeps an entry from being changed, added or left out.
         if (header.index, header.prev) != (self._index + 1, self._top):
@@ -513,7 +513,7 @@ class Importer:
             if len(document.graph):
                 try:
                     head, image = document.restored_image()
-                except Refused as error:
+                except OperationRefused as error:
                     raise BackupFaultError(f"document {document.name!r}: {error}") from None
                 self.images[document.name] = image
                 frontiers[document.name] = Frontier(

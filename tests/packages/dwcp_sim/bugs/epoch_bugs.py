@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from dwcp.wire import epoch_chain
-from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.chain import EntryHeader, vote_signing_bytes
 from dwcp.wire.epoch_chain import RecordChain, slot_signing_bytes
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import SealedRecord, SlotPreparedRecord, SlotVoteRecord
@@ -82,7 +82,7 @@ def acks_after_seal(patches: Patches) -> None:
     patches.set(seals, "seal_epoch", seal_epoch)
 
 
-def _vote(core: Core, header: Header) -> Prepare:
+def _vote(core: Core, header: EntryHeader) -> Prepare:
     signed = vote_signing_bytes(core.membership.scope, "prepare", header)
     return Prepare(header, core.me, core.signer.sign(signed))
 

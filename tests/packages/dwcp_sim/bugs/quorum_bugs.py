@@ -12,7 +12,7 @@ from msgspec import structs
 from dwcp._session import reads
 from dwcp._session.reads import Reads
 from dwcp._session.reply_checker import ReplyChecker
-from dwcp.wire.chain import Certificate, Header, VoteSig, vote_signing_bytes
+from dwcp.wire.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
 from dwcp.wire.operations import PutRequest, PutResponse, RangeRequest
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus import budget
@@ -168,7 +168,7 @@ def second_proposal_replaces_the_first(patches: Patches) -> None:
 def unverified_headers(patches: Patches) -> None:
     """Any member may propose entries, not only the primary."""
 
-    def is_valid_header(self: Membership, header: Header) -> bool:
+    def is_valid_header(self: Membership, header: EntryHeader) -> bool:
         return header.epoch == self.record.epoch
 
     patches.set(Membership, "is_valid_header", is_valid_header)
@@ -275,7 +275,7 @@ def unverified_evidence(patches: Patches) -> None:
 def proposal_in_a_later_view_convicts(patches: Patches) -> None:
     """A leader that proposes again in a later view is accused of equivocation."""
 
-    def contradicts(first: Header, second: Header) -> bool:
+    def contradicts(first: EntryHeader, second: EntryHeader) -> bool:
         return first.index == second.index and first.hash() != second.hash()
 
     patches.set(evidence, "contradicts", contradicts)

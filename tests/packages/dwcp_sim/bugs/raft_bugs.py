@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, Header, vote_signing_bytes
+from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
 from dwcp_replica.consensus.effects import TermRecord, ViewChangeReason
 from dwcp_replica.consensus.log import elections
 from dwcp_replica.consensus.log.certificates import Membership
@@ -190,7 +190,7 @@ def log_unverified(patches: Patches) -> None:
     original = elections.candidate_log
 
     class WithoutVerification(Membership):
-        def is_valid_header(self, header: Header) -> bool:
+        def is_valid_header(self, header: EntryHeader) -> bool:
             return header.epoch == self.record.epoch
 
     def candidate_log(membership: Membership, request: VoteRequest, starts: Any) -> LogBranch:
@@ -229,7 +229,7 @@ def votes_do_not_bind_the_log(patches: Patches) -> None:
         role.enter(core, certificate, below, first)
         return None
 
-    def starts_at(_core: RaftCore, _sender: int, _header: Header, _below: Point) -> bool:
+    def starts_at(_core: RaftCore, _sender: int, _header: EntryHeader, _below: Point) -> bool:
         return True
 
     patches.set(follower_role, "install", install)

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any, Final
 
-from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.chain import EntryHeader, vote_signing_bytes
 from dwcp.wire.records import AdminChange
 from dwcp.wire.signing import Verifier
 from dwcp_replica.consensus.core import Core
@@ -193,7 +193,7 @@ def f_panics_end_an_epoch(patches: Patches) -> None:
 def seals_unverified(patches: Patches) -> None:
     """The log in a SEAL is believed without checking signatures and election certificates."""
 
-    def signed(_self: Membership, _header: Header) -> bool:
+    def signed(_self: Membership, _header: EntryHeader) -> bool:
         return True
 
     def known(_self: object, _term: int, _at: Point) -> None:

@@ -16,7 +16,7 @@ from msgspec import structs
 from dwcp._session.outcomes import Declined
 from dwcp._session.reply_checker import Lie
 from dwcp.results import Answered
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.envelope import decode_results
 from dwcp.wire.operations import (
     DeleteRangeResponse,
@@ -245,7 +245,7 @@ class Checker:
         except BrokenPromiseError as broken:
             self._fail(host, f"promise: {broken}")
 
-    def _check_log_bytes(self, host: Host, header: Header) -> None:
+    def _check_log_bytes(self, host: Host, header: EntryHeader) -> None:
         """A member votes for no entry that follows too many bytes above its stable checkpoint."""
         ledger = self._promises[host.me].of(header.epoch)
         size_bytes, at, count = 0, header.prev, 0

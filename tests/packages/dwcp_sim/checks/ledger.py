@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, Header
+from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp_replica.consensus.effects import (
     BaseRecord,
     CertificateRecord,
@@ -107,7 +107,7 @@ class Ledger:
             case EvidenceRecord(proof):
                 self._evidence.add(msgspec.msgpack.encode(proof))
 
-    def _entry(self, header: Header) -> None:
+    def _entry(self, header: EntryHeader) -> None:
         hash_ = header.hash()
         for index in range(header.index + 1, self._top + 1):
             self._log.pop(index, None)
@@ -215,7 +215,7 @@ class Ledger:
         self._require_current_term(term, "VOTE")
         self._highest_term_asked = max(self._highest_term_asked, term)
 
-    def _require_one_chain(self, header: Header) -> None:
+    def _require_one_chain(self, header: EntryHeader) -> None:
         """A member's acks in one term must form one growing chain."""
         below = self._acked.get((header.term, header.index - 1))
         if below is not None and below != header.prev:
@@ -228,7 +228,7 @@ class Ledger:
             covered = self._prepared.get(shown.header.term, 0) >= shown.header.index
             self._require_durable(covered, "a final certificate", "its prepared certificate")
 
-    def _leads(self, header: Header, incarnation: int, early: int = 0) -> None:
+    def _leads(self, header: EntryHeader, incarnation: int, early: int = 0) -> None:
         self._require_unique("append", header.term, header.index, header.hash())
         self._require_within_window(header, early)
         self._require_current_term(header.term, "PRE-PREPARE")
@@ -240,7 +240,7 @@ class Ledger:
         if self._led.setdefault(term, incarnation) != incarnation:
             raise BrokenPromiseError(f"kept leading view {term} after a restart")
 
-    def _vote(self, kind: str, header: Header) -> None:
+    def _vote(self, kind: str, header: EntryHeader) -> None:
         self._require_unique(kind, header.term, header.index, header.hash())
         self._require_current_term(header.term, kind)
 
@@ -283,7 +283,7 @@ class Ledger:
                 f"signed a {what} of view {term} after asking for {self._highest_term_asked}"
             )
 
-    def _require_within_window(self, header: Header, early: int = 0) -> None:
+    def _require_within_window(self, header: EntryHeader, early: int = 0) -> None:
         """The index must not be above the high water mark.
 
         The first entries of a view are always allowed, because `recover` determines their position.

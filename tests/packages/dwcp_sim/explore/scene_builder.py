@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.chain import EntryHeader, vote_signing_bytes
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.epoch_chain import slot_signing_bytes
 from dwcp.wire.operations import PutRequest
@@ -118,7 +118,7 @@ class SceneBuilder:
         )
         self.drop_sent_messages()
 
-    def make_final_at_primary(self) -> Header:
+    def make_final_at_primary(self) -> EntryHeader:
         """Make an entry final only at PBFT's primary, with votes of member 2 and the liar (3)."""
         self.deliver(0, self.put("final at one"), settle=False)
         self.deliver_all(2, PrePrepare)
@@ -229,7 +229,7 @@ class SceneBuilder:
 
     # --- messages that a liar can sign -----------------------------------------------------------
 
-    def votes(self, me: int, header: Header) -> tuple[Prepare, Commit]:
+    def votes(self, me: int, header: EntryHeader) -> tuple[Prepare, Commit]:
         """A member's two votes for an entry."""
         sign = self.signers[me].sign
         prepare = sign(vote_signing_bytes(self.scope, "prepare", header))
@@ -257,21 +257,21 @@ class SceneBuilder:
     def entry_of(self, me: int, switch: Switch) -> Entry:
         """The first entry of the epoch, signed by a member."""
         body = msgspec.msgpack.encode(Batch(self.now_ms, (), switch))
-        header = Header(0, 1, 1, batch_digest(body), self.genesis.start_hash, bytes(64))
+        header = EntryHeader(0, 1, 1, batch_digest(body), self.genesis.start_hash, bytes(64))
         sig = self.signers[me].sign(header.signing_bytes(self.scope))
         return Entry(msgspec.structs.replace(header, sig=sig), body)
 
-    def proposal(self, me: int, below: Header | None = None) -> Entry:
+    def proposal(self, me: int, below: EntryHeader | None = None) -> Entry:
         """An entry of the first term with one request, signed by a member."""
         body = msgspec.msgpack.encode(Batch(self.now_ms, (self.put(f"by {me}").envelope,)))
         index, prev = (
             (1, self.genesis.start_hash) if below is None else (below.index + 1, below.hash())
         )
-        header = Header(0, 1, index, batch_digest(body), prev, bytes(64))
+        header = EntryHeader(0, 1, index, batch_digest(body), prev, bytes(64))
         sig = self.signers[me].sign(header.signing_bytes(self.scope))
         return Entry(msgspec.structs.replace(header, sig=sig), body)
 
-    def liar_seal(self, me: int, trigger: Panics, *shown: Header) -> Seal:
+    def liar_seal(self, me: int, trigger: Panics, *shown: EntryHeader) -> Seal:
         """A SEAL that shows only these headers."""
         seal = Seal(0, None, shown, None, (), (), trigger, me, bytes(64))
         sig = self.signers[me].sign(seal.signing_bytes(self.scope))
@@ -291,7 +291,7 @@ class SceneBuilder:
             votes.append(SlotVote(0, view, value, phase, me, self.signers[me].sign(signed)))
         return votes
 
-    def proposed(self, number: int) -> Header:
+    def proposed(self, number: int) -> EntryHeader:
         """The header in a PRE-PREPARE."""
         cause = self.engines.causes[number]
         assert isinstance(cause, FromPeer), "the input is a message"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, Header, VoteSig
+from dwcp.wire.chain import Certificate, EntryHeader, VoteSig
 from dwcp.wire.envelope import Envelope, Reply
 from dwcp.wire.query import QueryReply
 from dwcp.wire.records import EpochRecord
@@ -15,13 +15,13 @@ from dwcp_runtime.wire.peer import (
     Bodies,
     CheckpointVote,
     Commit,
-    Election,
     Entries,
     FetchBodies,
     NewView,
     PeerMessage,
     Prepare,
     PrePrepare,
+    ViewCertificate,
     ViewChange,
 )
 from dwcp_sim.world.liar import Context, Liar
@@ -171,7 +171,7 @@ class Forge(Liar):
     def _votes(self) -> tuple[VoteSig, ...]:
         return tuple(VoteSig(m, self.random_bytes(64)) for m in range(self.n))
 
-    def _false_accusations(self, header: Header) -> list[PeerMessage]:
+    def _false_accusations(self, header: EntryHeader) -> list[PeerMessage]:
         other = msgspec.structs.replace(
             header, batch=self.random_bytes(32), sig=self.random_bytes(64)
         )
@@ -307,7 +307,7 @@ class BadNewView(Liar):
             wrong = self.entry(first.header, decode_batch(first.body), first.header.index, prev)
             return [Outbound(out.to, NewView(election, wrong))]
         if lie == 1:
-            few = Election(election.epoch, election.view, election.changes[:-1])
+            few = ViewCertificate(election.epoch, election.view, election.changes[:-1])
             return [Outbound(out.to, NewView(few, first))]
         half = len(self.others) // 2
         chosen = self._other(election)
@@ -318,7 +318,7 @@ class BadNewView(Liar):
             Outbound(m, other) for m in self.others[:half]
         ]
 
-    def _other(self, election: Election) -> Election:
+    def _other(self, election: ViewCertificate) -> ViewCertificate:
         """Choose other VIEW-CHANGEs, including an empty one of this member."""
         mine = next((c for c in election.changes if c.member == self.me), election.changes[0])
         empty = msgspec.structs.replace(mine, log=(), prepared=None, branch=(), elections=())
@@ -329,12 +329,12 @@ class BadNewView(Liar):
             bare = {"log": (), "prepared": None, "branch": (), "elections": (), "checkpoint": None}
             members = sorted(known)[: len(election.changes)]
             changes = [msgspec.structs.replace(known[m], **bare) for m in members]
-            return Election(election.epoch, election.view, tuple(changes))
+            return ViewCertificate(election.epoch, election.view, tuple(changes))
         changed = self.signed_again(empty)
         if isinstance(changed, ViewChange) and mine.member == self.me:
             known[self.me] = changed
         members = sorted(self.random.sample(sorted(known), len(election.changes)))
-        return Election(election.epoch, election.view, tuple(known[m] for m in members))
+        return ViewCertificate(election.epoch, election.view, tuple(known[m] for m in members))
 
 
 class LyingCatchUp(Liar):
@@ -373,7 +373,7 @@ class InventedEntries(Liar):
         self._bodies: dict[bytes, bytes] = {}
         self._stamp_ms = 0
         self._real: list[Envelope] = []
-        self._seen: dict[int, Header] = {}
+        self._seen: dict[int, EntryHeader] = {}
 
     def alter(self, out: Outbound) -> list[Outbound]:
         """Add invented entries where this member's signature is valid."""
@@ -424,9 +424,9 @@ class InventedEntries(Liar):
             return change.checkpoint is None and self.leads(1) and change.view > 1
         return self.leads(change.log[at - 1].term)
 
-    def _next(self, below: Header | None) -> Header:
+    def _next(self, below: EntryHeader | None) -> EntryHeader:
         batch = Batch(self._stamp_ms + self.random.choice(self.AHEAD_MS), self.invented_requests())
-        like = Header(0, 1, 1, bytes(32), self.genesis.start_hash, bytes(64))
+        like = EntryHeader(0, 1, 1, bytes(32), self.genesis.start_hash, bytes(64))
         if below is None:
             entry = self.entry(like, batch, 1, self.genesis.start_hash)
         else:

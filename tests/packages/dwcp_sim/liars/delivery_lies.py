@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
@@ -174,7 +174,7 @@ class FutureFlood(Liar):
         for _ in range(self.random.choice((1, 3, 20))):
             body = self.random_bytes(self.random.choice((10, MESSAGE_BYTES_MAX)))
             ahead, term = self.random.choice(((0, 2), (0, 3), (1, 1), (1, 2)))
-            header = Header(
+            header = EntryHeader(
                 epoch + ahead, term, 1, batch_digest(body), self.random_bytes(32), bytes(64)
             )
             message: PeerMessage = PrePrepare(Entry(header, body))

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.documents.operations import Operation, SyncMessage
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.records import EpochRecord
@@ -43,8 +43,8 @@ class Flood:
         return [Outbound(EVERYONE, next(self._messages)) for _ in range(self._count)] + outbound
 
 
-def _header(epoch: int, term: int, index: int) -> Header:
-    return Header(epoch, term, index, bytes(32), bytes(32), INVALID_SIGNATURE)
+def _header(epoch: int, term: int, index: int) -> EntryHeader:
+    return EntryHeader(epoch, term, index, bytes(32), bytes(32), INVALID_SIGNATURE)
 
 
 def large(genesis: EpochRecord) -> Flood:

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
 from dwcp_runtime.wire.epochs import (
@@ -179,7 +179,7 @@ class Improvise(Liar):
         if isinstance(getattr(message, "epoch", None), int):
             message = msgspec.structs.replace(message, epoch=epoch)
         header = getattr(message, "header", None)
-        if isinstance(header, Header) and header.epoch != epoch:
+        if isinstance(header, EntryHeader) and header.epoch != epoch:
             header = msgspec.structs.replace(header, epoch=epoch)
             header = self.signed_header(header) if self.leads(header.term) else header
             message = msgspec.structs.replace(message, header=header)

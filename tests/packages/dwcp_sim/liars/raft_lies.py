@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import Certificate, Header, VoteSig
+from dwcp.wire.chain import Certificate, EntryHeader, VoteSig
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
@@ -33,7 +33,7 @@ class EquivocatingLeader(Liar):
         half = len(self.others) // 2
         self._deceived = set(self.random.sample(self.others, self.random.randint(half, half + 1)))
         self._fork: dict[bytes, bytes] = {}
-        self._headers: dict[bytes, Header] = {}
+        self._headers: dict[bytes, EntryHeader] = {}
         self._votes: dict[tuple[type[PeerMessage], bytes], dict[int, VoteSig]] = {}
         self._from = self.random.randint(1, 6)
         """From this index on, the entries differ."""
@@ -84,7 +84,7 @@ class EquivocatingLeader(Liar):
         return quorum(self.n)
 
     def _certify(
-        self, kind: type[Prepare | Commit], header: Header, votes: dict[int, VoteSig]
+        self, kind: type[Prepare | Commit], header: EntryHeader, votes: dict[int, VoteSig]
     ) -> None:
         chosen = [votes[m] for m in sorted(votes)]
         if kind is Prepare:
@@ -194,7 +194,7 @@ class LyingCandidate(VotesForAll):
             prev = entry.header.hash()
         return chain
 
-    def _next(self, below: Header, like: Header, stamp_ms: int) -> Entry:
+    def _next(self, below: EntryHeader, like: EntryHeader, stamp_ms: int) -> Entry:
         return self.entry(like, Batch(stamp_ms, ()), below.index + 1, below.hash())
 
     def _elected(self, vote: Vote) -> None:

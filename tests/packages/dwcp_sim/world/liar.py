@@ -13,7 +13,7 @@ from random import Random
 
 import msgspec
 
-from dwcp.wire.chain import Header, VoteKind, vote_signing_bytes
+from dwcp.wire.chain import EntryHeader, VoteKind, vote_signing_bytes
 from dwcp.wire.envelope import Envelope, Reply
 from dwcp.wire.epoch_chain import slot_signing_bytes
 from dwcp.wire.query import QueryReply
@@ -157,18 +157,20 @@ class Liar:
         terms = range(above + 1, above + 1 + 2 * self.n)
         return next((term for term in terms if self.leads(term)), None)
 
-    def signed_header(self, header: Header) -> Header:
+    def signed_header(self, header: EntryHeader) -> EntryHeader:
         """Sign a header, whether this member leads its term or not."""
         sig = self.signer.sign(header.signing_bytes(self.scope))
         return msgspec.structs.replace(header, sig=sig)
 
-    def entry(self, like: Header, batch: Batch, index: int, prev: bytes) -> Entry:
+    def entry(self, like: EntryHeader, batch: Batch, index: int, prev: bytes) -> Entry:
         """Create and sign an entry of the same term, with another batch or index."""
         body = msgspec.msgpack.encode(batch)
         header = msgspec.structs.replace(like, batch=batch_digest(body), index=index, prev=prev)
         return Entry(self.signed_header(header), body)
 
-    def vote(self, kind: type[Prepare | Commit], header: Header, member: int) -> Prepare | Commit:
+    def vote(
+        self, kind: type[Prepare | Commit], header: EntryHeader, member: int
+    ) -> Prepare | Commit:
         """Create a vote in the name of `member`, with this member's signature."""
         message = vote_signing_bytes(self.scope, VOTE_KINDS[kind], header)
         return kind(header, member, self.signer.sign(message))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.epoch_chain import Records
+from dwcp.wire.epoch_chain import RecordsPage
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.epochs import past_epochs
 from support.consensus.conversation import Conversation
@@ -82,7 +82,7 @@ def test_a_liar_that_leaves_out_records_cannot_keep_a_member_behind(interval: in
     refresh(talk, 2)
     talk.restart(3)
     talk.inbox.clear()
-    talk.receive(3, 2, Records(talk.replicas[2].certified[-1:]))
+    talk.receive(3, 2, RecordsPage(talk.replicas[2].certified[-1:]))
     assert [record.epoch for record in talk.replicas[3].chain.records] == [0, 4]
     talk.wait(3000)
     assert talk.stores[3].digest() == talk.stores[0].digest()

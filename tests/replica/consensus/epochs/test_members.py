@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.epoch_chain import Records
+from dwcp.wire.epoch_chain import RecordsPage
 from dwcp_replica.consensus.effects import FromPeer, Retired, Tick
 from dwcp_replica.consensus.epochs.cooldown import Cooldown
 from dwcp_runtime.wire.epochs import FetchHistory
@@ -180,7 +180,7 @@ def test_entries_of_an_epoch_wait_until_its_start_is_fetched() -> None:
     talk.wait(500)
     talk.submit(1, "c", "above")
     talk.wait(500)
-    talk.receive(3, 0, Records(talk.replicas[0].certified))
+    talk.receive(3, 0, RecordsPage(talk.replicas[0].certified))
     asked = [target for s, target, m in talk.step() if s == 3 and isinstance(m, FetchHistory)]
     for _ in range(3):
         talk.now_ms += 600

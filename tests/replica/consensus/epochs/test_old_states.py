@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.epoch_chain import Records
+from dwcp.wire.epoch_chain import RecordsPage
 from dwcp_replica.consensus.effects import FromPeer, MessageRefused, TransferStarted
 from dwcp_replica.consensus.state.phase import EpochPhase, Phase
 from dwcp_runtime.wire.peer import Commit, Prepare
@@ -35,7 +35,7 @@ def refreshed(entries: int = 9) -> Stateful:
 
 def shown(talk: Stateful, member: int, asked: FetchState | FetchCheckpoint) -> list[object]:
     ready = talk.replicas[member].step(FromPeer(3, asked))
-    return [out.message for out in ready.send if not isinstance(out.message, Records)]
+    return [out.message for out in ready.send if not isinstance(out.message, RecordsPage)]
 
 
 def checkpoint_shown(talk: Stateful, member: int, asked: FetchState | FetchCheckpoint) -> int:

@@ -32,7 +32,7 @@ def test_a_flood_of_slot_votes_does_not_stop_a_member(phase: SlotPhase) -> None:
     def heard(member: int, source: int, message: PeerMessage) -> None:
         if member == DEAF and isinstance(message, SlotProposal | SlotValue):
             missed.append(message)
-        elif member != DEAF or type(message).__name__ != "Records":
+        elif member != DEAF or type(message).__name__ != "RecordsPage":
             receive(member, source, message)
 
     talk.receive = heard  # type: ignore[method-assign]

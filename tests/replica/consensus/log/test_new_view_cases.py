@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.quorum import quorum
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.log.chain import LogBranch, Point
@@ -30,7 +30,7 @@ class NotAChainError(Exception):
 
 def branch(base: Point, places: Places) -> LogBranch:
     """The chain of these batches above `base`."""
-    headers: list[Header] = []
+    headers: list[EntryHeader] = []
     at = base
     for seq in sorted(seq for seq in places if seq > base.index):
         view, name = places[seq]
@@ -38,7 +38,7 @@ def branch(base: Point, places: Places) -> LogBranch:
             raise NotAChainError("a certificate above a number that its holder lacks")
         if view + 1 < at.term:
             raise NotAChainError("a certificate of a lower view above one of a higher view")
-        headers.append(Header(0, view + 1, seq, digest(name), at.hash, bytes(64)))
+        headers.append(EntryHeader(0, view + 1, seq, digest(name), at.hash, bytes(64)))
         at = Point(seq, headers[-1].hash(), view + 1)
     return LogBranch.of(base, headers)
 

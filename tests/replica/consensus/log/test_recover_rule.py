@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.recover_rule import Statement, UnsafeStartError, recover
@@ -14,10 +14,10 @@ START = Point(0, digest("start"), 0)
 
 def chain(*entries: tuple[int, str], base: Point = START) -> LogBranch:
     """A branch of (term, name) entries."""
-    headers: list[Header] = []
+    headers: list[EntryHeader] = []
     at = base
     for term, name in entries:
-        header = Header(0, term, at.index + 1, digest(name), at.hash, bytes(64))
+        header = EntryHeader(0, term, at.index + 1, digest(name), at.hash, bytes(64))
         headers.append(header)
         at = Point(header.index, header.hash(), term)
     return LogBranch.of(base, headers)

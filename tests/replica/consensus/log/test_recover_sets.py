@@ -15,7 +15,7 @@ import pytest
 from hypothesis import Phase, find, given, settings
 from hypothesis import strategies as st
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.quorum import quorum
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.log import recover_rule
@@ -32,7 +32,7 @@ def extended(branch: LogBranch, term: int, *names: str) -> LogBranch:
     at = branch.tip
     for name in names:
         batch = digest("batch", name.encode())
-        headers.append(Header(0, term, at.index + 1, batch, at.hash, bytes(64)))
+        headers.append(EntryHeader(0, term, at.index + 1, batch, at.hash, bytes(64)))
         at = Point(at.index + 1, headers[-1].hash(), term)
     return LogBranch.of(START, headers)
 

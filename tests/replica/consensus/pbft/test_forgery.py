@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.chain import EntryHeader, vote_signing_bytes
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.records import scope_of
 from dwcp.wire.signing import digest
@@ -41,7 +41,7 @@ def proposal(
     scope = scope_of(talk.genesis, talk.genesis)
     content = content or Batch(talk.now_ms, (talk.envelope("a", "1"),))
     body = msgspec.msgpack.encode(content)
-    header = Header(0, 1, 1, batch_digest(body), talk.genesis.start_hash, bytes(64))
+    header = EntryHeader(0, 1, 1, batch_digest(body), talk.genesis.start_hash, bytes(64))
     header = msgspec.structs.replace(header, **changes)  # type: ignore[arg-type]
     sig = signer.sign(header.signing_bytes(scope))
     return PrePrepare(Entry(msgspec.structs.replace(header, sig=sig), body))

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.chain import EntryHeader, vote_signing_bytes
 from dwcp.wire.records import scope_of
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest
 from dwcp_runtime.wire.peer import (
     CheckpointVote,
-    Election,
     Entries,
     Fetch,
     NewView,
     Prepare,
     PrePrepare,
     Status,
+    ViewCertificate,
     ViewChange,
 )
 from support.consensus.conversation import Conversation
@@ -27,7 +27,7 @@ def signed_entry(
 ) -> Entry:
     """An entry signed by a member."""
     body = msgspec.msgpack.encode(batch)
-    header = Header(0, term, index, batch_digest(body), prev, bytes(64))
+    header = EntryHeader(0, term, index, batch_digest(body), prev, bytes(64))
     sig = talk.signers[member].sign(header.signing_bytes(scope_of(talk.genesis, talk.genesis)))
     return Entry(msgspec.structs.replace(header, sig=sig), body)
 
@@ -56,7 +56,7 @@ def test_a_refused_new_view_changes_nothing() -> None:
     for _, _, message in talk.step():
         if isinstance(message, ViewChange) and message.view == 2:
             changes[message.member] = message
-    election = Election(0, 2, tuple(changes[m] for m in range(5)))
+    election = ViewCertificate(0, 2, tuple(changes[m] for m in range(5)))
     bad = signed_entry(talk, 1, 2, 1, start, Batch(2**60, ()))
     talk.receive(6, 1, NewView(election, bad))
     other = signed_entry(talk, 0, 1, 1, start, Batch(now, (talk.envelope("a", "2"),)))
@@ -105,7 +105,7 @@ def test_a_long_catch_up_from_a_liar_leaves_a_members_view_change_valid() -> Non
     assert stage.makes_progress(60_000)
 
 
-def help_checkpoint(stage: ScriptedLiar, header: Header) -> None:
+def help_checkpoint(stage: ScriptedLiar, header: EntryHeader) -> None:
     """The liar also signs the checkpoints of members 1 and 2, which makes them stable."""
     state = stage.core(1).checkpoints.my_states.get(header.index)
     if state is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.chain import EntryHeader, vote_signing_bytes
 from dwcp_replica.consensus.effects import Submit, Tick
 from dwcp_runtime.wire.log import Batch
 from dwcp_runtime.wire.peer import Commit, Entries, NewView, Prepare, PrePrepare, ViewChange
@@ -135,7 +135,7 @@ def enter_view_2(stage: ScriptedLiar, changes: list[ViewChange]) -> None:
     help_with(stage, first.header)
 
 
-def help_with(stage: ScriptedLiar, header: Header) -> None:
+def help_with(stage: ScriptedLiar, header: EntryHeader) -> None:
     """The liar votes for what members 1 and 2 propose, to make it final and checkpointed."""
     signer = stage.signers[0]
     sig = signer.sign(vote_signing_bytes(stage.scope, "prepare", header))

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp_replica.consensus.effects import Tick
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.rules.proposals import first_entry
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest
 from dwcp_runtime.wire.peer import (
     Bodies,
-    Election,
     Entries,
     Fetch,
     FetchBodies,
     NewView,
     PrePrepare,
     Status,
+    ViewCertificate,
 )
 from support.consensus.conversation import WALL_MS
 from support.consensus.scripted_liar import (
@@ -36,7 +36,7 @@ def test_a_chain_longer_than_the_window_does_not_stop_the_cluster() -> None:
     views."""
     stage = ScriptedLiar(liar=0, interval=4)
     empty = Batch(0, ())
-    headers: list[Header] = []
+    headers: list[EntryHeader] = []
     prev = stage.genesis.start_hash
     for index in range(1, 41):
         headers.append(stage.entry(1, index, prev, empty).header)
@@ -68,7 +68,7 @@ def test_a_first_entry_stamped_in_the_past_does_not_stop_the_cluster() -> None:
     stage.hand_over(0)
     stage.deliver()
     changes = {**stage.changes(2), 1: stage.change(2, stage.log_of(0))}
-    election = Election(0, 2, tuple(changes[m] for m in (0, 1, 2)))
+    election = ViewCertificate(0, 2, tuple(changes[m] for m in (0, 1, 2)))
     first = stage.entry(2, 2, stage.log_of(0)[-1].hash(), Batch(1, ()))
     stage.tell([0, 3], NewView(election, first))
     stage.lost = lambda s, t, m: isinstance(m, NewView) and m.election.view == 2

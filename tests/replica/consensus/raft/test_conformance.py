@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Certificate, Header, VoteSig, vote_signing_bytes
+from dwcp.wire.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
 from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.effects import (
     CertificateRecord,
@@ -69,7 +69,7 @@ class LogBuilder:
             assert index == len(chain) + 1, "a log has no gaps"
             prev = chain[-1].header.hash() if chain else self.genesis.start_hash
             body = msgspec.msgpack.encode(Batch(index, ()))
-            header = Header(0, term, index, batch_digest(body), prev, bytes(64))
+            header = EntryHeader(0, term, index, batch_digest(body), prev, bytes(64))
             sig = self.talk.signers[self.genesis.primary(term)].sign(
                 header.signing_bytes(self.scope)
             )
@@ -230,7 +230,7 @@ def appended(case: Case, _monkeypatch: pytest.MonkeyPatch) -> Case:
     return {"accepted": True, "last_new_index": last, "log": places(replica)}
 
 
-def committed(builder: LogBuilder, header: Header) -> CertificateRecord:
+def committed(builder: LogBuilder, header: EntryHeader) -> CertificateRecord:
     message = vote_signing_bytes(builder.scope, "prepare", header)
     voters = [m for m in range(3) if m != builder.genesis.primary(header.term)]
     sigs = tuple(VoteSig(m, builder.talk.signers[m].sign(message)) for m in voters)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Header, vote_signing_bytes
+from dwcp.wire.chain import EntryHeader, vote_signing_bytes
 from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.effects import (
     FromPeer,
@@ -336,7 +336,7 @@ def test_a_leader_does_not_hand_over_to_a_liar(liar: str) -> None:
     if liar == "barred":
         core.record = msgspec.structs.replace(core.record, barred=(1,))
     else:
-        headers = [Header(0, 1, 1, bytes([k]) * 32, bytes(32), bytes(64)) for k in range(2)]
+        headers = [EntryHeader(0, 1, 1, bytes([k]) * 32, bytes(32), bytes(64)) for k in range(2)]
         first, second = (
             talk.signers[1].sign(vote_signing_bytes(core.membership.scope, "prepare", header))
             for header in headers

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Certificate, Header, VoteSig
+from dwcp.wire.chain import Certificate, EntryHeader, VoteSig
 from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.effects import (
     EpochSealed,
@@ -40,7 +40,7 @@ def entry(talk: Conversation, signer: int, **changes: int | bytes) -> Entry:
     """An entry that follows the leader's first one, with some fields changed, signed."""
     below = talk.core(0).log.tip
     body = msgspec.msgpack.encode(Batch(talk.now_ms, (talk.envelope("b", "2"),)))
-    header = Header(0, 1, below.index + 1, batch_digest(body), below.hash, bytes(64))
+    header = EntryHeader(0, 1, below.index + 1, batch_digest(body), below.hash, bytes(64))
     header = msgspec.structs.replace(header, **changes)  # type: ignore[arg-type]
     scope = scope_of(talk.genesis, talk.genesis)
     sig = talk.signers[signer].sign(header.signing_bytes(scope))

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.consensus.rules.empty_entries import GAP_MS
 from dwcp_replica.consensus.state.cluster_clock import BEHIND_MS
@@ -37,7 +37,7 @@ def test_an_idle_cluster_executes_one_entry_when_one_is_due() -> None:
 
 def empty_entry(talk: Conversation, index: int, prev: bytes, stamp_ms: int) -> PrePrepare:
     body = msgspec.msgpack.encode(Batch(stamp_ms, ()))
-    header = Header(0, 1, index, batch_digest(body), prev, bytes(64))
+    header = EntryHeader(0, 1, index, batch_digest(body), prev, bytes(64))
     scope = scope_of(talk.genesis, talk.genesis)
     sig = talk.signers[0].sign(header.signing_bytes(scope))
     return PrePrepare(Entry(msgspec.structs.replace(header, sig=sig), body))

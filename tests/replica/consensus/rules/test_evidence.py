@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.consensus.effects import FromPeer, TransferDone
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest
@@ -53,7 +53,7 @@ class TwoChains:
         for index in range(1, length + 1):
             envelope = self.talk.envelope(f"other {index}", "x")
             body = msgspec.msgpack.encode(Batch(self.talk.now_ms, (envelope,)))
-            unsigned = Header(0, 1, index, batch_digest(body), prev, bytes(64))
+            unsigned = EntryHeader(0, 1, index, batch_digest(body), prev, bytes(64))
             signed = unsigned.signing_bytes(scope_of(genesis, genesis))
             sig = self.talk.signers[LIAR].sign(signed)
             header = msgspec.structs.replace(unsigned, sig=sig)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Header
-from dwcp.wire.epoch_chain import Records
+from dwcp.wire.chain import EntryHeader
+from dwcp.wire.epoch_chain import RecordsPage
 from dwcp.wire.records import scope_of
 from dwcp_replica.consensus.rules import peers
 from dwcp_replica.consensus.transfer import catchup
@@ -38,11 +38,11 @@ def end_epoch(talk: Conversation) -> None:
     assert talk.replicas[1].status().epoch == 1
 
 
-def invented(talk: Conversation, after: Header, count: int) -> tuple[Header, ...]:
+def invented(talk: Conversation, after: EntryHeader, count: int) -> tuple[EntryHeader, ...]:
     """A chain of headers that the first primary has signed, and nobody has voted for."""
     scope, headers = scope_of(talk.genesis, talk.genesis), [after]
     for _ in range(count):
-        header = Header(0, 1, headers[-1].index + 1, bytes(32), headers[-1].hash(), bytes(64))
+        header = EntryHeader(0, 1, headers[-1].index + 1, bytes(32), headers[-1].hash(), bytes(64))
         sig = talk.signers[LIAR].sign(header.signing_bytes(scope))
         headers.append(msgspec.structs.replace(header, sig=sig))
     return tuple(headers[1:])
@@ -84,7 +84,7 @@ def test_a_source_that_sends_an_ended_epoch_entry_by_entry_is_replaced() -> None
     talk = left_behind(20)
     first, *rest = (logged.entry for logged in talk.core(1).log.after(0))
     end_epoch(talk)
-    talk.receive(BEHIND, 1, Records(talk.replicas[1].certified))
+    talk.receive(BEHIND, 1, RecordsPage(talk.replicas[1].certified))
     talk.wait(600)
     late = talk.replicas[BEHIND]
     asked = late._manager._fetch_from

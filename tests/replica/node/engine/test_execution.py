@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.operations import OpenSession, Operation, RangeRequest
 from dwcp.wire.records import Settings
@@ -29,7 +29,7 @@ def _envelope(replica: RunningReplica, session: int, sequence: int, one: Operati
 
 
 def _entry(index: int, *envelopes: Envelope) -> Entry:
-    header = Header(0, 1, index, bytes(32), bytes(32), bytes(64))
+    header = EntryHeader(0, 1, index, bytes(32), bytes(32), bytes(64))
     return Entry(header, msgspec.msgpack.encode(Batch(STAMP_MS, envelopes)))
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from dwcp.wire.chain import Certificate, Header
+from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp_replica.consensus.effects import FromPeer, Saved
 from dwcp_replica.node.engine.intake import Inbox
 from dwcp_runtime.wire.log import Entry
@@ -51,7 +51,7 @@ async def test_a_flood_of_forged_signatures_delays_only_its_sender(tmp_path: Pat
     envelope. A liar with 100 Mbit/s could keep the gate full forever."""
     replica = stalled_replica(tmp_path / "m-0")
     gate = asyncio.create_task(replica._gate.run())
-    header = Header(0, 1, 1, bytes(32), bytes(32), bytes(64))
+    header = EntryHeader(0, 1, 1, bytes(32), bytes(32), bytes(64))
     junk = Entries(
         (Entry(header, b""),),
         tuple(
@@ -77,7 +77,7 @@ async def test_a_flood_of_forged_signatures_delays_only_its_sender(tmp_path: Pat
         await replica.close()
 
 
-HEADER = Header(0, 1, 1, bytes(32), bytes(32), bytes(64))
+HEADER = EntryHeader(0, 1, 1, bytes(32), bytes(32), bytes(64))
 NO_VOTES = Certificate("commit", HEADER, b"", ())
 
 

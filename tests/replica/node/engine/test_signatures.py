@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.chain import Certificate, Header, VoteSig
+from dwcp.wire.chain import Certificate, EntryHeader, VoteSig
 from dwcp.wire.envelope import Envelope, envelope_signing_bytes
 from dwcp_replica.consensus.effects import FromPeer, Ready, Tick
 from dwcp_replica.consensus.replica import Replica
@@ -40,7 +40,7 @@ def _envelope(number: int) -> Envelope:
 
 def _pre_prepare(count: int) -> PrePrepare:
     body = msgspec.msgpack.encode(Batch(0, tuple(_envelope(n) for n in range(count))))
-    header = Header(0, 1, 1, batch_digest(body), GENESIS.start_hash, bytes(64))
+    header = EntryHeader(0, 1, 1, batch_digest(body), GENESIS.start_hash, bytes(64))
     signed = header.signing_bytes(FINDER.scope)
     return PrePrepare(Entry(msgspec.structs.replace(header, sig=SIGNERS[0].sign(signed)), body))
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from dwcp.wire import operations as wire
-from dwcp.wire.envelope import Busy, Reply
+from dwcp.wire.envelope import BusyReply, Reply
 from dwcp.wire.records import Settings
 from dwcp_replica.durable import space
 from dwcp_replica.durable.state_files import StateDirectory
@@ -210,7 +210,7 @@ async def test_a_member_whose_log_hits_a_full_disk_is_busy_until_it_has_room(
             assert isinstance(await cluster.http.post(leader, large), Reply)
             await until(lambda: members(cluster)[1].engine.disk_full, what="a write fails")
             envelope = client.put(b"k")
-            assert isinstance(await cluster.http.post(full, envelope), Busy)
+            assert isinstance(await cluster.http.post(full, envelope), BusyReply)
             filler.unlink()
             replies = await cluster.http.post_all(cluster.places, envelope)
             assert list(client.agreed(replies)) == [wire.PutResponse()]

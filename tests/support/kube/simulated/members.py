@@ -21,7 +21,7 @@ from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.epoch_chain import (
     CertifiedRecord,
     RecordChain,
-    Records,
+    RecordsPage,
     slot_signing_bytes,
     successor,
 )
@@ -168,7 +168,7 @@ class Members:
             case "GET genesis" if chain:
                 answer = disk.genesis
             case "GET epochs" if chain:
-                answer = Records(chain.after(int(value), 256))
+                answer = RecordsPage(chain.after(int(value), 256))
             case "POST orders" if chain:
                 order = msgspec.msgpack.decode(data, type=Switch)
                 if order.epoch != chain.current.epoch:

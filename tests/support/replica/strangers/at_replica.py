@@ -13,7 +13,7 @@ import msgspec
 
 from dwcp.identity import Ed25519Verifier
 from dwcp.net.frame_rules import FrameError
-from dwcp.wire.chain import Header
+from dwcp.wire.chain import EntryHeader
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import Envelope, EnvelopeBody, Rejected, envelope_signing_bytes
 from dwcp.wire.hello import ClientHello, ServerHello, client_hello
@@ -200,7 +200,7 @@ def batches() -> Target:
     def take(body: bytes) -> str:
         engine = talk.replicas[1]
         before = engine.status()
-        header = Header(0, 1, 1, batch_digest(body), talk.genesis.start_hash, bytes(64))
+        header = EntryHeader(0, 1, 1, batch_digest(body), talk.genesis.start_hash, bytes(64))
         sig = talk.signers[0].sign(header.signing_bytes(scope))
         entry = Entry(msgspec.structs.replace(header, sig=sig), body)
         ready = engine.step(FromPeer(0, PrePrepare(entry)))
