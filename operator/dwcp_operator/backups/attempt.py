@@ -34,7 +34,7 @@ from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_operator.admin.errors import NoAnswerError
 from dwcp_operator.backups import documents, download
 from dwcp_operator.backups.catalog import Catalog, Chain
-from dwcp_operator.backups.download import NotTakenError, Run
+from dwcp_operator.backups.download import Downloader, NotTakenError, Run
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.volumes import Volumes
@@ -283,8 +283,8 @@ class Attempt:
         async with http_session() as http:
             await self._downloader(http).backup(member, self.file, after, self._quota_bytes)
 
-    def _downloader(self, http: aiohttp.ClientSession) -> download.Downloader:
-        return download.Downloader(http, self._permit, self._trust)
+    def _downloader(self, http: aiohttp.ClientSession) -> Downloader:
+        return Downloader(http, self._permit, self._trust)
 
     def _prune(self, keep: int, days: int, on_removed: Callable[[str], None]) -> None:
         try:
