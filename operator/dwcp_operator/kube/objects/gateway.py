@@ -17,6 +17,7 @@ from dwcp_operator.kube.objects.pod import (
     PodSettings,
     anti_affinity,
     environment,
+    even_spread,
     mount,
     probes,
     secret_volume,
@@ -69,6 +70,9 @@ def service(subject: Subject, wanted: Gateway, last_node_port: int | None = None
     asked = wanted.service
     port: Object = {"name": "client", "port": PORT, "targetPort": "client"}
     spec = {"type": asked.type, **ALL_FAMILIES, "selector": selector(subject), "ports": [port]}
+    # A lost zone closes no connections, and clients without a keepalive wait for many minutes.
+    # Kubernetes 1.30 drops this field.
+    spec["trafficDistribution"] = "PreferClose"
     if asked.type != "ClusterIP":
         spec["externalTrafficPolicy"] = asked.external_traffic_policy
         if node_port := asked.node_port or last_node_port:
@@ -121,11 +125,15 @@ def deployment(
 
 
 def _pod(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
+    gateways = {"matchLabels": selector(subject)}
+    # In a rolling update, the old Pods must not count: they would leave a zone without a gateway.
+    spread = [one | {"matchLabelKeys": ["pod-template-hash"]} for one in even_spread(gateways)]
     return {
         "terminationGracePeriodSeconds": GRACE_PERIOD_S,
         "serviceAccountName": subject.account,
         **settings.pod_fields(subject),
-        "affinity": anti_affinity({"matchLabels": selector(subject)}),
+        "affinity": anti_affinity(gateways),
+        "topologySpreadConstraints": spread,
         "containers": [_container(subject, wanted, settings)],
     }
 

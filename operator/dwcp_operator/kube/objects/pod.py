@@ -97,7 +97,7 @@ def pod(
     metadata["annotations"] |= exposure.annotations() if exposure else {}
     container = _container(subject, member, settings, template, exposure)
     voters = _voters(subject, member)
-    affinity, spread = anti_affinity(voters), _spread(voters)
+    affinity, spread = anti_affinity(voters), even_spread(voters)
     if is_local(subject):  # load balancers choose nodes for a whole Service, not for each port
         affinity, spread = {"podAffinity": affinity["podAntiAffinity"]}, []
     spec = {
@@ -228,7 +228,7 @@ def _tolerations() -> list[Object]:
     return [{"key": key, "operator": "Exists", "effect": "NoExecute"} for key in keys]
 
 
-def _spread(selector: Object) -> list[Object]:
+def even_spread(selector: Object) -> list[Object]:
     """Prefer an even spread, wherever the planner leaves the scheduler a choice."""
     return [
         {

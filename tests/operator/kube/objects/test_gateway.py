@@ -101,6 +101,13 @@ def test_gateways_use_the_image_and_resources_of_the_spec() -> None:
     assert container(deployment_of(gateway={}))["image"] == "dwcp:1"
 
 
+def test_gateways_spread_over_the_zones_and_serve_the_clients_there() -> None:
+    spread = deployment_of(gateway={})["spec"]["template"]["spec"]["topologySpreadConstraints"]
+    (zones,) = (one for one in spread if one["topologyKey"] == "topology.kubernetes.io/zone")
+    assert zones["matchLabelKeys"] == ["pod-template-hash"]
+    assert build.service(subject(), Gateway())["spec"]["trafficDistribution"] == "PreferClose"
+
+
 def test_a_drain_takes_one_gateway_at_a_time() -> None:
     assert build.disruption_budget(subject(), 3)["spec"]["minAvailable"] == 2
     assert Gateway().replicas == 2
