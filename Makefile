@@ -137,6 +137,10 @@ long: lint ## larger counts: mutated frames, document histories, the fuzzer, sim
 	@DWCP_SIM_DIRECTED=100 $(BIN)/pytest -q --timeout 36000 tests/simulator/test_directed_scenarios.py
 	@DWCP_SEQUENCES=2000 $(BIN)/pytest -q --timeout 36000 tests/simulator/liars/test_sequences.py
 
+.PHONY: rehearsal
+rehearsal: setup-dev ## an hour of production on real Kubernetes, as root; or only STEPS="upgrade restore"; writes build/rehearsal
+	@PYTHONPATH=tests $(BIN)/python -m support.rehearsal --steps $(STEPS)
+
 FUZZ_SECONDS := 1800
 fuzz: setup-dev ## send extreme operations for 30 minutes (FUZZ_SECONDS), and compare with etcd, which it builds
 	@PYTHONPATH=tests $(BIN)/python -m support.fuzzer --seconds $(FUZZ_SECONDS)

@@ -1,4 +1,6 @@
-"""Clients that read, write and watch while members fail: `python -m dwcp_torture.load DIR`.
+"""Clients that read, write and watch while members fail.
+
+    python -m dwcp_torture.load DIR SEED [PAUSE_S]
 
 Time is cut into rounds, each with its own keys. In a round several tasks of two clients put, get
 and swap values of few keys, while both clients watch them. At the end of a round all keys are read
@@ -85,7 +87,8 @@ class ViolationError(Exception):
 class LoadProgress:
     """Counts what was done, and reports the gaps between acknowledged writes."""
 
-    def __init__(self, emit: Emit) -> None:
+    def __init__(self, emit: Emit, pause_s: float) -> None:
+        self.pause_s = pause_s
         self.counts = {"writes": 0, "reads": 0, "events": 0, "edits": 0, "unanswered": 0}
         self._emit = emit
         self._written_s = time.monotonic()
@@ -145,13 +148,13 @@ class Round:
                 new = self._new_value()
                 call = Operation("swap", key, _now_us(), value=new, expected=expected)
             await self._call(client, call)
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(self._progress.pause_s)
 
     async def read_all(self, client: Client) -> None:
         """Read every key once more, however long it takes."""
         for key in self._keys:
             while not await self._call(client, Operation("get", key, _now_us())):  # noqa: ASYNC110
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(self._progress.pause_s)
 
     def _new_value(self) -> str:
         self._writes += 1
@@ -244,7 +247,7 @@ class Ledger:
             if number % 8 == 0 and self._values:
                 key = dice.choice(list(self._values))
                 await self._until_answered(partial(self._compare, key))
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(self._progress.pause_s)
 
     async def _write(self, key: str, value: str) -> None:
         await self._client.put(key, value, timeout_ms=OPERATION_MS_MAX)
@@ -269,7 +272,7 @@ class Ledger:
                 return await send()
             except (errors.NotExecuted, errors.Indeterminate):
                 self._progress.unanswered()
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(self._progress.pause_s)
 
     async def read_all(self) -> None:
         """Read every key back. Raises ViolationError."""
@@ -356,11 +359,13 @@ class RoundWatch:
 class Load:
     """All clients, until they are stopped or find a violation."""
 
-    def __init__(self, clients: Sequence[Client], dice: random.Random, emit: Emit) -> None:
+    def __init__(
+        self, clients: Sequence[Client], dice: random.Random, emit: Emit, pause_s: float
+    ) -> None:
         self._clients = clients
         self._dice = dice
         self._emit = emit
-        self._progress = LoadProgress(emit)
+        self._progress = LoadProgress(emit, pause_s)
         self._stop = asyncio.Event()
         self._watches: list[RoundWatch] = []
         self._authors = [Author(client, str(n)) for n, client in enumerate(clients)]
@@ -397,7 +402,7 @@ class Load:
             if not self._progress.is_quiet:
                 await author.edit(SILENCE_S_MAX)
                 self._progress.counts["edits"] += 1
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(self._progress.pause_s)
 
     async def check_document(self, reader: Client) -> None:
         """Check that a new client gets each confirmed edit once. Raises ViolationError."""
@@ -449,14 +454,14 @@ class Load:
             await client.compact(revision, timeout_ms=OPERATION_MS_MAX)
 
 
-async def run(directory: Path, seed: str, emit: Emit) -> None:
+async def run(directory: Path, seed: str, emit: Emit, pause_s: float = PAUSE_S) -> None:
     """Run the load with the client files in `directory` until stdin closes."""
     async with AsyncExitStack() as stack:
         clients = [
             await stack.enter_async_context(Client.from_directory(directory))
             for _ in range(CLIENTS)
         ]
-        load = Load(clients, random.Random(seed), emit)
+        load = Load(clients, random.Random(seed), emit, pause_s)
         loop = asyncio.get_running_loop()
 
         def read() -> None:
@@ -492,4 +497,4 @@ def _print(report: Report) -> None:
 
 if __name__ == "__main__":
     logging.getLogger("dwcp").addHandler(logging.NullHandler())  # lies are reported at the end
-    asyncio.run(run(Path(sys.argv[1]), sys.argv[2], _print))
+    asyncio.run(run(Path(sys.argv[1]), sys.argv[2], _print, *map(float, sys.argv[3:])))

@@ -13,7 +13,7 @@ from support.sandbox import binaries, diagnostics, record
 from support.sandbox.components import dns, node, pki, storage
 from support.sandbox.host import network
 from support.sandbox.host.processes import Processes
-from support.sandbox.layout import Layout, Node, default_cache, default_state
+from support.sandbox.layout import NODES_MAX, Layout, Node, default_cache, default_state
 from support.sandbox.shell import SandboxError, run, wait_until, write_file
 
 TOKEN_DURATION = "24h"
@@ -23,13 +23,18 @@ class Sandbox:
     """The sandbox in a state directory; making the object does nothing to the machine.
 
     `stack` is a key of layout.STACKS. The default is that of the running sandbox, or else ipv4.
+    Nodes that this object starts are assigned to `zones` zones in turn.
     """
 
     def __init__(
-        self, state_dir: Path | None = None, cache_dir: Path | None = None, stack: str | None = None
+        self,
+        state_dir: Path | None = None,
+        cache_dir: Path | None = None,
+        stack: str | None = None,
+        zones: int = NODES_MAX,
     ) -> None:
         place = Layout((state_dir or default_state()).resolve())
-        self.layout = Layout(place.state, stack or (record.read(place) or place).stack)
+        self.layout = Layout(place.state, stack or (record.read(place) or place).stack, zones)
         self.cache = (cache_dir or default_cache()).resolve()
         self.processes = Processes(self.layout.processes, self.layout.logs)
 

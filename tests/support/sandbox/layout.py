@@ -74,6 +74,7 @@ class Node:
 
     number: int
     root: Path
+    zones: int = NODES_MAX
 
     def __post_init__(self) -> None:
         if not 1 <= self.number <= NODES_MAX:
@@ -85,7 +86,7 @@ class Node:
 
     @property
     def zone(self) -> str:
-        return f"zone-{self.number}"
+        return f"zone-{(self.number - 1) % self.zones + 1}"
 
     def address(self, family: Family) -> str:
         return str(family.nodes[10 + self.number])
@@ -121,6 +122,7 @@ class Layout:
 
     state: Path
     stack: str = "ipv4"
+    zones: int = NODES_MAX
 
     def __post_init__(self) -> None:
         # The longest socket below, nodes/1/kubelet/pod-resources/kubelet.sock, must fit 107 bytes.
@@ -181,7 +183,7 @@ class Layout:
         return self.state / "resolv.conf"
 
     def node(self, number: int) -> Node:
-        return Node(number, self.state / "nodes" / str(number))
+        return Node(number, self.state / "nodes" / str(number), self.zones)
 
     def nodes(self, count: int) -> list[Node]:
         """Nodes 1 to `count`."""

@@ -12,9 +12,9 @@ import struct
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 from support.sandbox.host import network
 from support.sandbox.layout import Layout
@@ -30,20 +30,31 @@ PACKET_ID = slice(24, 28)
 IDLE_S = 0.1
 
 
-@contextmanager
-def delayed(layout: Layout, port: int, one_way_s: Callable[[], float]) -> Iterator[None]:
+def delayed(
+    layout: Layout, port: int, one_way_s: Callable[[], float]
+) -> AbstractContextManager[None]:
     """While the block runs, delay each TCP packet from or to `port` by `one_way_s()`."""
+    return delayed_matching(layout, [f"-p tcp -m multiport --ports {port}"], one_way_s)
+
+
+@contextmanager
+def delayed_matching(
+    layout: Layout, matches: Sequence[str], one_way_s: Callable[[], float]
+) -> Iterator[None]:
+    """While the block runs, delay each packet that fits one of these matches of iptables."""
     iptables = [*layout.enter, "iptables", "--wait", "--table", "mangle"]
-    rule = f"FORWARD -p tcp -m multiport --ports {port} -j NFQUEUE --queue-bypass".split()
+    rules = [f"FORWARD {match} -j NFQUEUE --queue-bypass".split() for match in matches]
     stop = threading.Event()
     with network.inside(layout, _open_queue) as queue, ThreadPoolExecutor(1) as pool:
-        run([*iptables, "--append", *rule])
         running = pool.submit(_release, queue, one_way_s, stop)
         try:
+            for rule in rules:
+                run([*iptables, "--append", *rule])
             yield
         finally:
             try:
-                run([*iptables, "--delete", *rule])
+                for rule in rules:
+                    run([*iptables, "--delete", *rule])
             finally:
                 stop.set()
             running.result()

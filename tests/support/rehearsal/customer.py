@@ -1,0 +1,120 @@
+"""The customer, who has the docs and kubectl."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any, Final
+
+from support.rehearsal import manifests
+from support.rehearsal.manifests import NAME, Object
+from support.rehearsal.provider import IMAGE, Provider
+from support.rehearsal.recorder import Recorder
+from support.sandbox.shell import CommandError, wait_until
+
+WAIT_S: Final = 480
+TIMEOUT: Final = f"--timeout={WAIT_S}s"
+CLUSTER: Final = f"dwcpcluster/{NAME}"
+
+
+class Customer:
+    """Keeps the cluster's manifest, edits it, and applies it again."""
+
+    def __init__(self, provider: Provider, recorder: Recorder) -> None:
+        self.provider = provider
+        self.recorder = recorder
+        self.manifest = manifests.cluster()
+        self.spec = self.manifest["spec"]
+        self.backups = "backups"
+        """The name of the scheduled backup, of its claim and of its key."""
+
+    def kubectl(self, *words: str, stdin: str | None = None) -> str:
+        self.recorder.add("note", "kubectl", " ".join(words))
+        return self.provider.sandbox.kubectl(*words, stdin=stdin, timeout_s=WAIT_S + 10)
+
+    def get(self, *words: str) -> Any:
+        return self.provider.sandbox.get(*words)
+
+    def status(self) -> Object:
+        return self.get(CLUSTER)["status"]
+
+    def apply(self, *objects: Object) -> None:
+        self.kubectl("apply", "-f", "-", stdin="\n".join(map(json.dumps, objects)))
+
+    def until(self, what: str, holds: Callable[[], object]) -> None:
+        """Poll slowly, since kubectl competes with the members for the processors."""
+        wait_until(lambda: "" if holds() else what, timeout_s=WAIT_S, interval_s=2)
+
+    def wait_ready(self) -> None:
+        self.kubectl("wait", CLUSTER, "--for=condition=Ready", TIMEOUT)
+
+    def apply_cluster(self) -> None:
+        self.apply(self.manifest)
+        self.wait_ready()
+
+    def wait_for_rollout(self, name: str, *where: str) -> None:
+        self.kubectl("rollout", "status", f"deployment/{name}", TIMEOUT, *where)
+
+    def roll_out(self, name: str) -> None:
+        self.kubectl("rollout", "restart", f"deployment/{name}")
+        self.wait_for_rollout(name)
+
+    def install_operator(self, image: str) -> None:
+        self.apply(*manifests.operator(image))
+        self.wait_for_rollout("dwcp-operator", "--namespace=dwcp-system")
+
+    def start_shell(self, client: str) -> None:
+        self.apply(manifests.shell(self.provider.programs, client))
+        self.kubectl("wait", f"pod/{client}", "--for=condition=Ready", TIMEOUT)
+
+    def schedule_backups(self, name: str) -> None:
+        """Back up every five minutes, with a new key and to a new claim."""
+        keygen = f"dwcp backup keygen /tmp/{name} >&2 && cat /tmp/{name}"
+        self._secret(
+            name, {"backup.key": self.kubectl("exec", "checker", "--", "sh", "-c", keygen)}
+        )
+        self.apply(*manifests.backup(name, name, every="300s", incremental=2, keep=2))
+        self.backups = name
+
+    def wait_for_backup(self, name: str) -> Object:
+        self.kubectl("wait", f"dwcpbackup/{name}", "--for=condition=Complete", TIMEOUT)
+        return self.get(f"dwcpbackup/{name}")["status"]["last"]
+
+    def _secret(self, name: str, data: dict[str, str]) -> None:
+        self.apply(
+            {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "stringData": data}
+        )
+
+    def install(self) -> None:
+        self.install_operator(IMAGE)
+        self.apply_cluster()
+        programs = self.provider.programs
+        self.apply(*manifests.vault(programs), *manifests.shop(programs, "shop"))
+        init = "/app/vault operator init -key-shares=1 -key-threshold=1 -format=json"
+        keys = json.loads(self._once_vault_answers("deployment/vault", init))
+        self._secret("unseal", {"key": keys["unseal_keys_hex"][0], "token": keys["root_token"]})
+        self.start_shell("checker")
+        self.schedule_backups(self.backups)
+        self.wait_for_applications()
+        self._once_vault_answers(
+            "checker", "/app/vault secrets enable -address=http://vault:8200 kv"
+        )
+
+    def wait_for_applications(self) -> None:
+        for name in ("shop", "vault"):
+            self.wait_for_rollout(name)
+        # A server is ready before one of them is active.
+        self._once_vault_answers("checker", "/app/vault secrets list -address=http://vault:8200")
+
+    def _once_vault_answers(self, pod: str, command: str) -> str:
+        outputs = []
+
+        def missing() -> str:
+            try:
+                outputs.append(self.kubectl("exec", pod, "--", *command.split()))
+            except CommandError as error:
+                return str(error)
+            return ""
+
+        wait_until(missing, timeout_s=120, interval_s=2)
+        return outputs[0]

@@ -1,0 +1,131 @@
+"""The customer's cloud: three zones, two node pools, a registry, and the faults.
+
+The applications, the operator and DNS run on a node of their own in the first zone, which never
+fails. Otherwise the rehearsal would measure how long Vault and Kubernetes take to fail over.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import zipfile
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Final
+
+import dwcp_torture
+from support.gateway.vault import VAULT
+from support.kube import product
+from support.peers.packages import conda_with
+from support.sandbox import bring_up, wheels
+from support.sandbox.cluster import Sandbox
+from support.sandbox.components.node import ctr
+from support.sandbox.host.delay import delayed_matching
+from support.sandbox.layout import IPV4, Node
+from support.sandbox.shell import run
+
+HOME: Final = {"kubernetes.io/hostname": "node-1"}
+HOME_ZONE: Final = "zone-1"
+POOL: Final = {"pool": "dwcp"}
+OLD_NODES: Final = ("node-2", "node-3", "node-4")
+NEW_NODES: Final = ("node-5", "node-6", "node-7")
+VOLUMES: Final = 8
+IMAGE: Final = "localhost/dwcp:installed"
+NEXT_IMAGE: Final = "localhost/dwcp:next"
+"""The same code under another name. tests/release/test_upgrade.py mixes two versions."""
+SHOP_LOCK: Final = product.ROOT / "tests/support/peers/environments/shop.txt"
+SHOP_LIBRARIES: Final = (
+    "blinker",
+    "flask",
+    "gunicorn",
+    "itsdangerous",
+    "jinja2",
+    "markupsafe",
+    "packaging",
+    "werkzeug",
+)
+
+
+class Provider:
+    def __init__(self) -> None:
+        self.sandbox = Sandbox(zones=3)
+        self.programs = self.sandbox.layout.state / "applications"
+        """Pods mount this folder. That saves importing an image with Vault, which has 400 MB."""
+
+    def up(self) -> None:
+        """Start a new sandbox. The second pool gets its images now, while nothing is measured."""
+        sandbox = self.sandbox
+        tag, archive = product.build(sandbox)
+        product.down(sandbox)
+        bring_up.up(sandbox, 1 + len(OLD_NODES) + len(NEW_NODES), VOLUMES, [archive])
+        for node in sandbox.nodes:
+            ctr(node, "images", "tag", tag, IMAGE, NEXT_IMAGE)
+        dns = ("deployment/coredns", "--namespace=kube-system")
+        at_home = {"spec": {"replicas": 1, "template": {"spec": {"nodeSelector": HOME}}}}
+        sandbox.kubectl("patch", *dns, "--patch", json.dumps(at_home))
+        sandbox.kubectl("rollout", "status", *dns)
+        for name in NEW_NODES:
+            self.remove_node(name)
+        for name in OLD_NODES:
+            self.add_node(name)
+        self._copy_programs()
+
+    def _copy_programs(self) -> None:
+        for source, target in (
+            (product.ROOT / "examples" / "shop", "."),
+            (Path(dwcp_torture.__file__).parent, "dwcp_torture"),
+            (Path(__file__).parent, "support/rehearsal"),
+        ):
+            shutil.copytree(source, self.programs / target, dirs_exist_ok=True)
+        shutil.copy(conda_with(VAULT) / "vault", self.programs)
+        for wheel in wheels.ensure(self.sandbox.cache / "wheels", [SHOP_LOCK]).glob("*.whl"):
+            if wheel.name.lower().startswith(SHOP_LIBRARIES):
+                with zipfile.ZipFile(wheel) as archive:
+                    archive.extractall(self.programs)
+
+    def add_node(self, name: str) -> None:
+        self.sandbox.start_node(name)
+        self.sandbox.kubectl("label", "node", name, *map("=".join, POOL.items()))
+
+    def remove_node(self, name: str) -> None:
+        self.sandbox.stop_node(name)
+        self.sandbox.kubectl("delete", "node", name)
+
+    def _nodes(self) -> list[Node]:
+        names = {one["metadata"]["name"] for one in self.sandbox.get("nodes")["items"]}
+        return [node for node in self.sandbox.nodes if node.name in names]
+
+    def _run(self, command: str) -> None:
+        run([*self.sandbox.enter, *command.split()])
+
+    @contextmanager
+    def without_zone(self, zone: str) -> Iterator[None]:
+        """A power failure. Packets are dropped first, or the kernel would close the connections."""
+        with ExitStack() as undo:
+            for node in (node for node in self._nodes() if node.zone == zone):
+                undo.callback(self.sandbox.start_node, node.name)
+                for direction in ("-s", "-d"):
+                    rule = f"FORWARD {direction} {node.pod_subnet(IPV4)} -j DROP"
+                    self._run(f"iptables --wait --table mangle --insert {rule}")
+                    undo.callback(self._run, f"iptables --wait --table mangle --delete {rule}")
+                self.sandbox.stop_node(node.name)
+            yield
+
+    @contextmanager
+    def slow_link(self, zone: str, mbit: int, one_way_s: float) -> Iterator[None]:
+        """Slow down all traffic between the Pods of this zone and those of other nodes."""
+        nodes, matches = self._nodes(), []
+        with ExitStack() as undo:
+            for to in nodes:
+                device = f"dev {to.bridge}"
+                self._run(f"tc qdisc add {device} root handle 1: htb")
+                undo.callback(self._run, f"tc qdisc del {device} root")
+                self._run(f"tc class add {device} parent 1: classid 1:1 htb rate {mbit}mbit")
+                for sender in (n for n in nodes if (n.zone == zone) != (to.zone == zone)):
+                    source = sender.pod_subnet(IPV4)
+                    match = f"protocol ip u32 match ip src {source}"
+                    self._run(f"tc filter add {device} parent 1: {match} flowid 1:1")
+                    matches.append(f"-s {source} -d {to.pod_subnet(IPV4)}")
+            with delayed_matching(self.sandbox.layout, matches, lambda: one_way_s):
+                yield

@@ -1,0 +1,217 @@
+"""What happens during the rehearsal. Each step follows a guide in docs/how-to.
+
+A step raises an error unless it had its effect. `hold_s` is how long a fault lasts.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import Counter
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final, NamedTuple
+
+from support.rehearsal import manifests
+from support.rehearsal.customer import CLUSTER, TIMEOUT, Customer
+from support.rehearsal.manifests import NAME
+from support.rehearsal.provider import HOME_ZONE, NEW_NODES, NEXT_IMAGE, OLD_NODES
+from support.rehearsal.recorder import SERVERS
+from support.rehearsal.timeline import OVERLOAD
+
+RESTORE: Final = "restore"
+
+
+def roll_out(customer: Customer, hold_s: float) -> None:
+    """The shop is also rolled out again and again between the steps."""
+    for name in ("shop", "vault", "shop"):
+        customer.roll_out(name)
+
+
+def upgrade(customer: Customer, hold_s: float) -> None:
+    customer.install_operator(NEXT_IMAGE)
+    customer.spec["image"] = NEXT_IMAGE
+    customer.apply_cluster()
+    pods = customer.get("pods", SERVERS)["items"]
+    staying = [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
+    images = {pod["spec"]["containers"][0]["image"] for pod in staying}
+    assert images == {NEXT_IMAGE}, f"Ready with the images {images}"
+
+
+def replace_nodes(customer: Customer, hold_s: float) -> None:
+    for node in NEW_NODES:
+        customer.provider.add_node(node)
+    customer.kubectl("cordon", *OLD_NODES)
+    for node in OLD_NODES:
+        customer.kubectl("drain", node, "--delete-emptydir-data", TIMEOUT)
+        customer.provider.remove_node(node)
+        customer.wait_ready()
+    status = customer.status()
+    places = Counter(member["node"] for member in status["members"])
+    assert places == dict.fromkeys(NEW_NODES, 2), f"Ready with members on {places}"
+    customer.kubectl("delete", "pvc", *status["retainedVolumes"])
+
+
+def _leaders_zone(customer: Customer) -> str:
+    """A fault hurts most where the leader is. So move it out of the zone that never fails."""
+    zones = []
+
+    def has_left() -> bool:
+        customer.wait_ready()
+        status = customer.status()
+        zones[:] = [m["zone"] for m in status["members"] if m["name"] == status.get("leader")]
+        if zones == [HOME_ZONE]:
+            _annotate(customer, f"dwcp.dev/hand-over={status['epoch']}/{status['term']}")
+        return zones not in ([], [HOME_ZONE]) and status["ready"] == "6/6"
+
+    customer.until("a leader in another zone", has_left)
+    return zones[0]
+
+
+def _annotate(customer: Customer, *annotations: str) -> None:
+    customer.kubectl("annotate", CLUSTER, "--overwrite", *annotations)
+
+
+def lose_zone(customer: Customer, hold_s: float) -> None:
+    zone = _leaders_zone(customer)
+    customer.recorder.add("note", "provider", f"{zone} fails")
+    with customer.provider.without_zone(zone):
+        time.sleep(hold_s)
+        ready = customer.status()["ready"]
+    customer.wait_ready()
+    assert ready == "4/6", f"{ready} members were ready without {zone}"
+
+
+def slow_link(customer: Customer, hold_s: float) -> None:
+    zone = _leaders_zone(customer)
+    customer.recorder.add("note", "provider", f"the link to {zone} gets slow")
+    with customer.provider.slow_link(zone, mbit=5, one_way_s=0.04):
+        time.sleep(hold_s)
+    customer.wait_ready()
+
+
+def overload(customer: Customer, hold_s: float) -> None:
+    """Two batch jobs write with 4,096 callers each, and retry at once."""
+    customer.start_shell("batch")
+    bench = f"dwcp bench write --data /etc/dwcp --clients 4096 --seconds {hold_s:.0f}s -o json"
+    command = ("exec", "batch", "--", "sh", "-c", f"{bench} || [ $? = 1 ]")  # 1: it had errors
+    with ThreadPoolExecutor() as pool:
+        jobs = [pool.submit(customer.kubectl, *command) for _ in range(2)]
+    results = [json.loads(job.result()) for job in jobs]
+    customer.recorder.add("note", "batch", json.dumps(results))
+    customer.recorder.scrape()  # so that the last refusals count for this step
+    customer.kubectl("delete", "pod", "batch", "--wait=false")
+    refused = sum(result["errors_by_kind"].get("Busy", 0) for result in results)
+    assert refused, f"the cluster was not overloaded: {results}"
+    customer.recorder.add("refused", "batch", f"Busy, {refused} times")
+
+
+def rotate_keys(customer: Customer, hold_s: float) -> None:
+    """Every key changes, except that of the rehearsal's own client."""
+    _rotate_members_and_admin(customer)
+    _rotate_clients(customer)
+    _rotate_authority(customer)
+    customer.wait_for_backup(customer.backups)
+    customer.kubectl("delete", "dwcpbackup", customer.backups)
+    customer.schedule_backups("backups-2")
+    customer.wait_for_backup(customer.backups)
+
+
+def _rotate_members_and_admin(customer: Customer) -> None:
+    old = customer.status()["adminKey"]["publicKey"]
+    _annotate(customer, "dwcp.dev/rotate-keys=1", "dwcp.dev/rotate-admin-key=1")
+
+    def is_done() -> bool:
+        status = customer.status()
+        keys = status["membership"].get("keys")
+        return bool(keys) and not keys.get("pending") and status["adminKey"]["publicKey"] != old
+
+    customer.until("new keys of the members and the admin", is_done)
+    customer.wait_ready()
+
+
+def _rotate_clients(customer: Customer) -> None:
+    """Running programs move to a second client. The other keys are replaced in place."""
+    spec, busy = customer.spec, ("web", "shop")
+    spec["clients"] += [f"{name}-2" for name in busy]
+    spec["access"] += [
+        a | {"client": f"{a['client']}-2"} for a in spec["access"] if a["client"] in busy
+    ]
+    spec["gateway"]["client"] = "web-2"
+    customer.apply_cluster()
+    customer.apply(*manifests.shop(customer.provider.programs, "shop-2"))
+    customer.wait_for_rollout("shop")
+
+    def old_pods_are_gone() -> bool:
+        pods = customer.get("pods")["items"]
+        return not any("deletionTimestamp" in pod["metadata"] for pod in pods)
+
+    customer.until("the end of the old Pods", old_pods_are_gone)
+    spec["clients"] = [name for name in spec["clients"] if name not in busy]
+    spec["access"] = [one for one in spec["access"] if one["client"] not in busy]
+    customer.apply_cluster()
+    for name, secret in (("default", "client"), ("batch", "client-batch")):
+        annotate = ("annotate", CLUSTER, f"rotate-client.dwcp.dev/{name}=1")
+        _replace_file(customer, secret, "client.key", *annotate)
+
+
+def _rotate_authority(customer: Customer) -> None:
+    _replace_file(customer, "gateway-client", "ca.crt", "delete", "secret", f"{NAME}-gateway-ca")
+    customer.roll_out("vault")
+
+
+def _replace_file(customer: Customer, secret: str, file: str, *command: str) -> None:
+    """Run a command, and wait until it has changed a file of a Secret."""
+
+    def content() -> str:
+        return customer.get("secret", f"{NAME}-{secret}")["data"][file]
+
+    old = content()
+    customer.kubectl(*command)
+    customer.until(f"a new {file} in {secret}", lambda: content() != old)
+
+
+def restore(customer: Customer, hold_s: float) -> None:
+    """Take a last backup, delete the cluster with its volumes and keys, and restore it."""
+    store, old = customer.backups, customer.status()
+    customer.wait_for_backup(store)
+    customer.kubectl("delete", "dwcpbackup", store)
+    customer.apply(*manifests.backup("last", store))
+    file = customer.wait_for_backup("last")["file"]
+    customer.kubectl("scale", "deployment", "shop", "vault", "--replicas=0")
+    customer.kubectl("delete", "pods", "--selector=app")
+    customer.kubectl("delete", "pod/checker", CLUSTER)
+    customer.kubectl(
+        "delete", "pvc,secret,configmap", f"--selector=dwcp.dev/cluster-id={old['clusterId']}"
+    )
+    backup = {
+        "claim": store,
+        "keySecretName": store,
+        "file": file,
+        "genesisHash": old["genesisHash"],
+    }
+    customer.spec["bootstrap"] = {"backup": backup}
+    customer.apply_cluster()
+    assert customer.status()["genesisHash"] != old["genesisHash"], "the old cluster was adopted"
+    customer.kubectl("scale", "deployment", "shop", "vault", "--replicas=2")
+    customer.start_shell("checker")
+    customer.wait_for_applications()
+
+
+class Step(NamedTuple):
+    """`minute` is its earliest start in a rehearsal of one hour."""
+
+    minute: int
+    run: Callable[[Customer, float], None]
+
+
+STEPS: Final = {
+    "roll-out": Step(2, roll_out),
+    "upgrade": Step(8, upgrade),
+    "replace-nodes": Step(16, replace_nodes),
+    "lose-zone": Step(28, lose_zone),
+    "slow-link": Step(36, slow_link),
+    OVERLOAD: Step(43, overload),
+    "rotate-keys": Step(50, rotate_keys),
+    RESTORE: Step(60, restore),
+}
