@@ -171,7 +171,7 @@ ROWS: Final = (
         f"{request_pool.PENDING_PER_CLIENT_MAX - admission_rules.SPARE_PLACES:,} and "
         f"{_size(request_pool.PENDING_BYTES_PER_CLIENT_MAX)} for each owner, "
         f"{request_pool.PENDING_MAX:,} and {_size(request_pool.PENDING_BYTES_MAX)} for all",
-        "hundreds of writers at once, and any writer while a member fetches the state",
+        "hundreds of writers at once",
         _RETRIES,
         _LESS_LOAD,
         "write-queue",

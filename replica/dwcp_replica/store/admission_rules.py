@@ -38,6 +38,7 @@ class Verdict(Enum):
     """What to do with an envelope that gets no final answer now."""
 
     BUSY = "tell the client to send it again later"
+    BEHIND = "the same, but no limit is reached: this member has to catch up"
     SUBMIT = "pass it to the engine"
     WAIT = "nothing: the engine has just got it, or has executed it"
 
@@ -52,7 +53,7 @@ class AdmissionRules:
         """When each recent request went to the engine for the first time, and for the last."""
 
     def check(self, envelope: Envelope, *, is_client: bool) -> EnvelopeBody | Refusal | Verdict:
-        """Return the body if the signature is worth checking, or else a refusal or BUSY.
+        """Return the body if the signature is worth checking, or else a refusal, BUSY or BEHIND.
 
         `is_client` says whether the newest epoch record names the signer as a client.
         """
@@ -64,13 +65,15 @@ class AdmissionRules:
         refusal = self._store.check(envelope, body)
         if refusal is not None:
             is_new = refusal.reason is RefusalReason.UNKNOWN_CLIENT and is_client
-            return Verdict.BUSY if is_new else refusal  # a new client's epoch is not executed yet
+            return Verdict.BEHIND if is_new else refusal  # a new client's epoch is not executed yet
         if not is_client and self._store.record.member_with(envelope.client) is not None:
             return _NOT_A_CLIENT  # a liar must not make other members time its own requests
+        if self._store.is_fetching_state:
+            return Verdict.BEHIND
         has_room = self._has_room(envelope, SPARE_PLACES) or (
             LeaseKeepAliveRequest in map(type, body.operations) and self._has_room(envelope, 0)
         )
-        return body if has_room and not self._store.is_fetching_state else Verdict.BUSY
+        return body if has_room else Verdict.BUSY
 
     def take(
         self, envelope: Envelope, body: EnvelopeBody, now_s: float, *, is_timed: bool = False

@@ -46,6 +46,12 @@ def test_a_client_whose_writes_are_refused_can_still_renew_leases() -> None:
     assert fill(pool, KEYS[0], LeaseKeepAliveRequest(1)) == SPARE_PLACES
 
 
+def test_a_client_whose_epoch_is_not_executed_yet_has_reached_no_limit() -> None:
+    body = msgspec.msgpack.encode(EnvelopeBody(1, 1, 0, (PutRequest(b"k"),)))
+    rules = AdmissionRules(Store(GENESIS, records=MemoryRecords()), RequestPool().has_room)
+    assert rules.check(Envelope(KEYS[0], body, bytes(64)), is_client=True) is Verdict.BEHIND
+
+
 def test_a_members_request_is_not_taken_from_a_client_connection() -> None:
     body = msgspec.msgpack.encode(EnvelopeBody(0, 0, 0, (NetworkReport(1),)))
     report = Envelope(GENESIS.members[0].identity, body, bytes(64))

@@ -134,7 +134,10 @@ class Admission:
         # Only a client's own connection waits for its site's turn.
         is_early = sender != envelope.client and self._engine.site_time.pause_s(envelope.client)
         if isinstance(verdict, Verdict) or self._engine.disk_full or is_early:
-            self._metrics.refused("disk-full" if self._engine.disk_full else "write-queue", sender)
+            if self._engine.disk_full:
+                self._metrics.refused("disk-full", sender)
+            elif verdict is not Verdict.BEHIND:
+                self._metrics.refused("write-queue", sender)
             return answer(self._busy(envelope.digest(), envelope.sig))
         body = verdict
         # The cheap checks come first, so that a flood of invalid envelopes costs no signature
@@ -169,7 +172,7 @@ class Admission:
             return answer(self._busy(request, query.sig))
         refuse = partial(self._refuse_read, query, answer, sender)
         if not self.reads.admits(query):
-            return refuse()
+            return refuse(is_limit=True)
         body, status, is_fast = parsed, self._engine.status, not may_be_old(parsed.operations)
         self.reads.hold(query)
 
@@ -203,8 +206,11 @@ class Admission:
         then = self._supervisor.guard("answers", on_verified)
         return self._gate.push_envelope(self._signatures.query(query), then)
 
-    def _refuse_read(self, query: Query, answer: OnAnswer, sender: bytes | None) -> None:
-        self._metrics.refused("read-queue", sender)
+    def _refuse_read(
+        self, query: Query, answer: OnAnswer, sender: bytes | None, is_limit: bool
+    ) -> None:
+        if is_limit:
+            self._metrics.refused("read-queue", sender)
         answer(self._busy(query.digest(), query.sig))
 
     def watch(

@@ -34,6 +34,8 @@ SLICE_S_MAX: Final = 0.01
 INDEX_PAUSE_S: Final = 1.0
 
 OnRead = Callable[[int, int, bytes], None]
+OnUnread = Callable[[bool], None]
+"""Gets True if the queue was too long, and False if this member has to catch up."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -41,7 +43,7 @@ class _WaitingRead:
     query: Query
     body: QueryBody
     then: OnRead
-    refuse: Callable[[], None]
+    refuse: OnUnread
     since_s: float
     index: int
 
@@ -87,7 +89,7 @@ class ReadQueue:
             del self._held[query.client], self._held_bytes[query.client]
 
     def enter(
-        self, query: Query, body: QueryBody, then: OnRead, refuse: Callable[[], None], index: int
+        self, query: Query, body: QueryBody, then: OnRead, refuse: OnUnread, index: int
     ) -> None:
         """Queue a counted query that must see entry `index`.
 
@@ -145,10 +147,11 @@ class ReadQueue:
     def _serve(self, owner: Owner, waiting: _WaitingRead) -> None:
         self.leave(waiting.query)
         began_s = time.monotonic()
-        is_late = began_s - waiting.since_s > WAIT_S_MAX or not self._has_executed(waiting.index)
         # The state was usable when the query was admitted, but may not be now.
-        if is_late or self._store.is_fetching_state or self._store.failed.state.pending:
-            waiting.refuse()
+        is_unusable = self._store.is_fetching_state or self._store.failed.state.pending
+        is_behind = is_unusable or not self._has_executed(waiting.index)
+        if is_behind or began_s - waiting.since_s > WAIT_S_MAX:
+            waiting.refuse(not is_behind)
             return
         revision, results = self._store.read(waiting.query.client, waiting.body.operations)
         waiting.then(self._store.applied_index, revision, results)

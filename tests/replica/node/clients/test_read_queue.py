@@ -96,6 +96,18 @@ async def test_waiting_queries_are_limited_for_each_client_and_in_total() -> Non
     assert not large.admits(_query(b"z"))
 
 
+async def test_a_query_that_waits_for_an_entry_has_reached_no_limit() -> None:
+    """This happens whenever a leader fails."""
+    queue, is_limit = ReadQueue(Store(GENESIS, records=MemoryRecords())), []
+    queue.hold(query := _query(b"a"))
+    queue.enter(query, BODY, pytest.fail, is_limit.append, 1)
+    task = asyncio.create_task(queue.run())
+    await until(lambda: is_limit, what="the query has ended")
+    assert is_limit == [False]
+    task.cancel()
+    await asyncio.wait([task])
+
+
 def test_a_query_that_would_write_is_refused() -> None:
     read, write = TxnRequest(success=(RangeRequest(b"k"),)), TxnRequest(failure=(PutRequest(b"k"),))
     deep = read
@@ -119,9 +131,9 @@ async def test_a_query_that_has_waited_too_long_is_refused(monkeypatch: pytest.M
     monkeypatch.setattr(read_queue, "WAIT_S_MAX", -1.0)
     queue, ended = ReadQueue(Store(GENESIS, records=MemoryRecords())), []
     queue.hold(query := _query(b"a"))
-    queue.enter(query, BODY, lambda *_: ended.append("read"), lambda: ended.append("refused"), 0)
+    queue.enter(query, BODY, lambda *_: ended.append("read"), ended.append, 0)
     task = asyncio.create_task(queue.run())
     await until(lambda: ended, what="the query has ended")
-    assert ended == ["refused"]
+    assert ended == [True]
     task.cancel()
     await asyncio.wait([task])
