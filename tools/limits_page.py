@@ -21,9 +21,10 @@ from dwcp_gateway.grpc import http2, http2_headers
 from dwcp_gateway.services import messages
 from dwcp_operator.kube import platform
 from dwcp_operator.kube.console import site
-from dwcp_replica.api import connect, connection_limit, documents
+from dwcp_replica.api import connection_limit
 from dwcp_replica.consensus.log import request_pool, shares
 from dwcp_replica.documents import quotas
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients import pending_pulls, read_queue
 from dwcp_replica.store import admission_rules, sessions
 from dwcp_replica.store.kv import access
@@ -51,6 +52,7 @@ def _size(size_bytes: int) -> str:
 
 _STORE: Final = StoreLimits()
 _CLIENT: Final = operation_queue.Limits()
+_NODE = NodeLimits()
 _SHARE: Final = f"One owner gets at most 1/{shares.SHARES_MIN}"
 _RETRIES: Final = "The client retries. A timeout says `busy`"
 _LESS_LOAD: Final = "Reduce the load, or give the members [more CPU](sizing.md)"
@@ -178,7 +180,7 @@ ROWS: Final = (
     ),
     Row(
         "reads that wait in a member",
-        f"{read_queue.WAIT_S_MAX:g} s, {read_queue.QUERIES_MAX} reads and "
+        f"{_NODE.read_wait_s_max:g} s, {read_queue.QUERIES_MAX} reads and "
         f"{_size(read_queue.BYTES_MAX)}. {_SHARE} of the room",
         "hundreds of readers at once",
         "Slower reads",
@@ -187,7 +189,7 @@ ROWS: Final = (
     ),
     Row(
         "watches at a member",
-        f"{pending_pulls.PULLS_MAX:,}. {_SHARE}. A client tries to merge its watches into "
+        f"{_NODE.pulls_max:,}. {_SHARE}. A client tries to merge its watches into "
         f"{broadcast.STREAMS_MAX}. Each {_size(pending_pulls.SLOT_BYTES)} of keys counts as "
         "another",
         "hundreds of programs with many watches each",
@@ -205,7 +207,7 @@ ROWS: Final = (
     ),
     Row(
         "connections to a member",
-        f"{connect.CONNECTIONS_MAX:,}, and {documents.CONNECTIONS_MAX:,} for documents. "
+        f"{_NODE.connections_max:,}, and {_NODE.doc_connections_max:,} for documents. "
         f"1/{connection_limit.RESERVED_PART} is reserved for clients with fewer than "
         f"{connection_limit.FEW_CONNECTIONS}. A site gets at most "
         f"{connection_limit.SITE_CONNECTIONS_MAX}",
@@ -224,8 +226,8 @@ ROWS: Final = (
     Row(
         "unread answers at a member",
         f"{_size(channel.QUEUE_BYTES_MAX)} in the queue of each connection, "
-        f"{_size(connect.CLIENT_UNSENT_BYTES_MAX)} for each client, or "
-        f"{_size(connect.SITE_UNSENT_BYTES_MAX)} for each site",
+        f"{_size(_NODE.client_unsent_bytes_max)} for each client, or "
+        f"{_size(_NODE.site_unsent_bytes_max)} for each site",
         "more than four very large reads at once over a slow link",
         "The client connects again, and repeats its requests",
         "Read less at once",
@@ -233,8 +235,8 @@ ROWS: Final = (
     ),
     Row(
         "unfinished requests at a member",
-        f"{_size(connection_limit.CLIENT_UNREAD_BYTES_MAX)} for each client, or "
-        f"{_size(connection_limit.SITE_UNREAD_BYTES_MAX)} for each site",
+        f"{_size(_NODE.client_unread_bytes_max)} for each client, or "
+        f"{_size(_NODE.site_unread_bytes_max)} for each site",
         "dozens of large writes at once",
         "The client connects again, and repeats its requests",
         "Write less at once",

@@ -12,6 +12,7 @@ from dwcp.client import Client
 from dwcp.wire.operations import CompactionRequest, PutRequest
 from dwcp.wire.watch import LAST, Page, Pull, encode_events
 from dwcp_gateway.proto import rpc_pb2 as pb
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients.pending_pulls import PendingPulls
 from dwcp_replica.store.kv import recent_writes
 from dwcp_replica.store.kv.watch_events import PulledEvents
@@ -97,7 +98,9 @@ async def test_a_waiting_pull_passes_a_compaction_that_cancels_a_new_pull(
     monkeypatch.setattr(recent_writes, "WRITES_MAX", 2)
     driver, pages = Driver(), list[PulledEvents]()
     session, answer = driver.open(), pages.append
-    pulls = PendingPulls(driver.store, lambda _request, seen, _events: seen, pytest.fail)
+    pulls = PendingPulls(
+        driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
+    )
     pull = Pull(1, b"idle", b"", (1, LAST))
     pulls.enter(ALICE.public_key, pull, answer)
     operations = [*[PutRequest(b"other")] * 5, CompactionRequest(6)]

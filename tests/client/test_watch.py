@@ -17,7 +17,6 @@ from dwcp.subscription import EVENTS_WAITING_MAX
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Access, Compare, Grant, PutRequest
 from dwcp.wire.watch import LAST, Page, WatchEvent, decode_events, encode_events
-from dwcp_replica.node.clients import pending_pulls
 from support.client.loopback import Loopback
 from support.client.watching import PATIENCE_S, compacted, shown, take
 from support.replica.wait import until
@@ -225,11 +224,11 @@ async def test_a_progress_notification_has_the_current_revision(client: Client) 
 
 
 async def test_an_event_that_fills_a_page_is_delivered_at_once(
-    client: Client, monkeypatch: pytest.MonkeyPatch
+    client: Client, loopback: Loopback
 ) -> None:
     """The client must wait for the next page, which says that the revision has no more events."""
-    monkeypatch.setattr(pending_pulls, "PAGE_BYTES_MAX", 1)
-    monkeypatch.setattr(pending_pulls, "PROGRESS_S", 3600.0)
+    loopback.limits.page_bytes_max = 1
+    loopback.limits.progress_s = 3600.0
 
     async with client.watch("a") as watch:
         await client.put("a", "x")
@@ -275,10 +274,10 @@ async def test_pulls_of_a_lost_connection_are_forgotten(loopback: Loopback, clie
 
 
 async def test_a_revision_that_spans_several_pages_is_delivered_whole(
-    client: Client, monkeypatch: pytest.MonkeyPatch
+    client: Client, loopback: Loopback
 ) -> None:
     """A revision's events are delivered together, even if each page holds only one event."""
-    monkeypatch.setattr("dwcp_replica.node.clients.pending_pulls.PAGE_EVENTS_MAX", 1)
+    loopback.limits.page_events_max = 1
 
     async with client.watch("k", prefix_end("k"), start_revision=1) as watch:
         steps = [PutRequest(b"k%d" % i, b"v") for i in range(7)]

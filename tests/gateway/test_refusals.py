@@ -19,7 +19,6 @@ from dwcp_gateway.grpc.http2_headers import (
 )
 from dwcp_gateway.json_mapping import ITEMS_MAX
 from dwcp_gateway.metrics import GatewayMetrics
-from dwcp_replica.node.clients import pending_pulls
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import running
 from support.gateway.raw_http2 import raw_client
@@ -66,8 +65,8 @@ async def test_too_many_leases_to_list() -> None:
 
 async def test_a_revision_that_is_too_large_to_watch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_core, "REVISION_BYTES_MAX", 1000)
-    monkeypatch.setattr(pending_pulls, "PAGE_BYTES_MAX", 1000)
     async with running() as gateway, grpc.aio.insecure_channel(gateway.address) as channel:
+        gateway.loopback.limits.page_bytes_max = 1000
         Backends(gateway.backend).count_refusals(gateway.metrics.refusals)
         stream = WatchStream(channel)
         await stream.create(b"k", range_end=b"l")

@@ -20,7 +20,7 @@ import pytest
 from dwcp.wire.envelope import Reply
 from dwcp.wire.records import Protocol, Settings
 from dwcp_replica.api import connect
-from dwcp_replica.node.engine import pace
+from dwcp_replica.limits import NodeLimits
 from dwcp_sim.page import between, rewritten
 from support.replica.counts import Counts
 from support.replica.harness import RawClient, Tasks, decode_answer
@@ -66,12 +66,12 @@ async def _usual_counts(
     directory: Path, protocol: Protocol, patches: pytest.MonkeyPatch, *, quick_disk: bool
 ) -> dict[str, int]:
     """The usual counts of one write."""
-    patches.setattr(pace, "REMEMBERED", 1)
-    patches.setattr(pace, "STALL_S_MAX", 60.0)
-    patches.setattr(pace, "QUICK_S_MAX", 60.0 if quick_disk else 0.0)
+    limits = NodeLimits(
+        syncs_remembered=1, sync_stall_s_max=60.0, quick_sync_s_max=60.0 if quick_disk else 0.0
+    )
     patches.setattr("dwcp_replica.net.links.FIRST_ROUND_S", 60.0)  # few pings
     per_write: list[Counter[str]] = []
-    cluster = Tasks(directory)
+    cluster = Tasks(directory, limits=limits)
     cluster.operator.protocol = protocol
     async with cluster, AsyncExitStack() as stack:
         genesis = cluster.genesis = await cluster.operator.bootstrap(cluster.places, CALM)

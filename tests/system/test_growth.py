@@ -24,8 +24,8 @@ from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
 from dwcp_replica.consensus.replica import Replica
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.net.links import LinkMonitor
-from dwcp_replica.node import process_status
 from dwcp_replica.node.engine.phase_timer import PhaseTimer
 from dwcp_replica.store.store import Store
 from support.gateway.grpc_client import WatchStream
@@ -101,11 +101,9 @@ async def test_a_gateway_forgets_connections_watches_and_paths(
 
 
 @pytest.mark.slow
-async def test_former_members_leave_no_connections_or_metrics(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(process_status, "FORMER_SHOWN_MAX", 1)
-    async with Tasks(tmp_path) as cluster:
+async def test_former_members_leave_no_connections_or_metrics(tmp_path: Path) -> None:
+    limits = NodeLimits(former_shown_max=1)
+    async with Tasks(tmp_path, limits=limits) as cluster:
         raw = await cluster.bootstrap()
         http, places = cluster.http, list(cluster.places)
         async with Client.connect(cluster.genesis, cluster.client) as client:

@@ -47,8 +47,6 @@ from dwcp_runtime.wire.log import Entry
 
 PERMIT_HEADER: Final = "DWCP-Permit"
 OCTETS: Final = "application/octet-stream"
-WITNESS_S_MAX: Final = 10.0
-"""The time for a witness, in addition to the time for its bytes."""
 _LIST_DOCUMENT_S: Final = 0.00001
 """About what the documents' thread takes to list one document."""
 _PERMIT_CHARACTERS_MAX: Final = 1024
@@ -129,7 +127,7 @@ class BackupHandler:
         self._asking_sites.add(site)
         try:
             # A caller that replays a permit and never reads would keep that site out forever.
-            async with asyncio.timeout(WITNESS_S_MAX) as limit:
+            async with asyncio.timeout(self._host.limits.witness_s_max) as limit:
                 await take_turn(request, 0, documents.count() * _LIST_DOCUMENT_S)
                 holdings, witness = await documents.holdings(site)
                 versions = (Holding(one.name, one.versions, None, ()) for one in holdings)

@@ -53,10 +53,6 @@ from dwcp_runtime.waiting import until_next_s
 
 HELLO_TIMEOUT_S: Final = 5.0
 HEARTBEAT_S: Final = 10.0
-CONNECTIONS_MAX: Final = 4096
-SITE_UNSENT_BYTES_MAX: Final = 64 * 1024 * 1024
-CLIENT_UNSENT_BYTES_MAX: Final = 256 * 1024 * 1024
-"""For all connections of an owner together. Without sites, one key often serves all programs."""
 BACKLOG_BYTES: Final = 1024 * 1024
 """While a connection has this much unsent data, its watches get no further pages."""
 _SMALL_PAGE_BYTES: Final = BACKLOG_BYTES // QUEUE_FRAMES_MAX
@@ -109,7 +105,7 @@ class ClientSockets:
 
     def __init__(self, host: Host, metrics: ReplicaMetrics, count_max: int, size_max: int) -> None:
         self._host, self._metrics = host, metrics
-        self._limit, self._size_max = ConnectionLimit(count_max), size_max
+        self._limit, self._size_max = ConnectionLimit(count_max, host.limits), size_max
         self._sockets: set[FrameSocket] = set()
 
     async def close(self) -> None:
@@ -244,7 +240,7 @@ class ConnectHandler:
         """For each gateway's connection: its client key and group, and its URL."""
         self._listed: Any = SortedDict()
         """How many connections have each of these values. A notice must not visit them all."""
-        self.sockets = ClientSockets(host, metrics, CONNECTIONS_MAX, MAX_ENVELOPE_BYTES)
+        self.sockets = ClientSockets(host, metrics, host.limits.connections_max, MAX_ENVELOPE_BYTES)
 
     async def get(self, request: web.Request) -> web.StreamResponse:
         """Serve one connection until it ends."""
@@ -264,7 +260,8 @@ class ConnectHandler:
     ) -> None:
         exempt(request)
         backlog = self._backlogs.setdefault(service.shares.owner(client), {})
-        bytes_max = SITE_UNSENT_BYTES_MAX if service.shares.sites else CLIENT_UNSENT_BYTES_MAX
+        limits, sites = self._host.limits, service.shares.sites
+        bytes_max = limits.site_unsent_bytes_max if sites else limits.client_unsent_bytes_max
         answers = _AnswerWriter(
             socket, partial(self._drop, request, socket, client), backlog, bytes_max
         )

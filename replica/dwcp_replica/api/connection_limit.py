@@ -10,21 +10,19 @@ from typing import Final
 from dwcp.limits import Owner
 from dwcp.net.frame_rules import FrameError
 from dwcp_replica.consensus.log.shares import KeyOwners
+from dwcp_replica.limits import NodeLimits
 from dwcp_runtime.frame_socket import FrameSocket
 
 RESERVED_PART: Final = 8
 FEW_CONNECTIONS: Final = 8
 SITE_CONNECTIONS_MAX: Final = 256
-SITE_UNREAD_BYTES_MAX: Final = 32 * 1024 * 1024
-CLIENT_UNREAD_BYTES_MAX: Final = 256 * 1024 * 1024
-"""For the frames on all connections of an owner that are incomplete, or wait for their turn."""
 
 
 class ConnectionLimit:
     """Counts connections. The last eighth of `count_max` is reserved for clients with few."""
 
-    def __init__(self, count_max: int) -> None:
-        self._count_max = count_max
+    def __init__(self, count_max: int, limits: NodeLimits) -> None:
+        self._count_max, self._limits = count_max, limits
         self._count = 0
         self._held: Counter[Owner] = Counter()
         self._unread_bytes: Counter[Owner] = Counter()
@@ -56,7 +54,8 @@ class ConnectionLimit:
     @contextmanager
     def buffering(self, socket: FrameSocket, client: bytes, shares: KeyOwners) -> Iterator[None]:
         """Count a socket's buffer while the block runs. End it if it exceeds its owner's limit."""
-        bytes_max = SITE_UNREAD_BYTES_MAX if shares.sites else CLIENT_UNREAD_BYTES_MAX
+        limits = self._limits
+        bytes_max = limits.site_unread_bytes_max if shares.sites else limits.client_unread_bytes_max
         owner, counted_bytes = shares.owner(client), 0
 
         def count(held_bytes: int) -> None:

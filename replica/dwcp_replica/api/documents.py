@@ -63,14 +63,11 @@ from dwcp_runtime.frame_socket import FrameSocket
 from dwcp_runtime.http_server import exempt, take_turn, trust
 
 FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288
-CONNECTIONS_MAX: Final = 1024
 OPERATIONS_MAX: Final = 256
 _CHECK_S: Final = 0.0001
 """About what the documents' thread takes to check a signature, which anybody can ask for."""
 TOKEN_MS_MAX: Final = 3_600_000
 KEEP_ALIVE_S: Final = 15.0
-UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
-"""Only refusals can pile up. Other messages wait until the socket has room."""
 BUSY: Final = "too many requests wait for this replica's documents: try later, or another replica"
 QUOTA: Final = (
     "the author's edits exceed spec.documents.clientEditsMib: raise the quota, or wait until "
@@ -106,8 +103,9 @@ class DocumentsHandler:
     def __init__(self, host: Host, metrics: ReplicaMetrics) -> None:
         self._host = host
         self._metrics = metrics
-        self.sockets = ClientSockets(host, metrics, CONNECTIONS_MAX, FRAME_BYTES_MAX)
-        self._streams = ConnectionLimit(CONNECTIONS_MAX)
+        count_max = host.limits.doc_connections_max
+        self.sockets = ClientSockets(host, metrics, count_max, FRAME_BYTES_MAX)
+        self._streams = ConnectionLimit(count_max, host.limits)
 
     def routes(self, app: web.Application) -> None:
         """Register the routes."""
@@ -221,7 +219,8 @@ class DocumentsHandler:
         """Refuse a message: count the reason and send it to the client."""
         self._metrics.refused(reason, client)
         socket.counts_unsent = True  # or each of an owner's connections could hold the maximum
-        if socket.send(encode_gossip(Denied(document, reason, message[:1000]))) > UNSENT_BYTES_MAX:
+        unsent_bytes = socket.send(encode_gossip(Denied(document, reason, message[:1000])))
+        if unsent_bytes > self._host.limits.doc_unsent_bytes_max:
             socket.abort(FrameError("slow-reader"))
         return None
 

@@ -20,6 +20,7 @@ from dwcp.wire.watch import Pull
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.consensus.log.shares import KeyOwners
 from dwcp_replica.consensus.outline import Outline
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.store.backup.documents import Holding
 from dwcp_replica.store.records import View
 from dwcp_runtime.wire.backup import ResultMarks, Witness
@@ -180,6 +181,8 @@ class DocumentService(Protocol):
 
 class Host(Protocol):
     """The replica process in any phase."""
+
+    limits: NodeLimits
 
     def readiness(self) -> str | None:
         """Why this replica does not vote; None when it does."""

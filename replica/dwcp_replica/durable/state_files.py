@@ -135,7 +135,9 @@ class StateDirectory:
         records.guard = self
 
     @classmethod
-    def open(cls, path: Path, map_bytes: int = MAP_BYTES) -> StateDirectory:
+    def open(
+        cls, path: Path, map_bytes: int = MAP_BYTES, check_s: float = CHECK_AT_START_S
+    ) -> StateDirectory:
         """Open the state as of its last sync. An unreadable file is replaced by an empty one.
 
         Raises DiskFailure, and DiskFull if there is no room for an empty state.
@@ -151,7 +153,7 @@ class StateDirectory:
             raise DiskFailure(f"cannot open the state in {path}: {error}") from error
         try:
             directory.sync()
-            directory._check_at_start()
+            directory._check_at_start(check_s)
         except DiskFull:
             directory.records.close()
             raise
@@ -159,11 +161,11 @@ class StateDirectory:
 
     # --- damage ----------------------------------------------------------------------------------
 
-    def _check_at_start(self) -> None:
+    def _check_at_start(self, check_s: float) -> None:
         """If records are damaged, mark the state as incomplete, so that they are fetched."""
         marker, scrubber = self.path / _DAMAGED, self._scrubber
         try:
-            scrubber.check(math.inf if marker.exists() else CHECK_AT_START_S)
+            scrubber.check(math.inf if marker.exists() else check_s)
             if scrubber.damaged:  # LMDB could not replace a record that is out of order
                 self.records.check_order()
             elif marker.exists() and self.records.target is not None:

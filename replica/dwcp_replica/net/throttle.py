@@ -40,8 +40,8 @@ def peer_allowance() -> Allowance[int]:
 class Throttle:
     """Decides when each member may be read again. It reads no clock."""
 
-    def __init__(self) -> None:
-        self._allowance = peer_allowance()
+    def __init__(self, allowance: Allowance[int] | None = None) -> None:
+        self._allowance = peer_allowance() if allowance is None else allowance
         self._earned_ms = 0.0
         """Entries pay all members at once, by putting the allowance's clock forward."""
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from dwcp_replica.limits import NodeLimits
 from dwcp_runtime.addresses import split_address
 from dwcp_runtime.certificates import TlsFiles
 
@@ -64,3 +65,4 @@ class NodeConfig:
     restore_tls: Path | None = None
     site_key: bytes | None = None
     metrics_listen: Address | None = None
+    limits: NodeLimits = field(default_factory=NodeLimits)

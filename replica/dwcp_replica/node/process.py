@@ -49,7 +49,6 @@ from dwcp_replica.node.config import (
     NodeConfig,
 )
 from dwcp_replica.node.documents.document_thread import DocumentThread
-from dwcp_replica.node.engine.runner import DISK_FULL_RETRY_S
 from dwcp_replica.node.genesis import MemberGenesis
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.node.running_replica import RunningReplica
@@ -79,7 +78,7 @@ class ReplicaProcess:
     """One replica process (api.host.Host)."""
 
     def __init__(self, config: NodeConfig) -> None:
-        self.config = config
+        self.config, self.limits = config, config.limits
         self.metrics = ReplicaMetrics()
         self.started_at = datetime.now(UTC)
         self.running: RunningReplica | None = None
@@ -247,7 +246,7 @@ class ReplicaProcess:
                     _log.error("disk-full", extra={"detail": str(error)})
                 self._why_not_started = "the disk is full"
                 self.metrics.disk_full.set(1)
-                await asyncio.sleep(DISK_FULL_RETRY_S)
+                await asyncio.sleep(self.limits.disk_full_retry_s)
             else:
                 self._why_not_started = None
                 return running
@@ -262,14 +261,7 @@ class ReplicaProcess:
             self.metrics.wal_damage.labels(recovered.damage.kind).inc()
             level = logging.WARNING if recovered.damage.harmless else logging.CRITICAL
             _log.log(level, "log-damaged", extra={"detail": str(recovered.damage)})
-        running = RunningReplica(
-            directory,
-            genesis,
-            recovered,
-            self.metrics,
-            self.config.log_bytes,
-            self.config.log_retention_bytes,
-        )
+        running = RunningReplica(directory, genesis, recovered, self.metrics, self.config)
         if self._spans is not None:
             running.trace(self._spans)
         if self._genesis is not None and (invitation := self._genesis.invitation) is not None:

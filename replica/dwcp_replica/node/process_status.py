@@ -34,8 +34,6 @@ VERSION: Final = version("dwcp")
 MODE_OF: Final = {"pbft": "Internet", "raft": "Datacenter"}
 ROLES: Final = {"pbft": ("backup", "primary"), "raft": ("follower", "leader")}
 """The role names of a follower and of a leader."""
-FORMER_SHOWN_MAX: Final = 8
-"""A status lists this many of the former members."""
 
 
 def _disk_free_bytes(directory: Path) -> int | None:
@@ -265,7 +263,7 @@ def _peers(running: RunningReplica) -> tuple[PeerView, ...]:
     peers = []
     others = [number for number in roster.others() if not roster.is_alias(number)]
     former = list(filter(roster.is_former, others))
-    for number in sorted({*others} - {*former[:-FORMER_SHOWN_MAX]}):
+    for number in sorted({*others} - {*former[: -running.engine.limits.former_shown_max]}):
         member = roster.members[number]
         position = running.record.member_with(member.identity)
         statuses = status.outsiders if position is None else status.peers

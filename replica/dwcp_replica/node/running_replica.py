@@ -50,7 +50,7 @@ from dwcp_replica.durable.archive import Archive
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.proofs import ProofArchive
 from dwcp_replica.node.clients.admission import Admission
-from dwcp_replica.node.config import Address
+from dwcp_replica.node.config import Address, NodeConfig
 from dwcp_replica.node.documents.document_thread import DocumentThread
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_replica.node.engine.intake import Intake
@@ -104,8 +104,7 @@ class RunningReplica:
         genesis: EpochRecord,
         recovered: Recovered,
         metrics: ReplicaMetrics,
-        log_bytes: int | None = None,
-        log_retention_bytes: int = 0,
+        config: NodeConfig,
     ) -> None:
         status = recovered.core.status()
         self._keys = recovered.keys
@@ -128,9 +127,7 @@ class RunningReplica:
         self._gate = SignatureGate(recovered.verifier, self._threads)
         self._state, self._checkpoints = recovered.state, recovered.checkpoints
         archive = Archive(directory.archive_path)
-        self.compactor = LogCompactor(
-            recovered.wal, recovered.state, archive, log_bytes, log_retention_bytes
-        )
+        self.compactor = LogCompactor(recovered.wal, recovered.state, archive, config)
         self.engine = Engine(
             recovered.core, store, self._checkpoints, self._journal, self.compactor, self, metrics
         )
@@ -194,6 +191,7 @@ class RunningReplica:
             me=self.me,
             signer=signer,
             metrics=self._metrics,
+            limits=self.engine.limits,
             key_of=lambda peer: self.mesh.roster.members[peer].identity,
         )
         member.gossip.exchanges.may_read = lambda link: not self.mesh.roster.is_former(link)

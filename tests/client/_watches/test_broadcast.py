@@ -22,7 +22,6 @@ from dwcp.subscription import EVENTS_WAITING_MAX
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Access, Grant, KeyValue, PutRequest
 from dwcp.wire.watch import Page, WatchEvent
-from dwcp_replica.node.clients import pending_pulls
 from support.client.loopback import Loopback
 from support.client.watching import Watching, shown, take
 from support.replica.wait import until
@@ -49,9 +48,9 @@ def streams(client: Client) -> int:
 
 
 async def test_an_event_is_signed_once_by_each_member_however_many_watch(
-    loopback: Loopback, client: Client, monkeypatch: pytest.MonkeyPatch
+    loopback: Loopback, client: Client
 ) -> None:
-    monkeypatch.setattr(pending_pulls, "PROGRESS_S", 3600.0)  # progress reports are pages too
+    loopback.limits.progress_s = 3600.0  # progress reports are pages too
 
     async with AsyncExitStack() as stack:
         watches = [
@@ -217,10 +216,8 @@ def test_the_subscriber_index_agrees_with_a_linear_search(
     assert not index._by_prefix
 
 
-async def test_each_progress_request_is_answered(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(pending_pulls, "PROGRESS_S", 3600.0)
+async def test_each_progress_request_is_answered(client: Client, loopback: Loopback) -> None:
+    loopback.limits.progress_s = 3600.0
     async with client.watch("k", progress=True) as watch:
         for _ in range(5):  # each comes right after the answer to the one before
             watch.request_progress()
@@ -264,9 +261,9 @@ def test_an_event_does_not_replace_a_requested_progress_notification() -> None:
 
 
 @pytest.fixture
-def small_revisions(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_revisions(monkeypatch: pytest.MonkeyPatch, loopback: Loopback) -> None:
     monkeypatch.setattr(watch_core, "REVISION_BYTES_MAX", 3000)
-    monkeypatch.setattr(pending_pulls, "PAGE_BYTES_MAX", 1000)
+    loopback.limits.page_bytes_max = 1000
 
 
 @pytest.mark.usefixtures("small_revisions")

@@ -14,7 +14,7 @@ from dwcp.documents.strategies import choose
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp.wire.documents.strategies import Ranked, StrategyRule
 from dwcp.wire.records import EpochRecord
-from dwcp_replica.node.documents import frontier_voter
+from dwcp_replica.limits import NodeLimits
 from support.client.documents import Cluster, shows, typed
 from support.client.members import Members
 from support.crdt.sites import SITES, edits, key, unchecked, with_sites
@@ -64,11 +64,9 @@ async def found(tasks: Tasks) -> EpochRecord:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(90)
-async def test_edits_receipts_and_compaction_go_on_after_a_flood(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(frontier_voter, "CHECK_EVERY_S", 0.2)
-    async with Tasks(tmp_path) as tasks:
+async def test_edits_receipts_and_compaction_go_on_after_a_flood(tmp_path: Path) -> None:
+    limits = NodeLimits(frontier_check_s=0.2)
+    async with Tasks(tmp_path, limits=limits) as tasks:
         here = Cluster(tasks, await found(tasks), [key(site) for site in SITES])
         await until(tasks.is_meshed, what="all connections")
         threads = [here.documents()[number] for number in range(3)]

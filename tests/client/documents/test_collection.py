@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,19 +17,14 @@ from dwcp.driver import driver_of
 from dwcp.wire.documents.frontiers import Frontier, FrontierGetRequest, FrontierResponse
 from dwcp.wire.documents.strategies import DocumentSettings
 from dwcp_replica.documents import compaction
-from dwcp_replica.node.documents import frontier_voter
+from dwcp_replica.limits import NodeLimits
 from support.client.documents import Cluster, cluster, shows, typed
 from support.replica.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
 
+frequent_checks = partial(NodeLimits, frontier_check_s=0.1)
 EDITS = 30
-
-
-@pytest.fixture(autouse=True)
-def frequent_checks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Set before the members start, because they begin by waiting for one interval."""
-    monkeypatch.setattr(frontier_voter, "CHECK_EVERY_S", 0.1)
 
 
 async def frontier_of(client: Client, document: str) -> Frontier | None:
@@ -52,7 +48,7 @@ async def collected(here: Cluster, members: tuple[int, ...] = (0, 1, 2, 3)) -> N
 async def test_members_agree_on_a_frontier_and_new_clients_download_the_image(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with cluster(tmp_path) as here:
+    async with cluster(tmp_path, limits=frequent_checks()) as here:
         async with here.client(0) as ann:
             mine = ann.doc("notes")
             for number in range(EDITS):
@@ -100,7 +96,7 @@ async def test_a_client_is_not_synced_after_a_failed_download_of_the_image(
     async def fail(*arguments: object) -> None:
         failures.append(arguments)
 
-    async with cluster(tmp_path) as here, here.client(0) as ann:
+    async with cluster(tmp_path, limits=frequent_checks()) as here, here.client(0) as ann:
         mine = ann.doc("notes")
         typed(mine, "text")
         await mine.safe()
@@ -119,7 +115,10 @@ async def test_offline_edits_below_the_frontier_merge_once(tmp_path: Path) -> No
     """Bob edits an old version offline, and reconnects after that version was deleted."""
     (tmp_path / "replicas").mkdir()
     folder = tmp_path / "bob"
-    async with cluster(tmp_path / "replicas") as here, here.client(0) as ann:
+    async with (
+        cluster(tmp_path / "replicas", limits=frequent_checks()) as here,
+        here.client(0) as ann,
+    ):
         mine = ann.doc("notes")
         typed(mine, "shared ")
         await mine.safe()
@@ -150,7 +149,7 @@ async def test_offline_edits_below_the_frontier_merge_once(tmp_path: Path) -> No
 @pytest.mark.slow
 async def test_a_vote_for_a_false_frontier_does_not_block_the_true_one(tmp_path: Path) -> None:
     """Before anyone else votes, the liar votes for a different image and for unknown heads."""
-    async with cluster(tmp_path) as here, here.client(0) as ann:
+    async with cluster(tmp_path, limits=frequent_checks()) as here, here.client(0) as ann:
         mine = ann.doc("notes")
         for number in range(EDITS):
             typed(mine, f"{number} ")
@@ -180,7 +179,10 @@ async def test_a_confirmed_edit_survives_compactions_that_its_members_missed(
     tmp_path: Path,
 ) -> None:
     """Members 2 and 3 confirm Bob's edit. Member 2 then loses it and votes. Bob never returns."""
-    async with cluster(tmp_path) as here, here.client(0, None, 0, 1) as ann:
+    async with (
+        cluster(tmp_path, limits=frequent_checks()) as here,
+        here.client(0, None, 0, 1) as ann,
+    ):
         mine = ann.doc("notes")
         typed(mine, "shared ")
         await mine.safe()
@@ -211,7 +213,10 @@ async def test_with_default_settings_endless_editing_takes_no_more_memory_or_dis
     """Two authors edit at the same time. One has a folder, and the other restarts without one."""
     monkeypatch.setattr(compaction, "WORTH_BYTES", 150_000)
     (tmp_path / "replicas").mkdir()
-    async with cluster(tmp_path / "replicas") as here, here.client(0, tmp_path / "ann") as ann:
+    async with (
+        cluster(tmp_path / "replicas", limits=frequent_checks()) as here,
+        here.client(0, tmp_path / "ann") as ann,
+    ):
         mine, member = ann.doc("notes"), here.documents()[0].member
         sizes = []
         for _ in range(8):
@@ -239,7 +244,11 @@ async def test_with_default_settings_endless_editing_takes_no_more_memory_or_dis
 
 @pytest.mark.slow
 async def test_a_full_share_refuses_edits_until_content_is_removed(tmp_path: Path) -> None:
-    async with cluster(tmp_path) as here, here.client(0) as ann, here.client(1) as bob:
+    async with (
+        cluster(tmp_path, limits=frequent_checks()) as here,
+        here.client(0) as ann,
+        here.client(1) as bob,
+    ):
         mine, other = ann.doc("notes"), bob.doc("notes")
         with mine.edit() as edit:
             edit.set("large", "x" * 100_000)
@@ -278,7 +287,10 @@ async def test_sessions_are_forgotten_only_after_their_confirmed_edits_have_arri
     monkeypatch.setattr(coverage, "SESSIONS_MAX", 2)
     for name, value in (("IDLE_WORTH_BYTES", 1), ("IDLE_S", 0), ("IDLE_S_PER_MIB", 0)):
         monkeypatch.setattr(compaction, name, value)
-    async with cluster(tmp_path) as here, here.client(0, None, 0, 1) as idle:
+    async with (
+        cluster(tmp_path, limits=frequent_checks()) as here,
+        here.client(0, None, 0, 1) as idle,
+    ):
         typed(mine := idle.doc("notes"), "before")
         await mine.safe()
         await collected_once(here)

@@ -14,7 +14,7 @@ from dwcp.driver import driver_of
 from dwcp.wire.documents.operations import Increment
 from dwcp.wire.operations import DocumentRequest, DocumentResponse
 from dwcp.wire.records import Protocol
-from dwcp_replica.node.documents import document_thread
+from dwcp_replica.limits import NodeLimits
 from support.client.documents import cluster, shows, typed
 from support.replica.wait import until
 
@@ -57,11 +57,11 @@ def trap(monkeypatch: pytest.MonkeyPatch) -> Iterator[Trap]:
 @pytest.mark.parametrize("protocol", ["pbft", "raft"], ids=["gossip", "log"])
 @pytest.mark.slow
 async def test_writes_continue_while_every_member_hangs_in_a_merge(
-    tmp_path: Path, trap: Trap, protocol: Protocol, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, trap: Trap, protocol: Protocol
 ) -> None:
-    monkeypatch.setattr(document_thread, "SHARE_BYTES", 100_000)
+    limits = NodeLimits(doc_queue_bytes=100_000)
 
-    async with cluster(tmp_path, protocol) as here, here.client(0) as ann:
+    async with cluster(tmp_path, protocol, limits=limits) as here, here.client(0) as ann:
         mine = ann.doc("notes")
         await mine.synced()
         with mine.edit() as edit:

@@ -18,7 +18,6 @@ from dwcp.driver import driver_of
 from dwcp.wire.codes import Code
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import keys, watches
-from dwcp_replica.node.clients import pending_pulls
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import Running, running
 from support.replica.wait import until
@@ -76,9 +75,9 @@ async def test_watches_on_one_stream_deliver_their_events_in_order(
 
 @pytest.mark.slow
 async def test_a_progress_request_reports_the_revision_of_all_watches(
-    monkeypatch: pytest.MonkeyPatch, stream: WatchStream, gateway: Running
+    stream: WatchStream, gateway: Running
 ) -> None:
-    monkeypatch.setattr(pending_pulls, "PROGRESS_S", 3600.0)  # members report only when asked
+    gateway.loopback.limits.progress_s = 3600.0  # members report only when asked
     await stream.create(b"quiet/", range_end=b"quiet0")
     await stream.create(b"busy")
     for _ in range(3):

@@ -240,9 +240,8 @@ async def test_a_cluster_restored_from_a_backup_has_its_keys_and_accepts_writes(
 
 @pytest.mark.slow
 async def test_only_the_backup_that_the_genesis_names_is_restored(
-    backups: Backups, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    backups: Backups, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr("dwcp_replica.node.restore_backup.AGAIN_S", 0.3)
     source = tmp_path / "young.dwcpbackup"
     source.write_bytes(backups[0])
     origin = imported(backups[1]).origin

@@ -18,9 +18,8 @@ from dwcp.wire.hello import RefusalNote, ServerHello, client_hello
 from dwcp.wire.operations import Failure, RangeRequest
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.backends import Backends
-from dwcp_replica.api import connect, connection_limit
 from dwcp_replica.api.envelopes import decode_frame
-from dwcp_replica.node.clients import pending_pulls
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.store import failures, sessions
 from dwcp_runtime import refusals
 from dwcp_runtime.frame_socket import dial
@@ -43,9 +42,9 @@ async def counted(cluster: Tasks, limit: str) -> None:
 async def test_a_client_beyond_the_limit_of_connections_is_told_and_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connect, "CONNECTIONS_MAX", 1)
+    limits = NodeLimits(connections_max=1)
     monkeypatch.setattr(refusals, "LASTING_S", 7)
-    async with Tasks(tmp_path) as cluster:
+    async with Tasks(tmp_path, limits=limits) as cluster:
         await cluster.bootstrap()
         http, place = cluster.http, cluster.places[0]
 
@@ -78,7 +77,7 @@ async def test_a_watch_beyond_the_limit_ends_with_an_error(
 
         await client.put("k", "v")
         with monkeypatch.context() as patch:
-            patch.setattr(pending_pulls, "PULLS_MAX", 0)
+            patch.setattr(shared_cluster.limits, "pulls_max", 0)
             with pytest.raises(errors.Refused, match="too many watches") as refused:
                 await first_key()
         assert refused.value.code == Code.RESOURCE_EXHAUSTED
@@ -91,7 +90,7 @@ async def test_a_watch_beyond_the_limit_ends_with_an_error(
 async def test_a_mirror_beyond_the_limit_of_watches_polls(
     shared_cluster: Tasks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pending_pulls, "PULLS_MAX", 0)
+    monkeypatch.setattr(shared_cluster.limits, "pulls_max", 0)
     async with client_of(shared_cluster) as client, client.mirror("m/", max_age_ms=900) as mirror:
         snapshots = mirror.snapshots()
         for value in (b"1", b"2"):
@@ -175,11 +174,9 @@ def test_a_failure_names_its_limit(failure: Failure, limit: str | None) -> None:
 
 
 @pytest.mark.slow
-async def test_connections_of_a_client_that_do_not_read_share_one_limit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(connect, "CLIENT_UNSENT_BYTES_MAX", 1_200_000)
-    async with Tasks(tmp_path) as cluster, AsyncExitStack() as held:
+async def test_connections_of_a_client_that_do_not_read_share_one_limit(tmp_path: Path) -> None:
+    limits = NodeLimits(client_unsent_bytes_max=1_200_000)
+    async with Tasks(tmp_path, limits=limits) as cluster, AsyncExitStack() as held:
         raw, http, place = await cluster.bootstrap(), cluster.http, cluster.places[0]
         raw.agreed(await http.post_all(cluster.places, raw.put(b"k", bytes(500_000))))
         for _ in range(4):
@@ -197,7 +194,7 @@ async def test_connections_of_a_client_that_do_not_read_share_one_limit(
 async def test_unfinished_requests_of_a_client_share_one_limit(
     shared_cluster: Tasks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_limit, "CLIENT_UNREAD_BYTES_MAX", 250_000)
+    monkeypatch.setattr(shared_cluster.limits, "client_unread_bytes_max", 250_000)
     cluster, frame = shared_cluster, Frame(Opcode.BINARY, bytes(100_000)).serialize(mask=True)
     url = f"{cluster.places[0].url}/dwcp/v1/connect"
     certificate = cluster.genesis.record.members[0].certificate

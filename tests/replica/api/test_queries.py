@@ -16,7 +16,6 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import BusyReply, Rejected, Reply, decode_results
 from dwcp.wire.operations import AlarmRequest, Failure, PutRequest, RangeRequest, RangeResponse
 from dwcp.wire.query import MAX_QUERY_BYTES, QueryBody, QueryReply
-from dwcp_replica.node.clients import read_queue
 from dwcp_runtime.wire.log import Entry
 from support.replica.harness import PATIENT, RawClient, Tasks, refusal_metric
 from support.replica.wait import until
@@ -176,9 +175,9 @@ async def test_a_member_does_not_hide_a_write_that_it_has_voted_to_commit(
         await until(lambda: member.engine.status.prepared >= written.index, what="its vote")
         old = await cluster.http.post(place, client.query(RangeRequest(b"k", serializable=True)))
         assert old.revision < written.revision
-        monkeypatch.setattr(read_queue, "WAIT_S_MAX", 0.05)
+        cluster.limits.read_wait_s_max = 0.05
         assert isinstance(await cluster.http.post(place, client.query(READ)), BusyReply)
-        monkeypatch.setattr(read_queue, "WAIT_S_MAX", 60)
+        cluster.limits.read_wait_s_max = 60
         reading = asyncio.create_task(cluster.http.post(place, client.query(READ)))
         await until(lambda: member.admission.reads._early, what="the read waits")
         resume.set()

@@ -32,7 +32,8 @@ from dwcp_operator.backups.attempt import Attempt, BackupPolicy
 from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.download import Downloader, NotTakenError, make_permit
 from dwcp_operator.backups.storage import DirectoryStorage
-from dwcp_replica.api import backup, connect, connection_limit
+from dwcp_replica.api import backup
+from dwcp_replica.limits import NodeLimits
 from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.wire.backup import Permit
 from support.backups.ledger import audited
@@ -154,7 +155,7 @@ async def test_an_unfinished_list_is_charged_and_frees_the_sites_place(
             address = replica._api._port.listener.strangers.addresses["127.0.0.1"]
             with monkeypatch.context() as patch:
                 # No timer is involved: asyncio cancels the handler when it first waits.
-                patch.setattr(backup, "WITNESS_S_MAX", 0)
+                patch.setattr(cluster.limits, "witness_s_max", 0)
                 patch.setattr(backup, "_LIST_DOCUMENT_S", 1000)
                 assert not await ask()
         assert address.used_s >= 2 * 1000
@@ -191,11 +192,9 @@ async def test_a_backup_waits_for_no_other_site_once_it_has_the_documents(tmp_pa
 
 
 @pytest.mark.slow
-async def test_connections_of_a_site_that_do_not_read_share_one_limit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(connect, "SITE_UNSENT_BYTES_MAX", 2**20)
-    async with named(Tasks(tmp_path)) as cluster:
+async def test_connections_of_a_site_that_do_not_read_share_one_limit(tmp_path: Path) -> None:
+    limits = NodeLimits(site_unsent_bytes_max=2**20)
+    async with named(Tasks(tmp_path, limits=limits)) as cluster:
         raw, http, place = await grow(cluster), cluster.http, cluster.places[0]
         genesis, records = raw.records.genesis, tuple(raw.records.certified)
         async with Client.connect(genesis, raw.signer, records=records) as client:
@@ -213,12 +212,10 @@ async def test_connections_of_a_site_that_do_not_read_share_one_limit(
 
 
 @pytest.mark.slow
-async def test_unfinished_requests_of_a_site_share_one_limit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(connection_limit, "SITE_UNREAD_BYTES_MAX", 2_500_000)
+async def test_unfinished_requests_of_a_site_share_one_limit(tmp_path: Path) -> None:
+    limits = NodeLimits(site_unread_bytes_max=2_500_000)
     frame = Frame(Opcode.BINARY, bytes(1_000_000)).serialize(mask=True)
-    async with named(Tasks(tmp_path)) as cluster, AsyncExitStack() as held:
+    async with named(Tasks(tmp_path, limits=limits)) as cluster, AsyncExitStack() as held:
         raw, http, place = await grow(cluster), cluster.http, cluster.places[0]
         genesis = raw.records.genesis.hash()
 

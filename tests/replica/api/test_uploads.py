@@ -18,7 +18,7 @@ from dwcp.net.http import Connector
 from dwcp.net.tls import client_context
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.hello import ServerHello, client_hello
-from dwcp_replica.api import connect, connection_limit, documents
+from dwcp_replica.limits import NodeLimits
 from dwcp_runtime import listener
 from support.replica.harness import Tasks
 from support.replica.wait import until
@@ -52,12 +52,11 @@ async def test_unfinished_uploads_are_bounded_and_keep_nobody_out(
 
 
 async def test_unauthenticated_connections_do_not_count_towards_the_connection_limit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path,
 ) -> None:
-    monkeypatch.setattr(connect, "CONNECTIONS_MAX", 2)
-    monkeypatch.setattr(documents, "CONNECTIONS_MAX", 2)
+    limits = NodeLimits(connections_max=2, doc_connections_max=2)
     async with (
-        Tasks(tmp_path) as cluster,
+        Tasks(tmp_path, limits=limits) as cluster,
         aiohttp.ClientSession(connector=Connector(ssl=False)) as http,
     ):
         await cluster.bootstrap()
@@ -69,13 +68,10 @@ async def test_unauthenticated_connections_do_not_count_towards_the_connection_l
                 await socket.close()
 
 
-async def test_one_client_cannot_take_all_connections(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(connect, "CONNECTIONS_MAX", 16)
-    monkeypatch.setattr(documents, "CONNECTIONS_MAX", 16)
+async def test_one_client_cannot_take_all_connections(tmp_path: Path) -> None:
+    limits = NodeLimits(connections_max=16, doc_connections_max=16)
     async with (
-        Tasks(tmp_path) as cluster,
+        Tasks(tmp_path, limits=limits) as cluster,
         aiohttp.ClientSession(connector=Connector(ssl=False)) as http,
     ):
         greedy, other = cluster.operator.clients = [cluster.client, Ed25519Signer.generate()]
@@ -122,13 +118,14 @@ async def test_only_its_bytes_give_an_upload_more_time(
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", ["slow-reader", "too-much-memory"])
 async def test_unread_refusals_about_documents_end_the_connection(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: str
+    tmp_path: Path, limit: str
 ) -> None:
+    limits = NodeLimits()
     if limit == "slow-reader":
-        monkeypatch.setattr(documents, "UNSENT_BYTES_MAX", 100_000)
+        limits.doc_unsent_bytes_max = 100_000
     else:
-        monkeypatch.setattr(connection_limit, "CLIENT_UNREAD_BYTES_MAX", 4_000_000)
-    async with Tasks(tmp_path) as cluster:
+        limits.client_unread_bytes_max = 4_000_000
+    async with Tasks(tmp_path, limits=limits) as cluster:
         await cluster.bootstrap()
         http, place, genesis = cluster.http, cluster.places[0], cluster.genesis.record.hash()
         async with http.session.ws_connect(f"{place.url}/dwcp/v1/docs/connect") as ws:

@@ -16,6 +16,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.gossip import CLIENTS
 from dwcp_replica.documents.site_quotas import SiteQuotas
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_runtime.wire.gossip import decode_frame
 from support.client.members import Members
@@ -32,6 +33,7 @@ OHIO, PERTH = 1, 3
 def members(tmp_path: Path) -> Iterator[list[MemberDocuments]]:
     honest = [
         MemberDocuments(
+            limits=NodeLimits(),
             path=tmp_path / f"{me}.db",
             records=[GENESIS],
             me=me,

@@ -134,11 +134,8 @@ def test_a_state_that_the_process_cannot_map_is_not_taken_for_damaged(tmp_path: 
     again.close()
 
 
-def test_too_many_readers_are_not_taken_for_damage(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(state_files, "CHECK_AT_START_S", 0.0)
-    directory = StateDirectory.open(tmp_path / "state")
+def test_too_many_readers_are_not_taken_for_damage(tmp_path: Path) -> None:
+    directory = StateDirectory.open(tmp_path / "state", check_s=0.0)
     with suppress(lmdb.ReadersFullError):
         while True:
             directory.records.view()
@@ -148,7 +145,7 @@ def test_too_many_readers_are_not_taken_for_damage(
 
 @pytest.mark.parametrize("is_running", [False, True])
 def test_a_changed_value_marks_the_state_as_incomplete_until_it_is_fetched(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_running: bool
+    tmp_path: Path, is_running: bool
 ) -> None:
     directory = StateDirectory.open(tmp_path / "state")
     directory.records.set(b"account", b"balance=1")
@@ -157,12 +154,13 @@ def test_a_changed_value_marks_the_state_as_incomplete_until_it_is_fetched(
     data = data_file(directory)
     data.write_bytes(data.read_bytes().replace(b"balance=1", b"balance=9"))
     if is_running:
-        monkeypatch.setattr(state_files, "CHECK_AT_START_S", 0.0)
-        directory = StateDirectory.open(directory.path)
+        directory = StateDirectory.open(directory.path, check_s=0.0)
         with pytest.raises(DiskFailure, match="a restart repairs it"):
             directory.check(60.0)
         directory.close()
-    records = (again := StateDirectory.open(directory.path)).records
+    records = (
+        again := StateDirectory.open(directory.path, check_s=0 if is_running else 60)
+    ).records
     assert records.target is not None
     assert records.digest() != digest, "a transfer finds the difference"
     assert records.get(b"k000499") == b"v499"
@@ -171,7 +169,9 @@ def test_a_changed_value_marks_the_state_as_incomplete_until_it_is_fetched(
     again.close()
 
 
-def damaged(path: Path, old: bytes, new: bytes) -> tuple[StateDirectory, bytes]:
+def damaged(
+    path: Path, old: bytes, new: bytes, check_s: float = state_files.CHECK_AT_START_S
+) -> tuple[StateDirectory, bytes]:
     """Open a state of several ranges after its file has changed. Also returns its true digest."""
     directory = StateDirectory.open(path)
     records = directory.records
@@ -182,7 +182,7 @@ def damaged(path: Path, old: bytes, new: bytes) -> tuple[StateDirectory, bytes]:
     killed(directory)
     assert old in data.read_bytes()
     data.write_bytes(data.read_bytes().replace(old, new))
-    return StateDirectory.open(path), digest
+    return StateDirectory.open(path, check_s=check_s), digest
 
 
 @pytest.mark.parametrize(
@@ -195,29 +195,22 @@ def damaged(path: Path, old: bytes, new: bytes) -> tuple[StateDirectory, bytes]:
     ids=["removed", "its range is split", "its listing is changed"],
 )
 def test_damage_that_a_checkpoint_meets_does_not_reach_the_digest(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    old: bytes,
-    change: Callable[[LmdbRecords], None],
+    tmp_path: Path, old: bytes, change: Callable[[LmdbRecords], None]
 ) -> None:
-    monkeypatch.setattr(state_files, "CHECK_AT_START_S", 0.0)
-    directory, digest = damaged(tmp_path / "state", old, bytes(len(old)))
+    directory, digest = damaged(tmp_path / "state", old, bytes(len(old)), check_s=0.0)
     change(directory.records)
     with pytest.raises(DiskFailure, match="a restart repairs it"):
         directory.records.seal(2)
-    again = StateDirectory.open(killed(directory))
+    again = StateDirectory.open(killed(directory), check_s=0)
     assert again.records.target is not None
     again.records.set(b"k000700", b"value 000700")
     assert again.records.digest() == digest
     again.close()
 
 
-def test_a_state_with_a_key_out_of_order_is_replaced(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(state_files, "CHECK_AT_START_S", 60.0)
+def test_a_state_with_a_key_out_of_order_is_replaced(tmp_path: Path) -> None:
     with pytest.raises(DiskFailure, match="out of order"):
-        damaged(tmp_path / "state", b"k000700value", b"z000700value")
+        damaged(tmp_path / "state", b"k000700value", b"z000700value", check_s=60.0)
     again = StateDirectory.open(tmp_path / "state")
     assert list(again.records.scan(b"")) == []
     again.close()

@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.limits import Allowance
 from dwcp.limits.channel import PART, PART_BYTES
 from dwcp.net.http import open_session
 from dwcp.net.tls import client_context
@@ -25,6 +26,7 @@ from dwcp_replica.net.hello import (
     Hello,
     check,
 )
+from dwcp_replica.net.throttle import PAUSE_MS_MAX, Throttle
 from dwcp_runtime.wire.links import Ping
 from dwcp_runtime.wire.peer import Bodies, Status, encode_message
 from support.net.cluster import Dialing, Listener, Pair, make_keys
@@ -194,12 +196,11 @@ def test_unknown_fields_in_the_handshake_are_ignored(pair: Pair) -> None:
 @pytest.mark.parametrize("frame", [b"\xc1", msgspec.msgpack.encode(Ping(bytes(16)))], ids=len)
 @pytest.mark.slow
 async def test_a_flood_that_never_reaches_the_engine_is_read_slowly(
-    pair: Pair, frame: bytes, monkeypatch: pytest.MonkeyPatch
+    pair: Pair, frame: bytes
 ) -> None:
-    # The sender shares the event loop, and the machine may be busy.
-    monkeypatch.setattr("dwcp_replica.net.throttle.SHARE", 0.001)
-    monkeypatch.setattr("dwcp_replica.net.throttle.BURST_S", 0.01)
     async with pair.listener() as listener, Dialing(pair.client) as dialer:
+        # The sender shares the event loop, and the machine may be busy.
+        listener.server.throttle = Throttle(Allowance(0.001, 0.01, wait_ms_max=PAUSE_MS_MAX))
 
         def flood() -> int:
             for _ in range(2000):

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
+from dwcp.limits import Allowance
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.effects import FromPeer, Input, MessageRefused, Ready, Submit
 from dwcp_replica.net import throttle
@@ -47,11 +48,12 @@ class Metered(Conversation):
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 @pytest.mark.parametrize("value_bytes", [1, 10_000])
 def test_an_infinitely_fast_machine_pauses_no_honest_member(
-    protocol: Protocol, value_bytes: int, monkeypatch: pytest.MonkeyPatch
+    protocol: Protocol, value_bytes: int
 ) -> None:
     """All backups forward what the leader already has, and one always votes too late."""
-    monkeypatch.setattr(throttle, "BURST_S", (2 * value_bytes + 5000) * throttle.BYTE_S)
+    burst_s = (2 * value_bytes + 5000) * throttle.BYTE_S
     talk = Metered(protocol)
+    talk.throttles = [Throttle(Allowance(SHARE, burst_s)) for _ in range(talk.n)]
     for _ in range(50):
         envelope = talk.envelope("k", "v" * value_bytes)
         for member in range(4):

@@ -14,10 +14,11 @@ from dwcp.wire.records import Member
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import Retired
 from dwcp_replica.durable.datadir import DataDirectory
-from dwcp_replica.node.engine import pace
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
 from support.durable.descriptors import is_below
+from support.replica.config import config_at
 from support.replica.harness import Tasks
 from support.replica.stalled import GENESIS
 from support.replica.wait import until
@@ -27,7 +28,9 @@ async def test_a_newcomer_is_not_removed_by_the_epoch_before_its_first(tmp_path:
     """A quorum reached the start of epoch 0 at the same moment that epoch 1 began."""
     directory = DataDirectory.open(tmp_path, name="m-4", cluster="test")
     recovered = recover(directory, GENESIS)
-    replica = RunningReplica(directory, GENESIS, recovered, ReplicaMetrics(), None)
+    replica = RunningReplica(
+        directory, GENESIS, recovered, ReplicaMetrics(), config_at(directory.path)
+    )
     try:
         assert replica.me is None
         me = Member("m-4", directory.signer.public_key, bytes(32), "m-4:7421", "http://m-4:7420")
@@ -43,8 +46,8 @@ async def test_a_newcomer_is_not_removed_by_the_epoch_before_its_first(tmp_path:
 async def test_a_status_names_the_primary_of_an_epoch_that_waits_for_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pace, "QUICK_S_MAX", 0.0)  # the event loop never waits for the disk
-    async with Tasks(tmp_path) as cluster:
+    limits = NodeLimits(quick_sync_s_max=0.0)  # the event loop never waits for the disk
+    async with Tasks(tmp_path, limits=limits) as cluster:
         records = (await cluster.bootstrap()).records
         _, member = await cluster.invite(records)
         members = (*records.current.members[1:], member)

@@ -14,6 +14,7 @@ from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp.wire.records import EpochRecord, Mode, ModePolicy, Protocol, Settings
+from dwcp_replica.limits import NodeLimits
 from support.crdt.people import signers
 from support.replica.harness import QUICK, Tasks
 from support.replica.wait import until
@@ -69,9 +70,13 @@ class Cluster:
 
 @asynccontextmanager
 async def cluster(
-    path: Path, protocol: Protocol = "pbft", mode: Mode | None = None, settings: Settings = QUICK
+    path: Path,
+    protocol: Protocol = "pbft",
+    mode: Mode | None = None,
+    settings: Settings = QUICK,
+    limits: NodeLimits | None = None,
 ) -> AsyncIterator[Cluster]:
-    async with Tasks(path) as tasks:
+    async with Tasks(path, limits=limits) as tasks:
         keys = [tasks.client, Ed25519Signer.generate()]
         tasks.operator.clients = keys
         tasks.operator.protocol = protocol

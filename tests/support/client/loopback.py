@@ -25,6 +25,7 @@ from dwcp_replica.api.connect import ConnectHandler
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.consensus.log.shares import KeyOwners, shares_of
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients.pending_pulls import PendingPulls
 from dwcp_replica.store.kv.watch_events import PulledEvents
 from dwcp_replica.store.member_operations import member_envelope
@@ -42,6 +43,7 @@ class LoopbackMember:
     def __init__(self, cluster: Loopback, me: int) -> None:
         self.cluster = cluster
         self.me = me
+        self.limits = cluster.limits
         self.genesis = cluster.members.genesis
         self.verifier = cluster.members.verifier
         self.replies = ReplyRoutes()
@@ -59,13 +61,13 @@ class LoopbackMember:
         self.port = free_port()
         self.tls, self.certificate = server_tls(me)
         self.alter_page: Callable[[Page], Page] | None = None
-        self.pulls = PendingPulls(self.store, self.page, self.denied)
+        self.pulls = PendingPulls(self.store, self.limits, self.page, self.denied)
         self._task: asyncio.Task[None] | None = None
 
     def be(self, store: Store) -> None:
         """Use this store, and serve watches from it."""
         self.genesis, self.store = self.cluster.members.genesis, store
-        self.pulls = PendingPulls(store, self.page, self.denied)
+        self.pulls = PendingPulls(store, self.limits, self.page, self.denied)
 
     @property
     def identity(self) -> bytes:
@@ -205,6 +207,7 @@ class Loopback:
         host: str = "127.0.0.1",
     ) -> None:
         self.host = host
+        self.limits = NodeLimits()
         self.members = Members(others=others)
         self.stamp_ms = stamp_ms
         self.log: list[Batch] = []

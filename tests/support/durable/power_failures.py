@@ -38,6 +38,7 @@ from dwcp_replica.durable.wal import Wal
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from support.durable.forgetful_disk import Program, Promises, run
 from support.durable.logs import entry_record, open_wal, read, read_archive, records, segment, write
+from support.replica.config import config_at
 from support.replica.wait import until
 from support.store.driver import GENESIS
 
@@ -154,7 +155,9 @@ def write_state(root: Path, promises: Promises) -> None:
 
         execute(1)
         execute(2)
-        asyncio.run(_cut_log(LogCompactor(wal, state, Archive(root / "archive")), 2))
+        asyncio.run(
+            _cut_log(LogCompactor(wal, state, Archive(root / "archive"), config_at(root)), 2)
+        )
         for index, is_given_up in ((3, False), (5, True)):
             execute(index)
             state.begin_copy()

@@ -39,7 +39,8 @@ from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.rules.triggers import switch_fault
 from dwcp_replica.durable.lmdb_records import LmdbRecords
-from dwcp_replica.node.clients.pending_pulls import PAGE_BUDGET, PAGE_BYTES_MAX, PAGE_EVENTS_MAX
+from dwcp_replica.limits import NodeLimits
+from dwcp_replica.node.clients.pending_pulls import PAGE_BUDGET
 from dwcp_replica.node.clients.read_queue import read_query
 from dwcp_replica.node.orders import order_fault
 from dwcp_replica.store.kv.watch_events import read_page, trimmed
@@ -233,7 +234,11 @@ class Round:
         keys, pull = self.store.key_store.keys, trimmed(pull)
         with self.report.measure("Pull", pull):
             read_page(
-                keys, pull, bytes_max=PAGE_BYTES_MAX, events_max=PAGE_EVENTS_MAX, budget=PAGE_BUDGET
+                keys,
+                pull,
+                bytes_max=NodeLimits().page_bytes_max,
+                events_max=NodeLimits().page_events_max,
+                budget=PAGE_BUDGET,
             )
         self.report.accepted["Pull"] += 1
 

@@ -70,6 +70,7 @@ from dwcp.wire.records import (
     start_hash,
 )
 from dwcp.wire.signing import ZERO_HASH
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.config import Address, NodeConfig
 from dwcp_replica.node.process import ReplicaProcess
 from dwcp_runtime.certificates import TlsFiles
@@ -599,7 +600,9 @@ class Tasks:
         liars: Mapping[int, str] | None = None,
         log_bytes: int | None = None,
         make_hooks: HookMaker | None = None,
+        limits: NodeLimits | None = None,
     ) -> None:
+        self.limits = limits or NodeLimits()
         self._make_hooks = make_hooks
         self._log_bytes = log_bytes
         self._directory, self._count = directory, count
@@ -633,7 +636,7 @@ class Tasks:
         self, place: Place, strategy: str | None = None, *, token: bool = True
     ) -> ReplicaProcess:
         make_hooks = self._make_hooks if strategy is None else STRATEGIES[strategy]
-        config = place.config(self._log_bytes)
+        config = replace(place.config(self._log_bytes), limits=self.limits)
         if not token:
             config = replace(config, token=None)
         replica = lying_process(config, make_hooks) if make_hooks else ReplicaProcess(config)

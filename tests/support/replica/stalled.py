@@ -14,6 +14,7 @@ from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
 from dwcp_runtime.wire.peer import PeerMessage, encode_message
+from support.replica.config import config_at
 
 SIGNERS = [Ed25519Signer(bytes([n + 1]) * 32) for n in range(4)]
 CLIENT = Ed25519Signer(b"c" * 32)
@@ -51,7 +52,9 @@ def stalled_replica(path: Path) -> RunningReplica:
     me = msgspec.structs.replace(GENESIS.members[0], identity=directory.signer.public_key)
     genesis = msgspec.structs.replace(GENESIS, members=(me, *GENESIS.members[1:]))
     recovered = recover(directory, genesis)
-    return RunningReplica(directory, genesis, recovered, ReplicaMetrics(), None)
+    return RunningReplica(
+        directory, genesis, recovered, ReplicaMetrics(), config_at(directory.path)
+    )
 
 
 async def count_accepted(

@@ -92,8 +92,9 @@ class Admission:
         store.on_limit = metrics.refused
         self._may_read = may_read
         self._supervisor = supervisor
-        self.reads = ReadQueue(store, engine.site_time.charge)
-        self.pulls = PendingPulls(store, self._page, self._denied, engine.site_time.charge)
+        charge = engine.site_time.charge
+        self.reads = ReadQueue(store, engine.limits, charge)
+        self.pulls = PendingPulls(store, engine.limits, self._page, self._denied, charge)
         self._rules = AdmissionRules(store, engine.core.has_room)
 
     def enter(self, record: EpochRecord, me: int, signer: Signer) -> None:

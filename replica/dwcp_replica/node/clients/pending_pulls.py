@@ -1,6 +1,6 @@
 """Holds the pulls of watching clients until a matching event happens.
 
-A pull is answered as soon as a matching event exists. After `PROGRESS_S` it gets an empty answer,
+A pull is answered as soon as a matching event exists. After `progress_s` it gets an empty answer,
 which tells the client the current revision. Only the keys that were written are matched against
 the waiting pulls, so events that nobody watches are never read.
 """
@@ -25,6 +25,7 @@ from dwcp.wire.operations import Failure
 from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events
 from dwcp_replica.api.reply_routes import Answer
 from dwcp_replica.consensus.log.shares import shares_of
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.watch_events import (
     PulledEvents,
@@ -35,17 +36,12 @@ from dwcp_replica.store.kv.watch_events import (
 )
 from dwcp_replica.store.store import Store
 
-PROGRESS_S: Final = 5.0
 AGAIN_S: Final = 0.05
 """How often pulls that cannot be answered yet are looked at."""
 SLICE_S_MAX: Final = 0.01
 """Matching yields to the event loop after this long."""
-PULLS_MAX: Final = 16_384
 SLOT_BYTES: Final = 1024
 """For this limit, a pull with long keys counts once more for each such part of them."""
-PAGE_BYTES_MAX: Final = 1024 * 1024
-PAGE_EVENTS_MAX: Final = 10_000
-"""The maximum number of events scanned for one page. The client pulls again for the rest."""
 PAGE_BUDGET: Final = 20_000
 """The work for one page (store/meter.py). It ends the scan earlier if the events are large."""
 
@@ -80,12 +76,13 @@ class PendingPulls:
     def __init__(
         self,
         store: Store,
+        limits: NodeLimits,
         sign: Callable[[bytes, PulledEvents, bytes], Page | BusyReply],
         deny: Callable[[bytes, Failure], Rejected],
         charge: Callable[[bytes, float], None] = lambda _client, _cost_s: None,
     ) -> None:
         self._charge = charge
-        self._store = store
+        self._store, self._limits = store, limits
         self._sign = sign
         self._deny = deny
         self._waiting: dict[tuple[OnAnswer, int], _WaitingPull] = {}
@@ -114,7 +111,8 @@ class PendingPulls:
         slot = (answer, pull.watch)
         pull, old = trimmed(pull), self._waiting.get(slot)
         added = _weight(pull) - (0 if old is None else _weight(old.pull))
-        if added > max(0, shares_of(self._store.record).room(self._held, client, PULLS_MAX)):
+        room = shares_of(self._store.record).room(self._held, client, self._limits.pulls_max)
+        if added > max(0, room):
             return False
         waiting = _WaitingPull(
             client, pull, request, answer, has_room, time.monotonic(), pull.after
@@ -162,7 +160,7 @@ class PendingPulls:
     def _until_next_s(self) -> float:
         oldest = next(iter(self._waiting.values()), None)
         waited_s = 0.0 if oldest is None else time.monotonic() - oldest.since_s
-        return AGAIN_S if self._arrived else max(AGAIN_S, PROGRESS_S - waited_s)
+        return AGAIN_S if self._arrived else max(AGAIN_S, self._limits.progress_s - waited_s)
 
     async def _serve(self) -> None:
         while not self._store.is_fetching_state:
@@ -194,7 +192,7 @@ class PendingPulls:
     def _due(self) -> list[_WaitingPull]:
         """The pulls that are new, match an event, or have waited long."""
         due, self._arrived = [*self._arrived, *self._matched()], []
-        limit_s = time.monotonic() - PROGRESS_S
+        limit_s = time.monotonic() - self._limits.progress_s
         return [*due, *takewhile(lambda one: one.since_s <= limit_s, self._waiting.values())]
 
     def _matched(self) -> Iterator[_WaitingPull]:
@@ -237,8 +235,8 @@ class PendingPulls:
             read_page,
             self._store.key_store.keys,
             pull,
-            bytes_max=PAGE_BYTES_MAX,
-            events_max=PAGE_EVENTS_MAX,
+            bytes_max=self._limits.page_bytes_max,
+            events_max=self._limits.page_events_max,
             quiet=waiting.quiet,
             budget=PAGE_BUDGET,
             newest=certain,
@@ -248,7 +246,8 @@ class PendingPulls:
             return
         if certain is not None:
             self._arrived.append(waiting)  # look at the later revisions when they are certain
-        if not needs_answer(pull, pulled) and time.monotonic() - waiting.since_s < PROGRESS_S:
+        is_early = time.monotonic() - waiting.since_s < self._limits.progress_s
+        if is_early and not needs_answer(pull, pulled):
             waiting.quiet = pulled.upto
             waiting.pull = pull if pull.resumes else replace(pull, resumes=True)
             return

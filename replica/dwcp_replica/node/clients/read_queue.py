@@ -20,6 +20,7 @@ from dwcp.wire.envelope import MAX_ENVELOPE_OPERATIONS
 from dwcp.wire.operations import reads_only
 from dwcp.wire.query import MAX_QUERY_BYTES, Query, QueryBody, decode_query_body
 from dwcp_replica.consensus.log.shares import shares_of
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
 from dwcp_runtime.waiting import until_next_s
@@ -27,11 +28,6 @@ from dwcp_runtime.waiting import until_next_s
 QUERIES_MAX: Final = 512
 BYTES_MAX: Final = 32 * 1024 * 1024
 """The limit for the bodies of all waiting queries."""
-WAIT_S_MAX: Final = 1.0
-"""A query that has waited longer is refused. Its client may have left, or asked the log."""
-SLICE_S_MAX: Final = 0.01
-"""Reading yields to the event loop after this long."""
-INDEX_PAUSE_S: Final = 1.0
 
 OnRead = Callable[[int, int, bytes], None]
 OnUnread = Callable[[bool], None]
@@ -52,10 +48,13 @@ class ReadQueue:
     """The queries that wait for their turn at the store. `charge` gets the time of each."""
 
     def __init__(
-        self, store: Store, charge: Callable[[bytes, float], None] = lambda _client, _cost_s: None
+        self,
+        store: Store,
+        limits: NodeLimits,
+        charge: Callable[[bytes, float], None] = lambda _client, _cost_s: None,
     ) -> None:
         self._charge = charge
-        self._store = store
+        self._store, self._limits = store, limits
         self._queue: FairQueue[Owner, _WaitingRead] = FairQueue()
         self._held: Counter[bytes] = Counter()
         self._held_bytes: Counter[bytes] = Counter()
@@ -100,7 +99,7 @@ class ReadQueue:
             self._put(waiting)
         else:
             loop = asyncio.get_running_loop()
-            self._early[waiting] = loop.call_later(WAIT_S_MAX, self._put, waiting)
+            self._early[waiting] = loop.call_later(self._limits.read_wait_s_max, self._put, waiting)
 
     def catch_up(self) -> None:
         """Entries were executed. Queue the queries that have waited for them."""
@@ -126,7 +125,7 @@ class ReadQueue:
             since_s = time.monotonic()
             while self._queue:
                 self._serve(*self._queue.pop(cost=0))
-                if time.monotonic() - since_s > SLICE_S_MAX:
+                if time.monotonic() - since_s > self._limits.read_slice_s_max:
                     await asyncio.sleep(0)
                     since_s = time.monotonic()
 
@@ -134,11 +133,12 @@ class ReadQueue:
         """Count keys in short slices until cancelled, so that a large count finds that done."""
         while True:
             has_more = self._refresh_slice()
-            await asyncio.sleep(SLICE_S_MAX if has_more else until_next_s(INDEX_PAUSE_S))
+            idle_s = until_next_s(self._limits.index_pause_s)
+            await asyncio.sleep(self._limits.read_slice_s_max if has_more else idle_s)
 
     def _refresh_slice(self) -> bool:
         """Returns True if there is more to do."""
-        until_s = time.monotonic() + SLICE_S_MAX
+        until_s = time.monotonic() + self._limits.read_slice_s_max
         while not self._store.is_fetching_state and self._store.key_store.keys.index.refresh():
             if time.monotonic() >= until_s:
                 return True
@@ -150,7 +150,7 @@ class ReadQueue:
         # The state was usable when the query was admitted, but may not be now.
         is_unusable = self._store.is_fetching_state or self._store.failed.state.pending
         is_behind = is_unusable or not self._has_executed(waiting.index)
-        if is_behind or began_s - waiting.since_s > WAIT_S_MAX:
+        if is_behind or began_s - waiting.since_s > self._limits.read_wait_s_max:
             waiting.refuse(not is_behind)
             return
         revision, results = self._store.read(waiting.query.client, waiting.body.operations)

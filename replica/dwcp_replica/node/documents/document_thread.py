@@ -27,7 +27,7 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 from dwcp.crdt import Operation
-from dwcp.crdt.replication.exchanges import WINDOW_BYTES, Link
+from dwcp.crdt.replication.exchanges import Link
 from dwcp.keys import document_key
 from dwcp.wire.documents.gossip import ClientGossip, encode_gossip
 from dwcp.wire.documents.operations import Receipt
@@ -50,11 +50,6 @@ from dwcp_replica.store.layout import encode
 from dwcp_runtime.wire.backup import Witness
 from dwcp_runtime.wire.gossip import GossipMessage
 
-SHARE_BYTES: Final = 4 * WINDOW_BYTES
-"""The queue limit of one member, one client, or the log. An honest sender stays in its window.
-
-All clients of a site count as one.
-"""
 REQUEST_BYTES: Final = 8192
 """What an HTTP request counts in addition to its body."""
 READY_BYTES: Final = 65_536
@@ -143,7 +138,7 @@ class DocumentThread:
         metrics: ReplicaMetrics,
     ) -> None:
         self.member = member
-        self.queue = JobQueue(SHARE_BYTES)
+        self.queue = JobQueue(member.limits.doc_queue_bytes)
         self._keys, self._supervisor, self._metrics = keys, supervisor, metrics
         self._main_loop = asyncio.get_running_loop()
         self._loop = asyncio.SelectorEventLoop()

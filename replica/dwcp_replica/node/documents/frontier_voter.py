@@ -32,7 +32,6 @@ from dwcp_replica.store.kv.frontiers import VOTES_MAX, Votes
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.member_operations import member_envelope
 
-CHECK_EVERY_S: Final = 5.0
 MARKS_MAX: Final = 64
 SAVE_CLOCK_S: Final = 60.0
 VOTE_PAUSE_S: Final = 0.1
@@ -139,7 +138,7 @@ class FrontierVoter:
         self._genesis = documents.genesis.hash()
         self._submit = submit
         self._metrics = metrics
-        self.check_every_s = CHECK_EVERY_S
+        self.check_every_s = documents.limits.frontier_check_s
         self._ages = OperationAges(documents.ages)
         self._attempts: dict[Document, _Attempt] = {}
         self._counter = 0

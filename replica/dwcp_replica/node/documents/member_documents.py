@@ -41,6 +41,7 @@ from dwcp.documents.errors import DocumentFileError, DocumentFileFull, log_failu
 from dwcp.documents.file import DocumentFile, Marks
 from dwcp.documents.strategies import choose
 from dwcp.identity import Ed25519Verifier
+from dwcp.limits import Allowance
 from dwcp.wire.documents.frontiers import Frontier
 from dwcp.wire.documents.gossip import CLAIMS_MAX, Claim, ClientGossip, Close, Denied, Open
 from dwcp.wire.documents.operations import Receipt, SyncMessage, decode_operation
@@ -58,6 +59,7 @@ from dwcp_replica.documents.quotas import Quotas, share_bytes
 from dwcp_replica.documents.receipt_waiters import ReceiptWaiters
 from dwcp_replica.documents.site_quotas import SiteQuotas
 from dwcp_replica.durable.faults import DiskFailure, ForeignDirectory
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.net.throttle import BYTE_S, CHECK_S, peer_allowance
 from dwcp_runtime.waiting import monotonic_ms
 from dwcp_runtime.wire.gossip import Digests, GossipMessage, Receipts, Versions
@@ -96,9 +98,11 @@ class MemberDocuments:
         me: int | None,
         signer: Signer,
         metrics: ReplicaMetrics,
+        limits: NodeLimits,
+        allowance: Callable[[], Allowance[int]] = peer_allowance,
         key_of: Callable[[int], bytes] = lambda _peer: b"",
     ) -> None:
-        self.genesis = records[0]
+        self.genesis, self.limits = records[0], limits
         self._key_of = key_of
         self.authors = EpochAuthors(records)
         self._metrics = metrics
@@ -114,9 +118,9 @@ class MemberDocuments:
         self._sinks: dict[Link, Sink] = {}
         self.gossip = Gossip(self.store, _RANDOM.randrange, self._wake)
         self.catch_up = DocumentCatchUp(self.gossip)
-        self._throttle = peer_allowance()
-        self._sending = peer_allowance()
-        self._wasted = peer_allowance()
+        self._throttle = allowance()
+        self._sending = allowance()
+        self._wasted = allowance()
         """Counts the signature checks of operations that could not be applied."""
         self._held_back: set[Link] = set()
         self._unsaved: deque[tuple[Document, Operation]] = deque()

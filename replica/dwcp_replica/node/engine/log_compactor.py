@@ -21,14 +21,12 @@ from dwcp_replica.durable.archive import Archive
 from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.durable.wal import Wal
+from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.volume import Shares
 
-ENTRIES_MAX: Final = 4096
-"""A start reads every entry of the log, so many small entries also make a compaction due."""
 SPREAD_MAX: Final = 1.25
 """All logs grow at the same rate. Up to 25% of jitter keeps members from compacting at once."""
-HELD_BYTES_MAX: Final = 128 * 1024 * 1024
 SOON_BYTES_MIN: Final = 1024 * 1024
 
 _log = logging.getLogger(__name__)
@@ -37,25 +35,20 @@ _log = logging.getLogger(__name__)
 class LogCompactor:
     """Decides when to compact the log, and does so in the background.
 
-    `log_bytes` is the growth that makes a compaction due, or None to derive it from the quota.
+    `config.log_bytes` is the growth that makes a compaction due. None derives it from the quota.
     """
 
     def __init__(
-        self,
-        wal: Wal | None,
-        state: StateDirectory,
-        archive: Archive,
-        log_bytes: int | None = None,
-        retention_bytes: int = 0,
+        self, wal: Wal | None, state: StateDirectory, archive: Archive, config: NodeConfig
     ) -> None:
-        self.archive = archive
+        self.archive, self.limits = archive, config.limits
         self.snapshot_index = 0
         """The index of the state at the last compaction; 0 before the first of this process."""
         self._wal = wal
         self._state = state
-        self._log_bytes = log_bytes
-        self._enough_bytes = log_bytes or SOON_BYTES_MIN
-        self._retention_bytes = retention_bytes
+        self._log_bytes = config.log_bytes
+        self._enough_bytes = config.log_bytes or SOON_BYTES_MIN
+        self._retention_bytes = config.log_retention_bytes
         self._is_low = self._is_wanted = False
         self._kept_bytes = 0
         self._tried_index: int | None = None
@@ -99,7 +92,7 @@ class LogCompactor:
         # A deletion moves values into the history. Only the compaction after it makes the commit
         # small, so execution must go on even if all keys were deleted.
         deleted_bytes = 0 if store.is_fetching_state else store.record.settings.quota_bytes
-        return self._state.records.unsaved_bytes > HELD_BYTES_MAX + 2 * deleted_bytes
+        return self._state.records.unsaved_bytes > self.limits.unsaved_bytes_max + 2 * deleted_bytes
 
     @property
     def is_busy(self) -> bool:
@@ -115,7 +108,8 @@ class LogCompactor:
             return False
         if self._tried_index is None:
             self._tried_index = store.applied_index
-        is_long = store.applied_index - self._tried_index >= ENTRIES_MAX * self._spread
+        entries = store.applied_index - self._tried_index
+        is_long = entries >= self.limits.log_entries_max * self._spread
         is_large = self._wal.total_bytes - self._kept_bytes >= self._enough_bytes * self._spread
         return (is_long or is_large or self._is_wanted) and not store.is_fetching_state
 

@@ -8,25 +8,21 @@ to let the event loop wait for the sync.
 from __future__ import annotations
 
 from collections import deque
-from typing import Final
 
-QUICK_S_MAX: Final = 0.002
-"""If half of the latest syncs took less, the event loop waits for the next one."""
-STALL_S_MAX: Final = 0.05
-"""A single sync that took longer is enough to use the thread again for a while."""
-REMEMBERED: Final = 16
+from dwcp_replica.limits import NodeLimits
 
 
 class DiskPace:
     """Remembers how long the latest syncs took."""
 
-    def __init__(self) -> None:
-        self._latest_s: deque[float] = deque(maxlen=REMEMBERED)
+    def __init__(self, limits: NodeLimits) -> None:
+        self._limits = limits
+        self._latest_s: deque[float] = deque(maxlen=limits.syncs_remembered)
         self.is_quick = False
 
     def note(self, took_s: float) -> None:
         """Add the duration of a sync."""
         self._latest_s.append(took_s)
-        times_s = sorted(self._latest_s)
-        is_known = len(times_s) == REMEMBERED and times_s[-1] <= STALL_S_MAX
-        self.is_quick = is_known and times_s[REMEMBERED // 2 - 1] <= QUICK_S_MAX
+        times_s, limits = sorted(self._latest_s), self._limits
+        is_known = len(times_s) == self._latest_s.maxlen and times_s[-1] <= limits.sync_stall_s_max
+        self.is_quick = is_known and times_s[len(times_s) // 2 - 1] <= limits.quick_sync_s_max

@@ -65,9 +65,6 @@ STEPS_AT_ONCE_MAX: Final = 128
 """Yield to the event loop after this many events."""
 GROUP_RECORDS_MAX: Final = 4096
 """The group being filled grows no further while the disk is busy."""
-EXECUTE_S_MAX: Final = 0.01
-"""Execution yields to the event loop after this long."""
-DISK_FULL_RETRY_S: Final = 1.0
 LIGHT_RECORDS_MAX: Final = 8
 LIGHT_ENTRIES_MAX: Final = 2
 LIGHT_BYTES_MAX: Final = 64 * 1024
@@ -160,6 +157,7 @@ class Engine:
         effects: Effects,
         metrics: ReplicaMetrics,
     ) -> None:
+        self.limits = compactor.limits
         self.inbox = Inbox()
         self.site_time = SiteTime(lambda: core.record)
         self.disk_full = False
@@ -180,7 +178,7 @@ class Engine:
         self._metrics = metrics
         self._phases = PhaseTimer(metrics.phase_seconds)
         self._disk = ThreadPoolExecutor(1, "dwcp-disk")
-        self._pace = DiskPace()
+        self._pace = DiskPace(self.limits)
         self._status: EngineStatus | None = None
         self._next: EpochRecord | None = None
         self._filling = Ready()
@@ -529,7 +527,7 @@ class Engine:
                     _log.error("disk-full", extra={"detail": str(error)})
                 self.disk_full = True
                 self.on_disk_full()
-                await asyncio.sleep(DISK_FULL_RETRY_S)
+                await asyncio.sleep(self.limits.disk_full_retry_s)
             else:
                 if self.disk_full:
                     _log.warning("disk-has-room-again")
@@ -596,7 +594,7 @@ class Engine:
                 outcomes.append(outcome)
                 if not outcome.duplicate:  # a leader can repeat the requests of other sites
                     self.site_time.charge(outcome.client, time.monotonic() - began_s)
-                if time.monotonic() - since_s > EXECUTE_S_MAX:
+                if time.monotonic() - since_s > self.limits.execute_s_max:
                     self._flush_outcomes(outcomes)
                     await asyncio.sleep(0)
                     since_s = time.monotonic()
@@ -611,6 +609,6 @@ class Engine:
             if state is not None or entry is entries[-1]:
                 has_garbage = self._store.has_garbage
                 self.inbox.put(Applied(index, state, self._checkpoints.saved, has_garbage))
-            if time.monotonic() - since_s > EXECUTE_S_MAX:
+            if time.monotonic() - since_s > self.limits.execute_s_max:
                 await asyncio.sleep(0)
                 since_s = time.monotonic()

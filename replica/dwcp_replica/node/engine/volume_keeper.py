@@ -30,13 +30,10 @@ from dwcp_replica.store.member_operations import member_envelope
 from dwcp_runtime.waiting import until_next_s, wait_at_most
 from dwcp_runtime.wire.volume import MIB, Shares
 
-POLL_S: Final = 1.0
 BUSY_POLL_S: Final = 0.05
 CHECK_S: Final = 0.005
 REPEAT_S: Final = 5.0
 """A report is repeated after this long, if it was lost or its member still waits for a turn."""
-SETTLE_S: Final = 10.0
-"""Space goes back only after it has been unused for this long."""
 DEFRAGMENT_EVERY_S: Final = 600.0
 """A file that keeps growing back is left alone for this long, unless much of it is unused."""
 UNUSED_BYTES_MIN: Final = MIB // 4
@@ -105,7 +102,7 @@ class VolumeKeeper:
                 await asyncio.get_running_loop().run_in_executor(self._threads, self._state.sync)
             except DiskFull:
                 self._release_spare()
-                await asyncio.sleep(POLL_S)
+                await asyncio.sleep(self._engine.limits.volume_poll_s)
                 self._committed.set()
             self._woken.set()
             self._engine.resume()
@@ -124,7 +121,8 @@ class VolumeKeeper:
             self._state.check(CHECK_S)
             records = self._state.records
             is_busy = (is_busy or records.is_writing) and records.failure is None
-            await wait_at_most(BUSY_POLL_S if is_busy else until_next_s(POLL_S), self._woken.wait())
+            pause_s = BUSY_POLL_S if is_busy else until_next_s(self._engine.limits.volume_poll_s)
+            await wait_at_most(pause_s, self._woken.wait())
 
     def close(self) -> None:
         """Wait for the threads, and give back the spare file's space."""
@@ -181,7 +179,7 @@ class VolumeKeeper:
             self._log_bytes, self._log_since_s = size_bytes, now_s
         self._log_index = index
         self._log_bytes = min(self._log_bytes, size_bytes)
-        if now_s - self._log_since_s >= SETTLE_S:
+        if now_s - self._log_since_s >= self._engine.limits.settle_s:
             self._log_since_s = math.inf
             self._compactor.compact_soon()
 
@@ -236,10 +234,10 @@ class VolumeKeeper:
         is_worthwhile = fits and self._unused_bytes >= least_bytes
         self._unused_since_s = min(self._unused_since_s, now_s) if is_worthwhile else math.inf
         if self.is_low:
-            return is_worthwhile and now_s - self._defragmented_s >= SETTLE_S
+            return is_worthwhile and now_s - self._defragmented_s >= self._engine.limits.settle_s
         is_large = self._unused_bytes >= 2 * shares.reserve_bytes
         is_rested = is_large or now_s - self._defragmented_s >= DEFRAGMENT_EVERY_S
-        is_settled = now_s - self._unused_since_s >= SETTLE_S
+        is_settled = now_s - self._unused_since_s >= self._engine.limits.settle_s
         return is_rested and is_settled and not self._checkpoints.is_backed_up
 
     def _begin_copy(self) -> None:

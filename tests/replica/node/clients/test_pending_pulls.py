@@ -8,6 +8,7 @@ import pytest
 
 from dwcp.wire.operations import MAX_KEY_BYTES, PutRequest
 from dwcp.wire.watch import LAST, Pull
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients.pending_pulls import OnAnswer, PendingPulls
 from support.store.driver import ALICE, BOB, Driver, envelope
 from support.store.failing import Log, fail_to_put
@@ -17,7 +18,9 @@ from support.store.failing import Log, fail_to_put
 async def test_a_pull_may_start_at_any_revision(after: tuple[int, int]) -> None:
     driver, pages = Driver(), []
     driver.one(envelope(driver.open(), 1, PutRequest(b"a")))
-    pulls = PendingPulls(driver.store, lambda _request, seen, _events: seen, pytest.fail)
+    pulls = PendingPulls(
+        driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
+    )
     pulls.enter(BOB.public_key, Pull(1, b"a", b"", after), pages.append)
     await pulls._serve()
     assert len(pages) == (after[0] == 1)
@@ -26,7 +29,9 @@ async def test_a_pull_may_start_at_any_revision(after: tuple[int, int]) -> None:
 async def test_a_prompt_pull_is_answered_when_its_revision_is_executed() -> None:
     driver, pages = Driver(), []
     session = driver.open()
-    pulls = PendingPulls(driver.store, lambda _request, seen, _events: seen, pytest.fail)
+    pulls = PendingPulls(
+        driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
+    )
     pulls.enter(BOB.public_key, Pull(1, b"a", b"", (1, LAST), prompt_at=3), pages.append)
     for number in (1, 2, 3):
         driver.one(envelope(session, number, PutRequest(b"other")))
@@ -42,7 +47,9 @@ async def test_a_pull_that_fails_hides_no_event_from_the_others() -> None:
     def broken(_page: object) -> None:
         raise RuntimeError("a bug")
 
-    pulls = PendingPulls(driver.store, lambda _request, seen, _events: seen, pytest.fail)
+    pulls = PendingPulls(
+        driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
+    )
     pulls.enter(BOB.public_key, Pull(1, b"a", b"", (1, LAST)), broken)
     pulls.enter(ALICE.public_key, Pull(1, b"a", b"", (1, LAST)), pages.append)
     await pulls._serve()
@@ -57,7 +64,9 @@ async def test_a_pull_that_fails_hides_no_event_from_the_others() -> None:
 async def test_the_expensive_watches_of_one_client_do_not_delay_those_of_another() -> None:
     driver, answered = Driver(), []
     driver.one(envelope(driver.open(), 1, *[PutRequest(b"a")] * 100))
-    pulls = PendingPulls(driver.store, lambda _request, seen, _events: seen, pytest.fail)
+    pulls = PendingPulls(
+        driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
+    )
     for number in range(20):
         pull = Pull(number, b"a", b"", (1, LAST))
         pulls.enter(BOB.public_key, pull, lambda _page: answered.append("bob"))
@@ -68,7 +77,7 @@ async def test_the_expensive_watches_of_one_client_do_not_delay_those_of_another
 
 
 async def test_pulls_with_long_keys_take_no_more_memory_than_others() -> None:
-    pulls = PendingPulls(Driver().store, pytest.fail, pytest.fail)
+    pulls = PendingPulls(Driver().store, NodeLimits(), pytest.fail, pytest.fail)
     first = b"first"
     long = bytes(MAX_KEY_BYTES)
 
@@ -88,7 +97,7 @@ async def test_events_after_a_failure_wait_until_a_quorum_has_reported_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     log, pages = Log(), []
-    pulls = PendingPulls(log.store, lambda _request, seen, _events: seen, pytest.fail)
+    pulls = PendingPulls(log.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail)
     for number, key in enumerate((b"before", b"after")):
         pulls.enter(BOB.public_key, Pull(number, key, b"", (1, LAST)), pages.append)
     await pulls._serve()

@@ -9,7 +9,7 @@ import pytest
 
 from dwcp.wire.operations import PutRequest, RangeRequest, TxnRequest
 from dwcp.wire.query import Query, QueryBody
-from dwcp_replica.node.clients import read_queue
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients.read_queue import (
     QUERIES_MAX,
     ReadQueue,
@@ -29,11 +29,9 @@ def _query(client: bytes, number: int = 0, size: int = 0) -> Query:
     return Query(client * 32, body, number.to_bytes(64, "big"))
 
 
-async def test_clients_take_turns_and_reading_yields_to_the_event_loop(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(read_queue, "SLICE_S_MAX", 0.0)
-    queue = ReadQueue(Store(GENESIS, records=MemoryRecords()))
+async def test_clients_take_turns_and_reading_yields_to_the_event_loop() -> None:
+    limits = NodeLimits(read_slice_s_max=0.0)
+    queue = ReadQueue(Store(GENESIS, records=MemoryRecords()), limits)
     served: list[bytes] = []
     turns = 0
 
@@ -60,13 +58,12 @@ async def test_clients_take_turns_and_reading_yields_to_the_event_loop(
     await asyncio.wait(tasks)
 
 
-async def test_keys_are_counted_before_a_request_needs_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_queue, "SLICE_S_MAX", 0.0)
-    monkeypatch.setattr(read_queue, "INDEX_PAUSE_S", 0.001)
+async def test_keys_are_counted_before_a_request_needs_it() -> None:
+    limits = NodeLimits(read_slice_s_max=0.0, index_pause_s=0.001)
     store = Store(GENESIS, records=MemoryRecords())
     for number in range(500):
         store.key_store.execute(PutRequest(b"%d" % number), 0)
-    task = asyncio.create_task(ReadQueue(store).refresh_index())
+    task = asyncio.create_task(ReadQueue(store, limits).refresh_index())
     await until(lambda: not store.key_store.keys.index._stale, what="all keys are counted")
     assert sum(store.key_store.keys.index._counts) == 500
     task.cancel()
@@ -74,7 +71,7 @@ async def test_keys_are_counted_before_a_request_needs_it(monkeypatch: pytest.Mo
 
 
 async def test_waiting_queries_are_limited_for_each_client_and_in_total() -> None:
-    queue = ReadQueue(Store(GENESIS, records=MemoryRecords()))
+    queue = ReadQueue(Store(GENESIS, records=MemoryRecords()), NodeLimits())
     first = [_query(b"a", n) for n in range(QUERIES_MAX // 4)]
     for query in first:
         assert queue.admits(query)
@@ -90,7 +87,7 @@ async def test_waiting_queries_are_limited_for_each_client_and_in_total() -> Non
             queue.hold(query)
             admitted += 1
     assert admitted == QUERIES_MAX - QUERIES_MAX // 4 + 1
-    large = ReadQueue(Store(GENESIS, records=MemoryRecords()))
+    large = ReadQueue(Store(GENESIS, records=MemoryRecords()), NodeLimits())
     for n in range(32):
         large.hold(_query(bytes([n]), size=1024 * 1024))
     assert not large.admits(_query(b"z"))
@@ -98,7 +95,7 @@ async def test_waiting_queries_are_limited_for_each_client_and_in_total() -> Non
 
 async def test_a_query_that_waits_for_an_entry_has_reached_no_limit() -> None:
     """This happens whenever a leader fails."""
-    queue, is_limit = ReadQueue(Store(GENESIS, records=MemoryRecords())), []
+    queue, is_limit = ReadQueue(Store(GENESIS, records=MemoryRecords()), NodeLimits()), []
     queue.hold(query := _query(b"a"))
     queue.enter(query, BODY, pytest.fail, is_limit.append, 1)
     task = asyncio.create_task(queue.run())
@@ -121,15 +118,15 @@ def test_a_query_that_would_write_is_refused() -> None:
 
 
 async def test_the_large_reads_of_one_client_leave_room_for_the_others() -> None:
-    queue = ReadQueue(Store(GENESIS, records=MemoryRecords()))
+    queue = ReadQueue(Store(GENESIS, records=MemoryRecords()), NodeLimits())
     while queue.admits(query := _query(b"a", size=1024 * 1024)):
         queue.hold(query)
     assert queue.admits(_query(b"b", size=1024 * 1024))
 
 
-async def test_a_query_that_has_waited_too_long_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_queue, "WAIT_S_MAX", -1.0)
-    queue, ended = ReadQueue(Store(GENESIS, records=MemoryRecords())), []
+async def test_a_query_that_has_waited_too_long_is_refused() -> None:
+    limits = NodeLimits(read_wait_s_max=-1.0)
+    queue, ended = ReadQueue(Store(GENESIS, records=MemoryRecords()), limits), []
     queue.hold(query := _query(b"a"))
     queue.enter(query, BODY, lambda *_: ended.append("read"), ended.append, 0)
     task = asyncio.create_task(queue.run())

@@ -22,6 +22,7 @@ from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.shared_replies import RESULTS_BYTES_MAX, SHARED_REPLIES_MAX, SharedReplies
 from dwcp_replica.consensus.effects import Submit
+from dwcp_replica.limits import NodeLimits
 from support.replica.counts import Counts
 from support.replica.harness import PATIENT, RawClient, Tasks
 from support.replica.wait import until
@@ -67,15 +68,10 @@ def order(cluster: Tasks, envelopes: list[Envelope]) -> None:
 
 
 def raft(directory: Path) -> Tasks:
-    cluster = Tasks(directory)
+    # The engine answers whenever it yields, so a slow machine would split the replies.
+    cluster = Tasks(directory, limits=NodeLimits(execute_s_max=60))
     cluster.operator.protocol = "raft"
     return cluster
-
-
-@pytest.fixture(autouse=True)
-def _no_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The engine answers whenever it yields, so a slow machine would split the replies."""
-    monkeypatch.setattr("dwcp_replica.node.engine.runner.EXECUTE_S_MAX", 60.0)
 
 
 async def test_sessions_that_ask_for_it_get_one_frame_and_one_signature(tmp_path: Path) -> None:

@@ -18,7 +18,8 @@ from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.consensus.log.request_pool import PENDING_MAX, RequestPool
 from dwcp_replica.consensus.log.shares import shares_of
-from dwcp_replica.node.clients.pending_pulls import PULLS_MAX, PendingPulls
+from dwcp_replica.limits import NodeLimits
+from dwcp_replica.node.clients.pending_pulls import PendingPulls
 from dwcp_replica.node.clients.read_queue import QUERIES_MAX, ReadQueue
 from dwcp_replica.node.engine.site_time import SiteTime
 from dwcp_replica.store.admission_rules import SPARE_PLACES, AdmissionRules, Verdict
@@ -71,7 +72,7 @@ def test_a_site_has_one_share_of_the_admitted_requests() -> None:
 
 
 def test_a_site_has_one_share_of_the_reads() -> None:
-    reads = ReadQueue(Store(RECORD, records=MemoryRecords()))
+    reads = ReadQueue(Store(RECORD, records=MemoryRecords()), NodeLimits())
     for key in islice(cycle(HOSTILE), QUERIES_MAX // 4):
         reads.hold(Query(key, b"", bytes(64)))
     assert not reads.admits(Query(HOSTILE[0], b"", bytes(64)))
@@ -79,14 +80,16 @@ def test_a_site_has_one_share_of_the_reads() -> None:
 
 
 def test_a_site_has_one_share_of_the_watches() -> None:
-    pulls = PendingPulls(Store(RECORD, records=MemoryRecords()), pytest.fail, pytest.fail)
-    keys = [*islice(cycle(HOSTILE), PULLS_MAX // 4 + 1), HONEST]
+    pulls = PendingPulls(
+        Store(RECORD, records=MemoryRecords()), NodeLimits(), pytest.fail, pytest.fail
+    )
+    keys = [*islice(cycle(HOSTILE), NodeLimits().pulls_max // 4 + 1), HONEST]
     entered = [pulls.enter(key, Pull(n, b"k", b"", (1, LAST)), print) for n, key in enumerate(keys)]
     assert entered[-3:] == [True, False, True]
 
 
 def test_a_site_has_one_share_of_the_connections() -> None:
-    limit, shares = ConnectionLimit(4 * len(HOSTILE)), shares_of(RECORD)
+    limit, shares = ConnectionLimit(4 * len(HOSTILE), NodeLimits()), shares_of(RECORD)
     with ExitStack() as held:
         for key in HOSTILE:
             held.enter_context(limit.holding(key, shares))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -23,6 +23,7 @@ from dwcp.crdt.replication.sync import SyncState, generate
 from dwcp.documents._sync.synchronizer import Synchronizer
 from dwcp.documents.doc import Doc
 from dwcp.driver import driver_of
+from dwcp.limits import Allowance
 from dwcp.wire.documents.frontiers import Frontier
 from dwcp.wire.documents.gossip import (
     CLAIMS_MAX,
@@ -39,6 +40,7 @@ from dwcp.wire.documents.gossip import (
 from dwcp.wire.documents.operations import Receipt
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.gossip import CLIENTS
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.net import throttle
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_runtime.wire.gossip import Receipts, decode_frame
@@ -99,9 +101,13 @@ class RecordingSink:
 
 
 @asynccontextmanager
-async def member_at(path: Path) -> AsyncIterator[MemberDocuments]:
+async def member_at(
+    path: Path, allowance: Callable[[], Allowance[int]] = throttle.peer_allowance
+) -> AsyncIterator[MemberDocuments]:
     """A member's documents on this loop. None of their tasks may fail."""
     member = MemberDocuments(
+        limits=NodeLimits(),
+        allowance=allowance,
         path=path / "documents.db",
         records=[MEMBERS.genesis],
         me=0,
@@ -181,18 +187,16 @@ async def test_a_client_accepts_no_forged_edit_or_receipt_from_mutated_frames(ki
     assert doc.view() == NOTES.view()
 
 
-async def test_a_members_claims_for_receipts_are_throttled(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(throttle, "BURST_S", 1e-6)  # one claim uses up the share
-    monkeypatch.setattr(throttle, "SHARE", 1e-9)
-    async with member_at(tmp_path) as member:
+async def test_a_members_claims_for_receipts_are_throttled(tmp_path: Path) -> None:
+    small = partial(
+        Allowance, 1e-9, 1e-6, wait_ms_max=throttle.PAUSE_MS_MAX
+    )  # one claim uses up the share
+    async with member_at(tmp_path, small) as member:
         await member.submit("notes", OPERATIONS)
         for peer in (1, 2):
             member.connect(peer, RecordingSink())
             for _ in range(10):
                 member.take(peer, Claim("notes", HASHES[:1] * CLAIMS_MAX), 35_000)
-        monkeypatch.undo()
         member._sending = throttle.peer_allowance()  # or sending would exceed its share too
         answers = []
         for peer in (1, 2):
@@ -201,12 +205,11 @@ async def test_a_members_claims_for_receipts_are_throttled(
     assert answers == [1, 1]
 
 
-async def test_a_members_downloads_are_throttled(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(throttle, "BURST_S", 1e-9)  # one frame uses up the share
-    monkeypatch.setattr(throttle, "SHARE", 1e-12)
-    async with member_at(tmp_path) as member:
+async def test_a_members_downloads_are_throttled(tmp_path: Path) -> None:
+    small = partial(
+        Allowance, 1e-12, 1e-9, wait_ms_max=throttle.PAUSE_MS_MAX
+    )  # one frame uses up the share
+    async with member_at(tmp_path, small) as member:
         sinks = {1: RecordingSink(), 2: RecordingSink()}
         for peer, sink in sinks.items():
             member.connect(peer, sink)
@@ -221,14 +224,13 @@ async def test_a_members_downloads_are_throttled(
         await until(lambda: member.next_frame(1), what="the next frame")
 
 
-async def test_a_member_that_sends_forged_operations_is_throttled(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(throttle, "BURST_S", 1e-6)  # one forged operation uses up the share
-    monkeypatch.setattr(throttle, "SHARE", 1e-9)
+async def test_a_member_that_sends_forged_operations_is_throttled(tmp_path: Path) -> None:
+    small = partial(
+        Allowance, 1e-9, 1e-6, wait_ms_max=throttle.PAUSE_MS_MAX
+    )  # one forged operation uses up the share
     replace = msgspec.structs.replace
     forged = replace(FULL, operations=(replace(OPERATIONS[0], sig=bytes(64)),))
-    async with member_at(tmp_path) as member:
+    async with member_at(tmp_path, small) as member:
         for peer, message in ((1, forged), (2, FULL)):
             member.connect(peer, RecordingSink())
             for _ in range(5):

@@ -6,7 +6,6 @@ import asyncio
 from pathlib import Path
 
 import msgspec
-import pytest
 from msgspec.structs import replace
 
 from dwcp.wire.chain import EntryHeader
@@ -14,7 +13,6 @@ from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.operations import OpenSession, Operation, RangeRequest
 from dwcp.wire.records import Settings
 from dwcp_replica.consensus.effects import Applied
-from dwcp_replica.node.engine import runner
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_runtime.wire.log import Batch, Entry
 from support.replica.stalled import stalled_replica
@@ -33,11 +31,9 @@ def _entry(index: int, *envelopes: Envelope) -> Entry:
     return Entry(header, msgspec.msgpack.encode(Batch(STAMP_MS, envelopes)))
 
 
-async def test_execution_yields_to_the_event_loop_within_an_entry(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(runner, "EXECUTE_S_MAX", 0.0)  # every envelope takes too long
+async def test_execution_yields_to_the_event_loop_within_an_entry(tmp_path: Path) -> None:
     replica = stalled_replica(tmp_path / "m-0")
+    replica.engine.limits.execute_s_max = 0.0  # every envelope takes too long
     opening = _envelope(replica, 0, 0, OpenSession(bytes(16), STAMP_MS))
     reads = [_envelope(replica, 1, n + 1, RangeRequest(b"\0", b"\0")) for n in range(READS)]
     turns = 0
@@ -59,12 +55,10 @@ async def test_execution_yields_to_the_event_loop_within_an_entry(
         await replica.close()
 
 
-async def test_an_entry_runs_to_its_end_under_the_settings_of_its_own_epoch(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_an_entry_runs_to_its_end_under_the_settings_of_its_own_epoch(tmp_path: Path) -> None:
     """Members learn of the next epoch at different times, and must make the same checkpoints."""
-    monkeypatch.setattr(runner, "EXECUTE_S_MAX", 0.0)
     replica = stalled_replica(tmp_path / "m-0")
+    replica.engine.limits.execute_s_max = 0.0
     engine, store = replica.engine, replica.store
     following = replace(
         store.record, epoch=1, start_index=1, encoded_settings=Settings(quota_bytes=64).encoded()

@@ -1,10 +1,13 @@
 from __future__ import annotations
 
-from dwcp_replica.node.engine.pace import REMEMBERED, DiskPace
+from dwcp_replica.limits import NodeLimits
+from dwcp_replica.node.engine.pace import DiskPace
+
+REMEMBERED = NodeLimits().syncs_remembered
 
 
 def _after(*took_s: float) -> bool:
-    pace = DiskPace()
+    pace = DiskPace(NodeLimits())
     for one in took_s:
         pace.note(one)
     return pace.is_quick

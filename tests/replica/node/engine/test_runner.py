@@ -18,7 +18,7 @@ import pytest
 from dwcp import system
 from dwcp.wire.envelope import Reply
 from dwcp_replica.durable.faults import DiskFailure
-from dwcp_replica.node.engine import log_compactor, pace, runner
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.running_replica import StateDivergedError
 from support.durable.descriptors import is_below
@@ -130,8 +130,8 @@ async def test_a_failed_sync_ends_the_process(
 async def test_a_member_with_a_full_disk_answers_busy_and_recovers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(runner, "DISK_FULL_RETRY_S", 0.01)
-    async with Tasks(tmp_path) as cluster:
+    limits = NodeLimits(disk_full_retry_s=0.01)
+    async with Tasks(tmp_path, limits=limits) as cluster:
         client = await cluster.bootstrap()
         backup = cluster.places[1]
         running = cluster.running[backup.name].running
@@ -193,10 +193,8 @@ async def test_the_loop_leaves_the_log_alone_while_old_segments_are_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_busy: bool
 ) -> None:
     """The disk thread removes them, and two threads must not use the log at once."""
-    monkeypatch.setattr(pace, "QUICK_S_MAX", 60.0)
-    monkeypatch.setattr(pace, "STALL_S_MAX", 60.0)
-    monkeypatch.setattr(pace, "REMEMBERED", 1)
-    async with Tasks(tmp_path) as cluster:
+    limits = NodeLimits(quick_sync_s_max=60.0, sync_stall_s_max=60.0, syncs_remembered=1)
+    async with Tasks(tmp_path, limits=limits) as cluster:
         client = await cluster.bootstrap()
         monkeypatch.setattr(LogCompactor, "is_busy", is_busy)
         threads: set[str] = set()
@@ -211,11 +209,9 @@ async def test_the_loop_leaves_the_log_alone_while_old_segments_are_removed(
         assert threads == {"dwcp-disk" if is_busy else threading.current_thread().name}
 
 
-async def test_a_log_of_many_small_entries_is_compacted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(log_compactor, "ENTRIES_MAX", 20)
-    async with Tasks(tmp_path) as cluster:
+async def test_a_log_of_many_small_entries_is_compacted(tmp_path: Path) -> None:
+    limits = NodeLimits(log_entries_max=20)
+    async with Tasks(tmp_path, limits=limits) as cluster:
         client = await cluster.bootstrap()
         for n in range(30):
             await cluster.http.post(cluster.places[0], client.put(b"k%d" % n))

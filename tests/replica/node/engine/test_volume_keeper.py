@@ -7,6 +7,7 @@ import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from dwcp.wire.envelope import BusyReply, Reply
 from dwcp.wire.records import Settings
 from dwcp_replica.durable import space
 from dwcp_replica.durable.state_files import StateDirectory
-from dwcp_replica.node.engine import log_compactor, volume_keeper
+from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_runtime.wire.volume import MIB, Shares
 from support.replica.harness import Place, RawClient, Tasks
@@ -26,12 +27,7 @@ from support.replica.wait import until
 pytestmark = pytest.mark.slow
 
 SMALL = Settings(request_timeout_ms=20_000, quota_bytes=32 * MIB)
-
-
-@pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(volume_keeper, "POLL_S", 0.1)
-    monkeypatch.setattr(volume_keeper, "SETTLE_S", 0.5)
+quick = partial(NodeLimits, volume_poll_s=0.1, settle_s=0.5)
 
 
 async def run(cluster: Tasks, client: RawClient, operation: wire.Operation) -> wire.Result:
@@ -57,10 +53,10 @@ async def delete_all(cluster: Tasks, client: RawClient) -> None:
 async def test_space_goes_back_one_member_at_a_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_asked: bool
 ) -> None:
-    monkeypatch.setattr(volume_keeper, "SETTLE_S", 1000.0 if is_asked else 0.5)
+    limits = quick(settle_s=1000.0 if is_asked else 0.5)
     copying: list[int] = []
     begin_copy = StateDirectory.begin_copy
-    async with Tasks(tmp_path) as cluster:
+    async with Tasks(tmp_path, limits=limits) as cluster:
 
         def counted(state: StateDirectory) -> None:
             begin_copy(state)
@@ -98,8 +94,8 @@ async def test_the_members_end_an_epoch_whose_evidence_is_too_large(
         return dataclasses.replace(of(quota_bytes, disk_bytes), evidence_bytes=8000)
 
     monkeypatch.setattr(Shares, "of", small)
-    monkeypatch.setattr(log_compactor, "ENTRIES_MAX", 20)
-    async with Tasks(tmp_path) as cluster:
+    limits = quick(log_entries_max=20)
+    async with Tasks(tmp_path, limits=limits) as cluster:
         client = await cluster.bootstrap(Settings(checkpoint_interval=5, request_timeout_ms=20_000))
         place = cluster.places[0]
         for number in range(400):
@@ -135,11 +131,9 @@ def fill(directory: Path) -> Path:
 
 
 @pytest.mark.linux
-async def test_full_disks_refuse_writes_and_recover_by_themselves(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(log_compactor, "HELD_BYTES_MAX", MIB)  # less than the deleted values
-    cluster = Tasks(tmp_path)
+async def test_full_disks_refuse_writes_and_recover_by_themselves(tmp_path: Path) -> None:
+    limits = quick(unsaved_bytes_max=MIB)  # less than the deleted values
+    cluster = Tasks(tmp_path, limits=limits)
     async with AsyncExitStack() as stack:
         stack.enter_context(own_volumes(cluster.places[1:3]))
         await stack.enter_async_context(cluster)
@@ -198,7 +192,7 @@ async def test_full_disks_refuse_writes_and_recover_by_themselves(
 async def test_a_member_whose_log_hits_a_full_disk_is_busy_until_it_has_room(
     tmp_path: Path,
 ) -> None:
-    cluster = Tasks(tmp_path)
+    cluster = Tasks(tmp_path, limits=quick())
     leader, full = cluster.places[:2]
     with own_volumes([full]):
         async with cluster:
