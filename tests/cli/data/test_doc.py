@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from dwcp_operator.local import control
 from dwcp_operator.local.layout import Layout, prepare
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_torture.links import CUT, Links
@@ -72,13 +73,16 @@ def links(cluster: Local) -> Iterator[Links]:
     """Start the test's cluster, with links that can be cut."""
     layout, lock = prepare(cluster.root, load_manifest(MANIFEST))
     make_room_for_proxies(layout)
-    lock.release()
     links = Links(Processes(layout).owner_of)
     with proxies_in_a_thread(links, layout):
         with with_faults():
-            cluster.start()
+            supervisor = control.start_detached(layout, lock)
+        lock.release()
+        control.wait_available(layout, supervisor, 60)
+        cluster.settle()
         yield links
         cluster.here("down")
+        supervisor.wait(30)
 
 
 @pytest.mark.slow
