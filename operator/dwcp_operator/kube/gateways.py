@@ -77,10 +77,11 @@ class Gateways:
 
     def is_waiting(self, snapshot: KubeSnapshot) -> bool:
         """True until the gateways that the resource asks for are ready, and no others are left."""
-        if snapshot.subject.cluster.spec.gateway is None:
+        if (asked := snapshot.subject.cluster.spec.gateway) is None:
             return False
         deployment = snapshot.find(DEPLOYMENT, snapshot.subject.gateway_name)
-        if deployment is None:
+        # The Deployment stays as it is until a new client has its Secret.
+        if deployment is None or not _mounted_keys(snapshot, asked):
             return True
         status, metadata = deployment.get("status", {}), deployment["metadata"]
         # The snapshot is older than a change that this round has applied.
@@ -159,16 +160,11 @@ class Gateways:
                 return
             given_secret(snapshot, name, "spec.gateway.tls", TLS_KEYS)
         await PodPolicy.of(self._writer.api, self._settings, snapshot).gateway()
-        # Names can coincide: the client "client" of the cluster web, and the cluster web-client.
-        clients = build.clients(subject, asked)
-        mounted = {c: secret_in(snapshot, SecretId("published", c)) for c in clients}
-        if not all(secret.valid_key() for secret in mounted.values()):
+        if not (keys := _mounted_keys(snapshot, asked)):
             return
         is_new = snapshot.find(DEPLOYMENT, subject.gateway_name) is None
         # Gateways read keys only at startup, so another key must give another Pod template.
-        annotations = {
-            f"client-key.dwcp.dev/{c}": mounted[c].key().public_key.hex() for c in clients
-        }
+        annotations = {f"client-key.dwcp.dev/{client}": key.hex() for client, key in keys.items()}
         body = build.deployment(subject, asked, self._settings, annotations)
         self._applied = (await self._writer.ensure(snapshot, body))["metadata"]
         if is_new:
@@ -215,6 +211,16 @@ class Gateways:
                 await self._writer.ensure(snapshot, secrets.certificate(subject, secret, renewal))
                 note = f"created a certificate: Secret {secret}"
                 await self._events.post(snapshot.raw, EventReason.CERTIFICATE_MADE, note)
+
+
+def _mounted_keys(snapshot: KubeSnapshot, asked: Gateway) -> dict[str, bytes]:
+    """The public keys of the gateways' clients. Empty unless all have their Secret."""
+    # Names can coincide: the client "client" of the cluster web, and the cluster web-client.
+    clients = build.clients(snapshot.subject, asked)
+    mounted = {c: secret_in(snapshot, SecretId("published", c)) for c in clients}
+    if not all(secret.valid_key() for secret in mounted.values()):
+        return {}
+    return {client: secret.key().public_key for client, secret in mounted.items()}
 
 
 def _require_admitted(snapshot: KubeSnapshot) -> None:

@@ -36,7 +36,7 @@ class Stage:
         self._api = api
         self._now = datetime.now(UTC)
         writer = Writer(api, lambda: None)
-        self._gateways = Gateways(
+        self.gateways = Gateways(
             writer, Events(api, "test"), PodSettings("dwcp:1"), lambda: self._now
         )
 
@@ -50,7 +50,7 @@ class Stage:
 
     async def round(self, *, published: bool = True, steps: int = 99) -> None:
         """Observe, and run the first `steps` pending steps."""
-        actions = self._gateways.actions(await self.snapshot(), published=published)
+        actions = self.gateways.actions(await self.snapshot(), published=published)
         for action in itertools.islice(actions, steps):
             await action
 
@@ -195,6 +195,19 @@ async def test_gateways_do_not_get_a_refused_template() -> None:
         with pytest.raises(RefusedError, match=r"spec\.gateway\.podTemplate"):
             await cluster.round()
         assert not cluster.server.names("deployments")
+
+
+async def test_gateways_are_not_ready_before_they_use_a_new_client() -> None:
+    async with stage(gateway={}) as cluster:
+        await cluster.round()
+        counts = dict.fromkeys(("replicas", "updatedReplicas", "readyReplicas"), 2)
+        deployment = cluster.server.objects["deployments", "shop", "demo-gateway"]
+        deployment["status"] = {"observedGeneration": 1, **counts}
+        assert not cluster.gateways.is_waiting(await cluster.snapshot())
+        moved = resource(clients=["default", "new"], gateway={"client": "new"})
+        cluster.server.put("dwcpclusters", moved)
+        await cluster.round()
+        assert cluster.gateways.is_waiting(await cluster.snapshot())
 
 
 async def test_the_status_counts_ready_gateways() -> None:
