@@ -6,6 +6,7 @@ again when asked. Clients can read the genesis once every member has signed it.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
@@ -56,6 +57,7 @@ class Genesis:
         self.published = False
         """True when clients can read the complete genesis."""
         self._site: Standing | None = None
+        self._epoch, self._epoch_since_s = 0, time.monotonic()
 
     def refresh(self) -> None:
         """Load the stored genesis. Raises StoreError if it belongs to another cluster."""
@@ -150,11 +152,14 @@ class Genesis:
         # wrong replicas, so `is_current` blocks changes until we have caught up.
         if status is not None and known is not None and known.epoch > record.epoch:
             return ObservedMembership(known.epoch, known.names, frozenset(used), is_current=False)
+        if self._epoch != record.epoch:
+            self._epoch, self._epoch_since_s = record.epoch, time.monotonic()
         return ObservedMembership(
             record.epoch,
             tuple(m.name for m in record.members),
             frozenset(used),
             old_keys=old_keys(self.chain, known, self.chain.current),
+            known_for_ms=int((time.monotonic() - self._epoch_since_s) * 1000),
         )
 
     def admin_key(self) -> Ed25519Signer:

@@ -170,6 +170,8 @@ class ObservedMembership:
     used: frozenset[str]
     is_current: bool = True
     old_keys: tuple[str, ...] = ()
+    known_for_ms: int = field(default=0, compare=False)
+    """How long the operator has known this epoch."""
 
 
 @dataclass(frozen=True, slots=True)

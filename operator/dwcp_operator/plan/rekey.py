@@ -11,11 +11,16 @@ The epoch records show who still has an old key.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Final
 
 from dwcp.wire.quorum import quorum
 from dwcp_operator.plan.agreement import agreement, has_settled, verified_reports
 from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.plan.steps import ChangeKey, PlanStep, WaitFor, WaitReason
+
+PAUSE_MS_MAX: Final = 10_000
+"""A member with a new key connects again, and each epoch has a new leader. Without a pause between
+two keys, these delays add up. A longer `settleTime` is only meant for DNS."""
 
 
 def rekey(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
@@ -27,7 +32,9 @@ def rekey(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
         return  # a site replaces the member instead: see departures.py
     reports = verified_reports(observed)
     agreed = agreement(reports, known.members, desired.trust)
-    if not has_settled(known, reports, desired.trust):
+    if known.known_for_ms < min(desired.rolling.steady_ms, PAUSE_MS_MAX) or not has_settled(
+        known, reports, desired.trust
+    ):
         yield WaitFor(WaitReason.SETTLED, known.old_keys)
         return
     able = [name for name in known.old_keys if name in agreed.good]
