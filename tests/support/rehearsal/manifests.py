@@ -9,7 +9,7 @@ from typing import Any, Final
 import yaml
 
 from support.pages import BLOCK, DOCS
-from support.rehearsal.provider import HOME, IMAGE, POOL
+from support.rehearsal.provider import HOME, IMAGE, POOL, PREFERRED
 from tools.manifest import manifest
 from tools.release import project_version
 
@@ -49,7 +49,8 @@ def operator(image: str) -> list[Object]:
     text = manifest("IMAGE").replace(f"IMAGE:{project_version()}", image)
     objects = list(yaml.safe_load_all(text))
     (deployment,) = (one for one in objects if one["kind"] == "Deployment")
-    deployment["spec"]["template"]["spec"]["nodeSelector"] = HOME
+    pod = deployment["spec"]["template"]["spec"]
+    pod["nodeSelector"], pod["containers"][0]["resources"] = HOME, PREFERRED
     return objects
 
 
@@ -59,7 +60,8 @@ def cluster() -> Object:
     resource = yaml.safe_load(next(text for language, text in blocks if language == "yaml"))
     spec = resource["spec"]
     spec["storage"]["size"], spec["logRetention"] = "2Gi", "256Mi"
-    spec["resources"]["requests"]["cpu"] = "250m"
+    for part in (spec, spec["gateway"]):
+        part["resources"]["requests"]["cpu"] = "250m"
     spec["podTemplate"] = spec["gateway"]["podTemplate"] = {"spec": {"nodeSelector": POOL}}
     spec["jobPodTemplate"] = {"spec": {"nodeSelector": HOME}}  # the backups outlive the pool
     (web,) = spec["access"]
@@ -126,7 +128,7 @@ def _service(name: str, pod: Object, port: int, ready: str) -> list[Object]:
         "template": {"metadata": {"labels": labels}, "spec": pod},
     }
     return [
-        _object("apps/v1", "Deployment", name, replicas=2, **spec),
+        _object("apps/v1", "Deployment", name, replicas=2, minReadySeconds=5, **spec),
         _object("v1", "Service", name, selector=labels, ports=[{"port": port}]),
     ]
 

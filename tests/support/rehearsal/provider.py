@@ -27,6 +27,8 @@ from support.sandbox.shell import run
 
 HOME: Final = {"kubernetes.io/hostname": "node-1"}
 HOME_ZONE: Final = "zone-1"
+PREFERRED: Final = {"requests": {"cpu": "300m"}}
+"""With smaller requests, DNS and the operator starve whenever an application starts."""
 POOL: Final = {"pool": "dwcp"}
 OLD_NODES: Final = ("node-2", "node-3", "node-4")
 NEW_NODES: Final = ("node-5", "node-6", "node-7")
@@ -62,7 +64,8 @@ class Provider:
         for node in sandbox.nodes:
             ctr(node, "images", "tag", tag, IMAGE, NEXT_IMAGE)
         dns = ("deployment/coredns", "--namespace=kube-system")
-        at_home = {"spec": {"replicas": 1, "template": {"spec": {"nodeSelector": HOME}}}}
+        pod = {"nodeSelector": HOME, "containers": [{"name": "coredns", "resources": PREFERRED}]}
+        at_home = {"spec": {"replicas": 1, "template": {"spec": pod}}}
         sandbox.kubectl("patch", *dns, "--patch", json.dumps(at_home))
         sandbox.kubectl("rollout", "status", *dns)
         for name in NEW_NODES:
