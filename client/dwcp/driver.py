@@ -13,7 +13,7 @@ import math
 import os
 import secrets
 import ssl
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
@@ -22,11 +22,19 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 import msgspec
 
 from dwcp import errors, rights, tracing
-from dwcp._session.deadlines import Deadlines, describe_timeout
+from dwcp._session.deadlines import Deadlines
 from dwcp._session.epoch_follower import Confirmations, EpochFollower, revoked
 from dwcp._session.in_flight import Output
 from dwcp._session.operation_queue import GROUP_BYTES_MAX, Limits, checked_value
-from dwcp._session.outcomes import Broken, Declined, Shed, TicketOutcome, Unknown, Waiter
+from dwcp._session.outcomes import (
+    Broken,
+    Declined,
+    Shed,
+    TicketOutcome,
+    TicketProgress,
+    Unknown,
+    Waiter,
+)
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.session import SessionCore
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
@@ -452,7 +460,7 @@ class Driver:
     def _on_timeout(self, ticket: int, deadline_ms: int) -> None:
         """Fail a call with an error that says what is missing and what to check."""
         connections = [c for c in self._connections if c.member in self._connection_tasks]
-        progress = describe_timeout(
+        progress = _describe_timeout(
             self._core.checker.peers, self._core.progress(ticket), connections, deadline_ms
         )
         if missing := self._confirmations.missing:
@@ -700,3 +708,26 @@ class Driver:
 def driver_of(client: _HasDriver) -> Driver:
     """A client's machinery, for DWCP's own programs. Applications must not rely on it."""
     return client._driver
+
+
+def _describe_timeout(
+    names: Sequence[Member],
+    progress: TicketProgress,
+    connections: Iterable[Connection[Incoming]],
+    deadline_ms: int,
+) -> str:
+    """Describe a request's progress, with the names of the members."""
+    parts = [f"no answer within {deadline_ms / 1000:g} s"]
+    if progress.sent:
+        parts.append(f"{progress.matching} of the {progress.needed} matching replies needed")
+    for word, members in (
+        ("answered", progress.heard),
+        ("busy", progress.busy),
+        ("rejected by", progress.rejected),
+    ):
+        if members:
+            parts.append(f"{word}: {', '.join(names[m].name for m in sorted(members))}")
+    down = [f"{names[c.member].name} ({c.problem})" for c in connections if not c.up]
+    if down:
+        parts.append(f"not connected: {', '.join(down)}")
+    return "; ".join(parts)

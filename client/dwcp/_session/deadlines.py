@@ -5,13 +5,10 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from typing import Final
 
 from dwcp import errors
-from dwcp._session.outcomes import TicketProgress
-from dwcp.net.connection import Connection, Incoming
-from dwcp.wire.records import Member
 
 APART_S_MIN: Final = 0.01
 """Each check looks at all calls, so checks are at least this far apart."""
@@ -67,26 +64,3 @@ class Deadlines:
                 self._on_timeout(ticket, timeout_ms)
         if self._calls:
             self._check_at(loop, max(min(self._calls.values())[0], now_s + APART_S_MIN))
-
-
-def describe_timeout(
-    names: Sequence[Member],
-    progress: TicketProgress,
-    connections: Iterable[Connection[Incoming]],
-    deadline_ms: int,
-) -> str:
-    """Describe a request's progress, with the names of the members."""
-    parts = [f"no answer within {deadline_ms / 1000:g} s"]
-    if progress.sent:
-        parts.append(f"{progress.matching} of the {progress.needed} matching replies needed")
-    for word, members in (
-        ("answered", progress.heard),
-        ("busy", progress.busy),
-        ("rejected by", progress.rejected),
-    ):
-        if members:
-            parts.append(f"{word}: {', '.join(names[m].name for m in sorted(members))}")
-    down = [f"{names[c.member].name} ({c.problem})" for c in connections if not c.up]
-    if down:
-        parts.append(f"not connected: {', '.join(down)}")
-    return "; ".join(parts)
