@@ -135,7 +135,8 @@ ROWS: Final = (
     ),
     Row(
         f"sessions used within {_STORE.sessions.protected_ms // 1000} s",
-        f"as many as fit [their budget](../concepts/store.md#size), at {sessions.SESSION_BYTES} "
+        f"as many as fit [their budget](../concepts/store.md#size), at "
+        f"{sessions.SessionLimits().session_bytes} "
         "bytes each",
         "services that create a client for each request",
         "`too many sessions`, until older ones are idle",

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import AsyncIterator
 
 import pytest
 
 from dwcp import Client, Compacted, Put, Refused
 from dwcp.wire.operations import MAX_KEY_BYTES
-from dwcp_replica.store.kv import ranges
+from dwcp_replica.store.kv.limits import KeyLimits
+from dwcp_replica.store.limits import StoreLimits
+from support.client.loopback import Loopback
 
 KEYS = [(b"k/%04d" % n).ljust(MAX_KEY_BYTES if n % 4 else 0, b"\xff") for n in range(20)]
 
 
-@pytest.fixture(autouse=True)
-def short_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ranges, "PAGE_KEYS_MAX", 3)
+@pytest.fixture
+async def loopback() -> AsyncIterator[Loopback]:
+    short_pages = StoreLimits(keys=KeyLimits(page_keys_max=3))
+    async with Loopback(time.time_ns() // 1_000_000, store_limits=short_pages) as started:
+        yield started
 
 
 async def test_a_prefix_selects_exactly_its_keys(client: Client) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, MAX_ENVELOPE_OPERATIONS
-from dwcp_replica.store.kv.tables import KeyLimits
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.sessions import SessionLimits
 
 

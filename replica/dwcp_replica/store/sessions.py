@@ -63,8 +63,6 @@ SHORT_SHARE: Final = 8
 BUDGET_BYTES_MIN: Final = 8 * 1024**2
 RECORD_BYTES: Final = 200
 """The stored size of an answer without its results."""
-SESSION_BYTES: Final = 512
-"""What a session counts without its answers."""
 _ALL: Final = b"all"
 
 _SESSION: Final = b"\x01"
@@ -87,6 +85,8 @@ class SessionLimits:
     per_client: int = 1024
     window: int = REPLICA_WINDOW
     reply_bytes: int = 1024 * 1024
+    session_bytes: int = 512
+    """What a session counts without its answers."""
 
 
 class StoredReply(Struct, frozen=True, array_like=True):
@@ -257,7 +257,8 @@ class Sessions:
 
     def _has_room(self, client: bytes) -> bool:
         """True if the shared part of the budget, or the client's reserve, is not used up."""
-        count, reserved = self._count, self._half_budget_bytes // SESSION_BYTES // 4 // self._sites
+        count = self._count
+        reserved = self._half_budget_bytes // self._limits.session_bytes // 4 // self._sites
         if site := self.site_of.get(client):
             has_reserve = count[site + client] * SITE_CLIENTS_MAX < reserved
             return count[site] < (4 if has_reserve else 3) * reserved

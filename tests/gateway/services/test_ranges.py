@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from itertools import product
 from typing import Any
 
@@ -14,15 +15,18 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import messages
 from dwcp_gateway.services.ranges import read_large_range
 from dwcp_replica.store.kv import ranges
-from support.gateway.harness import Running
+from dwcp_replica.store.kv.limits import KeyLimits
+from dwcp_replica.store.limits import StoreLimits
+from support.gateway.harness import Running, running
 
 SPAN: dict[str, Any] = {"key": b"k/", "range_end": b"k0"}
 
 
-@pytest.fixture(autouse=True)
-def short_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ranges, "SMALL_PAGE_BYTES", 200)
-    monkeypatch.setattr(ranges, "PAGE_KEYS_MAX", 4)
+@pytest.fixture
+async def gateway() -> AsyncIterator[Running]:
+    short_pages = StoreLimits(keys=KeyLimits(small_page_bytes=200, page_keys_max=4))
+    async with running(store_limits=short_pages) as started:
+        yield started
 
 
 async def fill(gateway: Running) -> int:

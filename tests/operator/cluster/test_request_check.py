@@ -12,7 +12,8 @@ from dwcp.limits import Backoff
 from dwcp_operator.cluster import request_check
 from dwcp_operator.cluster.request_check import RequestCheck
 from dwcp_operator.plan.observation import RequestResult
-from dwcp_replica.store import sessions
+from dwcp_replica.store.limits import StoreLimits
+from dwcp_replica.store.sessions import SessionLimits
 from support.client.loopback import Loopback, altered
 from support.client.members import signer
 from support.replica.wait import until
@@ -38,13 +39,13 @@ async def problem(check: RequestCheck) -> str | None:
     return check.result.problem
 
 
-async def test_a_check_fails_only_if_every_client_is_refused(
-    cluster: Loopback, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sessions, "SESSION_BYTES", 32 * 1024**2)  # room for three, and a reserve
-    check = check_of(cluster, ["web", "batch"])
-    assert [await problem(check) for _ in range(4)] == [None] * 4
-    assert "too many sessions" in str(await problem(check))
+async def test_a_check_fails_only_if_every_client_is_refused() -> None:
+    # room for three sessions, and a reserve
+    limits = StoreLimits(sessions=SessionLimits(session_bytes=32 * 1024**2))
+    async with Loopback(1000, others=("web", "batch"), store_limits=limits) as cluster:
+        check = check_of(cluster, ["web", "batch"])
+        assert [await problem(check) for _ in range(4)] == [None] * 4
+        assert "too many sessions" in str(await problem(check))
 
 
 async def test_a_change_of_the_key_is_no_outage_unless_it_lasts(

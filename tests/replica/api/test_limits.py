@@ -139,7 +139,9 @@ async def test_refusals_of_the_store_are_counted_for_their_owner(
         with pytest.raises(errors.Refused, match="leases"):
             await client.lease_grant(ttl_s=60)
     await counted(shared_cluster, "leases")
-    monkeypatch.setattr(sessions, "SESSION_BYTES", 2**40)
+    no_room = sessions.SessionLimits(session_bytes=2**40)
+    for replica in shared_cluster.running.values():
+        monkeypatch.setattr(replica.running.store._sessions, "_limits", no_room)
     async with client_of(shared_cluster) as client:
         with pytest.raises(errors.Refused, match="too many sessions"):
             await client.put("k", "v")

@@ -36,9 +36,8 @@ from dwcp.wire.operations import (
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store import failures
-from dwcp_replica.store.kv import ranges
 from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_replica.store.kv.tables import KeyLimits
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.kv.watch_events import read_page, trimmed
 from dwcp_replica.store.store import Store, StoreLimits
 from dwcp_runtime.wire.log import Batch
@@ -155,10 +154,10 @@ def test_duplicate_keys_are_found_without_comparing_all_pairs() -> None:
     ],
 )
 def test_a_read_never_holds_its_whole_range_in_memory(
-    monkeypatch: pytest.MonkeyPatch, options: dict[str, Any], keys: list[int] | None, revision: int
+    options: dict[str, Any], keys: list[int] | None, revision: int
 ) -> None:
-    monkeypatch.setattr(ranges, "HELD_BYTES_MAX", 400_000)
-    store = filled(399, bytes(10_000))
+    limits = KeyLimits(held_bytes_max=400_000)
+    store = filled(399, bytes(10_000), limits=limits)
     store.execute(PutRequest(b"later"), ANSWER_BYTES)
     tracemalloc.start()
     try:

@@ -21,7 +21,9 @@ from dwcp.wire.operations import (
 from dwcp.wire.records import Protocol
 from dwcp.wire.reports import RENEWALS_PER_VOTE
 from dwcp_replica.consensus.replica import Replica
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.lease_voter import GIVE_UP_MS, IDLE_MS, POLL_MS, LeaseVoter
+from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.log import Batch
 from dwcp_runtime.wire.peer import Forward
@@ -41,12 +43,12 @@ BOTH = pytest.mark.parametrize("protocol", ["pbft", "raft"])
 class Alone:
     """The only member of a cluster. Its votes are executed at once."""
 
-    def __init__(self) -> None:
+    def __init__(self, store_limits: StoreLimits | None = None) -> None:
         self.signer = Ed25519Signer(b"m" * 32)
         member = structs.replace(GENESIS.members[0], identity=self.signer.public_key)
         genesis = structs.replace(GENESIS, members=(member,), trust="Crash", protocol="raft")
         core = Replica(genesis=genesis, me=0, signer=self.signer, verifier=Ed25519Verifier())
-        self.store = Store(genesis, records=MemoryRecords())
+        self.store = Store(genesis, store_limits, records=MemoryRecords())
         self.keys = self.store.key_store
         self.voter = LeaseVoter(genesis.hash(), core, self.store)
         self.votes: list[Envelope] = []
@@ -77,11 +79,8 @@ def test_many_leases_end_in_few_votes_and_do_not_delay_those_of_another_client()
     assert (alone.keys.keys.head.leases, len(alone.votes)) == (0, 4)
 
 
-def test_a_vote_deletes_a_limited_number_of_keys_and_the_rest_is_repeated(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("dwcp_replica.store.kv.leases.VOTE_BUDGET", 1600)
-    alone = Alone()
+def test_a_vote_deletes_a_limited_number_of_keys_and_the_rest_is_repeated() -> None:
+    alone = Alone(StoreLimits(keys=KeyLimits(vote_budget=1600)))
     for id_ in (1, 2):
         alone.keys.execute(LeaseGrantRequest(2, id_), 1000)
     for number in range(100):

@@ -141,9 +141,10 @@ def test_only_a_request_that_an_evicted_session_cannot_have_executed_may_be_sent
     assert_refused(driver, open_envelope(1), Code.FAILED_PRECONDITION)
 
 
-def test_dead_programs_of_one_client_make_room_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "SESSION_BYTES", 8 * 1024**2)  # 12 are shared, and 4 reserved
-    driver = Driver()
+def test_dead_programs_of_one_client_make_room_for_another() -> None:
+    # 12 are shared, and 4 reserved
+    limits = StoreLimits(sessions=SessionLimits(session_bytes=8 * 1024**2))
+    driver = Driver(limits)
     for signer in [ALICE] * 12 + [BOB] * 2:
         driver.stamp_ms += 1
         driver.open(signer)

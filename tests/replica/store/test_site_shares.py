@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
-
 from dwcp.wire.operations import Deferred, PutRequest, PutResponse, RangeRequest, SessionOpened
-from dwcp_replica.store import sessions
 from dwcp_replica.store.limits import StoreLimits
+from dwcp_replica.store.sessions import SessionLimits
 from support.store.driver import results_of
 from support.store.sites import SITES, SitesStore, client
 
@@ -17,10 +15,10 @@ def open_all(log: SitesStore, name: str) -> int:
     return next(n for n in range(1000) if not isinstance(log.try_open(name), SessionOpened))
 
 
-def test_new_client_keys_give_a_site_no_more_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "SESSION_BYTES", 16 * 1024)
-    alone = open_all(SitesStore().change(), "paris")
-    log = SitesStore().change(perth=list(map(client, MANY)))
+def test_new_client_keys_give_a_site_no_more_sessions() -> None:
+    limits = StoreLimits(sessions=SessionLimits(session_bytes=16 * 1024))
+    alone = open_all(SitesStore(limits).change(), "paris")
+    log = SitesStore(limits).change(perth=list(map(client, MANY)))
     opened = [open_all(log, name) for name in MANY]
     assert opened[1] > 0, "one client cannot take all of its site's sessions"
     assert sum(opened) <= alone * 4 // 3 + 1
@@ -28,9 +26,9 @@ def test_new_client_keys_give_a_site_no_more_sessions(monkeypatch: pytest.Monkey
     assert [open_all(log, name) for name in SITES] == [alone, alone, alone, 0]
 
 
-def test_a_site_evicts_only_its_own_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "SESSION_BYTES", 64 * 1024)
-    log = SitesStore().change()
+def test_a_site_evicts_only_its_own_sessions() -> None:
+    limits = StoreLimits(sessions=SessionLimits(session_bytes=64 * 1024))
+    log = SitesStore(limits).change()
     request = log.request("paris", PutRequest(b"paris/a"))
     open_all(log, "paris")
     for _ in range(2):

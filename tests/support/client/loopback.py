@@ -28,6 +28,7 @@ from dwcp_replica.consensus.log.shares import KeyOwners, shares_of
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients.pending_pulls import PendingPulls
 from dwcp_replica.store.kv.watch_events import PulledEvents
+from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
@@ -205,7 +206,9 @@ class Loopback:
         *,
         others: tuple[str, ...] = (),
         host: str = "127.0.0.1",
+        store_limits: StoreLimits | None = None,
     ) -> None:
+        self._store_limits = store_limits
         self.host = host
         self.limits = NodeLimits()
         self.members = Members(others=others)
@@ -221,7 +224,7 @@ class Loopback:
         certificates = tuple(node.certificate for node in self.nodes)
         self.members = replace(self.members, urls=urls, certificates=certificates)
         for node in self.nodes:
-            node.be(Store(self.members.genesis, records=MemoryRecords()))
+            node.be(Store(self.members.genesis, self._store_limits, records=MemoryRecords()))
             node.work()
         return self
 

@@ -14,12 +14,14 @@ from dwcp.keys import key_range
 from dwcp.wire import operations as wire
 from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.reports import LeaseVote
-from dwcp_replica.store.kv.mvcc import AT_ONCE_KEYS_MAX
+from dwcp_replica.store.kv.limits import KeyLimits
 from support.fuzzer import store
 from support.fuzzer.report import Report, brief
 
 PREFIXES: Final = ("", "a", "a/", "a00000", "a00026", "b", "b", "c", "c")
-KEYS: Final = sorted({*store.KEYS, *(b"a%06d" % n for n in range(AT_ONCE_KEYS_MAX + 20))})
+KEYS: Final = sorted(
+    {*store.KEYS, *(b"a%06d" % n for n in range(KeyLimits().at_once_keys_max + 20))}
+)
 """So many that a delete leaves the last ones pending."""
 
 

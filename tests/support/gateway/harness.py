@@ -16,6 +16,7 @@ from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.port import open_port
+from dwcp_replica.store.limits import StoreLimits
 from support.client.loopback import Loopback
 
 TIMEOUT_MS = 20_000
@@ -36,9 +37,11 @@ class Running:
 
 
 @asynccontextmanager
-async def running(*, accounts: bool = False) -> AsyncIterator[Running]:
+async def running(
+    *, accounts: bool = False, store_limits: StoreLimits | None = None
+) -> AsyncIterator[Running]:
     """Run a gateway. With `accounts`, users can be created through the API."""
-    loopback = Loopback(time.time_ns() // 1_000_000)
+    loopback = Loopback(time.time_ns() // 1_000_000, store_limits=store_limits)
     async with loopback:
         key = loopback.members.client
         limits = Limits(retry_ms=200, read_ms=TIMEOUT_MS)

@@ -32,6 +32,7 @@ from dwcp_replica.consensus.transfer.state_transfer import remove_deleted
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.store import layout
 from dwcp_replica.store.checkpoint_store import CheckpointStore
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.kv.watch_events import read_page
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.store import Outcome, Store
@@ -50,13 +51,15 @@ THRESHOLDS: Final[dict[str, tuple[Any, ...]]] = {
     "store.kv.compaction.EVENTS_PER_SLICE": (2, 7, 512),
     "store.kv.compaction.IDLE_EVENTS_PER_SLICE": (2, 7, 2048),
     "store.kv.event_log.BLOCK_PLACE_MIN": (1, 4),
-    "store.kv.index.BLOCK_WEIGHT": (512, 4096),
-    "store.kv.mvcc.AT_ONCE_KEYS_MAX": (1, 2, 5),
-    "store.kv.pending_deletes.LIST_KEYS_MAX": (2, 5, 128),
-    "store.kv.pending_deletes.PENDING_KEYS_MAX": (6, 10**6),
-    "store.kv.pending_deletes.SLICE_KEYS_MAX": (1, 4, 100),
-    "store.kv.ranges.PAGE_KEYS_MAX": (3, 4096),
-    "store.kv.ranges.TOMBSTONES_MAX": (1, 3, 256),
+}
+KEY_LIMITS: Final = {
+    "block_weight": (512, 4096),
+    "at_once_keys_max": (1, 2, 5),
+    "list_keys_max": (2, 5, 128),
+    "pending_keys_max": (6, 10**6),
+    "slice_keys_max": (1, 4, 100),
+    "page_keys_max": (3, 4096),
+    "tombstones_max": (1, 3, 256),
 }
 _CLIENTS: Final = [client.key for client in GENESIS.clients]
 
@@ -207,12 +210,12 @@ class _Copy:
 
 
 class _Comparison:
-    def __init__(self, dice: _Dice, path: Path) -> None:
+    def __init__(self, dice: _Dice, path: Path, keys: KeyLimits) -> None:
         self.counts: Counter[str] = Counter()
         self._dice, self._path = dice, path
         self._genesis = self._record = replace(GENESIS, encoded_settings=dice.settings().encoded())
         self._limits = StoreLimits(
-            envelope_budget=dice.pick(400, 70_000), entry_budget=dice.pick(900, 200_000)
+            envelope_budget=dice.pick(400, 70_000), entry_budget=dice.pick(900, 200_000), keys=keys
         )
         self._calm = _Copy(Store(self._genesis, self._limits, records=MemoryRecords()))
         self._workload = _Workload(dice, self._calm.store)
@@ -317,7 +320,8 @@ def compare(seed: int) -> Counter[str]:
     with pytest.MonkeyPatch.context() as patch, TemporaryDirectory() as path:
         for name, values in THRESHOLDS.items():
             patch.setattr(f"dwcp_replica.{name}", dice.choice(values))
-        with closing(_Comparison(dice, Path(path, "state"))) as comparison:
+        keys = KeyLimits(**{name: dice.choice(values) for name, values in KEY_LIMITS.items()})
+        with closing(_Comparison(dice, Path(path, "state"), keys)) as comparison:
             comparison.run()
     return comparison.counts
 

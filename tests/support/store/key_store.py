@@ -23,7 +23,7 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store.kv import operations
 from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_replica.store.kv.tables import KeyLimits
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.meter import WorkMeter
 from dwcp_sim.world.memory_records import MemoryRecords
 

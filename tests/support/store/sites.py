@@ -63,7 +63,7 @@ class SitesStore(Driver):
     def __init__(self, limits: StoreLimits | None = None, machine: Any = None) -> None:
         super().__init__()
         self.genesis = replace(GENESIS, clients=(ClientIdentity("paris", key_of("paris")),))
-        self.records = Flaky()
+        self.records, self._limits = Flaky(), limits
         self.store = Store(self.genesis, limits, records=self.records)
         self._machine = machine
         self.store.enter(with_machine(self.genesis, machine))
@@ -79,7 +79,7 @@ class SitesStore(Driver):
 
     def restarted(self) -> Store:
         self.store.commit()
-        store = Store(self.genesis, records=MemoryRecords(self.records.committed))
+        store = Store(self.genesis, self._limits, records=MemoryRecords(self.records.committed))
         store.enter(self.store.record)
         store.on_error(reraise)
         return store

@@ -7,7 +7,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from dwcp.wire.records import Settings
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.kv.quota import Quota
+from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.store import Store
 from dwcp_sim.world.memory_records import MemoryRecords
 from dwcp_sim.world.process import reraise
@@ -17,10 +19,11 @@ MIB = 1024**2
 
 
 class SmallStore(Driver):
-    def __init__(self, **settings: Any) -> None:
+    def __init__(self, limits: KeyLimits | None = None, **settings: Any) -> None:
         super().__init__()
         self.genesis = replace(GENESIS, encoded_settings=Settings(**settings).encoded())
-        self.store = Store(self.genesis, records=MemoryRecords())
+        self.limits = StoreLimits(keys=limits or KeyLimits())
+        self.store = Store(self.genesis, self.limits, records=MemoryRecords())
         self.store.on_error(reraise)
         self._session, self._sequence = self.open(), 0
 

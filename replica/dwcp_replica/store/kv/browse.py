@@ -26,8 +26,6 @@ from dwcp.wire.operations import (
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.layout import VERSION_OVERHEAD_BYTES, stored_bytes
 
-READ_BYTES_MAX: Final = 16 * 1024**2
-"""An answer ends early once the values that were read for it have this size."""
 _KEY_WEIGHT: Final = 8
 """In a history, keys count more, because the answer contains them whole."""
 LIST_UNITS_MAX: Final = 40_000
@@ -40,7 +38,7 @@ def list_keys(keys: Mvcc, request: ListRequest) -> ListResponse:
     entries: list[Preview | Folder] = []
     read_bytes, used_max = 0, keys.meter.used + LIST_UNITS_MAX
     for kv, folder in _first_keys(keys, request):
-        is_large = read_bytes >= READ_BYTES_MAX or keys.meter.used >= used_max
+        is_large = read_bytes >= keys.limits.browse_bytes_max or keys.meter.used >= used_max
         if len(entries) == request.limit or is_large:
             return ListResponse(tuple(entries), count, folder or kv.key)
         read_bytes += len(kv.value)
@@ -71,7 +69,7 @@ def history(keys: Mvcc, request: HistoryRequest) -> HistoryResponse:
     changes: list[Preview] = []
     read_bytes, compacted = 0, max(0, keys.head.compacted)
     for kv in keys.changes(request.key):
-        if len(changes) == request.limit or read_bytes >= READ_BYTES_MAX:
+        if len(changes) == request.limit or read_bytes >= keys.limits.browse_bytes_max:
             return HistoryResponse(current, tuple(changes), more=True, compact_revision=compacted)
         if kv.version and not changes:
             current = kv

@@ -19,15 +19,14 @@ from dwcp_replica.store.records import ReadableRecords
 
 KEY_WEIGHT: Final = 256
 """A key weighs this much more than its length. The time to pass it grows with its weight."""
-BLOCK_WEIGHT: Final = 16 * KEY_WEIGHT
-"""The weight of a block that was just counted. It is stale when it weighs twice as much."""
 _END: Final = after(LIVE)
 
 
 class KeyIndex:
     """Counts the record keys of existing keys. Change the records first, then the index."""
 
-    def __init__(self, records: ReadableRecords) -> None:
+    def __init__(self, records: ReadableRecords, block_weight: int) -> None:
+        self._block_weight = block_weight
         self._records = records
         self._bounds = [LIVE, _END]
         """Block n has the keys from bound n up to bound n + 1."""
@@ -58,7 +57,7 @@ class KeyIndex:
             return False
         at, count, weight = bisect_left(self._bounds, low), 0, 0
         for key in self._records.keys(low, self._bounds[at + 1]):
-            if weight >= BLOCK_WEIGHT:
+            if weight >= self._block_weight:
                 self._split(at, key)
                 break
             count += 1
@@ -73,7 +72,7 @@ class KeyIndex:
         at = bisect_right(self._bounds, key) - 1
         self._counts[at] += 1
         self._weights[at] += KEY_WEIGHT + len(key)
-        if self._weights[at] > 2 * BLOCK_WEIGHT:
+        if self._weights[at] > 2 * self._block_weight:
             self._stale.add(self._bounds[at])
 
     def removed(self, keys: list[bytes]) -> None:

@@ -71,8 +71,6 @@ TTL_MIN: Final = 2
 """In seconds. etcd also raises shorter TTLs, to a value that depends on its election timeout."""
 TTL_MAX: Final = 9_000_000_000
 """In seconds. This is etcd's limit."""
-VOTE_BUDGET: Final = 65_536
-"""After this much work to delete keys, the rest of a vote is ignored. The member repeats that."""
 CREDITS_PER_RENEWAL: Final = 2
 CREDITS_PER_VOTE: Final = 32
 """With these, leases still end after any number of outages."""
@@ -204,7 +202,7 @@ class Leases:
             before = Voter(0, vote.first, max(0, self.stamp_ms - vote.running_ms))
         voter = voters[member] = structs.replace(before, sequence=vote.sequence)
         meter = self._keys.meter
-        used_max = meter.used + VOTE_BUDGET
+        used_max = meter.used + self._keys.limits.vote_budget
         for expired, renewals in ((False, vote.halfway), (True, vote.expired)):
             for renewal, id_ in renewals[: credit[expired]]:
                 if meter.used >= used_max:

@@ -37,6 +37,7 @@ from dwcp_replica.store import failures
 from dwcp_replica.store.kv.event_log import EventLog, Position, append_event, jumps
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.index import KeyIndex
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.kv.pending_deletes import KEY_BYTE_WEIGHT, KeyRecords
 from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_replica.store.kv.recent_writes import WRITES_MAX, RecentWrites
@@ -68,11 +69,6 @@ from dwcp_replica.store.meter import (
 )
 from dwcp_replica.store.undo import UndoRecords
 
-SLICE_BYTES_MAX: Final = 8 * 1024**2
-"""`collect` stops after this many bytes of events."""
-AT_ONCE_KEYS_MAX: Final = 256
-AT_ONCE_BYTES_MAX: Final = 4 * 1024**2
-"""A revision only lists the deleted keys beyond these limits (pending_deletes.py)."""
 AUDITED_KEYS_MAX: Final = 1024
 """For a larger delete, the audit trail has an interval. Its keys could push out all the rest."""
 
@@ -111,16 +107,17 @@ class Mvcc:
     Keys change only in `_write` and `_delete_later`. Both can raise AppendOnlyError.
     """
 
-    def __init__(self, records: UndoRecords, head: KeyHead) -> None:
+    def __init__(self, records: UndoRecords, head: KeyHead, limits: KeyLimits) -> None:
+        self.limits = limits
         self.head = head
         self.append_only: tuple[bytes, ...] = ()
         """The epoch's append-only prefixes."""
         self.meter = WorkMeter()
-        self.records = KeyRecords(records, self.meter)
+        self.records = KeyRecords(records, self.meter, limits)
         self._sub = self._deleted_bytes = 0
         self._event_log = EventLog(self.records)
         self._stored = records
-        self.index = KeyIndex(self.records)
+        self.index = KeyIndex(self.records, limits.block_weight)
         self.ranges = Ranges(self)
         self._written: set[bytes] | None = None
         self.recent = RecentWrites(head.revision)
@@ -279,7 +276,8 @@ class Mvcc:
     def delete(self, keys: list[bytes], gap: tuple[bytes, bytes] | None) -> None:
         """Delete keys in the current revision. None remains between the record keys of `gap`."""
         for done, key in enumerate(keys):
-            if self._sub >= AT_ONCE_KEYS_MAX or self._deleted_bytes >= AT_ONCE_BYTES_MAX:
+            are_many = self._sub >= self.limits.at_once_keys_max
+            if are_many or self._deleted_bytes >= self.limits.at_once_bytes_max:
                 self._delete_later(keys[done:])
                 if gap is not None:
                     self.records.note_gap(*gap)
@@ -313,7 +311,7 @@ class Mvcc:
         if not self.has_garbage or self.records.drop(compacted, events_max):
             return
         scan = self._event_log.scan(self.head.collected, compacted + 1)
-        events, is_all = _first_events(scan, events_max, SLICE_BYTES_MAX)
+        events, is_all = _first_events(scan, events_max, self.limits.compact_bytes_max)
         self.head.collect_to((compacted + 1, 0))
         if not is_all:
             revision, sub = events[-1][0]
@@ -337,7 +335,7 @@ class Mvcc:
         The newest revision must not be compacted yet.
         """
         scan = self._event_log.scan((max(0, self.head.compacted), 0), self.head.revision)
-        events, _ = _first_events(scan, events_max, min(size_bytes, SLICE_BYTES_MAX))
+        events, _ = _first_events(scan, events_max, min(size_bytes, self.limits.compact_bytes_max))
         return events[-1][0][0] + 1 if events else self.head.revision
 
     @property

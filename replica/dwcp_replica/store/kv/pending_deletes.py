@@ -32,6 +32,7 @@ from msgspec import Struct
 from sortedcontainers import SortedDict, SortedList, SortedSet
 
 from dwcp_replica.store.kv.event_log import EventLog, Position, jumps
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.layout import (
     ATTACHED,
     DEAD,
@@ -52,29 +53,14 @@ from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, UNLIMITED, WRIT
 from dwcp_replica.store.sites.prefix_usage import PrefixUsage
 from dwcp_replica.store.undo import UndoRecords
 
-PENDING_KEYS_MAX: Final = 1_000_000
-"""Each needs memory: its name, and about 130 bytes."""
-PENDING_BYTES_MAX: Final = 128 * 1024**2
-"""The size of all their names."""
-LIST_KEYS_MAX: Final = 128
 LIST_BYTES_MAX: Final = 16 * 1024
 """A list ends once its keys have this size, because finishing one key writes the whole list."""
 COUNTED_LISTS_MAX: Final = 16_384
-"""More than one delete of PENDING_KEYS_MAX short keys has."""
-SLICE_KEYS_MAX: Final = 2048
-WEIGHED_PER_FINISHED: Final = 4
-"""A slice weighs this many times more keys than it finishes, because that is faster."""
-SLICE_BYTES_MAX: Final = 4 * 1024**2
+"""More than one delete of `pending_keys_max` short keys has."""
 SHORT_SLICES_PER_SLICE: Final = 4
 """An entry with requests finishes only a short slice, because its clients wait."""
 KEY_BYTE_WEIGHT: Final = 8
 """Towards the size of a slice, a byte of a key counts as much as this many bytes of a value."""
-PASSED_MAX: Final = 8
-"""A scan passes this many hidden records in a row. Then it jumps to the end of their gap."""
-GAPS_BYTES_MIN: Final = 256 * 1024
-"""Gaps of this size are kept, however few keys are pending."""
-LARGE_VALUE_BYTES: Final = 32 * 1024
-"""Scans read a hidden record of this size only once, because they don't pay for it."""
 KEY_OVERHEAD_BYTES: Final = 48
 """The size of a pending key or of a gap's edge, besides its length."""
 
@@ -134,7 +120,8 @@ class KeyRecords:
     A scan must stay within one kind of record. After `records` were undone, call `undone`.
     """
 
-    def __init__(self, records: UndoRecords, meter: WorkMeter) -> None:
+    def __init__(self, records: UndoRecords, meter: WorkMeter, limits: KeyLimits) -> None:
+        self._limits = limits
         self._records = records
         self._meter = meter
         self._event_log = EventLog(records)
@@ -166,9 +153,8 @@ class KeyRecords:
     def _excess_keys(self) -> int:
         """About how many keys are pending beyond the limits."""
         count = len(self._pending)
-        return count - min(
-            PENDING_KEYS_MAX, count * PENDING_BYTES_MAX // (self._pending_bytes or 1)
-        )
+        fitting = count * self._limits.pending_bytes_max // (self._pending_bytes or 1)
+        return count - min(self._limits.pending_keys_max, fitting)
 
     @property
     def pending_count(self) -> int:
@@ -246,7 +232,7 @@ class KeyRecords:
             large = self._first_large(low, high, reverse=reverse)
             span = (low, high) if not large else (large + b"\0", high) if reverse else (low, large)
             for record in self._records.scan(*span, reverse=reverse):
-                if len(record[1]) >= LARGE_VALUE_BYTES and self._is_pending(record[0]):
+                if len(record[1]) >= self._limits.large_value_bytes and self._is_pending(record[0]):
                     self._large.add(record[0][1:])
                 yield record
             if not large:
@@ -275,13 +261,14 @@ class KeyRecords:
                     passed = 0
                     yield item
                     continue
-                if passed <= PASSED_MAX:  # every member reads these, whatever gaps it knows
+                # Every member reads these, whatever gaps it knows.
+                if passed <= self._limits.passed_max:
                     self._meter.charge(len(key) // SCANNED_KEY_BYTES_PER_UNIT)
-                if (passed := passed + 1) > PASSED_MAX:
+                if (passed := passed + 1) > self._limits.passed_max:
                     break
             else:
                 return
-            if passed > PASSED_MAX + 1:  # keys have cut the gap, and are gone again
+            if passed > self._limits.passed_max + 1:  # keys have cut the gap, and are gone again
                 between = (key, high) if order.get("reverse") else (low, key + b"\0")
                 self._gaps.mark(*between, is_gap=True)
             gap = self._gap_around(key)
@@ -378,13 +365,13 @@ class KeyRecords:
     @property
     def _gaps_bytes_max(self) -> int:
         """To find the gaps again costs less than the writes that have made edges of this size."""
-        return max(GAPS_BYTES_MIN, self._pending_bytes // 2)
+        return max(self._limits.gaps_bytes_min, self._pending_bytes // 2)
 
     def delete_later(self, keys: Sequence[bytes], position: Position) -> None:
         """Make existing keys pending. The first event gets `position`, and the others follow."""
         start = 0
         while start < len(keys):
-            part = list(keys[start : start + LIST_KEYS_MAX])
+            part = list(keys[start : start + self._limits.list_keys_max])
             del part[1 + LIST_BYTES_MAX // max(map(len, part)) :]
             self._store(name := _list_name((position[0], position[1] + start)), _List(part))
             self._join(name, part)
@@ -397,11 +384,12 @@ class KeyRecords:
 
     def advance(self, *, is_short: bool = False) -> None:
         """Do one slice of the work that deletes and new prefixes leave to later entries."""
-        self.usage.count(self._is_weighed)
+        self.usage.count(self._is_weighed, self._limits.usage_slice_bytes)
         parts = SHORT_SLICES_PER_SLICE if is_short else 1
-        keys_max, bytes_max = max(1, SLICE_KEYS_MAX // parts), SLICE_BYTES_MAX // parts
+        keys_max = max(1, self._limits.slice_keys_max // parts)
+        bytes_max = self._limits.slice_bytes_max // parts
         if self._unweighed:
-            self._weigh(keys_max * WEIGHED_PER_FINISHED, bytes_max)
+            self._weigh(keys_max * self._limits.weighed_per_finished, bytes_max)
         if (excess := self._excess_keys) > 0:
             self._finish(islice(self._listed(), min(excess, keys_max)), bytes_max)
 
@@ -436,7 +424,7 @@ class KeyRecords:
     def drop(self, compacted: int, keys_max: int) -> int:
         """Remove some keys that were deleted before a compacted revision. Returns their number."""
         listed = takewhile(lambda one: one[0][0] < compacted, islice(self._listed(), keys_max))
-        return self._finish(listed, SLICE_BYTES_MAX, has_history=False)[0]
+        return self._finish(listed, self._limits.slice_bytes_max, has_history=False)[0]
 
     def _finish(
         self,

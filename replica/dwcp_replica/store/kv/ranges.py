@@ -25,6 +25,7 @@ from dwcp.wire.operations import (
     RangeResponse,
 )
 from dwcp_replica.store import failures
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.layout import (
     DEAD,
     LAST,
@@ -51,18 +52,12 @@ SEEKS_PER_COUNT: Final = 4
 COUNTED_PER_UNIT: Final = 2048
 """Between the ends, it only adds up numbers."""
 
-HELD_BYTES_MAX: Final = 32 * 1024**2
-"""A read holds at most about this much in memory, however large its range is."""
 
-SMALL_PAGE_BYTES: Final = 16 * 1024
-PAGE_KEYS_MAX: Final = 4096
-"""A member does nothing else while it reads a page. Its limits keep that to about 15 ms."""
 DROPPED_BYTES_PER_BYTE: Final = 16
 """Values that `keys_only` leaves out are still read. So many of their bytes count as one."""
 UNCHARGED_BYTES_MAX: Final = 8192
 """A page charges the meter after this many bytes of keys, because each call takes time."""
 
-TOMBSTONES_MAX: Final = 256
 EVENTS_MAX: Final = 8192
 """After that many tombstones, a read of the past looks at up to this many later events instead."""
 
@@ -72,10 +67,10 @@ _decode_newest = decoder(Newest)
 _Scan = Callable[..., Iterator[tuple[bytes, bytes]]]
 
 
-def _page_bytes(request: PageRequest) -> int:
+def _page_bytes(request: PageRequest, limits: KeyLimits) -> int:
     """Only values can fill the largest pages. Keys cost more to read, and so do dropped values."""
     if request.small:
-        return SMALL_PAGE_BYTES
+        return limits.small_page_bytes
     return min(request.size_bytes, PAGE_BYTES if request.keys_only else MAX_PAGE_BYTES)
 
 
@@ -98,7 +93,7 @@ def _is_reversed(request: RangeRequest) -> bool:
 
 
 def _gather(
-    kvs: Iterator[KeyValue], request: RangeRequest
+    kvs: Iterator[KeyValue], request: RangeRequest, limits: KeyLimits
 ) -> tuple[list[KeyValue] | None, int, bool]:
     """Keep the keys that may be part of the answer, or None if they are too large.
 
@@ -114,11 +109,11 @@ def _gather(
     for kv in islice(wanted, fetch_max):
         kept.append(structs.replace(kv, value=b"") if drops_values else kv)
         size_bytes += stored_bytes(kept[-1])
-        if size_bytes > HELD_BYTES_MAX:
+        if size_bytes > limits.held_bytes_max:
             if request.limit > 0:
                 kept = sorted_kvs(kept, request)[: request.limit + 1]
                 size_bytes = sum(map(stored_bytes, kept))
-            if size_bytes > HELD_BYTES_MAX // 2:
+            if size_bytes > limits.held_bytes_max // 2:
                 return None, 0, True
     return kept, next(counter), fetch_max is None or len(kept) < fetch_max
 
@@ -155,10 +150,12 @@ class Ranges:
         have executed different numbers of later writes.
         """
         revision = request.revision if request.revision > 0 else self._keys.newest_revision
-        length_max = min(request.limit, PAGE_KEYS_MAX) if request.limit > 0 else PAGE_KEYS_MAX
+        keys_max = self._keys.limits.page_keys_max
+        length_max = min(request.limit, keys_max) if request.limit > 0 else keys_max
         rows: list[tuple[bytes, int, int, int, bytes | memoryview, int]] = []
         keys_only, live_kind, next_key = request.keys_only, LIVE[0], b""
-        bytes_max, weight = _page_bytes(request), DROPPED_BYTES_PER_BYTE if keys_only else 1
+        bytes_max = _page_bytes(request, self._keys.limits)
+        weight = DROPPED_BYTES_PER_BYTE if keys_only else 1
         keys_bytes = values_bytes = charged_bytes = 0
         charge = self._keys.meter.charge
         one: Uncopied | KeyVersion | None
@@ -220,7 +217,7 @@ class Ranges:
             kvs = self._past(*span, revision, reverse=reverse)
         else:
             kvs = self._keys.current(*span, reverse=reverse)
-        kept, count, is_all = _gather(kvs, request)
+        kept, count, is_all = _gather(kvs, request, self._keys.limits)
         return kept, count if is_all else self._count_at(*span, revision)
 
     def _count_at(self, key: bytes, range_end: bytes, revision: int) -> int:
@@ -269,7 +266,7 @@ class Ranges:
     ) -> Iterator[tuple[bytes, bytes]]:
         """The records of deleted keys: at least of those that existed at a revision."""
         scan = self._keys.scan(*bounds(DEAD, key, range_end), reverse=reverse)
-        yield from islice(scan, TOMBSTONES_MAX)
+        yield from islice(scan, self._keys.limits.tombstones_max)
         if (following := next(scan, None)) is None:
             return
         yield following

@@ -6,8 +6,6 @@ single entry takes long. Their progress is part of the replicated state.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from msgspec import structs
 
 from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
@@ -21,6 +19,7 @@ from dwcp_replica.store.kv.disks import DiskTable
 from dwcp_replica.store.kv.frontiers import FrontierTable
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.leases import Leases
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.kv.quota import Quota
 from dwcp_replica.store.kv.strategies import StrategyTable
@@ -35,17 +34,6 @@ DocumentChange = DocumentRequest | DocumentCreateRequest | DocumentDeleteRequest
 _decode_head = decoder(KeyHead)
 
 
-@dataclass(frozen=True, slots=True)
-class KeyLimits:
-    """Limits of the store. All replicas must use the same values.
-
-    `operation_budget`: the work that one operation may do, see meter.py.
-    """
-
-    leases: int = 131_072
-    operation_budget: int = 150_000
-
-
 class Tables:
     """The parts of the key-value store.
 
@@ -58,7 +46,7 @@ class Tables:
         data = records.get(KEY_HEAD)
         head = KeyHead() if data is None else _decode_head(data)
         self.records = UndoRecords(records, head.size_bytes, head.history_bytes)
-        self.keys = Mvcc(self.records, head)
+        self.keys = Mvcc(self.records, head, limits)
         self.usage = self.keys.records.usage
         self.set_settings(Settings())
         self.leases = Leases(self.keys, limits.leases)

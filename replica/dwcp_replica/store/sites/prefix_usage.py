@@ -10,7 +10,6 @@ write changes the sum only if the count has passed its key.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final
 
 from msgspec import Struct
 
@@ -26,9 +25,6 @@ from dwcp_replica.store.layout import (
     signed,
 )
 from dwcp_replica.store.records import WritableRecords
-
-SLICE_BYTES: Final = 2 * 1024**2
-"""An entry counts keys of this size. That is at most 8,192 keys."""
 
 
 class Use(Struct, frozen=True, array_like=True):
@@ -114,11 +110,11 @@ class PrefixUsage:
         uses = self.state.prefixes.items()
         return {prefix: use.next_key for prefix, use in uses if use.next_key is not None}
 
-    def count(self, is_weighed: Callable[[bytes], bool]) -> None:
+    def count(self, is_weighed: Callable[[bytes], bool], slice_bytes: int) -> None:
         """Count one slice. The prefixes share it, so that none can hold up the others."""
         uncounted = self.uncounted
         for prefix, start in uncounted.items():
-            use, left_bytes = self.state.prefixes[prefix], SLICE_BYTES // len(uncounted)
+            use, left_bytes = self.state.prefixes[prefix], slice_bytes // len(uncounted)
             counted_bytes = use.counted_bytes
             for record_key, data in self._records.scan(LIVE + start, after(LIVE + prefix)):
                 key = record_key[len(LIVE) :]

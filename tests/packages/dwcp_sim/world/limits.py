@@ -16,7 +16,7 @@ from typing import Final
 
 from dwcp.limits import channel
 from dwcp_replica import consensus
-from dwcp_replica.store.kv import mvcc, pending_deletes
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
 
@@ -26,7 +26,6 @@ MESSAGE_BYTES_MAX: Final = 32 * 1024
 SCALED: Final = {
     "ANSWER_BURST_BYTES": 24 * 1024,
     "ANSWER_BYTES_PER_MS": 64,
-    "AT_ONCE_KEYS_MAX": 1,
     "BATCH_BYTES_MAX": 4096,
     "BODIES_BYTES_MAX": 16 * 1024,
     "CHUNK_BYTES": 2048,
@@ -40,13 +39,11 @@ SCALED: Final = {
     "PAGE_RANGES": 4,
     "PARTS_AT_ONCE": 16,
     "PART_BYTES": 2048,
-    "PENDING_KEYS_MAX": 4,
     "RANGE_SIZE_MAX": 2048,
     "RECENT_MAX": 1,
     "RECORD_EXTRA_BYTES": 64,
     "SAVE_BYTES": 8192,
     "SHARE_BYTES_MAX": 64 * 1024,
-    "SLICE_KEYS_MAX": 4,
     "SMALL_BYTES": 2048,
     "STAGED_BYTES_MAX": 128 * 1024,
     "TRIAL_MS": 200,
@@ -61,6 +58,7 @@ STORE: Final = StoreLimits(
     envelope_bytes=REQUEST_BYTES_MAX,
     answer_bytes=16 * 1024,
     shared_bytes=2048,
+    keys=KeyLimits(at_once_keys_max=1, pending_keys_max=4, slice_keys_max=4),
     sessions=SessionLimits(reply_bytes=2048, per_client=2, protected_ms=100),
 )
 
@@ -70,7 +68,7 @@ def _modules() -> list[ModuleType]:
         module.name
         for module in pkgutil.walk_packages(consensus.__path__, f"{consensus.__name__}.")
     ]
-    return [*map(importlib.import_module, names), channel, mvcc, pending_deletes]
+    return [*map(importlib.import_module, names), channel]
 
 
 _USUAL: Final = [

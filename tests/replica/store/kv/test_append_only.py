@@ -19,7 +19,8 @@ from dwcp.wire.operations import (
 from dwcp.wire.records import Settings
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_replica.store.kv.mvcc import AT_ONCE_KEYS_MAX, PUT_DONE
+from dwcp_replica.store.kv.limits import KeyLimits
+from dwcp_replica.store.kv.mvcc import PUT_DONE
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.key_store import START_MS, make, run
 from support.store.lease_clock import pass_time
@@ -34,7 +35,7 @@ def filled(lease: int = 1) -> tuple[KeyStore, MemoryRecords]:
     """All keys have a lease. A delete of all would reach log/1 only as a pending key."""
     store, records = make()
     run(store, LeaseGrantRequest(5, lease))
-    for key in (*(b"a%d" % n for n in range(AT_ONCE_KEYS_MAX + 20)), b"log/1", b"z"):
+    for key in (*(b"a%d" % n for n in range(KeyLimits().at_once_keys_max + 20)), b"log/1", b"z"):
         run(store, PutRequest(key, b"old", lease))
     store.set_settings(RULE)
     return store, records
@@ -86,7 +87,7 @@ def test_a_key_outlives_its_older_lease_and_no_new_lease_inherits_it(*, expires:
     if expires:
         pass_time(store, START_MS + 5000)
     else:
-        assert run(store, LeaseRevokeRequest(lease)).deleted == AT_ONCE_KEYS_MAX + 21
+        assert run(store, LeaseRevokeRequest(lease)).deleted == KeyLimits().at_once_keys_max + 21
     assert not list(store.leases.items())
     assert run(store, RangeRequest(*ALL)).kvs == kept
 
@@ -99,7 +100,7 @@ def test_a_key_outlives_its_older_lease_and_no_new_lease_inherits_it(*, expires:
 
 def test_a_delete_from_before_the_rule_finishes_and_its_keys_can_be_created() -> None:
     log = SmallStore()
-    keys = [b"log/%03d" % n for n in range(AT_ONCE_KEYS_MAX + 20)]
+    keys = [b"log/%03d" % n for n in range(KeyLimits().at_once_keys_max + 20)]
     log.run(*map(PutRequest, keys), DeleteRangeRequest(*ALL))
     log.change(append_only=RULE.append_only)
     assert log.store.key_store.keys.records.pending_count == 20

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -23,6 +22,7 @@ from dwcp.wire.operations import (
     RangeRequest,
 )
 from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_replica.store.kv.limits import KeyLimits
 from support.store.key_store import START_MS, make, run
 
 NAMES = st.lists(st.sampled_from([b"a", b"/", b"0", b"\0", b"\xff"]), max_size=4).map(b"".join)
@@ -97,9 +97,9 @@ def test_the_work_depends_only_on_the_answer() -> None:
     assert (lease.keys, cost < 40) == ((b"flat/0", b"flat/1"), True)
 
 
-def test_large_values_are_cut_and_end_a_page_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dwcp_replica.store.kv.browse.READ_BYTES_MAX", 20_000)
-    store, _ = make()
+def test_large_values_are_cut_and_end_a_page_early() -> None:
+    limits = KeyLimits(browse_bytes_max=20_000)
+    store, _ = make(limits)
     for key in (b"a", b"a", b"a", b"b", b"c"):
         run(store, PutRequest(key, bytes(10_000)))
     page, history = run(store, ListRequest(b"")), run(store, HistoryRequest(b"a"))

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import pytest
-
 from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest, PutResponse
-from dwcp_replica.store.kv import mvcc
 from dwcp_replica.store.kv.compaction import (
     EVENTS_PER_SLICE,
     IDLE_EVENTS_PER_SLICE,
     MARKS_MAX,
     STEPS,
 )
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.kv.quota import REQUEST_BYTES
 from dwcp_replica.store.store import Store
 from support.store.small_store import MIB, SmallStore
@@ -97,9 +95,9 @@ def test_an_entry_with_requests_compacts_less_than_an_empty_one() -> None:
     assert before - records.pending_count == EVENTS_PER_SLICE + IDLE_EVENTS_PER_SLICE
 
 
-def test_one_entry_deletes_a_limited_number_of_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mvcc, "SLICE_BYTES_MAX", 100_000)
-    log = SmallStore()
+def test_one_entry_deletes_a_limited_number_of_bytes() -> None:
+    limits = KeyLimits(compact_bytes_max=100_000)
+    log = SmallStore(limits)
     log.run(*[PutRequest(b"k", bytes(10_000))] * 101)
     log.run(CompactionRequest(log.store.revision))
     assert log.settle() >= 10

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from dwcp.wire.operations import DeleteRangeRequest, PutRequest, RangeRequest
-from dwcp_replica.store.kv import index, mvcc
+from dwcp_replica.store.kv import index
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.layout import LIVE, after
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.key_store import make, run
@@ -19,33 +19,31 @@ STEP = st.tuples(st.sampled_from(["add", "remove", "undo", "count", "refresh"]),
 @given(st.lists(STEP, max_size=40))
 def test_counts_are_exact_after_any_changes(steps: list[tuple[str, bytes, bytes]]) -> None:
     records = MemoryRecords()
-    counter = index.KeyIndex(records)
-    with pytest.MonkeyPatch.context() as patches:
-        patches.setattr(index, "BLOCK_WEIGHT", 2 * index.KEY_WEIGHT)
-        for step, low, high in [*steps, ("count", LIVE, after(LIVE))]:
-            existing = list(records.keys(low, high)) if low < high else []
-            if step == "count":
-                assert counter.count(low, high) == len(existing)
-            elif step == "refresh":
-                counter.refresh()
-            elif step == "add":
-                keys = {LIVE + bytes([n]) for n in range(low[1], high[1])} - set(existing)
-                for key in keys:
-                    records.set(key, b"")
-                for key in keys:
-                    counter.added(key)
+    counter = index.KeyIndex(records, block_weight=2 * index.KEY_WEIGHT)
+    for step, low, high in [*steps, ("count", LIVE, after(LIVE))]:
+        existing = list(records.keys(low, high)) if low < high else []
+        if step == "count":
+            assert counter.count(low, high) == len(existing)
+        elif step == "refresh":
+            counter.refresh()
+        elif step == "add":
+            keys = {LIVE + bytes([n]) for n in range(low[1], high[1])} - set(existing)
+            for key in keys:
+                records.set(key, b"")
+            for key in keys:
+                counter.added(key)
+        else:
+            for key in existing:
+                records.remove(key)
+            if step == "remove":
+                counter.removed(existing)
             else:
-                for key in existing:
-                    records.remove(key)
-                if step == "remove":
-                    counter.removed(existing)
-                else:
-                    counter.restored(dict.fromkeys(existing))
+                counter.restored(dict.fromkeys(existing))
 
 
 def test_the_index_keeps_one_of_many_keys_and_forgets_deleted_ones() -> None:
     records, keys = MemoryRecords(), [LIVE + b"%04d" % number for number in range(5000)]
-    counter = index.KeyIndex(records)
+    counter = index.KeyIndex(records, KeyLimits().block_weight)
     assert counter.count(LIVE, after(LIVE)) == 0
     records.update(dict.fromkeys(keys, b""))
     for key in keys:
@@ -56,10 +54,10 @@ def test_the_index_keeps_one_of_many_keys_and_forgets_deleted_ones() -> None:
     assert counter._bounds == [LIVE, after(LIVE)]
 
 
-def test_a_count_costs_the_same_with_a_stale_index(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_count_costs_the_same_with_a_stale_index() -> None:
     """Passing the long keys of a delete that is not finished is work that the store meters."""
-    monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 1)
-    store, _ = make()
+    limits = KeyLimits(at_once_keys_max=1)
+    store, _ = make(limits)
     for key in (b"a", b"b" * 500, b"c" * 500, b"d" * 500):
         run(store, PutRequest(key))
     run(store, DeleteRangeRequest(b"b", b"e"))
@@ -75,7 +73,7 @@ def test_a_count_costs_the_same_with_a_stale_index(monkeypatch: pytest.MonkeyPat
 def test_after_a_restart_a_count_reads_only_its_own_range() -> None:
     records, keys = MemoryRecords(), [LIVE + b"%04d" % number for number in range(5000)]
     records.update(dict.fromkeys(keys, b""))
-    counter = index.KeyIndex(records)
+    counter = index.KeyIndex(records, KeyLimits().block_weight)
     assert counter.count(keys[2000], keys[2100]) == 100
     assert 100 <= sum(counter._counts) < 150, "a second count must not walk the range again"
     assert counter.count(LIVE, after(LIVE)) == 5000

@@ -33,6 +33,7 @@ from dwcp.wire.operations import (
     TxnResponse,
 )
 from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.layout import DEAD, after
 from support.store.etcd_twin import Twin
 from support.store.key_store import (
@@ -58,16 +59,18 @@ def test_all_operations_give_the_same_answers_as_the_model(
 
     Neither do the size limit of answers, the way keys are counted, or deleting them in slices.
     """
-    with pytest.MonkeyPatch.context() as patches:
-        patches.setattr("dwcp_replica.store.kv.index.BLOCK_WEIGHT", 1 + 256 * counted_max)
-        if again:
-            patches.setattr("dwcp_replica.store.kv.mvcc.AT_ONCE_KEYS_MAX", 1)
-        patches.setattr("dwcp_replica.store.kv.ranges.TOMBSTONES_MAX", counted_max)
-        _compare_with_the_twin(steps, again, answer_bytes)
+    limits = KeyLimits(
+        block_weight=1 + 256 * counted_max,
+        tombstones_max=counted_max,
+        at_once_keys_max=1 if again else KeyLimits().at_once_keys_max,
+    )
+    _compare_with_the_twin(steps, again, answer_bytes, limits)
 
 
-def _compare_with_the_twin(steps: list[Any], again: int, answer_bytes: int) -> None:
-    store, records = make()
+def _compare_with_the_twin(
+    steps: list[Any], again: int, answer_bytes: int, limits: KeyLimits
+) -> None:
+    store, records = make(limits)
     twin = Twin(now_ms=START_MS)
     for step in steps:
         if isinstance(step, int):
@@ -75,7 +78,7 @@ def _compare_with_the_twin(steps: list[Any], again: int, answer_bytes: int) -> N
             twin.pass_time(twin.now_ms + step)
             store.save()
             if step % 3 == again:
-                store = KeyStore(records)
+                store = KeyStore(records, limits)
                 store.leases.set_time(twin.now_ms)
         elif check(step) is None:
             refused, _ = store.execute(step, answer_bytes // 10)

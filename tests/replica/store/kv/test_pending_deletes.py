@@ -24,9 +24,9 @@ from dwcp.wire.operations import (
     TxnRequest,
 )
 from dwcp_replica.store import checkpoint_store, failures
-from dwcp_replica.store.kv import index, mvcc, pending_deletes, ranges
+from dwcp_replica.store.kv import index
 from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_replica.store.kv.tables import KeyLimits
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.layout import ATTACHED, HISTORY, LIVE, PENDING, after, record_bytes, signed
 from dwcp_replica.store.store import Store
 from dwcp_sim.world.memory_records import MemoryRecords
@@ -97,23 +97,23 @@ def check_sizes(store: KeyStore, records: MemoryRecords) -> None:
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))]
 )
-def test_a_store_that_deletes_at_once_gives_the_same_answers(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_store_that_deletes_at_once_gives_the_same_answers(seed: int) -> None:
     """Also after undone steps, restarts and compactions while keys are pending."""
-    monkeypatch.setattr(pending_deletes, "LIST_KEYS_MAX", 4)
-    monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 3)
-    monkeypatch.setattr(pending_deletes, "PASSED_MAX", seed % 3)
-    monkeypatch.setattr(pending_deletes, "WEIGHED_PER_FINISHED", 2)
-    monkeypatch.setattr(pending_deletes, "PENDING_KEYS_MAX", 20)
-    monkeypatch.setattr(pending_deletes, "GAPS_BYTES_MIN", (4000, 400)[seed // 2])
-    monkeypatch.setattr(pending_deletes, "LARGE_VALUE_BYTES", 1000)
-    monkeypatch.setattr(index, "BLOCK_WEIGHT", 3 * index.KEY_WEIGHT)
-    monkeypatch.setattr(ranges, "TOMBSTONES_MAX", 4)
 
     def answers(at_once_max: int) -> list[object]:
-        monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", at_once_max)
-        (store, records), rng = make(), Random(seed)
+        limits = KeyLimits(
+            at_once_keys_max=at_once_max,
+            list_keys_max=4,
+            slice_keys_max=3,
+            passed_max=seed % 3,
+            weighed_per_finished=2,
+            pending_keys_max=20,
+            gaps_bytes_min=(4000, 400)[seed // 2],
+            large_value_bytes=1000,
+            block_weight=3 * index.KEY_WEIGHT,
+            tombstones_max=4,
+        )
+        (store, records), rng = make(limits), Random(seed)
         observed = [run(store, LeaseGrantRequest(60, lease)) for lease in LEASES]
         for _ in range(150):
             store.mark()
@@ -126,7 +126,7 @@ def test_a_store_that_deletes_at_once_gives_the_same_answers(
             (store.undo if rng.random() < 0.3 else store.keep)()
             store.save()
             if rng.random() < 0.05:
-                store = KeyStore(records)
+                store = KeyStore(records, limits)
             observed += seen(store, rng)
             check_sizes(store, records)
         run(store, PutRequest(b"last"))
@@ -163,11 +163,10 @@ def stored_keys(store: Store) -> int:
     ids=["range", "transaction", "lease"],
 )
 def test_each_entry_weighs_one_slice_and_a_restarted_member_has_the_same_digests(
-    operation: Any, monkeypatch: pytest.MonkeyPatch
+    operation: Any,
 ) -> None:
-    monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 300)
-    monkeypatch.setattr(pending_deletes, "WEIGHED_PER_FINISHED", 1)
-    log = filled(1000, lease=1)
+    limits = KeyLimits(slice_keys_max=300, weighed_per_finished=1)
+    log = filled(1000, lease=1, limits=limits)
     revision, records = log.store.revision, log.store.key_store.keys.records
     keys = (LIVE + b"00999", ATTACHED + signed(1) + b"00999")
     key_bytes = sum(record_bytes(key, records.get(key)) for key in keys)
@@ -180,11 +179,14 @@ def test_each_entry_weighs_one_slice_and_a_restarted_member_has_the_same_digests
 
     log.store.commit()
     assert isinstance(log.store.storage, MemoryRecords)
-    stores = (log.store, Store(log.genesis, records=MemoryRecords(log.store.storage.committed)))
+    stores = (
+        log.store,
+        Store(log.genesis, log.limits, records=MemoryRecords(log.store.storage.committed)),
+    )
     for log.store in stores:
         assert log.settle() == 2
         assert log.quota.data_bytes < 1000
-        assert stored_keys(log.store) == 1000 - mvcc.AT_ONCE_KEYS_MAX
+        assert stored_keys(log.store) == 1000 - limits.at_once_keys_max
         assert log.store.revision == revision + 1
     assert stores[0].digest() == stores[1].digest()
 
@@ -208,20 +210,17 @@ def test_a_compaction_at_the_delete_frees_the_values_and_keeps_the_events() -> N
     assert len(list(log.store.key_store.keys.events((revision, 0), revision + 1))) == 1000
 
 
-@pytest.mark.parametrize(("limit", "value"), [("KEYS", 100), ("BYTES", 100 * (48 + 5))])
-def test_the_number_of_pending_keys_is_limited(
-    limit: str, value: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 300)
-    monkeypatch.setattr(pending_deletes, f"PENDING_{limit}_MAX", value)
-    log = filled(1000)
+@pytest.mark.parametrize(
+    ("limit", "value"), [("pending_keys_max", 100), ("pending_bytes_max", 100 * (48 + 5))]
+)
+def test_the_number_of_pending_keys_is_limited(limit: str, value: int) -> None:
+    log = filled(1000, limits=KeyLimits(slice_keys_max=300, **{limit: value}))
     log.run(DeleteRangeRequest(*ALL))
     assert (log.settle(), stored_keys(log.store)) == (3, 100)
 
 
-def test_rewriting_pending_keys_pays_for_their_old_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 1)
-    store, _ = make(KeyLimits(operation_budget=6000))
+def test_rewriting_pending_keys_pays_for_their_old_values() -> None:
+    store, _ = make(KeyLimits(at_once_keys_max=1, operation_budget=6000))
     for key in KEYS:
         run(store, PutRequest(key, bytes(100_000)))
     run(store, DeleteRangeRequest(*ALL))
@@ -238,22 +237,18 @@ def test_new_keys_among_the_deleted_ones_leave_gaps_of_a_limited_size() -> None:
 
 
 @pytest.mark.parametrize(("key", "value"), [(b"", bytes(30_000)), (bytes(400), bytes(26_800))])
-def test_large_keys_and_values_make_the_slices_shorter(
-    key: bytes, value: bytes, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(mvcc, "AT_ONCE_BYTES_MAX", 1)
-    monkeypatch.setattr(pending_deletes, "SLICE_BYTES_MAX", 90_000)
-    log = SmallStore()
+def test_large_keys_and_values_make_the_slices_shorter(key: bytes, value: bytes) -> None:
+    limits = KeyLimits(at_once_bytes_max=1, slice_bytes_max=90_000)
+    log = SmallStore(limits=limits)
     log.run(*(PutRequest(b"%d" % number + key, value) for number in range(10)))
     assert log.run(DeleteRangeRequest(*ALL)) == (DeleteRangeResponse(10),)
     assert log.settle() == 3
 
 
 def test_checkpoints_are_due_while_keys_are_finished(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pending_deletes, "PENDING_KEYS_MAX", 0)
-    monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 100)
+    limits = KeyLimits(pending_keys_max=0, slice_keys_max=100)
     monkeypatch.setattr(checkpoint_store, "PENDING_KEYS_STEP", 200)
-    log = filled(mvcc.AT_ONCE_KEYS_MAX + 500)
+    log = filled(limits.at_once_keys_max + 500, limits=limits)
     checkpoints = checkpoint_store.CheckpointStore(log.store)
     log.run(DeleteRangeRequest(*ALL))
     are_due = []
@@ -272,12 +267,9 @@ def test_a_restored_store_completes_the_delete() -> None:
     assert (stored_keys(log.store), log.quota.size_bytes) == (0, 0)
 
 
-def test_a_full_store_takes_the_next_put_after_a_large_delete(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 1)
-    monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 10)
-    log = filled(1000, bytes(1000), quota_bytes=MIB)
+def test_a_full_store_takes_the_next_put_after_a_large_delete() -> None:
+    limits = KeyLimits(at_once_keys_max=1, slice_keys_max=10)
+    log = filled(1000, bytes(1000), quota_bytes=MIB, limits=limits)
     assert log.run(PutRequest(b"k")) == (failures.NO_SPACE,)
     log.run(DeleteRangeRequest(*ALL))
     assert log.run(PutRequest(b"k")) == (PutResponse(),)
@@ -300,10 +292,10 @@ def note_reads(log: SmallStore, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 @pytest.mark.parametrize("order", ["NONE", "DESCEND"])
 def test_scans_pass_the_hidden_keys_only_once(order: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Their number is not metered. Writes and undone deletes must not make scans start again."""
-    log = filled(2000, lease=1)
+    limits = KeyLimits(at_once_keys_max=1)
+    log = filled(2000, lease=1, limits=limits)
     log.run(LeaseRevokeRequest(1))
     store = log.store.key_store
-    monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 1)
     read = RangeRequest(*ALL, sort_order=order)
     assert run(store, read).count == 0
 
@@ -334,11 +326,11 @@ def test_keys_that_came_and_went_do_not_slow_down_scans(
 def test_an_undone_delete_of_short_keys_keeps_the_gaps_of_long_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    log = filled(1500)
+    limits = KeyLimits(at_once_keys_max=1)
+    log = filled(1500, limits=limits)
     store = log.store.key_store
     for number in range(100):
         log.run(PutRequest(b"long%d" % number + bytes(16_000)))
-    monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 1)
     log.run(DeleteRangeRequest(b"long", b"\0"))
     store.mark()
     run(store, DeleteRangeRequest(b"0", b"1"))
@@ -352,8 +344,8 @@ def test_an_undone_delete_of_short_keys_keeps_the_gaps_of_long_ones(
 def test_scans_read_a_large_hidden_value_only_once_and_cost_the_same(
     order: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 1)
-    log, costs = SmallStore(), []
+    limits = KeyLimits(at_once_keys_max=1)
+    log, costs = SmallStore(limits=limits), []
     log.run(*(PutRequest(b"%02d" % number + bytes(200), bytes(40_000)) for number in range(20)))
     log.run(DeleteRangeRequest(*ALL))
     store, passed = log.store.key_store, note_reads(log, monkeypatch)

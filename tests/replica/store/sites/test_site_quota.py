@@ -11,9 +11,9 @@ from dwcp.wire import operations as op
 from dwcp.wire.reports import DiskReport
 from dwcp.wire.sites import Prefix
 from dwcp_replica.store import failures
-from dwcp_replica.store.kv import mvcc, pending_deletes
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.layout import ATTACHED, LIVE, USAGE, after, record_bytes
-from dwcp_replica.store.sites import prefix_usage
+from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sites.site_quota import WINDOW_MS
 from dwcp_runtime.wire.log import Batch
 from support.store.driver import results_of
@@ -74,9 +74,9 @@ def test_old_data_and_old_alarms_stop_no_other_prefix() -> None:
     assert not view.full
 
 
-def test_writes_ahead_of_the_count_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prefix_usage, "SLICE_BYTES", 100)
-    log = SitesStore()
+def test_writes_ahead_of_the_count_are_limited() -> None:
+    limits = KeyLimits(usage_slice_bytes=100)
+    log = SitesStore(StoreLimits(keys=limits))
     log.run("paris", *puts(b"paris/", 10, 0))
     assert log.change().run("paris", *puts(b"paris/x", 10, 100_000)) == DONE
     assert log.run("paris", *puts(b"paris/y", 1, 100_000)) == failures.prefix_full("paris/", MIB)
@@ -145,14 +145,11 @@ def random_operations(random: Random) -> list[Any]:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_the_sizes_equal_a_recount_after_anything(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(prefix_usage, "SLICE_BYTES", 2000)
-    monkeypatch.setattr(mvcc, "AT_ONCE_KEYS_MAX", 2)
-    monkeypatch.setattr(pending_deletes, "SLICE_KEYS_MAX", 1)
-    monkeypatch.setattr(pending_deletes, "PENDING_KEYS_MAX", 30)
-    random, log = Random(seed), SitesStore()
+def test_the_sizes_equal_a_recount_after_anything(seed: int) -> None:
+    limits = KeyLimits(
+        usage_slice_bytes=2000, at_once_keys_max=2, slice_keys_max=1, pending_keys_max=30
+    )
+    random, log = Random(seed), SitesStore(StoreLimits(keys=limits))
     log.store.on_error(
         lambda error: None if error is log.records.error else pytest.fail(repr(error))
     )

@@ -14,7 +14,7 @@ from dwcp.wire.envelope import decode_results
 from dwcp.wire.reports import HandOverRequest
 from dwcp.wire.sites import Prefix
 from dwcp_replica.store.failures import PERMISSION_DENIED as DENIED
-from dwcp_replica.store.kv.tables import KeyLimits
+from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.limits import StoreLimits
 from support.store.machines import TALLY
 from support.store.sites import MIB, SITES, SitesStore, client, key_of
