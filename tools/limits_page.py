@@ -18,6 +18,7 @@ from dwcp_console import documents as console_documents
 from dwcp_gateway import backend, json_mapping, watch_quota
 from dwcp_gateway.auth import rights, tokens
 from dwcp_gateway.grpc import http2, http2_headers
+from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.services import messages
 from dwcp_operator.kube import platform
 from dwcp_operator.kube.console import site
@@ -52,6 +53,7 @@ def _size(size_bytes: int) -> str:
 
 _STORE: Final = StoreLimits()
 _CLIENT: Final = operation_queue.Limits()
+_GATEWAY = GatewayLimits()
 _NODE = NodeLimits()
 _SHARE: Final = f"One owner gets at most 1/{shares.SHARES_MIN}"
 _RETRIES: Final = "The client retries. A timeout says `busy`"
@@ -271,7 +273,7 @@ ROWS: Final = (
     ),
     Row(
         "open calls on one HTTP/2 connection",
-        f"{http2.STREAMS_MAX:,} and {_size(http2.REQUESTS_BYTES_MAX)}. That is about 3,500 "
+        f"{http2.STREAMS_MAX:,} and {_size(_GATEWAY.requests_bytes_max)}. That is about 3,500 "
         "with JSON, or 200 before a call has shown its rights",
         "proxies, and bulk imports",
         "Further calls are reset",

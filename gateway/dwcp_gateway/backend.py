@@ -20,6 +20,7 @@ from dwcp_gateway.auth.account_store import AccountStore
 from dwcp_gateway.auth.rights import Rights, WatchRights
 from dwcp_gateway.auth.tokens import TOO_MANY_REQUESTS
 from dwcp_gateway.json_mapping import BadMessageError
+from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.presence import Presence
 from dwcp_gateway.proto.rpc_pb2 import PutResponse as EmptyAnswer
 from dwcp_gateway.proto.rpc_pb2 import ResponseHeader, WatchResponse
@@ -64,6 +65,7 @@ class Backend:
         self.client = client
         self.driver = driver_of(client)
         self.timeout_ms = timeout_ms
+        self.limits = GatewayLimits()
         self.progress_notify_ms = PROGRESS_NOTIFY_MS
         self.cluster_id = int.from_bytes(client.genesis.cluster_id[:8], "big")
         self.accounts: AccountStore | None = None

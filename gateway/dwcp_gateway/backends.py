@@ -19,12 +19,13 @@ from dwcp.directory import ClientFiles, read_directory
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.codes import Code
 from dwcp.wire.signing import ZERO_HASH, Scope, digest
-from dwcp_gateway.auth.account_store import open_accounts
+from dwcp_gateway.auth.account_store import AccountStore, open_accounts
 from dwcp_gateway.auth.rights import NEEDS, AccountRights, Need, need_of
 from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.auth.user_file import UserFile
 from dwcp_gateway.backend import PROGRESS_NOTIFY_MS, Backend
 from dwcp_gateway.health import Health, check_backend
+from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.presence import Presence
 from dwcp_runtime.refusals import Refusals
 
@@ -45,7 +46,7 @@ class Backends:
 
     def __init__(self, own: Backend, by_client: Mapping[str, Backend] | None = None) -> None:
         self.own = own
-        self.presence = own.presence
+        self.presence, self.limits = own.presence, own.limits
         self.health = Health(partial(check_backend, own))
         self._by_client = by_client or {}
         self._backend_of = lru_cache(CALLERS_REMEMBERED_MAX)(self._new_backend)
@@ -114,6 +115,7 @@ async def open_backends(
     timeout_ms: int,
     users: Path | None,
     progress_notify_ms: int = PROGRESS_NOTIFY_MS,
+    limits: GatewayLimits | None = None,
 ) -> Backends:
     """Run the default client until `stack` ends. With a user file, run all clients of a directory.
 
@@ -122,6 +124,7 @@ async def open_backends(
     files = read_directory(source) if isinstance(source, Path) else source
     client = await stack.enter_async_context(client_of(files))
     own = Backend(client, timeout_ms)
+    own.limits = limits or own.limits
     by_client = {one.name: own for one in client.record.clients if one.key == client.public_key}
     key_files = []
     if users is not None and isinstance(source, Path):
@@ -137,12 +140,11 @@ async def open_backends(
         by_client[key_file.stem] = Backend(await stack.enter_async_context(other), timeout_ms)
     file = None if users is None else UserFile(users, by_client)
     secret = _token_secret(client, files.key)
-    accounts = await stack.enter_async_context(
-        open_accounts(client, timeout_ms, secret, lambda: own.newest, file)
-    )
+    store = AccountStore(client, timeout_ms, secret, lambda: own.newest, file, own.limits)
+    accounts = await stack.enter_async_context(open_accounts(store))
     own.presence = Presence(file)
     for backend in (own, *by_client.values()):
-        backend.presence = own.presence
+        backend.presence, backend.limits = own.presence, own.limits
         backend.accounts, backend.progress_notify_ms = accounts, progress_notify_ms
     return Backends(own, by_client)
 

@@ -14,7 +14,6 @@ from dwcp.wire.operations import StatusResponse
 from dwcp_gateway.auth.account_store import UNKNOWN
 from dwcp_gateway.backend import Backend
 
-HEALTH_TIMEOUT_MS: Final = 3000
 CHECK_GAP_S: Final = 0.1
 WATCH_GAP_S: Final = 2.0
 """The time between checks while somebody watches the health."""
@@ -99,21 +98,22 @@ async def check_backend(backend: Backend, *, serializable: bool) -> Checked:
     A read alone would not do: members that cannot write may still answer it. A refusal counts as
     success, because the gateway's client may lack the permission.
     """
+    timeout_ms = backend.limits.health_timeout_ms
     try:
         if not serializable:
             backend.presence.require_leader()
         if (store := backend.accounts) is not None:
-            async with asyncio.timeout(HEALTH_TIMEOUT_MS / 1000):
+            async with asyncio.timeout(timeout_ms / 1000):
                 await store.wait_until_known()
             store.current()
     except (errors.DWCPError, TimeoutError) as error:  # then no caller gets an answer
         return Checked(str(error) or UNKNOWN)
     try:
         if not serializable:
-            answer = await backend.client.store_status(timeout_ms=HEALTH_TIMEOUT_MS)
+            answer = await backend.client.store_status(timeout_ms=timeout_ms)
             return Checked(alarms=answer.status.alarms, store=answer.status)
         await backend.client.range(
-            b"health", count_only=True, serializable=True, timeout_ms=HEALTH_TIMEOUT_MS
+            b"health", count_only=True, serializable=True, timeout_ms=timeout_ms
         )
     except errors.Refused:
         pass

@@ -78,7 +78,7 @@ async def open_port(
         await runner.setup()
         assert runner.server is not None, "it is set up"
         protocol = partial(_FirstBytes, runner.server, partial(rpc.connection, runner.server))
-        listener = Listener(protocol, context, rpc.metrics.refusals.count)
+        listener = Listener(protocol, context, rpc.metrics.refusals.count, rpc.limits.trusted)
         stack.callback(listener.abort)
         stack.push_async_callback(runner.cleanup)
         stack.push_async_callback(rpc.stop)

@@ -32,9 +32,6 @@ TRY_ANOTHER: Final = "there is no connection available"
 """With this text, etcd's Go client knows that even a write can be repeated on its next endpoint."""
 PATIENCE_TICKS: Final = 5
 """etcd ends streams 4 to 5 s after it has last heard from a leader."""
-LISTED_TICKS: Final = 600
-"""A gateway that has stopped stays listed for this long. Otherwise a client that reads the list in
-a rolling restart would keep only the gateway that stops next."""
 _LOCAL_URL: Final = re.compile(r"//(localhost|127\.[0-9.]+|0\.0\.0\.0|\[::1?\])(:|/|$)")
 _HOST_AND_PORT: Final = re.compile(r"([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}")
 
@@ -48,6 +45,9 @@ class Presence:
     """
 
     def __init__(self, file: UserFile | None = None) -> None:
+        self.listed_ticks = 600
+        """A gateway that has stopped stays listed for this long. Otherwise a client that reads
+        the list in a rolling restart would keep only the gateway that stops next."""
         self.address = ""
         """The URL at which clients reach the gateway, or "" if it isn't known."""
         self.advertises_dialed = False
@@ -122,7 +122,7 @@ class Presence:
         url = f"{self.address.partition(':')[0]}://{dialed}"
         if self.advertises_dialed and _HOST_AND_PORT.fullmatch(dialed) and url != self.address:
             return [url]  # it is in another network, where the others' addresses mean nothing
-        recent = {url for url, tick in self._seen.items() if self._tick - tick < LISTED_TICKS}
+        recent = {url for url, tick in self._seen.items() if self._tick - tick < self.listed_ticks}
         return [self.address, *sorted(self._others | recent)] if self.address else []
 
     def require_leader(self) -> None:

@@ -49,7 +49,6 @@ VERSIONS_MAX: Final = 200
 """Versions of a document that edits may still refer to."""
 OPEN_MAX: Final = 100
 """Documents that each client keeps in memory."""
-SYNC_MS: Final = 5_000
 NAMES_MAX: Final = 100
 
 Path = Annotated[tuple[str, ...], Meta(min_length=1, max_length=32)]
@@ -175,7 +174,9 @@ async def _may_read(backend: Backend, name: str) -> bool:
 class OpenDocuments:
     """The documents that are open in browsers, by client and name."""
 
-    def __init__(self) -> None:
+    def __init__(self, sync_ms: int = 5_000, open_max: int = OPEN_MAX) -> None:
+        self._open_max = open_max
+        self._sync_ms = sync_ms
         self._open: dict[Client, dict[str, OpenDocument | None]] = {}
         """A document is None until it has been synced. The client already holds it then."""
 
@@ -194,13 +195,16 @@ class OpenDocuments:
         rights_key = _key_of(name)
         await backend.rights.permit(PutRequest(rights_key) if write else RangeRequest(rights_key))
         client = backend.client
-        while name not in (opened := self._open.setdefault(client, {})) and len(opened) >= OPEN_MAX:
+        while (
+            name not in (opened := self._open.setdefault(client, {}))
+            and len(opened) >= self._open_max
+        ):
             await self._close_all(client, opened)
         if (document := opened.setdefault(name, None)) is None or document.doc.status == "deleted":
             opened[name] = None
             doc = client.doc(name)
             try:
-                await doc.synced(SYNC_MS)
+                await doc.synced(self._sync_ms)
             except (errors.TimedOut, errors.NotEnoughReplies):
                 if not doc.heads:  # else editing needs no quorum, and windows get the rest later
                     raise
@@ -211,11 +215,11 @@ class OpenDocuments:
 
     async def _close_all(self, client: Client, opened: dict[str, OpenDocument | None]) -> None:
         """Make room. Windows connect again, as after a restart. Raises errors.Busy."""
-        if sum(bool(one and one.windows) for one in opened.values()) >= OPEN_MAX // 2:
+        if sum(bool(one and one.windows) for one in opened.values()) >= self._open_max // 2:
             raise errors.Busy("too many documents are open in the console: close some windows")
         # An edit that members refuse never gets safe. Its window has not been told that it is.
         with suppress(TimeoutError, errors.DWCPError):
-            async with asyncio.timeout(SYNC_MS / 1000):
+            async with asyncio.timeout(self._sync_ms / 1000):
                 while unsafe := [o for o in opened.values() if o and o.doc.status == "local"]:
                     await unsafe[0].doc.safe()
         if self._open.get(client) is opened:

@@ -590,13 +590,15 @@ class Listener:
         protocol: Callable[[], asyncio.Protocol],
         context: ssl.SSLContext | None,
         on_evict: Callable[[Limit], None],
+        trusted: PoolLimits = TRUSTED,
+        strangers: PoolLimits | None = None,
     ) -> None:
         self.protocol = protocol
         self.context = context
         # Callers must not take the files that the disk and peers need.
         files = system.raise_file_limit(_FILES_MAX)
-        self.strangers = Pool(STRANGERS, files // 8, on_evict)
-        self.trusted = Pool(TRUSTED, files // 2, on_evict)
+        self.strangers = Pool(strangers or STRANGERS, files // 8, on_evict)
+        self.trusted = Pool(trusted, files // 2, on_evict)
         self._sockets: list[socket.socket] = []
         self._loop = asyncio.get_running_loop()
 

@@ -64,13 +64,12 @@ async def test_a_keystroke_that_crosses_a_compaction_lands_where_it_was_typed() 
 
 
 @pytest.mark.slow
-async def test_documents_are_dropped_at_the_limit_and_no_edit_is_lost(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(documents, "OPEN_MAX", 4)
-    monkeypatch.setattr(documents, "SYNC_MS", 60_000)
+async def test_documents_are_dropped_at_the_limit_and_no_edit_is_lost(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members, members.client(0) as client, asyncio.timeout(120):
-        backend, console = Backend(client, 60_000), documents.OpenDocuments()
+        backend, console = (
+            Backend(client, 60_000),
+            documents.OpenDocuments(open_max=4, sync_ms=60_000),
+        )
         first = await console.open(backend, "a")
         window, copy = first.versions(backend), weakref.ref(first.doc._owner)
         await anext(window)

@@ -30,7 +30,7 @@ async def test_health_follows_alarms_and_outages(
 ) -> None:
     monkeypatch.setattr(health, "WATCH_GAP_S", 0.01)
     monkeypatch.setattr(health, "CHECK_GAP_S", 0.01)
-    monkeypatch.setattr(health, "HEALTH_TIMEOUT_MS", 20_000)
+    gateway.backend.limits.health_timeout_ms = 20_000
     check = channel.unary_unary("/grpc.health.v1.Health/Check", *CODEC)
     watch = channel.unary_stream("/grpc.health.v1.Health/Watch", *CODEC)
 
@@ -56,5 +56,5 @@ async def test_health_follows_alarms_and_outages(
         assert (await watching.read()).status == SERVING
         for node in gateway.loopback.nodes:
             await node.stop()
-        monkeypatch.setattr(health, "HEALTH_TIMEOUT_MS", 20)
+        gateway.backend.limits.health_timeout_ms = 20
         assert await answers() == (NOT_SERVING, 503, 503, 503, 503, 200)

@@ -33,6 +33,7 @@ from dwcp_gateway.grpc.http2_headers import (
     frame,
 )
 from dwcp_gateway.json_mapping import BadMessageError, decode_json, message_of
+from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.messages import txn_of
 from dwcp_runtime import listener
@@ -156,11 +157,9 @@ async def test_nothing_is_decompressed() -> None:
             assert not socket.compress
 
 
-async def test_the_unfinished_requests_of_a_connection_are_limited(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(http2, "REQUESTS_BYTES_MAX", 100_000)
-    async with running() as gateway, raw_client(gateway) as client:
+async def test_the_unfinished_requests_of_a_connection_are_limited() -> None:
+    limits = GatewayLimits(requests_bytes_max=100_000)
+    async with running(limits=limits) as gateway, raw_client(gateway) as client:
         client.send(opened(client, 8, PUT))
         for number in range(1, 16, 2):
             client.send(frame(DATA, 0, number, message_prefix(2_000_000) + bytes(16_000)))
@@ -174,11 +173,9 @@ async def test_the_unfinished_requests_of_a_connection_are_limited(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [0, 2**30], ids=["closed-window", "never-reads"])
-async def test_a_client_that_does_not_read_is_disconnected(
-    monkeypatch: pytest.MonkeyPatch, size: int
-) -> None:
-    monkeypatch.setattr(listener, "TRUSTED", replace(listener.TRUSTED, held_bytes=3_000_000))
-    async with running() as gateway, raw_client(gateway) as client:
+async def test_a_client_that_does_not_read_is_disconnected(size: int) -> None:
+    limits = GatewayLimits(trusted=replace(listener.TRUSTED, held_bytes=3_000_000))
+    async with running(limits=limits) as gateway, raw_client(gateway) as client:
         await gateway.client.put(b"k", bytes(500_000))
         client.send(
             frame(SETTINGS, 0, 0, window(size)),
@@ -213,7 +210,7 @@ async def read_data(client: RawClient, count: int) -> None:
 async def test_an_event_for_many_streams_is_not_kept_beyond_the_memory_limit(
     monkeypatch: pytest.MonkeyPatch, encoding: str
 ) -> None:
-    monkeypatch.setattr(listener, "TRUSTED", replace(listener.TRUSTED, held_bytes=3_000_000))
+    limits = GatewayLimits(trusted=replace(listener.TRUSTED, held_bytes=3_000_000))
     queued, answer = [], http2.Http2Connection.answer
 
     def count(connection: Any, stream: Any, head: bytes, data: bytes, tail: bytes) -> None:
@@ -221,7 +218,7 @@ async def test_an_event_for_many_streams_is_not_kept_beyond_the_memory_limit(
         answer(connection, stream, head, data, tail)
 
     monkeypatch.setattr(http2.Http2Connection, "answer", count)
-    async with running() as gateway, raw_client(gateway) as client:
+    async with running(limits=limits) as gateway, raw_client(gateway) as client:
         await open_watches(client, 100, encoding)
         await gateway.client.put(b"k", bytes(500_000))
         name, reason = "dwcp_refusals_total", {"limit": "too-much-memory", "owner": "other"}
@@ -234,7 +231,7 @@ async def test_an_event_for_many_streams_is_not_kept_beyond_the_memory_limit(
 async def test_answers_are_compressed_in_turns_and_then_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(listener, "TRUSTED", replace(listener.TRUSTED, turn_s=1e-6))
+    limits = GatewayLimits(trusted=replace(listener.TRUSTED, turn_s=1e-6))
     loop, compressobj = asyncio.get_running_loop(), zlib.compressobj
     answers: list[Any] = []
     at_once, peaks = [], []
@@ -247,7 +244,7 @@ async def test_answers_are_compressed_in_turns_and_then_forgotten(
 
     monkeypatch.setattr(zlib, "compressobj", compressor)
     monkeypatch.setattr(rpc, "framed", lambda one: answers.append(one) or framed(one))  # type: ignore[func-returns-value]
-    async with running() as gateway, raw_client(gateway) as client:
+    async with running(limits=limits) as gateway, raw_client(gateway) as client:
         await open_watches(client, 20, "gzip")
         await gateway.client.put(b"k", bytes(20_000))
         await read_data(client, 20)
@@ -329,13 +326,11 @@ async def test_a_flood_of_health_checks_does_not_fill_the_log() -> None:
 
 
 @pytest.mark.parametrize("is_socket", [False, True])
-async def test_the_last_request_of_an_idle_json_stream_counts(
-    monkeypatch: pytest.MonkeyPatch, is_socket: bool
-) -> None:
-    monkeypatch.setattr(listener, "TRUSTED", replace(listener.TRUSTED, held_bytes=1_000_000))
+async def test_the_last_request_of_an_idle_json_stream_counts(is_socket: bool) -> None:
+    limits = GatewayLimits(trusted=replace(listener.TRUSTED, held_bytes=1_000_000))
     body = {"create_request": {"key": "aw=="}, "unknown": "x" * 300_000}
     async with (
-        running() as gateway,
+        running(limits=limits) as gateway,
         aiohttp.ClientSession(gateway.url) as http,
         AsyncExitStack() as kept,
     ):

@@ -7,7 +7,6 @@ import grpc
 import pytest
 
 from dwcp import errors
-from dwcp._watches import watch_core
 from dwcp.wire.operations import LeaseLeasesResponse, PutRequest
 from dwcp_gateway.auth.rights import LISTED_LEASES_MAX, Rights
 from dwcp_gateway.backends import Backends
@@ -19,6 +18,7 @@ from dwcp_gateway.grpc.http2_headers import (
 )
 from dwcp_gateway.json_mapping import ITEMS_MAX
 from dwcp_gateway.metrics import GatewayMetrics
+from support.client.inside import watches_of
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import running
 from support.gateway.raw_http2 import raw_client
@@ -63,9 +63,9 @@ async def test_too_many_leases_to_list() -> None:
     assert counted(metrics) == 1
 
 
-async def test_a_revision_that_is_too_large_to_watch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch_core, "REVISION_BYTES_MAX", 1000)
+async def test_a_revision_that_is_too_large_to_watch() -> None:
     async with running() as gateway, grpc.aio.insecure_channel(gateway.address) as channel:
+        watches_of(gateway.client).core.revision_bytes_max = 1000
         gateway.loopback.limits.page_bytes_max = 1000
         Backends(gateway.backend).count_refusals(gateway.metrics.refusals)
         stream = WatchStream(channel)

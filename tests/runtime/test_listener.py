@@ -45,16 +45,13 @@ def context(request: pytest.FixtureRequest, tmp_path: Path) -> ssl.SSLContext | 
     return Authority(tmp_path).issue("port").context() if request.param == "tls" else None
 
 
-def limit(monkeypatch: pytest.MonkeyPatch, **limits: Any) -> None:
-    monkeypatch.setattr(listener, "STRANGERS", replace(listener.STRANGERS, **limits))
-
-
 @dataclass
 class Port:
     """A port whose protocol passes each slice to `take`."""
 
     take: Callable[[Accepted, bytes], None]
     context: ssl.SSLContext | None
+    strangers: listener.PoolLimits = listener.STRANGERS
     evicted: Counter[str] = field(default_factory=Counter)
     writers: list[asyncio.StreamWriter] = field(default_factory=list)
 
@@ -70,7 +67,12 @@ class Port:
             def data_received(self, data: bytes) -> None:
                 take(self.connection, data)
 
-        server = Listener(Taker, self.context, lambda reason: self.evicted.update([reason]))
+        server = Listener(
+            Taker,
+            self.context,
+            lambda reason: self.evicted.update([reason]),
+            strangers=self.strangers,
+        )
         self.number = await server.start(OTHER, 0)
         try:
             yield server
@@ -120,9 +122,9 @@ def test_all_data_arrives_in_order(
 @pytest.mark.slow
 @pytest.mark.linux
 def test_a_flood_is_limited_to_its_share_and_other_addresses_go_first(
-    run: Run, context: ssl.SSLContext | None, monkeypatch: pytest.MonkeyPatch
+    run: Run, context: ssl.SSLContext | None
 ) -> None:
-    limit(monkeypatch, burst_s=0.05)
+    limits = replace(listener.STRANGERS, burst_s=0.05)
     served: list[str] = []
 
     def take(connection: Accepted, _data: bytes) -> None:
@@ -130,7 +132,7 @@ def test_a_flood_is_limited_to_its_share_and_other_addresses_go_first(
         connection.charge(0.005)
 
     async def scenario() -> None:
-        async with (port := Port(take, context)).open():
+        async with (port := Port(take, context, limits)).open():
             _, other = await port.connect(OTHER)
             flooders = [await port.connect(FLOODER) for _ in range(20)]
             began_s = monotonic()
@@ -148,11 +150,9 @@ def test_a_flood_is_limited_to_its_share_and_other_addresses_go_first(
 
 @pytest.mark.slow
 @pytest.mark.linux
-def test_a_crowd_of_real_clients_is_admitted_one_after_another(
-    run: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_crowd_of_real_clients_is_admitted_one_after_another(run: Run) -> None:
     """If all handshakes advanced together, they would all time out before one is complete."""
-    limit(monkeypatch, slice_bytes=1)
+    limits = replace(listener.STRANGERS, slice_bytes=1)
     steps: list[bytes] = []
 
     def take(connection: Accepted, data: bytes) -> None:
@@ -160,7 +160,7 @@ def test_a_crowd_of_real_clients_is_admitted_one_after_another(
         connection.charge(0.0005)
 
     async def scenario() -> None:
-        async with (port := Port(take, None)).open() as server:
+        async with (port := Port(take, None, limits)).open() as server:
             writers = [(await port.connect(f"127.0.0.{1 + n % 20}"))[1] for n in range(40)]
             await until(lambda: server.strangers.count == 40, what="all are accepted")
             await until(lambda: server.strangers.is_free, what="all are set up")
@@ -174,12 +174,12 @@ def test_a_crowd_of_real_clients_is_admitted_one_after_another(
 
 @pytest.mark.linux
 def test_idle_connections_evict_only_those_of_their_own_address(
-    run: Run, context: ssl.SSLContext | None, monkeypatch: pytest.MonkeyPatch
+    run: Run, context: ssl.SSLContext | None
 ) -> None:
-    limit(monkeypatch, connections=8)
+    limits = replace(listener.STRANGERS, connections=8)
 
     async def scenario() -> None:
-        async with (port := Port(Accepted.write, context)).open() as server:
+        async with (port := Port(Accepted.write, context, limits)).open() as server:
             early = await port.connect(OTHER)
             for _ in range(30):
                 await port.connect(FLOODER, tls=False)
@@ -194,17 +194,17 @@ def test_idle_connections_evict_only_those_of_their_own_address(
 
 @pytest.mark.linux
 def test_the_address_that_holds_the_most_memory_loses_connections(
-    run: Run, context: ssl.SSLContext | None, monkeypatch: pytest.MonkeyPatch
+    run: Run, context: ssl.SSLContext | None
 ) -> None:
     """The other caller has the largest connection, but not the most in total."""
-    limit(monkeypatch, held_bytes=2_000_000)
+    limits = replace(listener.STRANGERS, held_bytes=2_000_000)
     received: Counter[str] = Counter()
 
     def take(connection: Accepted, data: bytes) -> None:
         received[connection.host] += len(data)
 
     async def scenario() -> None:
-        async with (port := Port(take, context)).open() as server:
+        async with (port := Port(take, context, limits)).open() as server:
             _, other = await port.connect(OTHER)
             other.write(bytes(500_000))
             await until(lambda: received[OTHER] == 500_000, what="its upload")
@@ -239,7 +239,7 @@ def test_pipelined_requests_wait_for_their_turn(
     run: Run, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """One slice holds a hundred requests. A malformed request is not worth a line in the log."""
-    limit(monkeypatch, burst_s=0.02)
+    monkeypatch.setattr(listener, "STRANGERS", replace(listener.STRANGERS, burst_s=0.02))
     served: list[str | None] = []
 
     async def costly(request: web.Request) -> web.Response:

@@ -187,11 +187,12 @@ def disable_auth(data_dir: Path, timeout_s: float) -> None:
     Gateways with --users are not affected.
     """
     from dwcp_cli.data.keys import with_client
-    from dwcp_gateway.auth.account_store import READ_EVERY_S, disable_authentication
+    from dwcp_gateway.auth.account_store import disable_authentication
+    from dwcp_gateway.limits import GatewayLimits
 
     with_client(data_dir, timeout_s, disable_authentication)
     # Gateways poll for this change. Until they see it, they would refuse the user's next command.
-    time.sleep(2 * READ_EVERY_S)
+    time.sleep(2 * GatewayLimits().accounts_read_s)
     show(
         {"enabled": False},
         "Authentication is disabled: gateways without --users let everyone in. "

@@ -244,6 +244,7 @@ class Streams:
     """All streams of a client. The shell passes in the output of `core` until there is none."""
 
     def __init__(self, core: WatchCore) -> None:
+        self.streams_max = STREAMS_MAX
         self._core = core
         self._streams: dict[int, EventStream] = {}
         self._stream_of: dict[Subscriber, EventStream] = {}
@@ -343,7 +344,7 @@ class Streams:
     def _limit_streams(self) -> None:
         """If there are too many, replace those that are up to date by one for all their keys."""
         newest = max((stream.position for stream in self._streams.values()), default=0)
-        if len(self._streams) <= STREAMS_MAX or newest < self._common_from:
+        if len(self._streams) <= self.streams_max or newest < self._common_from:
             return
         oldest = max(newest - RECENT_EVENTS_MAX, self._common_from)
         fresh = [stream for stream in self._streams.values() if stream.position >= oldest]

@@ -173,6 +173,7 @@ class WatchCore:
     """All watches of one client, whose `checker` follows the epochs."""
 
     def __init__(self, checker: ReplyChecker) -> None:
+        self.revision_bytes_max = REVISION_BYTES_MAX
         self.lies: dict[int, str] = {}
         """A description of each detected lie, by member number."""
         self.refused: Counter[str] = Counter()
@@ -443,7 +444,7 @@ class WatchCore:
         if claims.part and claims.part[0].kv.mod_revision <= claims.last_complete:
             self._close_part(watch, claims)
         # A liar could fill our memory with a revision that never ends.
-        if claims.part_bytes > REVISION_BYTES_MAX:
+        if claims.part_bytes > self.revision_bytes_max:
             claims.is_too_large = True
             self._restart_part(claims)
         return None
@@ -503,8 +504,9 @@ class WatchCore:
         too_large = sum(c.is_too_large and c.last_complete == watch.delivered for c in claims)
         if too_large >= self._needed:
             message = (
-                f"the events of revision {watch.delivered + 1} exceed {REVISION_BYTES_MAX >> 20} "
-                "MiB: read the keys again and watch from then on, or watch without previous values"
+                f"the events of revision {watch.delivered + 1} exceed "
+                f"{self.revision_bytes_max >> 20} MiB: read the keys again and watch from then "
+                "on, or watch without previous values"
             )
             self._end(watch, Code.RESOURCE_EXHAUSTED, message)
         else:

@@ -12,7 +12,6 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Final
 
 from dwcp.crdt import Document, OperationRefused
 from dwcp.crdt.replication.image_transfer import ImageDownload, WrongImage
@@ -21,14 +20,13 @@ from dwcp.net.ask import as_answered
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.documents.gossip import IMAGE_PART_BYTES, ImagePart, ImageRequest
 
-PART_S: Final = 5.0
-"""The time for a source to answer, in addition to the time for the bytes."""
-
 
 class ImageFetcher:
     """Downloads images. `send` sends a message to a source."""
 
-    def __init__(self, send: Callable[[int, ImageRequest], None]) -> None:
+    def __init__(self, send: Callable[[int, ImageRequest], None], part_s: float = 5.0) -> None:
+        self._part_s = part_s
+        """The time for a source to answer, in addition to the time for the bytes."""
         self._send = send
         self._asked: dict[tuple[int, ImageRequest], asyncio.Future[ImagePart]] = {}
 
@@ -71,7 +69,7 @@ class ImageFetcher:
         own_s = (time.monotonic() - began_s) * part.total / IMAGE_PART_BYTES
         has_turn = False
         with suppress(TimeoutError):
-            async with asyncio.timeout(PART_S + own_s):
+            async with asyncio.timeout(self._part_s + own_s):
                 has_turn = await turn.acquire()
         with suppress(WrongImage):
             while part is not None:
@@ -87,7 +85,8 @@ class ImageFetcher:
         answer = self._asked[source, ask] = asyncio.get_running_loop().create_future()
         try:
             self._send(source, ask)
-            await asyncio.wait((answer,), timeout=PART_S + transfer_ms(IMAGE_PART_BYTES) / 1000)
+            timeout_s = self._part_s + transfer_ms(IMAGE_PART_BYTES) / 1000
+            await asyncio.wait((answer,), timeout=timeout_s)
         finally:
             self._asked.pop((source, ask), None)
         return answer.result() if answer.done() else None

@@ -37,13 +37,11 @@ from dwcp.wire.decoders import json_decoder_of
 from dwcp_gateway.auth.accounts import Accounts, Change, User, refuse
 from dwcp_gateway.auth.tokens import NO_NAME, Caller, Tokens
 from dwcp_gateway.auth.user_file import ANYBODY, UserFile
+from dwcp_gateway.limits import GatewayLimits
 from dwcp_runtime.waiting import until_next_s, wait_at_most
 
-READ_EVERY_S: Final = 1.0
 READ_GAP_S_MIN: Final = 0.02
 """Logins cause additional reads, and anyone can try to log in."""
-VALID_S: Final = 5.0
-LOGIN_WAIT_S: Final = 1.0
 TRIES: Final = 20
 UNKNOWN: Final = "the cluster's users can't be read: check `dwcp status`"
 NOT_ENABLED: Final = "authentication is not enabled"
@@ -73,7 +71,9 @@ class AccountStore:
         secret: bytes,
         newest: Callable[[], int],
         file: UserFile | None,
+        limits: GatewayLimits,
     ) -> None:
+        self._limits = limits
         self._driver, self._timeout_ms, self._newest = driver_of(client), timeout_ms, newest
         self._file = file
         self._accounts = Accounts(revision=0) if file is None else file.accounts()
@@ -169,7 +169,7 @@ class AccountStore:
                     _log.info("the user file's users can't be stored now: %s", error)
                 else:
                     seeded = accounts
-            await asyncio.sleep(READ_EVERY_S)
+            await asyncio.sleep(self._limits.accounts_read_s)
 
     async def _seed(self, users: Mapping[str, User]) -> None:
         """Store a file's users, if our client may. Raises errors.DWCPError, also on a conflict."""
@@ -205,7 +205,7 @@ class AccountStore:
                 self._read_ended.set()
                 self._read_ended.clear()
             await asyncio.sleep(READ_GAP_S_MIN)
-            await wait_at_most(until_next_s(READ_EVERY_S), self._wanted.wait())
+            await wait_at_most(until_next_s(self._limits.accounts_read_s), self._wanted.wait())
 
     async def authenticate(self, name: str, password: str, address: str, lifetime_s: int) -> str:
         """Check a password, and return a token that ends with the accounts' version.
@@ -214,7 +214,7 @@ class AccountStore:
         Raises errors.DWCPError.
         """
         with suppress(TimeoutError, errors.TimedOut):
-            async with asyncio.timeout(LOGIN_WAIT_S if self.was_read else None):
+            async with asyncio.timeout(self._limits.login_wait_s if self.was_read else None):
                 await self.refresh()  # another gateway may just have added the user
         if not self.last_known().enabled:
             refuse(NOT_ENABLED)
@@ -313,7 +313,7 @@ class AccountStore:
             self._accounts = msgspec.structs.replace(
                 accounts, enabled=response.enabled, revision=response.version
             )
-        self._valid_until_s = time.monotonic() + VALID_S
+        self._valid_until_s = time.monotonic() + self._limits.accounts_valid_s
         return True
 
 
@@ -342,15 +342,8 @@ async def disable_authentication(client: Client) -> None:
 
 
 @asynccontextmanager
-async def open_accounts(
-    client: Client,
-    timeout_ms: int,
-    secret: bytes,
-    newest: Callable[[], int],
-    file: UserFile | None = None,
-) -> AsyncIterator[AccountStore]:
+async def open_accounts(store: AccountStore) -> AsyncIterator[AccountStore]:
     """Run an AccountStore until the block ends."""
-    store = AccountStore(client, timeout_ms, secret, newest, file)
     following = asyncio.create_task(store.run())
     try:
         yield store

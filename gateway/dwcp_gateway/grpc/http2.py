@@ -46,6 +46,7 @@ from dwcp_gateway.grpc.http2_headers import (
     Http2Error,
     frame,
 )
+from dwcp_gateway.limits import GatewayLimits
 from dwcp_runtime.listener import ANSWER_BYTES_MAX
 
 PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(5, 10)
@@ -60,11 +61,6 @@ STREAMS_MAX: Final = 32_768
 STREAM_WINDOW: Final = 4 * 1024 * 1024
 """Bytes that a client may send on a stream before we read them: more than the largest request."""
 CONNECTION_WINDOW: Final = 32 * 1024 * 1024
-REQUESTS_BYTES_MAX: Final = 128 * 1024 * 1024
-"""The memory for a connection's open streams and unread requests. A stream beyond it is reset.
-
-Flow control cannot limit this: a client may fill any window with halves of its requests.
-"""
 DEFAULT_WINDOW: Final = 65_535
 WINDOW_MAX: Final = 2**31 - 1
 UNSENT_BYTES_MAX: Final = 1024 * 1024
@@ -198,6 +194,7 @@ class Http2Connection(asyncio.Protocol):
     """Reads frames and sends answers. `accept` gets each new stream."""
 
     def __init__(self, accept: Callable[[Stream], None], *, is_client: bool = False) -> None:
+        self.limits = GatewayLimits()
         self._accept = accept
         self.hold: Callable[[int], None] = lambda _size_bytes: None
         """Called with the memory that the connection holds, whenever it may have changed."""
@@ -344,7 +341,7 @@ class Http2Connection(asyncio.Protocol):
 
     def admit(self, stream: Stream, size_bytes: int) -> bool:
         """Reserve memory for a request that grows after its arrival. False if there is no room."""
-        if self.requests_bytes + size_bytes > REQUESTS_BYTES_MAX:
+        if self.requests_bytes + size_bytes > self.limits.requests_bytes_max:
             return False
         stream.reserve(size_bytes)
         self._report()
@@ -455,7 +452,7 @@ class Http2Connection(asyncio.Protocol):
             self.reset(number, STREAM_CLOSED)
         elif missing >= 0 and (size > missing or (ended and size < missing)):
             self.reset(number, PROTOCOL_ERROR)
-        elif self.requests_bytes + size > REQUESTS_BYTES_MAX:
+        elif self.requests_bytes + size > self.limits.requests_bytes_max:
             self.reset(number, ENHANCE_YOUR_CALM)
         else:
             stream.reserve(size)
@@ -498,7 +495,7 @@ class Http2Connection(asyncio.Protocol):
             held_bytes = _STREAM_BYTES + size + 96 * len(headers)
             if self._closing or len(self._streams) >= STREAMS_MAX:
                 self.reset(number, REFUSED_STREAM)
-            elif self.requests_bytes + held_bytes > REQUESTS_BYTES_MAX:
+            elif self.requests_bytes + held_bytes > self.limits.requests_bytes_max:
                 self.reset(number, ENHANCE_YOUR_CALM)
             else:
                 length = int(headers.get(b"content-length", b"-1")[-20:])  # without leading zeros

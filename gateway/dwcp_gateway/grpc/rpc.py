@@ -82,7 +82,7 @@ class RpcServer:
         self._presence = backends.presence
         # Behind a Service or a proxy, only a new connection gets a client to another gateway.
         self._presence.on_lost = self._go_away
-        self.metrics = metrics
+        self.metrics, self.limits = metrics, backends.limits
         served = (*METHODS.values(), health.CHECK, health.WATCH)
         self._methods = {method.path.encode(): method for method in served}
         self._connections: set[_RpcConnection] = set()
@@ -90,6 +90,7 @@ class RpcServer:
     def connection(self, http1: Http1) -> Http2Connection:
         """Create the protocol object for a new connection. `http1` serves what is not gRPC."""
         connection = _RpcConnection(partial(self._accept, http1), self._connections)
+        connection.limits = self.limits
         connection.on_refusal = self.metrics.refusals.count
         return connection
 

@@ -26,6 +26,7 @@ from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.health import Checked, Health
 from dwcp_gateway.http.server import JsonServer
+from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.migrate.endpoints import Sides
 from dwcp_gateway.migrate.proxy import Proxy
@@ -43,7 +44,7 @@ class _Clients(Backends):
     """Admits every caller with its token. The stores check the token."""
 
     def __init__(self, proxy: Proxy) -> None:
-        self._proxy = proxy
+        self._proxy, self.limits = proxy, GatewayLimits()
         self.health, self.presence = Health(self._check), proxy.presence
 
     async def _check(self, *, serializable: bool) -> Checked:  # noqa: ARG002 both alike

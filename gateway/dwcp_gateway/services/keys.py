@@ -32,8 +32,6 @@ from dwcp_gateway.services.maintenance import wait_for_status
 from dwcp_gateway.services.pipeline import pipelined
 from dwcp_gateway.services.ranges import is_list, read_list, read_range
 
-WAIT_S_MAX: Final = 0.25
-"""etcd's Go client repeats a renewal that has no answer after 500 ms."""
 WAITS_PER_TTL: Final = 40
 REMEMBERED_LEASES_MAX: Final = 131_072
 
@@ -82,7 +80,8 @@ async def grant(backend: Backend, m: pb.LeaseGrantRequest) -> pb.LeaseGrantRespo
     """Lease.LeaseGrant."""
     now_s, request = time.monotonic(), LeaseGrantRequest(m.TTL, m.ID or random_lease_id())
     header, result = await backend.ask(request, LeaseGrantResponse)
-    is_long = result.ttl / WAITS_PER_TTL >= WAIT_S_MAX  # its stream does not know the TTL yet
+    # Its stream does not know the TTL yet.
+    is_long = result.ttl / WAITS_PER_TTL >= backend.limits.renewal_wait_s_max
     _note_renewal(backend, result.id, now_s, result.ttl if is_long else 0)
     return pb.LeaseGrantResponse(
         header=backend.header(header.revision), ID=result.id, TTL=result.ttl
@@ -116,7 +115,8 @@ def keep_alive(
         backend.rights.use_token()
         now_s, request = time.monotonic(), LeaseKeepAliveRequest(m.ID)
         spare_s = min(backend.halfway_s.get(m.ID, 0) - now_s, now_s - answered_s)
-        wait_ms = int(1000 * max(0, min(spare_s, ttl_s / WAITS_PER_TTL, WAIT_S_MAX)))
+        wait_s = min(spare_s, ttl_s / WAITS_PER_TTL, backend.limits.renewal_wait_s_max)
+        wait_ms = int(1000 * max(0, wait_s))
         header, result = await backend.ask(request, LeaseKeepAliveResponse, wait_ms)
         answered_s, ttl_s = time.monotonic(), min(ttl_s, result.ttl or inf)
         _note_renewal(backend, m.ID, now_s, min(ttl_s, result.ttl))

@@ -34,7 +34,6 @@ NO_LEADER_KEY: Final = '"leader" field must be provided'
 SESSION_EXPIRED: Final = "mutex: session is expired"
 SESSION_TTL_S: Final = 60
 """The TTL of the lease that a caller without one gets, as in etcd. It is never renewed."""
-JOIN_WAIT_MS: Final = 25
 
 _In = TypeVar("_In")
 _Out = TypeVar("_Out")
@@ -49,7 +48,8 @@ def join_wait_ms(backend: Backend, operation: Operation, timeout_ms: int) -> int
     """
     match type(operation) is TxnRequest and operation.success:
         case PutRequest(), RangeRequest(key=prefix, sort_target="CREATE", limit=1):
-            return min(JOIN_WAIT_MS, timeout_ms // 10) if backend.driver.has_waiter(prefix) else 0
+            wait_ms = min(backend.limits.join_wait_ms, timeout_ms // 10)
+            return wait_ms if backend.driver.has_waiter(prefix) else 0
     return 0
 
 

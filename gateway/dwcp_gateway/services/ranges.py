@@ -24,7 +24,6 @@ from dwcp.wire.signing import digest
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.proto import rpc_pb2 as pb
 
-COUNTS_MAX: Final = 1024
 _BYTES: Final = [bytes((number,)) for number in range(256)]
 _Part = TypeVar("_Part")
 
@@ -134,7 +133,7 @@ async def _try_pages(
         pages.count = before + page.count if known is None else known
         after = _decode_uncopied(page.kvs)[-1].key + b"\0"
         backend.counts[_rest_of(after, asked.range_end, revision)] = pages.count - length
-        if len(backend.counts) > COUNTS_MAX:
+        if len(backend.counts) > backend.limits.counts_max:
             del backend.counts[next(iter(backend.counts))]
     return pages
 

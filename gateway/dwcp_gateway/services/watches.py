@@ -31,10 +31,6 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.messages import event_messages
 from dwcp_gateway.services.pipeline import pipelined
 
-RESPONSES_WAITING_MAX: Final = 64
-"""The limit for the items in one stream's queue. Its watches wait while the queue is full."""
-ITEM_BYTES: Final = 16 * 1024
-"""Responses share an item of the queue until it has this size."""
 OBJECT_BYTES: Final = 512
 """The approximate memory of a response in addition to its content."""
 LARGE_BYTES: Final = 64 * 1024
@@ -125,7 +121,7 @@ class _Stream:
         self._caller = Owner("user", user) if user else Owner("address", address)
         self._evicted: list[int] = []
         """Watches that the quota has ended, and whose cancellation has not been sent yet."""
-        self._responses: asyncio.Queue[_Queued] = asyncio.Queue(RESPONSES_WAITING_MAX)
+        self._responses = asyncio.Queue[_Queued](backend.limits.responses_waiting_max)
         self._open: list[pb.WatchResponse] | None = None
         """The last item of the queue, while small responses may be added to it."""
         self._open_bytes = self._putting = 0
@@ -337,7 +333,7 @@ class _Stream:
         """Queue a small update if there is room. Waking the watch's task costs twice as much."""
         if self._putting or (self._open is None and self._responses.full()):
             return False
-        if sum(map(size_bytes_of, update.events)) > ITEM_BYTES:
+        if sum(map(size_bytes_of, update.events)) > self._backend.limits.item_bytes:
             return False
         if self._is_wanted(entry, update):
             responses = self._responses_of(entry, update)
@@ -347,7 +343,7 @@ class _Stream:
                 self._responses.put_nowait(self._open)
             self._open += responses
             self._open_bytes += responses[0].ByteSize() + OBJECT_BYTES
-            if self._open_bytes >= ITEM_BYTES:
+            if self._open_bytes >= self._backend.limits.item_bytes:
                 self._open = None
         self._advance(entry, update)
         return True

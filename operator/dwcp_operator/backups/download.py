@@ -32,12 +32,7 @@ PERMIT_MS: Final = 900_000
 SUFFIX: Final = ".dwcpbackup"
 DOCUMENTS_BYTES_MAX: Final = 512 * 1024**2
 """More than a member holds, even with the largest quota."""
-EXTRA_BYTES_MAX: Final = 320 * 1024**2
-"""Room beside the state: the log after the checkpoint, the epoch records and the certificates."""
 WITNESS_BYTES_MAX: Final = 16 * 1024**2
-STRAGGLERS_S: Final = 5.0
-ALL_S_MAX: Final = 3600.0
-"""Ends the downloads from all members even if too many of them keep sending slowly."""
 PATIENCE_S: Final = 2.0
 PAUSE_S_MAX: Final = 30.0
 """How long a member may send nothing, while it prepares a backup."""
@@ -62,6 +57,11 @@ class Downloader:
     http: aiohttp.ClientSession
     permit: bytes
     trust: Trust
+    stragglers_s: float = 5.0
+    extra_bytes_max: int = 320 * 1024**2
+    """Room beside the state: the log after the checkpoint, epoch records and certificates."""
+    all_s_max: float = 3600.0
+    """Ends the downloads from all members even if too many of them keep sending slowly."""
 
     async def backup(
         self,
@@ -75,7 +75,7 @@ class Downloader:
         what, size_bytes = (
             ("", quota_bytes) if after is None else (f"?after={after}", QUOTA_BYTES_MAX)
         )
-        await self._save(member, what, path, 2 * size_bytes + EXTRA_BYTES_MAX)
+        await self._save(member, what, path, 2 * size_bytes + self.extra_bytes_max)
 
     async def documents(self, record: EpochRecord, folder: Path) -> dict[bytes, Path]:
         """Save the documents of every member that answers, by its key.
@@ -116,13 +116,13 @@ class Downloader:
         try:
             limit = asyncio.timeout(None)
             async with (
-                asyncio.timeout(ALL_S_MAX),
+                asyncio.timeout(self.all_s_max),
                 limit,
                 as_answered(map(save, members)) as answers,
             ):
                 for answer in answers:
                     if limit.when() is None and len(files) >= len(members) - down:
-                        more_s = STRAGGLERS_S + 3 * (time.monotonic() - began_s)
+                        more_s = self.stragglers_s + 3 * (time.monotonic() - began_s)
                         limit.reschedule(asyncio.get_running_loop().time() + more_s)
                     try:
                         await answer

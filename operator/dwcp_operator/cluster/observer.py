@@ -33,12 +33,8 @@ from dwcp_operator.platform import Platform
 from dwcp_runtime.expiry import time_text
 from dwcp_runtime.waiting import wait_at_most
 
-PATIENCE_S: Final = 1.5
-"""How long an observation waits for a member. A later answer counts in the next observation."""
 LATE_PATIENCE_S: Final = 0.05
 """The same for a member that was late last time, so that it does not slow down every round."""
-ANSWER_S_MAX: Final = 5.0
-"""A late answer counts only this long after the question. The member may have stopped since."""
 
 _Shown = tuple[bytes | None, GenesisSeen | None, Report | None]
 _Remote = tuple[Report | None, tuple[CertifiedRecord, ...]]
@@ -53,6 +49,10 @@ class Observer:
     """Observes a cluster. It only caches identities and problems, and collects signatures."""
 
     def __init__(self, platform: Platform, genesis: Genesis, http: aiohttp.ClientSession) -> None:
+        self.answer_s_max = 5.0
+        """A late answer counts only this long after the question. The member may have died."""
+        self.patience_s = 1.5
+        """How long an observation waits for a member. A later answer counts in the next one."""
         self._platform = platform
         self._keyring = Keyring(platform)
         self._genesis = genesis
@@ -162,7 +162,7 @@ class Observer:
         reports = {}
         for member, ((report, records), age_s) in (await self._polls.ask(asked)).items():
             chain.extend(records)
-            if report is not None and age_s <= ANSWER_S_MAX:
+            if report is not None and age_s <= self.answer_s_max:
                 reports[member] = replace(report, age_ms=int(age_s * 1000))
         return [
             MemberObserved(
@@ -196,7 +196,7 @@ class Observer:
         known = chain.current.epoch
         if epoch > known:
             # The round waits for this, and a liar can name any epoch and then answer slowly.
-            await wait_at_most(ANSWER_S_MAX, self._extend(chain))
+            await wait_at_most(self.answer_s_max, self._extend(chain))
         return chain.current.epoch > known
 
     async def chain(self, member: str, signed: SignedGenesis) -> RecordChain:
@@ -257,13 +257,13 @@ class Observer:
         if not member.running:
             return member
         name = member.name
-        if name in self._asking and time.monotonic() - self._asked_s[name] > ANSWER_S_MAX:
+        if name in self._asking and time.monotonic() - self._asked_s[name] > self.answer_s_max:
             self._asking.pop(name).cancel()
             self._late.discard(name)  # rounds are far apart, so a late answer would never count
         if name not in self._asking:
             self._asked_s[name] = time.monotonic()
             self._asking[name] = asyncio.create_task(self._answer(name))
-        patience_s = LATE_PATIENCE_S if name in self._late else PATIENCE_S
+        patience_s = LATE_PATIENCE_S if name in self._late else self.patience_s
         done, _ = await asyncio.wait((self._asking[name],), timeout=patience_s)
         if not done:
             self._late.add(name)

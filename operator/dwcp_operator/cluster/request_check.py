@@ -24,8 +24,6 @@ from dwcp_operator.plan.observation import RequestResult
 PROBE: Final = LeaseKeepAliveRequest(0)
 """No lease has this id. If the client may not write, the refusal also comes from the log."""
 RETRY: Final = Backoff(500, 5000)
-NEW_KEY_S_MAX: Final = 15.0
-"""While the client's key is being replaced, no check can be made. The last result then stands."""
 QUIET_S: Final = 0.9
 """A little less than the time between two rounds."""
 TIMEOUT_MS_MIN: Final = 5_000
@@ -42,6 +40,9 @@ class RequestCheck:
         self, names: Callable[[], Iterable[str]], connect: Callable[[str], Client], every_s: float
     ) -> None:
         """`names` lists the clients. `connect` creates one of them, or raises BadCluster."""
+        self.new_key_s_max = 15.0
+        """No check can be made while the client's key is replaced. The last result then stands."""
+        self.timeout_ms_min = TIMEOUT_MS_MIN
         self._names = names
         self._connect = connect
         self._every_s = every_s
@@ -87,7 +88,7 @@ class RequestCheck:
 
     async def run(self, request_timeout_ms: int) -> None:
         """Check now, and set `result`. It fails if no client's request gets through."""
-        timeout_ms = max(TIMEOUT_MS_MIN, REQUEST_TIMEOUTS * request_timeout_ms)
+        timeout_ms = max(self.timeout_ms_min, REQUEST_TIMEOUTS * request_timeout_ms)
         failures: list[Exception] = []
         was_sent = False
         # A limit that refuses only one client is no outage of the cluster.
@@ -102,7 +103,7 @@ class RequestCheck:
                 return self._note(RequestResult(problem=problem))
             except (errors.DWCPError, OSError) as error:
                 failures.append(error)
-        is_recent = time.monotonic() < self._ended_s + self._every_s + NEW_KEY_S_MAX
+        is_recent = time.monotonic() < self._ended_s + self._every_s + self.new_key_s_max
         if self.result == RequestResult() and is_recent and any(map(_is_about_key, failures)):
             return await asyncio.sleep(RETRY.wait_s(0))
         return self._note(RequestResult(problem=str(failures[0]), was_sent=was_sent))

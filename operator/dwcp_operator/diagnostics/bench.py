@@ -33,7 +33,6 @@ BUCKET: Final = 1.01
 PAUSE_S: Final = 0.01
 """The pause after an error. It avoids a tight loop while the cluster is down."""
 FILL_AT_ONCE: Final = 64
-OPERATION_MS_MAX: Final = 10_000
 READ_SHARE: Final = {"write": 0.0, "read": 1.0, "mixed": 0.5}
 
 
@@ -74,6 +73,7 @@ class Benchmark:
     warmup_s: float
     keys: int
     serializable: bool
+    timeout_ms: int = 10_000
     latencies: Latencies = field(default_factory=Latencies)
     errors: Counter[str] = field(default_factory=Counter)
     sent: int = 0
@@ -86,7 +86,7 @@ class Benchmark:
         self, client: Client, phase: Phase = lambda _name, _total_s: nullcontext()
     ) -> None:
         """Write the keys that reads need, then run the load."""
-        await client.put(PREFIX, b"", timeout_ms=OPERATION_MS_MAX)  # fails early if it is down
+        await client.put(PREFIX, b"", timeout_ms=self.timeout_ms)  # fails early if it is down
         if READ_SHARE[self.kind] > 0:
             with phase("writing the keys", None):
                 await self._fill(client)
@@ -116,10 +116,10 @@ class Benchmark:
             operation: Coroutine[Any, Any, object]
             if dice.random() < READ_SHARE[self.kind]:
                 operation = client.get(
-                    key, serializable=self.serializable, timeout_ms=OPERATION_MS_MAX
+                    key, serializable=self.serializable, timeout_ms=self.timeout_ms
                 )
             else:
-                operation = client.put(key, value, timeout_ms=OPERATION_MS_MAX)
+                operation = client.put(key, value, timeout_ms=self.timeout_ms)
             try:
                 await operation
             except DWCPError as error:

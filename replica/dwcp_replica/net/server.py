@@ -61,6 +61,7 @@ class PeerServer:
         on_connect: Callable[[int], None],
         on_disconnect: Callable[[int], None],
     ) -> None:
+        self.hello_timeout_s = HELLO_TIMEOUT_S
         self._roster = roster
         self._verifier = verifier
         self._deliver = deliver
@@ -137,7 +138,7 @@ class PeerServer:
     async def _authenticate(self, socket: FrameSocket) -> int:
         nonce = secrets.token_bytes(NONCE_BYTES)
         socket.send(self._roster.local.challenge(nonce))
-        hello = await socket.receive_hello(HELLO_TIMEOUT_S)
+        hello = await socket.receive_hello(self.hello_timeout_s)
         roster = self._roster
         return check(roster.local, roster.number_of, self._verifier, nonce, hello)
 

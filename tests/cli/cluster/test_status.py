@@ -18,7 +18,7 @@ from dwcp import Client
 from dwcp.net.http import open_session
 from dwcp.wire.operations import AlarmRequest
 from dwcp_cli.diagnostics.top import ClientSource
-from dwcp_operator.cluster import observer, request_check
+from dwcp_operator.cluster import observer
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.request_check import RequestCheck
 from dwcp_operator.local.control import read_only_platform
@@ -71,13 +71,11 @@ def test_a_client_sees_the_status_and_collects_a_report(shared: Local, tmp_path:
     assert list(reports) == shared.names()
 
 
-async def test_a_check_fails_if_its_request_does_not_get_through(
-    shared: Local, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_check_fails_if_its_request_does_not_get_through(shared: Local) -> None:
     check = RequestCheck(lambda: ["app"], lambda _: Client.from_directory(shared.root), every_s=0)
     await check.run(request_timeout_ms=10_000)
     assert check.result == RequestResult()
-    monkeypatch.setattr(request_check, "TIMEOUT_MS_MIN", 0)
+    check.timeout_ms_min = 0
     with frozen(*list(shared.pids().values())[:2]):
         await check.run(request_timeout_ms=100)
     assert check.result == RequestResult(problem="it got no answer within 0.3 s")
@@ -97,9 +95,7 @@ async def test_a_cluster_with_the_alarm_corrupt_is_not_available(shared: Local) 
 
 
 @pytest.mark.slow
-async def test_an_old_answer_of_a_member_does_not_count(
-    shared: Local, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_an_old_answer_of_a_member_does_not_count(shared: Local) -> None:
     platform = read_only_platform(Layout(shared.root))
     await platform.read()
     genesis = Genesis(platform)
@@ -107,11 +103,11 @@ async def test_an_old_answer_of_a_member_does_not_count(
     name, pid = next(iter(shared.pids().items()))
     async with open_session() as http:
         members = observer.Observer(platform, genesis, http)
-        monkeypatch.setattr(observer, "PATIENCE_S", 0.2)
+        members.patience_s = 0.2
         with frozen(pid):
             assert not (await members.observe()).member(name).ready
         await asyncio.wait(members._asking.values())
-        monkeypatch.setattr(observer, "ANSWER_S_MAX", 0.1)
+        members.answer_s_max = 0.1
         with frozen(pid):
             assert not (await members.observe()).member(name).ready
         await members.close()

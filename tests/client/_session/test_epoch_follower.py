@@ -22,8 +22,7 @@ from support.crdt.sites import with_sites
 from support.replica.wait import until
 
 
-async def test_members_that_never_answer_delay_no_record(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(epoch_follower, "ASK_S_MAX", 3600.0)
+async def test_members_that_never_answer_delay_no_record() -> None:
     world = Watching()
     checker, members = world.checker, world.members.genesis.members
     shown: list[CertifiedRecord] = []

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dwcp import errors
-from dwcp._watches import broadcast, watch_core
+from dwcp._watches import broadcast
 from dwcp._watches.broadcast import Interest, SubscriberIndex
 from dwcp._watches.watch_core import Delivery
 from dwcp.client import Client
@@ -22,6 +22,7 @@ from dwcp.subscription import EVENTS_WAITING_MAX
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Access, Grant, KeyValue, PutRequest
 from dwcp.wire.watch import Page, WatchEvent
+from support.client.inside import watches_of
 from support.client.loopback import Loopback
 from support.client.watching import Watching, shown, take
 from support.replica.wait import until
@@ -129,10 +130,8 @@ async def test_a_slow_consumer_does_not_delay_other_watches_of_the_same_keys(
 
 
 @pytest.mark.slow
-async def test_many_intervals_share_one_stream(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(broadcast, "STREAMS_MAX", 4)
+async def test_many_intervals_share_one_stream(client: Client) -> None:
+    watches_of(client).streams.streams_max = 4
 
     async with AsyncExitStack() as stack:
         watches = [
@@ -149,9 +148,9 @@ async def test_many_intervals_share_one_stream(
 
 
 async def test_watches_stay_on_their_own_streams_if_the_common_range_is_forbidden(
-    loopback: Loopback, client: Client, monkeypatch: pytest.MonkeyPatch
+    loopback: Loopback, client: Client
 ) -> None:
-    monkeypatch.setattr(broadcast, "STREAMS_MAX", 2)
+    watches_of(client).streams.streams_max = 2
 
     me = loopback.members.client.public_key
     keys = [b"a", b"c", b"e", b"g"]
@@ -261,17 +260,17 @@ def test_an_event_does_not_replace_a_requested_progress_notification() -> None:
 
 
 @pytest.fixture
-def small_revisions(monkeypatch: pytest.MonkeyPatch, loopback: Loopback) -> None:
-    monkeypatch.setattr(watch_core, "REVISION_BYTES_MAX", 3000)
+def small_revisions(loopback: Loopback, client: Client) -> None:
+    watches_of(client).core.revision_bytes_max = 3000
     loopback.limits.page_bytes_max = 1000
 
 
 @pytest.mark.usefixtures("small_revisions")
 @pytest.mark.parametrize("streams_max", [1, 32], ids=["one stream", "several streams"])
 async def test_a_large_delete_ends_only_the_watch_that_needs_all_of_it(
-    client: Client, monkeypatch: pytest.MonkeyPatch, streams_max: int
+    client: Client, streams_max: int
 ) -> None:
-    monkeypatch.setattr(broadcast, "STREAMS_MAX", streams_max)
+    watches_of(client).streams.streams_max = streams_max
     async with (
         client.watch(prefix="big/", prev_kv=True) as large,
         client.watch(prefix="big/") as plain,
@@ -281,7 +280,7 @@ async def test_a_large_delete_ends_only_the_watch_that_needs_all_of_it(
     ):
         await client.txn([], [PutRequest(b"big/%d" % n, bytes(1000)) for n in range(2)])
         await take(large, 1)
-        monkeypatch.setattr(watch_core, "REVISION_BYTES_MAX", 1000)
+        watches_of(client).core.revision_bytes_max = 1000
         await client.delete(prefix="big/")
         with pytest.raises(errors.Refused, match=r"revision 3 .* read the keys again") as ended:
             await take(large, 1)

@@ -5,9 +5,7 @@ from __future__ import annotations
 import itertools
 
 import msgspec
-import pytest
 
-from dwcp._watches import watch_core
 from dwcp._watches.watch_core import EMPTY_PAGES_MAX, TOO_MANY_LIARS, Delivery, WatchEnded
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import KeyValue
@@ -214,11 +212,9 @@ def test_a_page_that_comes_after_its_events_were_delivered_needs_no_check() -> N
     assert world.core.refused == {"signature": 1}, "a page with anything new is checked"
 
 
-def test_one_member_cannot_end_a_watch_with_a_large_revision(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(watch_core, "REVISION_BYTES_MAX", 1000)
+def test_one_member_cannot_end_a_watch_with_a_large_revision() -> None:
     world = Watching()
+    world.core.revision_bytes_max = 1000
     asked = world.pulls()
     world.tell_events(0, asked[0], changed(b"k", before=bytes(1000)), upto=(2, 0))
     assert 0 not in world.asked, "it cannot fill the memory"
@@ -227,10 +223,10 @@ def test_one_member_cannot_end_a_watch_with_a_large_revision(
     assert world.asked[0].after == (2, LAST)
 
 
-def test_answers_that_decide_nothing_are_asked_for_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_answers_that_decide_nothing_are_asked_for_again() -> None:
     """Member 3 is down, so no further answer would ever come."""
-    monkeypatch.setattr(watch_core, "REVISION_BYTES_MAX", 1000)
     world = Watching()
+    world.core.revision_bytes_max = 1000
     asked = world.pulls()
     large, gone = changed(b"k", before=bytes(1000)), changed(b"k", compacted=True)
     world.tell_events(0, asked[0], large, upto=(2, 0))

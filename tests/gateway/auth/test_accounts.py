@@ -24,8 +24,8 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.query import may_be_old
 from dwcp_cli.group import dwcp as command
-from dwcp_gateway.auth import account_store
 from dwcp_gateway.auth.accounts import Accounts, User
+from dwcp_gateway.limits import GatewayLimits
 from dwcp_replica.store.store import Store
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.client.members import signer
@@ -92,12 +92,9 @@ async def test_a_change_reaches_every_gateway_without_log_entries(tmp_path: Path
         )
 
 
-async def test_a_gateway_that_is_behind_lets_no_stranger_change_users(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(account_store, "READ_EVERY_S", 600)
-    monkeypatch.setattr(account_store, "VALID_S", 600)
-    async with cluster(tmp_path) as members:
+async def test_a_gateway_that_is_behind_lets_no_stranger_change_users(tmp_path: Path) -> None:
+    limits = GatewayLimits(accounts_read_s=600, accounts_valid_s=600)
+    async with cluster(tmp_path, limits=limits) as members:
         one, other, third = [await members.gateway() for _ in range(3)]
         await other.ok("kv/range", key=KEY)
         await third.ok("kv/range", key=KEY)
@@ -146,16 +143,15 @@ async def test_a_gateway_that_may_not_read_the_users_refuses(tmp_path: Path) -> 
 async def test_a_gateway_that_cannot_read_the_users_answers_nobody(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(account_store, "VALID_S", 0.6)
-    monkeypatch.setattr(account_store, "READ_EVERY_S", 0.2)
-    async with cluster(tmp_path) as members:
+    limits = GatewayLimits(accounts_valid_s=0.6, accounts_read_s=0.2)
+    async with cluster(tmp_path, limits=limits) as members:
         gateway = await members.gateway()
         _, ann = await gateway.enable()
         monkeypatch.setattr(gateway.backends.own.accounts, "_timeout_ms", 300)
         for node in members.loopback.nodes:
             node.deaf = True
         await gateway.becomes(Code.UNAVAILABLE, "cluster/member/list", ann)
-        monkeypatch.setattr(account_store, "LOGIN_WAIT_S", 0.01)
+        limits.login_wait_s = 0.01
         for route, token, status in (
             ("overview", await gateway.log_in("ann"), 200),
             ("overview", "", 401),

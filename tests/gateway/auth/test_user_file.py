@@ -19,12 +19,12 @@ from dwcp import Code, errors
 from dwcp.driver import driver_of
 from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
 from dwcp_cli.group import dwcp as command
-from dwcp_gateway.auth import account_store
 from dwcp_gateway.auth.account_store import disable_authentication
 from dwcp_gateway.auth.accounts import Accounts
 from dwcp_gateway.auth.passwords import hash_password, matches
 from dwcp_gateway.auth.tokens import NO_NAME, WRONG_PASSWORD, Caller
 from dwcp_gateway.auth.user_file import BadUsersError, read_users
+from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.proto import rpc_pb2 as pb
 from support.client.loopback import Loopback
 from support.gateway.grpc_client import credentials_of
@@ -37,9 +37,9 @@ WEB, CI = b64("web/a"), b64("ci/a")
 
 
 @pytest.fixture
-async def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
-    monkeypatch.setattr(account_store, "READ_EVERY_S", 0.05)
-    async with cluster(tmp_path) as started:
+async def members(tmp_path: Path) -> AsyncIterator[Cluster]:
+    limits = GatewayLimits(accounts_read_s=0.05)
+    async with cluster(tmp_path, limits=limits) as started:
         yield started
 
 

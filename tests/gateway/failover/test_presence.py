@@ -58,9 +58,7 @@ async def lose_leader(members: Cluster, gateway: HttpCaller) -> None:
     await until(lambda: gateway.backends.presence.is_lost, what="lost")
 
 
-async def test_equal_gateways_are_listed_once_and_also_while_they_restart(
-    members: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_equal_gateways_are_listed_once_and_also_while_they_restart(members: Cluster) -> None:
     first, second, _ = [await start(members, f"http://{name}:1") for name in "aba"]
     entries = len(members.loopback.log)
     assert await listed(first) == ["http://a:1", "http://b:1"]
@@ -70,7 +68,7 @@ async def test_equal_gateways_are_listed_once_and_also_while_they_restart(
     await second.backends.own.client.close()
     await until(lambda: not first.backends.presence._others, what="b is gone")
     assert await listed(first) == ["http://a:1", "http://b:1"]
-    monkeypatch.setattr(presence, "LISTED_TICKS", 2)
+    first.backends.presence.listed_ticks = 2
     await until(lambda: first.backends.presence.urls("") == ["http://a:1"], what="b is forgotten")
 
 
@@ -92,9 +90,7 @@ async def test_gateways_that_differ_are_not_listed(
     assert await listed(local) == ["http://127.0.0.1:1"]
 
 
-async def test_a_liar_with_the_clients_key_cannot_get_the_users_of_a_file(
-    members: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_liar_with_the_clients_key_cannot_get_the_users_of_a_file(members: Cluster) -> None:
     users = user_file()
     first = await start(members, "http://a:1", file=users)
     second = await start(members, "http://b:1", file=users)
@@ -104,7 +100,7 @@ async def test_a_liar_with_the_clients_key_cannot_get_the_users_of_a_file(
     await thief.ok("kv/put", key=b64("k"))
     assert await listed(first, await first.log_in("root")) == ["http://a:1", "http://b:1"]
     assert second.user_file is not None
-    monkeypatch.setattr(presence, "LISTED_TICKS", 2)
+    first.backends.presence.listed_ticks = 2
     second.user_file.write_text("")
     await until(lambda: first.backends.presence.urls("") == ["http://a:1"], what="b differs")
 

@@ -8,7 +8,6 @@ import grpc
 import pytest
 
 from dwcp.wire.codes import Code
-from dwcp_gateway.grpc import http2
 from dwcp_gateway.grpc.framing import PREFIX
 from dwcp_gateway.grpc.http2_headers import (
     DATA,
@@ -83,10 +82,8 @@ async def test_bad_messages_and_headers_fail_only_their_own_call(gateway: Runnin
             assert await client.status(2 * at + 1) == code, at
 
 
-async def test_decompressed_requests_count_against_their_connection(
-    monkeypatch: pytest.MonkeyPatch, gateway: Running
-) -> None:
-    monkeypatch.setattr(http2, "REQUESTS_BYTES_MAX", 150_000)
+async def test_decompressed_requests_count_against_their_connection(gateway: Running) -> None:
+    gateway.backend.limits.requests_bytes_max = 150_000
     for node in gateway.loopback.nodes:
         node.deaf = True
     body = zipped(pb.PutRequest(key=b"k", value=bytes(100_000)).SerializeToString())
@@ -119,9 +116,9 @@ async def test_a_call_ends_at_its_deadline_even_if_the_client_does_not_cancel_it
 
 @pytest.mark.parametrize("is_compressed", [False, True])
 async def test_the_last_request_of_an_idle_stream_counts_against_its_connection(
-    monkeypatch: pytest.MonkeyPatch, gateway: Running, is_compressed: bool
+    gateway: Running, is_compressed: bool
 ) -> None:
-    monkeypatch.setattr(http2, "REQUESTS_BYTES_MAX", 250_000)
+    gateway.backend.limits.requests_bytes_max = 250_000
     compression = grpc.Compression.Gzip if is_compressed else None
     large = {"filters": [0] * 100_000}
     async with grpc.aio.insecure_channel(gateway.address, compression=compression) as channel:

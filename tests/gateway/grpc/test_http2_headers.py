@@ -71,10 +71,8 @@ async def test_an_invalid_block_closes_the_connection(gateway: Running, name: st
         assert await client.end() == code
 
 
-async def test_headers_count_with_their_decoded_size(
-    gateway: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(http2, "REQUESTS_BYTES_MAX", 100_000)
+async def test_headers_count_with_their_decoded_size(gateway: Running) -> None:
+    gateway.backend.limits.requests_bytes_max = 100_000
     async with raw_client(gateway) as client:
         for number in range(1, 60, 2):
             client.send(frame(HEADERS, END_HEADERS, number, client.headers(a="b" * 3500)))

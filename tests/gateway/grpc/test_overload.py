@@ -11,7 +11,6 @@ from dwcp import Client, Limits, errors
 from dwcp.limits import Owner
 from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.backends import Backends
-from dwcp_gateway.grpc import http2
 from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import METHODS, UNARY
@@ -47,14 +46,12 @@ async def test_a_refused_call_may_be_retried_and_is_counted(method: str, code: i
     assert metrics.registry.get_sample_value("dwcp_refusals_total", labels) == 3
 
 
-async def test_too_many_operations_and_open_calls_are_counted(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_too_many_operations_and_open_calls_are_counted() -> None:
     request = pb.TxnRequest(compare=[pb.Compare(key=b"k")] * 129).SerializeToString()
     async with running() as gateway, grpc.aio.insecure_channel(gateway.address) as channel:
         txn = channel.unary_unary(METHODS["KV.Txn"].path)
         assert await txn(request, timeout=20).code() == grpc.StatusCode.INVALID_ARGUMENT
-        monkeypatch.setattr(http2, "REQUESTS_BYTES_MAX", 0)
+        gateway.backend.limits.requests_bytes_max = 0
         assert await txn(request, timeout=20).code() == grpc.StatusCode.RESOURCE_EXHAUSTED
     for limit in ("too-large", "open-calls"):
         labels = {"limit": limit, "owner": "other"}

@@ -16,7 +16,6 @@ import pytest
 from dwcp import system
 from dwcp.driver import driver_of
 from dwcp.wire.codes import Code
-from dwcp_gateway import health
 from dwcp_gateway.http.server import BODY_BYTES_MAX
 from support.client.loopback import altered
 from support.gateway.harness import Running, running
@@ -119,9 +118,7 @@ async def test_cross_origin_requests_are_refused(caller: Caller) -> None:
     assert (await caller.raw("/v3/kv/put", body, Origin=own))[0] == 200
 
 
-async def test_health_and_metrics_reflect_the_connected_replicas(
-    monkeypatch: pytest.MonkeyPatch, caller: Caller
-) -> None:
+async def test_health_and_metrics_reflect_the_connected_replicas(caller: Caller) -> None:
     assert await caller.raw("/health", b"", "GET") == (200, {"health": "true", "reason": ""})
     await caller.client.lease_grant(60)  # an entry without a revision
     status = await caller.ok("/v3/maintenance/status")
@@ -141,7 +138,7 @@ async def test_health_and_metrics_reflect_the_connected_replicas(
     for node in caller.loopback.nodes[:3]:
         await node.stop()
     await until(lambda: sum(caller.client.connected.values()) == 1, what="disconnected")
-    monkeypatch.setattr(health, "HEALTH_TIMEOUT_MS", 100)
+    caller.backend.limits.health_timeout_ms = 100
     caller.backend.timeout_ms = 100
     code, body = await caller.raw("/health", b"", "GET")
     assert (code, body["health"]) == (503, "false")

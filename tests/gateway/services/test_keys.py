@@ -93,9 +93,9 @@ async def test_the_first_renewal_of_a_stream_never_waits(holder: Holder, gateway
 
 
 async def test_an_urgent_renewal_takes_along_those_that_wait_before_it(
-    holder: Holder, gateway: Running, monkeypatch: pytest.MonkeyPatch
+    holder: Holder, gateway: Running
 ) -> None:
-    monkeypatch.setattr(keys, "WAIT_S_MAX", 600)
+    gateway.backend.limits.renewal_wait_s_max = 600
     patient = Holder(gateway)
     async with aclosing(patient.answers), asyncio.timeout(10):
         await patient.renew(DAY_S)

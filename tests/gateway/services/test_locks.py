@@ -73,7 +73,7 @@ async def test_a_negative_lease_keeps_its_sign_in_the_key(gateway: Running) -> N
 async def test_joining_a_busy_lock_shares_an_entry_with_the_next_release(
     gateway: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(locks, "JOIN_WAIT_MS", 60_000)
+    gateway.backend.limits.join_wait_ms = 60_000
     monkeypatch.setattr(gateway.backend, "timeout_ms", 600_000)
     backend, client = gateway.backend, gateway.client
     first = pb.RangeRequest(key=b"busy/", range_end=b"busy0", limit=1, sort_target="CREATE")

@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import watches
 from support.gateway.harness import Running
 from support.replica.wait import until
 
 
-async def test_progress_waits_for_a_new_watch_of_the_past(
-    gateway: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(watches, "RESPONSES_WAITING_MAX", 1)
+async def test_progress_waits_for_a_new_watch_of_the_past(gateway: Running) -> None:
+    gateway.backend.limits.responses_waiting_max = 1
     revision = (await gateway.client.put(b"past", b"")).header.revision
     stream = watches._Stream(gateway.backend)
     await stream._handle(pb.WatchRequest(create_request={"key": b"idle"}))

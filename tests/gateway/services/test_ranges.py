@@ -71,7 +71,7 @@ async def test_members_count_a_list_once_and_a_compaction_ends_it(
     gateway: Running, channel: grpc.aio.Channel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = await fill(gateway)
-    monkeypatch.setattr("dwcp_gateway.services.ranges.COUNTS_MAX", 1)
+    gateway.backend.limits.counts_max = 1
     request = pb.RangeRequest(**SPAN, revision=old, limit=3)
     assert pb.RangeResponse.FromString(await get(channel, request)).count == 11
     monkeypatch.delattr(ranges.Ranges, "_count_at")

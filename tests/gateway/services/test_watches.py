@@ -16,6 +16,7 @@ import pytest
 from dwcp import subscription
 from dwcp.driver import driver_of
 from dwcp.wire.codes import Code
+from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import keys, watches
 from support.gateway.grpc_client import WatchStream
@@ -127,17 +128,16 @@ async def test_progress_is_not_reported_before_a_watch_begins(
 
 
 async def test_a_large_revision_comes_in_fragments(
-    monkeypatch: pytest.MonkeyPatch, stream: WatchStream, gateway: Running
+    monkeypatch: pytest.MonkeyPatch, channel: grpc.aio.Channel, gateway: Running
 ) -> None:
     monkeypatch.setattr(watches, "FRAGMENT_BYTES", 2000)
-    monkeypatch.setattr(watches, "RESPONSES_WAITING_MAX", 1)
+    gateway.backend.limits.responses_waiting_max = 1
+    stream = WatchStream(channel)
     for _ in range(3):  # their fragments must not mix
         await stream.create(b"k", range_end=b"l", fragment=True)
-    channel = grpc.aio.insecure_channel(gateway.address)
     txn = channel.unary_unary("/etcdserverpb.KV/Txn", pb.TxnRequest.SerializeToString)
     puts = [pb.PutRequest(key=b"k%02d" % n, value=b"v" * (900 if n < 6 else 9)) for n in range(20)]
     await txn(pb.TxnRequest(success=[pb.RequestOp(request_put=put) for put in puts]))
-    await channel.close()
     seen: list[bytes] = []
     parts = 0
     more = True
@@ -237,17 +237,15 @@ async def queued(requests: asyncio.Queue[pb.WatchRequest]) -> AsyncIterator[pb.W
 
 
 @pytest.mark.parametrize("shared", [1, 3])
-async def test_each_watch_stays_in_order_when_its_stream_is_full(
-    monkeypatch: pytest.MonkeyPatch, shared: int
-) -> None:
+async def test_each_watch_stays_in_order_when_its_stream_is_full(shared: int) -> None:
     """Some events are queued at once, and others by their watch's task when there is room."""
-    monkeypatch.setattr(watches, "ITEM_BYTES", shared * watches.OBJECT_BYTES)
-    count = 2 * shared * watches.RESPONSES_WAITING_MAX
+    limits = GatewayLimits(item_bytes=shared * watches.OBJECT_BYTES)
+    count = 2 * shared * limits.responses_waiting_max
     requests: asyncio.Queue[pb.WatchRequest] = asyncio.Queue()
     for _ in range(count):
         requests.put_nowait(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
     async with (
-        running() as gateway,
+        running(limits=limits) as gateway,
         aclosing(watches.watch(gateway.backend, queued(requests))) as answers,
         asyncio.timeout(WAIT_S),
     ):
@@ -261,11 +259,9 @@ async def test_each_watch_stays_in_order_when_its_stream_is_full(
         assert list(seen.values()) == [written] * count
 
 
-async def test_no_event_overtakes_a_progress_notification_that_waits_for_room(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(watches, "RESPONSES_WAITING_MAX", 1)
-    async with running() as gateway, asyncio.timeout(WAIT_S):
+async def test_no_event_overtakes_a_progress_notification_that_waits_for_room() -> None:
+    limits = GatewayLimits(responses_waiting_max=1)
+    async with running(limits=limits) as gateway, asyncio.timeout(WAIT_S):
         stream = watches._Stream(gateway.backend)
         await stream._create(pb.WatchCreateRequest(key=b"k"))
         await stream.next()

@@ -37,40 +37,33 @@ async def serve(request: web.Request) -> web.StreamResponse:
     return response
 
 
-async def test_only_the_last_f_members_have_a_time_limit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(download, "STRAGGLERS_S", 0.01)
+async def test_only_the_last_f_members_have_a_time_limit(tmp_path: Path) -> None:
     app = web.Application()
     app.router.add_get("/{member}/dwcp/v1/backup/witness", serve)
     async with members_at(app) as cluster, http_session() as http, asyncio.timeout(30):
         members = list(cluster.genesis.members)
         permit = download.make_permit(cluster.genesis, cluster.client)
-        files = await download.Downloader(http, permit, pinned).witnesses(members, tmp_path, 1)
+        files = await download.Downloader(http, permit, pinned, stragglers_s=0.01).witnesses(
+            members, tmp_path, 1
+        )
     assert files.keys() == {member.identity for member in members[1:]}
 
 
-async def test_an_endless_backup_ends_at_twice_the_quota(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(download, "EXTRA_BYTES_MAX", 0)
+async def test_an_endless_backup_ends_at_twice_the_quota(tmp_path: Path) -> None:
     app = web.Application()
     app.router.add_get("/{member}/dwcp/v1/backup", serve)
     async with members_at(app) as cluster, http_session() as http, asyncio.timeout(30):
         liar = cluster.genesis.members[0]
         with pytest.raises(download.NotTakenError, match="longer than 4000 bytes"):
-            await download.Downloader(http, b"", pinned).backup(
+            await download.Downloader(http, b"", pinned, extra_bytes_max=0).backup(
                 liar, tmp_path / "file", quota_bytes=2000
             )
 
 
-async def test_downloads_end_even_if_no_member_finishes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(download, "ALL_S_MAX", 0.05)
+async def test_downloads_end_even_if_no_member_finishes(tmp_path: Path) -> None:
     app = web.Application()
     app.router.add_get("/{member}/{copy}/dwcp/v1/backup/documents", serve)
     async with members_at(app, "/0") as cluster, http_session() as http, asyncio.timeout(30):
         record = cluster.genesis
         with pytest.raises(download.NotTakenError, match="did not finish"):
-            await download.Downloader(http, b"", pinned).documents(record, tmp_path)
+            await download.Downloader(http, b"", pinned, all_s_max=0.05).documents(record, tmp_path)

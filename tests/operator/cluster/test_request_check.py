@@ -8,8 +8,6 @@ from collections.abc import AsyncIterator
 import pytest
 
 from dwcp import Client, Limits
-from dwcp.limits import Backoff
-from dwcp_operator.cluster import request_check
 from dwcp_operator.cluster.request_check import RequestCheck
 from dwcp_operator.plan.observation import RequestResult
 from dwcp_replica.store.limits import StoreLimits
@@ -48,26 +46,21 @@ async def test_a_check_fails_only_if_every_client_is_refused() -> None:
         assert "too many sessions" in str(await problem(check))
 
 
-async def test_a_change_of_the_key_is_no_outage_unless_it_lasts(
-    cluster: Loopback, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(request_check, "RETRY", Backoff(0, 0))
+async def test_a_change_of_the_key_is_no_outage_unless_it_lasts(cluster: Loopback) -> None:
     names = ["web"]
     check = check_of(cluster, names)
     assert await problem(check) is None
     names[0] = "a key that no epoch names yet"
     assert await problem(check) is None
-    monkeypatch.setattr(request_check, "NEW_KEY_S_MAX", 0)
+    check.new_key_s_max = 0
     assert "is not a client" in str(await problem(check))
 
 
-async def test_a_check_without_an_answer_fails(
-    cluster: Loopback, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(request_check, "TIMEOUT_MS_MIN", 0)
+async def test_a_check_without_an_answer_fails(cluster: Loopback) -> None:
     for node in cluster.nodes:
         node.alter = altered(request=bytes(32))  # requests are executed, but never answered
     check = check_of(cluster, ["web"])
+    check.timeout_ms_min = 0
     await check.run(request_timeout_ms=50)
     assert check.result == RequestResult(problem="it got no answer within 0.15 s")
 

@@ -52,7 +52,7 @@ async def test_errors_after_the_end_of_the_run_are_counted(monkeypatch: pytest.M
     """Nothing is answered after the start: expect no operations, and one error per client."""
 
     def last_reply(node: LoopbackMember, reply: Reply) -> Reply:
-        monkeypatch.setattr(bench, "OPERATION_MS_MAX", 400)  # only now: the first put must succeed
+        load.timeout_ms = 400  # only now: the first put must succeed
         node.deaf = True
         return reply
 
@@ -70,14 +70,13 @@ async def test_errors_after_the_end_of_the_run_are_counted(monkeypatch: pytest.M
         assert load.report()["errors"] == 4
 
 
-async def test_a_cluster_that_is_down_raises_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench, "OPERATION_MS_MAX", 100)
+async def test_a_cluster_that_is_down_raises_an_error() -> None:
 
     async with Loopback(time.time_ns() // 1_000_000) as loopback:
         members = loopback.members
         for node in loopback.nodes:
             node.deaf = True
         async with Client.connect(members.genesis, members.client) as client:
-            load = Benchmark("write", 1, 1, 0.1, 0.0, 1, serializable=False)
+            load = Benchmark("write", 1, 1, 0.1, 0.0, 1, serializable=False, timeout_ms=100)
             with pytest.raises(errors.DWCPError):
                 await load.run(client)

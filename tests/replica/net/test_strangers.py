@@ -26,12 +26,11 @@ async def test_strangers_do_not_keep_a_member_out(
     """Regression test. An attacker without a key opens 32 silent connections to the peer port, and
     replaces each one that is closed after 5 s. A member that redialed (after a restart or a broken
     link) used to be refused as "too-many-strangers" for as long as the attack lasted."""
-    monkeypatch.setattr("dwcp_replica.net.server.HELLO_TIMEOUT_S", 600.0)  # none times out
     monkeypatch.setattr(ports, "STRANGERS", replace(ports.STRANGERS, connections=32))
     pair = Pair(tmp_path)
 
     url = f"wss://127.0.0.1:{pair.port}{PEER_PATH}"
-    async with pair.listener() as listener, AsyncExitStack() as strangers:
+    async with pair.listener(hello_timeout_s=600.0) as listener, AsyncExitStack() as strangers:
         session = await strangers.enter_async_context(open_session())
         for _ in range(32):
             ws = await session.ws_connect(url, ssl=client_context())
@@ -45,14 +44,13 @@ async def test_strangers_do_not_evict_a_members_handshake(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A distant member needs a round trip to answer the challenge. Strangers come meanwhile."""
-    monkeypatch.setattr("dwcp_replica.net.server.HELLO_TIMEOUT_S", 600.0)
     monkeypatch.setattr(ports, "STRANGERS", replace(ports.STRANGERS, connections=16))
     pair = Pair(tmp_path)
 
     url = f"wss://127.0.0.1:{pair.port}{PEER_PATH}"
     elsewhere = Connector(local_addr=("127.0.0.2", 0))
     async with (
-        pair.listener() as listener,
+        pair.listener(hello_timeout_s=600.0) as listener,
         open_session() as session,
         aiohttp.ClientSession(connector=elsewhere) as strangers,
         session.ws_connect(url, ssl=client_context()) as member,
@@ -64,15 +62,12 @@ async def test_strangers_do_not_evict_a_members_handshake(
         assert listener.seen.refused["too-many-connections"] == len(waiting) + 1 - 16
 
 
-async def test_a_large_first_frame_is_refused_before_it_is_complete(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("dwcp_replica.net.server.HELLO_TIMEOUT_S", 600.0)
+async def test_a_large_first_frame_is_refused_before_it_is_complete(tmp_path: Path) -> None:
     pair = Pair(tmp_path)
 
     url = f"wss://127.0.0.1:{pair.port}{PEER_PATH}"
     async with (
-        pair.listener() as listener,
+        pair.listener(hello_timeout_s=600.0) as listener,
         open_session() as session,
         session.ws_connect(url, ssl=client_context()) as ws,
     ):

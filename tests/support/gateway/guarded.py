@@ -24,6 +24,7 @@ from dwcp_gateway.auth import passwords
 from dwcp_gateway.backends import Backends, open_backends
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
+from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.port import open_port, url_of
 from dwcp_runtime.certificates import TlsFiles
@@ -117,6 +118,7 @@ class Cluster:
     admin: Client
     directory: Path
     stack: AsyncExitStack
+    limits: GatewayLimits | None = None
 
     async def gateway(
         self, *, file: bool | str = False, client: str = "", tls: TlsFiles | None = None
@@ -131,7 +133,7 @@ class Cluster:
             (directory / "client.key").rename(directory / "clients" / "app.key")
             signer(client).save(directory / "client.key")
         users = None if file is False else directory / "users"
-        backends = await open_backends(self.stack, directory, TIMEOUT_MS, users)
+        backends = await open_backends(self.stack, directory, TIMEOUT_MS, users, limits=self.limits)
         console = Console(GatewayHost(backends, no_status, None)).application()
         runner = JsonServer(backends, GatewayMetrics(), {PREFIX: console}).runner()
         rpc = RpcServer(backends, GatewayMetrics())
@@ -146,7 +148,7 @@ async def no_status() -> Mapping[str, Any]:
 
 
 @asynccontextmanager
-async def cluster(directory: Path) -> AsyncIterator[Cluster]:
+async def cluster(directory: Path, limits: GatewayLimits | None = None) -> AsyncIterator[Cluster]:
     async with (
         Loopback(time.time_ns() // 1_000_000, others=("web", "deploy")) as loopback,
         Client.connect(loopback.members.genesis, loopback.members.client) as admin,
@@ -156,4 +158,4 @@ async def cluster(directory: Path) -> AsyncIterator[Cluster]:
         for name, prefix in (("web", b"web"), ("deploy", b"ci")):
             grants = (Grant(prefix + b"/", prefix + b"0", read=True, write=True),)
             await admin.set_access(signer(name).public_key, Access(grants=grants))
-        yield Cluster(loopback, admin, directory, stack)
+        yield Cluster(loopback, admin, directory, stack, limits)

@@ -9,11 +9,12 @@ from dataclasses import dataclass
 
 from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
-from dwcp_gateway.auth.account_store import open_accounts
+from dwcp_gateway.auth.account_store import AccountStore, open_accounts
 from dwcp_gateway.backend import Backend
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
+from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.metrics import GatewayMetrics
 from dwcp_gateway.port import open_port
 from dwcp_replica.store.limits import StoreLimits
@@ -38,16 +39,19 @@ class Running:
 
 @asynccontextmanager
 async def running(
-    *, accounts: bool = False, store_limits: StoreLimits | None = None
+    *,
+    accounts: bool = False,
+    store_limits: StoreLimits | None = None,
+    limits: GatewayLimits | None = None,
 ) -> AsyncIterator[Running]:
     """Run a gateway. With `accounts`, users can be created through the API."""
     loopback = Loopback(time.time_ns() // 1_000_000, store_limits=store_limits)
     async with loopback:
         key = loopback.members.client
-        limits = Limits(retry_ms=200, read_ms=TIMEOUT_MS)
+        patient = Limits(retry_ms=200, read_ms=TIMEOUT_MS)
         async with (
-            Client.connect(loopback.members.genesis, key, limits=limits) as client,
-            serving(client, accounts=accounts) as (backend, metrics),
+            Client.connect(loopback.members.genesis, key, limits=patient) as client,
+            serving(client, accounts=accounts, limits=limits) as (backend, metrics),
         ):
             address = backend.presence.address.removeprefix("http://")
             yield Running(loopback, client, backend, metrics, backend.presence.address, address)
@@ -55,17 +59,19 @@ async def running(
 
 @asynccontextmanager
 async def serving(
-    client: Client, *, accounts: bool
+    client: Client, *, accounts: bool, limits: GatewayLimits | None = None
 ) -> AsyncIterator[tuple[Backend, GatewayMetrics]]:
     """Run a gateway for this client's cluster."""
     backend, metrics = Backend(client, timeout_ms=TIMEOUT_MS), GatewayMetrics()
+    backend.limits = limits or backend.limits
     runner = JsonServer(Backends(backend), metrics).runner()
     rpc = RpcServer(Backends(backend), metrics)
     async with AsyncExitStack() as stack:
         if accounts:
-            backend.accounts = await stack.enter_async_context(
-                open_accounts(client, TIMEOUT_MS, b"secret", lambda: backend.newest)
+            store = AccountStore(
+                client, TIMEOUT_MS, b"secret", lambda: backend.newest, None, backend.limits
             )
+            backend.accounts = await stack.enter_async_context(open_accounts(store))
         port = await stack.enter_async_context(open_port(runner, rpc, "127.0.0.1", 0))
         backend.presence.address = f"http://127.0.0.1:{port}"
         yield backend, metrics

@@ -13,6 +13,7 @@ from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.records import EpochRecord, Member, Settings, start_hash
 from dwcp_replica.net.dialer import PeerDialer
 from dwcp_replica.net.hello import (
+    HELLO_TIMEOUT_S,
     LocalMember,
     answer,
 )
@@ -174,5 +175,9 @@ class Pair:
         """Member 1's hello for member 0."""
         return answer(self.client.local, self.keys[0].fingerprint, challenge)
 
-    def listener(self, keys: Keys | None = None) -> Listener:
-        return Listener(self.server, keys or self.keys[0], self.port)
+    def listener(
+        self, keys: Keys | None = None, hello_timeout_s: float = HELLO_TIMEOUT_S
+    ) -> Listener:
+        listener = Listener(self.server, keys or self.keys[0], self.port)
+        listener.server.hello_timeout_s = hello_timeout_s
+        return listener

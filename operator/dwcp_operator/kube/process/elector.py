@@ -28,7 +28,6 @@ from dwcp_operator.kube.objects.names import Object
 
 DURATION_S: Final = 15
 HOLD_S: Final = 10.0
-RENEW_EVERY_S: Final = 2.0
 
 _log = logging.getLogger(__name__)
 
@@ -51,7 +50,9 @@ class Elector:
         name: str,
         identity: str,
         clock: Callable[[], float] = time.monotonic,
+        renew_every_s: float = 2.0,
     ) -> None:
+        self._renew_every_s = renew_every_s
         self._clock = clock
         self._api = api
         self._namespace = namespace
@@ -86,12 +87,12 @@ class Elector:
                 if str(error) != last_error:
                     last_error = str(error)
                     _log.warning("lease-wait", extra={"detail": last_error})
-            await asyncio.sleep(RENEW_EVERY_S)
+            await asyncio.sleep(self._renew_every_s)
 
     async def hold(self) -> None:
         """Keep renewing the lease. Raises LeaseLostError."""
         while True:
-            await asyncio.sleep(RENEW_EVERY_S)
+            await asyncio.sleep(self._renew_every_s)
             try:
                 await self._renew()
             except ApiError as error:

@@ -63,10 +63,7 @@ def test_a_document_serves_only_its_current_image() -> None:
     assert images.part(ImageDownload("absent", image_digest(image)).ask()).total == 0
 
 
-async def test_sources_that_hang_or_lie_do_not_delay_a_download(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(fetch_image, "PART_S", 600.0)
+async def test_sources_that_hang_or_lie_do_not_delay_a_download() -> None:
     hung, liar, honest, spare = sources = range(4)
     asked = dict.fromkeys(sources, 0)
 
@@ -76,16 +73,13 @@ async def test_sources_that_hang_or_lie_do_not_delay_a_download(
             part = served(ask.offset, IMAGE[::-1] if source == liar else IMAGE)
             asyncio.get_running_loop().call_soon(fetcher.take, source, part)
 
-    fetcher = fetch_image.ImageFetcher(tell)
+    fetcher = fetch_image.ImageFetcher(tell, part_s=600.0)
     assert await asyncio.wait_for(fetcher.fetch(sources, "notes", DIGEST), 10) == IMAGE
     assert asked == {hung: 1, liar: 4, honest: 4, spare: 1}
 
 
-async def test_a_liar_that_answers_first_and_sends_slowly_is_overtaken(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_a_liar_that_answers_first_and_sends_slowly_is_overtaken() -> None:
     """Each part arrives in time, but the whole image would take a minute."""
-    monkeypatch.setattr(fetch_image, "PART_S", 0.5)
     liar, _ = sources = range(2)
     endless = bytes(200 * len(served(0, IMAGE).data))
 
@@ -94,12 +88,11 @@ async def test_a_liar_that_answers_first_and_sends_slowly_is_overtaken(
         delay_s = 0.3 if source == liar and ask.offset else 0
         asyncio.get_running_loop().call_later(delay_s, fetcher.take, source, part)
 
-    fetcher = fetch_image.ImageFetcher(tell)
+    fetcher = fetch_image.ImageFetcher(tell, part_s=0.5)
     assert await asyncio.wait_for(fetcher.fetch(sources, "notes", DIGEST), 10) == IMAGE
 
 
-async def test_a_slow_link_carries_the_image_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fetch_image, "PART_S", 0.01)
+async def test_a_slow_link_carries_the_image_once() -> None:
     asked = []
 
     def tell(source: int, ask: ImageRequest) -> None:
@@ -107,6 +100,6 @@ async def test_a_slow_link_carries_the_image_once(monkeypatch: pytest.MonkeyPatc
         delay_s = 0.02 if ask.offset else 0.3  # the first parts share the link
         asyncio.get_running_loop().call_later(delay_s, fetcher.take, source, served(ask.offset))
 
-    fetcher = fetch_image.ImageFetcher(tell)
+    fetcher = fetch_image.ImageFetcher(tell, part_s=0.01)
     assert await asyncio.wait_for(fetcher.fetch(range(4), "notes", DIGEST), 10) == IMAGE
     assert len(asked) == 4 + 3

@@ -13,11 +13,6 @@ from support.replica.wait import until
 PLACE = ("leases", "ops", "dwcp-operator")
 
 
-@pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(elector, "RENEW_EVERY_S", 0.005)
-
-
 class Clock:
     """A fake clock that the test advances."""
 
@@ -36,7 +31,7 @@ def clock() -> Clock:
 
 
 def make(api: KubeApi, identity: str, clock: Clock) -> Elector:
-    return Elector(api, "ops", "dwcp-operator", identity, lambda: clock.now_s)
+    return Elector(api, "ops", "dwcp-operator", identity, lambda: clock.now_s, renew_every_s=0.005)
 
 
 def holder(server: ApiServer) -> str:
