@@ -292,7 +292,7 @@ class OpenDocument:
             raise errors.Refused(Code.INVALID_ARGUMENT, str(error)) from None
         except (OutboxFull, StoreFull) as error:
             raise errors.Busy(str(error)) from None
-        version = self._record_version()
+        version = self.record_version()
         await self.doc.safe(self._backend.timeout_ms)
         return version
 
@@ -328,7 +328,7 @@ class OpenDocument:
                 transaction.delete(edit.path, position, count)
         transaction.insert(edit.path, at, edit.insert)
 
-    def _record_version(self) -> int:
+    def record_version(self) -> int:
         """Number the current version, and remember the elements of its texts."""
         heads, generation = self.doc.heads, self.doc.document.generation
         if generation != self._generation:  # each older one would keep a copy in memory
@@ -350,7 +350,7 @@ class OpenDocument:
         return self._version
 
     def _view(self) -> DocumentView:
-        version, document = self._record_version(), self.doc.document
+        version, document = self.record_version(), self.doc.document
         names = {one.key: one.name for one in self._backend.client.record.clients}
         choices = {
             conflict.path: tuple(

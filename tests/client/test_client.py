@@ -30,6 +30,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     RangeResponse,
 )
+from support.client.inside import queue_of, session_core_of
 from support.client.loopback import Loopback, altered
 from support.client.members import Members, results, signer
 from support.replica.wait import until
@@ -227,11 +228,11 @@ async def test_a_cancelled_call_that_was_still_queued_is_never_sent(
     for node in loopback.nodes:
         node.deaf = True
     sent = []
-    for i in range(driver_of(client)._core.limits.in_flight_max):
+    for i in range(session_core_of(client).limits.in_flight_max):
         sent.append(asyncio.create_task(client.put(f"sent-{i}", "")))
-        await until(lambda n=i: len(driver_of(client)._core._in_flight) == n + 1, what="it is sent")
+        await until(lambda n=i: len(session_core_of(client)._in_flight) == n + 1, what="it is sent")
     waiting = asyncio.create_task(client.put("waiting", ""))
-    await until(lambda: driver_of(client)._core._waiting, what="it waits")
+    await until(lambda: queue_of(client), what="it waits")
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting
@@ -254,7 +255,7 @@ async def test_a_failed_background_task_reaches_every_caller(
     def fail(now_ms: int) -> None:
         raise AssertionError("planted")
 
-    driver_of(client)._core.tick = fail  # type: ignore[method-assign]
+    session_core_of(client).tick = fail  # type: ignore[method-assign]
     with pytest.raises(errors.ClientFailed, match="planted") as failed:
         await waiting
     assert isinstance(failed.value.__cause__, AssertionError)

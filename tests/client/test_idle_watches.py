@@ -105,11 +105,11 @@ async def test_a_waiting_pull_passes_a_compaction_that_cancels_a_new_pull(
     pulls.enter(ALICE.public_key, pull, answer)
     operations = [*[PutRequest(b"other")] * 5, CompactionRequest(6)]
     for sequence, operation in enumerate(operations, start=1):
-        await pulls._serve()
+        await pulls.serve_due()
         driver.one(envelope(session, sequence, operation))
     pulls.enter(ALICE.public_key, msgspec.structs.replace(pull, prompt_at=1), answer)
     pulls.enter(ALICE.public_key, msgspec.structs.replace(pull, watch=2, resumes=True), answer)
-    await pulls._serve()
+    await pulls.serve_due()
     assert pages == [PulledEvents((6, LAST)), PulledEvents((1, LAST), compact_revision=6)]
 
 

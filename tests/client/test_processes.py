@@ -12,8 +12,8 @@ import pytest
 from dwcp import errors
 from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
-from dwcp.driver import driver_of
 from dwcp.wire.operations import LeaseGrantRequest, PutRequest
+from support.client.inside import session_core_of
 from support.client.processes import dwcp, process_cluster
 from support.replica.harness import Place, Processes
 from support.replica.wait import until
@@ -34,7 +34,7 @@ finally:
 
 async def primary_of(processes: Processes, client: Client) -> Place:
     await client.put("which", "primary")
-    return processes.places[driver_of(client)._core.primary]
+    return processes.places[session_core_of(client).primary]
 
 
 async def test_commands_write_read_lease_and_watch_keys(tmp_path: Path) -> None:

@@ -10,10 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import dwcp._session.operation_queue
-import dwcp._session.outcomes
-import dwcp._session.reply_checker
-import dwcp._session.session
+from dwcp._session import operation_queue, outcomes, reply_checker, session
 from dwcp._session.operation_queue import Limits
 from dwcp._session.outcomes import Declined, Unknown
 from dwcp.results import Answered
@@ -196,10 +193,10 @@ def test_the_same_inputs_give_the_same_bytes() -> None:
 @pytest.mark.parametrize(
     "module",
     [
-        dwcp._session.reply_checker,
-        dwcp._session.session,
-        dwcp._session.operation_queue,
-        dwcp._session.outcomes,
+        reply_checker,
+        session,
+        operation_queue,
+        outcomes,
     ],
 )
 @pytest.mark.lint

@@ -26,6 +26,7 @@ from dwcp_cli.cluster.backup import create
 from dwcp_operator.backups.download import make_permit
 from dwcp_torture.links import Links
 from support.client.documents import typed
+from support.client.inside import sockets_of
 from support.client.shared_link import SharedLink
 from support.client.watching import take
 from support.gateway.harness import serving
@@ -112,14 +113,14 @@ async def test_many_watches_of_large_values_keep_their_connections(
 ) -> None:
     monkeypatch.setattr("dwcp.limits.channel.QUEUE_BYTES_MAX", 2 * 1024**2)
     async with behind_proxy(tmp_path) as (client, links), AsyncExitStack() as stack:
-        sockets = [one._socket for one in driver_of(client)._connections]
+        sockets = sockets_of(client)
         await asyncio.gather(*(client.put(f"w{n}", VALUE) for n in range(30)))
         links.rate_bps = 20 * 10**6
         wanted = (client.watch(f"w{n}", start_revision=1) for n in range(30))
         watches = await asyncio.gather(*map(stack.enter_async_context, wanted))
         for watch in watches:
             await take(watch, 1)
-        assert sockets == [one._socket for one in driver_of(client)._connections]
+        assert sockets == sockets_of(client)
 
 
 async def test_edits_travel_once_to_and_from_each_member(tmp_path: Path) -> None:
@@ -220,11 +221,11 @@ async def test_concurrent_reads_of_the_largest_size_keep_their_connections(
     apart = Limits(envelope_operations_max=1, apart_ms=0)
     async with behind_proxy(tmp_path, "Crash", apart, is_shared=True) as (client, link):
         await asyncio.gather(*(client.put(f"k/{n}", VALUE) for n in range(20)))
-        sockets = [one._socket for one in driver_of(client)._connections]
+        sockets = sockets_of(client)
         link.rate_bps = 50 * 10**6
         reads = [client.range("k/", "k0", timeout_ms=60_000) for _ in range(4)]
         assert [len(read.kvs) for read in await asyncio.gather(*reads)] == [20] * 4
-        assert sockets == [one._socket for one in driver_of(client)._connections]
+        assert sockets == sockets_of(client)
 
 
 async def test_a_backup_crosses_a_shared_link_once(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from dwcp.subscription import EVENTS_WAITING_MAX
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Access, Compare, Grant, PutRequest
 from dwcp.wire.watch import LAST, Page, WatchEvent, decode_events, encode_events
+from support.client.inside import unread_responses
 from support.client.loopback import Loopback
 from support.client.watching import PATIENCE_S, compacted, shown, take
 from support.replica.wait import until
@@ -185,10 +186,8 @@ async def test_a_slow_consumer_pauses_its_watch_but_not_the_client(client: Clien
     async with client.watch("k") as sleepy:
         for i in range(3):
             await client.execute(*[PutRequest(b"k", b"%d" % i)] * EVENTS_WAITING_MAX)
-        await until(
-            lambda: len(sleepy._subscription._responses) >= EVENTS_WAITING_MAX, what="it is full"
-        )
-        waiting = len(sleepy._subscription._responses)
+        await until(lambda: unread_responses(sleepy) >= EVENTS_WAITING_MAX, what="it is full")
+        waiting = unread_responses(sleepy)
         await client.put("other", "x")
         assert waiting < count, "it took no more than a page beyond what it may hold"
         assert [n.revision for n in await take(sleepy, count)] == list(range(2, count + 2))

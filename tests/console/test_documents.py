@@ -12,13 +12,12 @@ import pytest
 
 from dwcp import errors
 from dwcp.client import Client
-from dwcp.documents._sync.synchronizer import Synchronizer
 from dwcp.documents.doc import Doc
-from dwcp.driver import driver_of
 from dwcp_console import documents
 from dwcp_console.documents import AssignEdit, OpenDocument, SpliceEdit
 from dwcp_gateway.backend import Backend
 from support.client.documents import cluster
+from support.client.inside import offline_synchronizer, synchronizer_of
 from support.client.members import Members
 from support.crdt.people import document, signers
 
@@ -36,7 +35,7 @@ def test_a_window_shows_a_plain_dict_with_its_later_changes() -> None:
 async def test_a_keystroke_that_crosses_a_compaction_lands_where_it_was_typed() -> None:
     members = Members()
     client = Client.connect(members.genesis, members.client)
-    doc = Doc(Synchronizer(driver_of(client)._hooks(), None, None), "notes")
+    doc = Doc(offline_synchronizer(client), "notes")
     backend: Any = None
     window = OpenDocument(backend, doc, b"documents/notes")
 
@@ -46,13 +45,13 @@ async def test_a_keystroke_that_crosses_a_compaction_lands_where_it_was_typed() 
                 edit,
                 SpliceEdit(path=("body",), version=version, at=at, remove=remove, insert=insert),
             )
-        return window._record_version()
+        return window.record_version()
 
     def compact() -> None:
         doc.document.collect(doc.heads)
-        window._record_version()
+        window.record_version()
 
-    version = splice(splice(window._record_version(), 0, 0, "old"), 0, 3, "")
+    version = splice(splice(window.record_version(), 0, 0, "old"), 0, 3, "")
     compact()
     version = splice(version, 0, 0, "Hello")
     compact()  # forgets "old", so "Hello" gets other numbers
@@ -71,7 +70,7 @@ async def test_documents_are_dropped_at_the_limit_and_no_edit_is_lost(tmp_path: 
             documents.OpenDocuments(open_max=4, sync_ms=60_000),
         )
         first = await console.open(backend, "a")
-        window, copy = first.versions(backend), weakref.ref(first.doc._owner)
+        window, copy = first.versions(backend), weakref.ref(synchronizer_of(first.doc))
         await anext(window)
         for name in "bcd":
             await console.open(backend, name)

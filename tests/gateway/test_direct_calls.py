@@ -9,10 +9,10 @@ import grpc
 import pytest
 from prometheus_client import generate_latest
 
-from dwcp.driver import driver_of
 from dwcp_gateway.grpc import rpc
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import METHODS
+from support.client.inside import open_calls
 from support.gateway.harness import Running, running
 from support.replica.wait import until
 
@@ -84,9 +84,9 @@ async def test_a_cancelled_call_is_withdrawn_and_counted() -> None:
         for node in gateway.loopback.nodes[:3]:
             await node.stop()
         waiting = call(channel, "KV.Put", PUT)
-        await until(lambda: len(driver_of(gateway.client)._waiters) == 1, what="the call waits")
+        await until(lambda: open_calls(gateway.client) == 1, what="the call waits")
         waiting.cancel()
-        await until(lambda: not driver_of(gateway.client)._waiters, what="the call is withdrawn")
+        await until(lambda: not open_calls(gateway.client), what="the call is withdrawn")
         with pytest.raises(asyncio.CancelledError):
             await waiting
         put = 'grpc_method="Put",grpc_service="etcdserverpb.KV",grpc_type="unary"'

@@ -77,7 +77,7 @@ async def test_a_caller_with_all_watches_loses_half_of_them_to_another() -> None
 async def test_a_large_event_is_not_copied_for_watches_whose_caller_does_not_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    built, build = [], watches._Stream._responses_of
+    built, build = [], watches.WatchCall._responses_of
 
     def counted(*arguments: Any) -> Any:
         built.append(1)
@@ -87,7 +87,7 @@ async def test_a_large_event_is_not_copied_for_watches_whose_caller_does_not_rea
         for _ in range(200):
             yield pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
 
-    monkeypatch.setattr(watches._Stream, "_responses_of", counted)
+    monkeypatch.setattr(watches.WatchCall, "_responses_of", counted)
     async with running() as gateway:
         responses = watches.watch(gateway.backend, requests())
         for _ in range(200):

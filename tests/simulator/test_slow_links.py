@@ -66,7 +66,7 @@ class Cluster:
         request = Envelope(signer.public_key, body, sig)
         self.run.checker.submitted.add(request.digest())
         for host in hosts:
-            host.feed(Submit(request, host._timing()))
+            host.feed(Submit(request, host.timing()))
 
     def put(self, hosts: Sequence[Host], count: int, size: int = MB) -> None:
         for _ in range(count):
@@ -81,7 +81,7 @@ class Cluster:
 
     def until(self, done: Callable[[], bool]) -> int:
         began_ms = self.world.now_ms
-        assert self.world.run(began_ms + 120_000, done), self.run._describe_stall()
+        assert self.world.run(began_ms + 120_000, done), self.run.describe_stall()
         return self.world.now_ms - began_ms
 
     def until_executed(self, hosts: Sequence[Host]) -> int:
@@ -142,7 +142,7 @@ def test_a_new_member_catches_up(
     cluster.until_executed(cluster.hosts[:3])
     cluster.wait(100)
     if source == "history":
-        cluster.run.admin.replace(cluster.hosts[3].identity, cluster.run._newcomer().member)
+        cluster.run.admin.replace(cluster.hosts[3].identity, cluster.run.start_newcomer().member)
     else:
         cluster.hosts[3].start()
     cluster.narrow(cluster.hosts[-1:], mbit, rtt_ms)
@@ -234,7 +234,7 @@ def test_the_leader_stays_although_small_requests_wait_behind_megabytes(
         cluster.until_executed(first)
         cluster.wait(100)
         if beside == "new member":
-            cluster.run.admin.replace(last.identity, cluster.run._newcomer().member)
+            cluster.run.admin.replace(last.identity, cluster.run.start_newcomer().member)
         else:
             last.start()
     cluster.narrow(cluster.hosts, 10, 2, is_uplink=True)

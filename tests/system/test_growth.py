@@ -19,7 +19,6 @@ import pytest
 from dwcp import Client
 from dwcp._session import reads
 from dwcp._session.reply_checker import SettledRequests
-from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
@@ -28,6 +27,7 @@ from dwcp_replica.limits import NodeLimits
 from dwcp_replica.net.links import LinkMonitor
 from dwcp_replica.node.engine.phase_timer import PhaseTimer
 from dwcp_replica.store.store import Store
+from support.client.inside import task_count
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import running
 from support.gateway.json_api import b64
@@ -108,7 +108,7 @@ async def test_former_members_leave_no_connections_or_metrics(tmp_path: Path) ->
         http, places = cluster.http, list(cluster.places)
         async with Client.connect(cluster.genesis, cluster.client) as client:
             client.doc("notes")
-            tasks = len(driver_of(client)._tasks)
+            tasks = task_count(client)
             assert b"test-0" in (await http.call("GET", f"{places[1].url}/metrics"))[1]
             for _ in range(2):
                 place, member = await cluster.invite(raw.records)
@@ -121,7 +121,7 @@ async def test_former_members_leave_no_connections_or_metrics(tmp_path: Path) ->
                 await reach(http, places, epoch)
                 await client.put("key", "value")
             await until(lambda: client.record.epoch == epoch, what="the client follows")
-            await until(lambda: len(driver_of(client)._tasks) == tasks, what="only members")
+            await until(lambda: task_count(client) == tasks, what="only members")
         metrics = (await http.call("GET", f"{places[1].url}/metrics"))[1]
         assert [name for name in (b"test-0", b"test-4", b"test-5") if name in metrics] == [
             b"test-5"

@@ -179,7 +179,7 @@ class Document:
         self.refused: Tally[str] = Tally()
         self.failed: dict[bytes, None] = {}
         """The latest operations that were left out because of an internal error."""
-        self._rules = rules
+        self.rules = rules
         self._state = DocumentState(Orders(self.graph.order, self.graph.rank))
         self._operations: list[Operation] = []
         self._image: bytes | None = None
@@ -274,13 +274,13 @@ class Document:
 
     def is_signed(self, operation: Operation) -> bool:
         """True if the author signed the operation for this cluster and incarnation."""
-        message = operation_signing_bytes(self._rules.genesis, operation.body, self.incarnation)
-        return self._rules.verifier.verify(operation.author, message, operation.sig)
+        message = operation_signing_bytes(self.rules.genesis, operation.body, self.incarnation)
+        return self.rules.verifier.verify(operation.author, message, operation.sig)
 
     def sign(self, body: OperationBody, signer: Signer) -> Operation:
         """Sign an operation, without applying it."""
         encoded = msgspec.msgpack.encode(body)
-        message = operation_signing_bytes(self._rules.genesis, encoded, self.incarnation)
+        message = operation_signing_bytes(self.rules.genesis, encoded, self.incarnation)
         return Operation(signer.public_key, encoded, signer.sign(message))
 
     def _read(self, operation: Operation) -> OperationBody:
@@ -310,7 +310,7 @@ class Document:
         # The operation's own epoch decides, and not the current one. Otherwise replicas that
         # receive it before and after the author's removal would differ (documents.md, Signed
         # operations).
-        allowed = self._rules.authors.may_write(self.name, operation.author, body.epoch)
+        allowed = self.rules.authors.may_write(self.name, operation.author, body.epoch)
         if allowed is False:
             raise OperationRefused("author", f"the author may not write in epoch {body.epoch}")
         if allowed is None:
@@ -406,7 +406,7 @@ class Document:
 
     def _fail(self, name: bytes, error: Exception) -> None:
         """Report an internal error, and remember its operation."""
-        self._rules.on_failure(self.name, name, error)
+        self.rules.on_failure(self.name, name, error)
         self.failed[name] = None
         if len(self.failed) > FAILED_MAX:
             del self.failed[next(iter(self.failed))]
@@ -500,10 +500,10 @@ class Document:
 
     def _may_edit(self, signer: Signer, epoch: int) -> None:
         assert not self._editing, "finish the transaction first"
-        allowed = self._rules.authors.may_write(self.name, signer.public_key, epoch)
+        allowed = self.rules.authors.may_write(self.name, signer.public_key, epoch)
         if not allowed:
             advice = f"use a client's key that may write documents/{self.name}"
-            if isinstance(authors := self._rules.authors, EpochAuthors) and authors.policy:
+            if isinstance(authors := self.rules.authors, EpochAuthors) and authors.policy:
                 advice += ". Both `spec.policy.prefixes` and its site's `spec.access` must allow it"
             raise OperationRefused("author", f"this key may not write in epoch {epoch}: {advice}")
         newest = max((self.graph.links(number).epoch for number in self.graph.heads), default=0)
@@ -518,7 +518,7 @@ class Document:
             self._commit(transaction, signer, epoch)
 
     def _commit(self, transaction: Transaction, signer: Signer, epoch: int) -> Operation:
-        rules = self._rules
+        rules = self.rules
         body = transaction._body(self.name, signer.public_key, epoch, rules.session, rules.now_ms())
         operation = self.sign(body, signer)
         self._check_size(operation)
@@ -553,7 +553,7 @@ class Document:
     def image_input(self, frontier: Collection[bytes]) -> ImageInput:
         """Collect the input for the next image. Raises OperationRefused like `numbers_below`."""
         below = sorted(self.numbers_below(frontier), key=self.graph.order)
-        return ImageInput(self.name, self._rules, self._image, tuple(self.operations(below)))
+        return ImageInput(self.name, self.rules, self._image, tuple(self.operations(below)))
 
     def collect(self, frontier: Collection[bytes]) -> None:
         """Replace the operations up to a frontier by the next image. Raises OperationRefused.
@@ -568,7 +568,7 @@ class Document:
         Signatures are valid in one cluster only, so the image replaces all operations. Raises
         Refused.
         """
-        whole, scratch = self.image_input(self.heads), Document(self.name, self._rules)
+        whole, scratch = self.image_input(self.heads), Document(self.name, self.rules)
         scratch.build_image(whole.last, whole.operations)
         scratch.graph.restart()
         return scratch.heads[0], encode_image(scratch.graph, scratch.state)
@@ -601,7 +601,7 @@ class Document:
         # Otherwise each replaced key would leave its last sessions behind.
         latest = [self.graph.links(number) for number in self.graph.latest_of_all()]
         epoch = max((one.epoch for one in latest), default=0)
-        may_write = self._rules.authors.may_write
+        may_write = self.rules.authors.may_write
         retired = {
             author_of(one.dot) for one in latest if not may_write(self.name, one.author, epoch)
         }

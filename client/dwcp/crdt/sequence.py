@@ -110,7 +110,7 @@ class ElementSequence:
     def __init__(self, empty: Content, ranker: Ranker) -> None:
         self._empty = empty
         self._ranker = ranker
-        self._spans = Spans()
+        self.spans = Spans()
         self._span_of: list[Span | None] = [None]
         self._visible = bytearray(1)  # by element, to skip deleted ones in any number of spans
         # by element of the image: whether it is flat, and whether it was visible there
@@ -126,7 +126,7 @@ class ElementSequence:
 
     def __len__(self) -> int:
         """The number of visible elements."""
-        return len(self._spans)
+        return len(self.spans)
 
     @property
     def elements(self) -> int:
@@ -135,7 +135,7 @@ class ElementSequence:
 
     def content(self) -> Content:
         """The visible content, in order."""
-        return self._join_content([one.content for one in self._spans if one.content is not None])
+        return self._join_content([one.content for one in self.spans if one.content is not None])
 
     def _join_content(self, parts: list[Content]) -> Content:
         if isinstance(self._empty, str):
@@ -175,7 +175,7 @@ class ElementSequence:
 
     def element_at(self, position: int) -> int:
         """Return the visible element at a position."""
-        span, offset = self._spans.find(position)
+        span, offset = self.spans.find(position)
         return span.start + offset
 
     def place(self, position: int) -> tuple[int, bool]:
@@ -188,7 +188,7 @@ class ElementSequence:
     def runs(self, position: int, count: int) -> Iterator[tuple[int, Content]]:
         """Return `count` visible elements from `position` on, as runs (first element, content)."""
         span: Span | None
-        span, offset = self._spans.find(position)
+        span, offset = self.spans.find(position)
         while count > 0:
             assert span is not None, "fewer elements than counted"
             if span.content is not None:
@@ -196,13 +196,13 @@ class ElementSequence:
                 yield span.start + offset, span.content[offset : offset + taken]
                 count -= taken
             offset = 0
-            span = self._spans.following(span)
+            span = self.spans.following(span)
 
     def position_of(self, element: int) -> int:
         """Count the visible elements before this one."""
         span = self._span(element)
         inside = element - span.start if span.content is not None else 0
-        return self._spans.position(span) + inside
+        return self.spans.position(span) + inside
 
     # applying edits
 
@@ -221,9 +221,9 @@ class ElementSequence:
         if neighbour is None:
             left = self._ending_at(parent) if right else self._ending_before(parent)
         elif right:
-            left = self._spans.last_deeper(self._span(neighbour), rights + 1)
+            left = self.spans.last_deeper(self._span(neighbour), rights + 1)
         else:
-            left = self._spans.before_deeper(self._span(neighbour), lefts + 1)
+            left = self.spans.before_deeper(self._span(neighbour), lefts + 1)
         self._insert_spans(content, left, lefts + (not right), rights + right)
         return first
 
@@ -244,7 +244,7 @@ class ElementSequence:
             self._cut(span, end - span.start)
         span.content = content and content[: span.length]
         self._visible[element : span.end] = (b"\x01" if content else b"\x00") * span.length
-        self._spans.grow(span.leaf, span.length if content else -span.length)
+        self.spans.grow(span.leaf, span.length if content else -span.length)
         return span
 
     def drop(self, operation: int) -> None:
@@ -265,7 +265,7 @@ class ElementSequence:
         element, end = first, len(self._span_of)
         while element < end:
             span = self._replace(element, end, None)
-            self._spans.remove(span)
+            self.spans.remove(span)
             element = span.end
         del self._span_of[first:], self._visible[first:]
         if self._first[-1] == first:
@@ -350,7 +350,7 @@ class ElementSequence:
         self, bounds: list[int], alone: set[int]
     ) -> Iterator[tuple[int, int, int, Content | None]]:
         """The spans in order, cut between insertions: (insertion, start, length, content)."""
-        for span in self._spans:
+        for span in self.spans:
             start, content = span.start, span.content
             while start < span.end:
                 index = bisect_right(bounds, start) - 1
@@ -395,7 +395,7 @@ class ElementSequence:
             parent, right = self._parents.get(span.start) or (span.start - 1, True)
             lefts, rights = self._depth(parent)
             span.lefts, span.rights = lefts + (not right), rights + right
-        self._spans.fill(spans)
+        self.spans.fill(spans)
         for child, (parent, right) in self._parents.items():
             self._adopt(child, parent, right=right)
 
@@ -420,9 +420,9 @@ class ElementSequence:
             span = self._span(element)
             if element + 1 < span.end:
                 return element + 1
-            following = self._spans.following(span)
+            following = self.spans.following(span)
         else:
-            following = self._spans.first_span()
+            following = self.spans.first_span()
         assert following is not None, f"nothing follows element {element}"
         return following.start
 
@@ -462,7 +462,7 @@ class ElementSequence:
     # the spans
 
     def _cut(self, span: Span, offset: int) -> Span:
-        right = self._spans.cut(span, offset)
+        right = self.spans.cut(span, offset)
         self._span_of[right.start : right.end] = [right] * right.length
         return right
 
@@ -479,7 +479,7 @@ class ElementSequence:
         if element > span.start:
             self._cut(span, element - span.start)
             return span
-        return self._spans.preceding(span)
+        return self.spans.preceding(span)
 
     def _join_deleted(self, span: Span) -> None:
         """Merge a deleted span with deleted neighbours whose numbers are adjacent."""
@@ -514,7 +514,7 @@ class ElementSequence:
             taken = content[:room]
             span.content = span.content + taken
             span.length += len(taken)
-            self._spans.grow(span.leaf, len(taken))
+            self.spans.grow(span.leaf, len(taken))
             self._span_of.extend([span] * len(taken))
             content = content[room:]
         if content:
@@ -527,7 +527,7 @@ class ElementSequence:
         for at in range(0, len(content), SPAN_ELEMENTS_MAX):
             piece = content[at : at + SPAN_ELEMENTS_MAX]
             span = Span(len(self._span_of), len(piece), piece, lefts, rights + at)
-            self._spans.insert_after(left, span)
+            self.spans.insert_after(left, span)
             self._span_of.extend([span] * len(piece))
             left = span
 

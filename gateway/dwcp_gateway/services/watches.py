@@ -57,7 +57,7 @@ async def watch(
     backend: Backend, requests: AsyncIterator[pb.WatchRequest]
 ) -> AsyncGenerator[pb.WatchResponse, None]:
     """Watch.Watch: runs until the caller disconnects, even after its last request."""
-    stream = _Stream(backend)
+    stream = WatchCall(backend)
     stream.start(stream.read(requests))
     try:
         while True:
@@ -112,7 +112,7 @@ class _Entry:
         self.task: asyncio.Task[None] | None = None
 
 
-class _Stream:
+class WatchCall:
     """The watches of one stream, and the responses that wait to be sent."""
 
     def __init__(self, backend: Backend) -> None:
@@ -177,9 +177,10 @@ class _Stream:
             async for number, request in arriving:
                 if number > batch:
                     batch, self._history = number, None
-                await self._handle(request)
+                await self.handle(request)
 
-    async def _handle(self, request: pb.WatchRequest) -> None:
+    async def handle(self, request: pb.WatchRequest) -> None:
+        """Carry out one request of the caller."""
         match request.WhichOneof("request_union"):
             case "create_request":
                 await self._create(request.create_request)

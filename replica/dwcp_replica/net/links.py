@@ -147,7 +147,7 @@ class LinkMonitor:
                 self._settings().measure_ms / 1000, FIRST_ROUND_S * 2 ** min(self.rounds, 10)
             )
             for _ in range(PINGS_PER_ROUND):
-                self._ping_all()
+                self.ping_all()
                 await self._sleep(every_s / 2 / PINGS_PER_ROUND)
             await self._sleep(every_s * random.uniform(0.25, 0.75))  # noqa: S311 no secret
             self.end_round()
@@ -196,7 +196,8 @@ class LinkMonitor:
     def _neighbour(self, member: int) -> _Neighbour:
         return self._neighbours.setdefault(member, _Neighbour())
 
-    def _ping_all(self) -> None:
+    def ping_all(self) -> None:
+        """Start one round of measurements."""
         row = self._row()
         for member in self._others():
             if self._connections.connected(member):

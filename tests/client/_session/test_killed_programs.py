@@ -10,6 +10,7 @@ import pytest
 from dwcp import Client
 from dwcp._session.session import SessionCore
 from dwcp.driver import driver_of
+from support.client.inside import session_core_of
 from support.client.processes import process_cluster
 from support.replica.harness import Http
 
@@ -31,13 +32,13 @@ async def test_5000_killed_clients_lock_nobody_out(
         Http() as http,
     ):
         await idle.put("idle", "1")
-        session, began_ms = driver_of(idle)._core.session, driver_of(idle)._core.stamp_ms
+        session, began_ms = session_core_of(idle).session, session_core_of(idle).stamp_ms
         count = 0
 
         async def run_programs() -> None:
             nonlocal count
             # Go on until the idle client's session is no longer protected.
-            while count < PROGRAMS or driver_of(idle)._core.stamp_ms < began_ms + 75_000:
+            while count < PROGRAMS or session_core_of(idle).stamp_ms < began_ms + 75_000:
                 count += 1
                 async with Client.from_directory(directory) as client:
                     await client.put("job", "ran", timeout_ms=60_000)
@@ -45,7 +46,7 @@ async def test_5000_killed_clients_lock_nobody_out(
 
         await asyncio.gather(*(run_programs() for _ in range(AT_ONCE)))
         await idle.put("idle", "2")
-        assert driver_of(idle)._core.session != session, "it was evicted"
+        assert session_core_of(idle).session != session, "it was evicted"
         assert [(await idle.get(key)).version for key in ("idle", "job")] == [2, count]
         assert "unknown-request" not in driver_of(idle).refused, "it got the replies of others"
 

@@ -15,14 +15,13 @@ from dwcp._watches import broadcast
 from dwcp._watches.broadcast import Interest, SubscriberIndex
 from dwcp._watches.watch_core import Delivery
 from dwcp.client import Client
-from dwcp.driver import driver_of
 from dwcp.keys import prefix_end
 from dwcp.results import WatchResponse
 from dwcp.subscription import EVENTS_WAITING_MAX
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Access, Grant, KeyValue, PutRequest
 from dwcp.wire.watch import Page, WatchEvent
-from support.client.inside import watches_of
+from support.client.inside import unread_responses, watches_of
 from support.client.loopback import Loopback
 from support.client.watching import Watching, shown, take
 from support.replica.wait import until
@@ -45,7 +44,7 @@ def count_pages(loopback: Loopback) -> Counter[int]:
 
 
 def streams(client: Client) -> int:
-    return len(driver_of(client)._watches.streams)
+    return len(watches_of(client).streams)
 
 
 async def test_an_event_is_signed_once_by_each_member_however_many_watch(
@@ -124,7 +123,7 @@ async def test_a_slow_consumer_does_not_delay_other_watches_of_the_same_keys(
         await take(awake, count)
         await client.put("k", "last")
         assert [one.revision for one in await take(awake, 1)] == [count + 2]
-        assert len(sleepy._subscription._responses) <= EVENTS_WAITING_MAX
+        assert unread_responses(sleepy) <= EVENTS_WAITING_MAX
         responses = await take(sleepy, count + 1)
         assert [one.revision for one in responses] == list(range(2, count + 3))
 
@@ -138,7 +137,7 @@ async def test_many_intervals_share_one_stream(client: Client) -> None:
             await stack.enter_async_context(client.watch(f"k/{number}")) for number in range(50)
         ]
         assert streams(client) <= 5
-        assert driver_of(client)._watches.core._next <= 12, "so many were opened in all"
+        assert watches_of(client).core._next <= 12, "so many were opened in all"
         for number in range(50):
             await client.put(f"k/{number}", str(number))
         for number, watch in enumerate(watches):

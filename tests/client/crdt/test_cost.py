@@ -84,7 +84,7 @@ def test_four_times_the_size_is_about_four_times_the_work(shape: Callable[[int],
 def test_deleted_spans_stay_short_enough_to_cut() -> None:
     replica = holding(cuts_of_deleted_text(SIZE)[:1]).state.find(T, "text")
     assert isinstance(replica, SequenceObject)
-    assert max(span.length for span in replica.elements._spans) <= SPAN_ELEMENTS_MAX
+    assert max(span.length for span in replica.elements.spans) <= SPAN_ELEMENTS_MAX
 
 
 def test_removed_keys_add_no_cost() -> None:

@@ -118,7 +118,7 @@ class Session:
                 for first, content in list(sequence.runs(at, min(2, len(sequence) - at))):
                     undo.callback(sequence.undelete, first, content)
                     sequence.delete(first, len(content))
-        for span in sequence._spans:
+        for span in sequence.spans:
             node = span.leaf
             while node is not None:
                 assert (node.lefts, node.rights) == spans._shallowest(spans._below(node))
@@ -172,7 +172,7 @@ def test_typing_costs_one_span() -> None:
     for operation in range(500):
         parent, right = sequence.place(operation)
         sequence.insert(operation, parent, "x", right=right)
-    assert sum(1 for _ in sequence._spans) == 1
+    assert sum(1 for _ in sequence.spans) == 1
 
 
 def test_deleting_backwards_costs_one_span() -> None:
@@ -181,7 +181,7 @@ def test_deleting_backwards_costs_one_span() -> None:
     for position in reversed(range(100, 500)):
         sequence.delete(sequence.element_at(position), 1)
     assert len(sequence) == 100
-    assert sum(1 for _ in sequence._spans) == 2
+    assert sum(1 for _ in sequence.spans) == 2
 
 
 def test_deleted_siblings_are_not_taken_for_a_run() -> None:

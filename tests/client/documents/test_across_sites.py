@@ -9,13 +9,13 @@ import pytest
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.crdt import Operation, OperationRefused
-from dwcp.documents._sync.synchronizer import Synchronizer
 from dwcp.documents.strategies import choose
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp.wire.documents.strategies import Ranked, StrategyRule
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.limits import NodeLimits
 from support.client.documents import Cluster, shows, typed
+from support.client.inside import offline_synchronizer, session_core_of
 from support.client.members import Members
 from support.crdt.sites import SITES, edits, key, unchecked, with_sites
 from support.replica.harness import Tasks
@@ -26,14 +26,13 @@ PARIS, OHIO, PERTH = 0, 1, 3
 
 
 async def test_a_client_builds_only_on_edits_that_all_honest_members_will_accept() -> None:
-    hooks = Client.connect(GENESIS, key("paris"))._driver._hooks()
-    documents = Synchronizer(hooks, None, None)
+    client = Client.connect(GENESIS, key("paris"))
+    documents = offline_synchronizer(client, "all/notes")
     documents.store.reset("all/notes", 1)
-    documents._open.add("all/notes")
 
     def takes(member: int, operations: tuple[Operation, ...]) -> bool:
         documents.exchanges.add(member)
-        documents._on_message(member, SyncMessage("all/notes", None, operations, 1))
+        documents.on_message(member, SyncMessage("all/notes", None, operations, 1))
         return documents.store.find("all/notes").has(operations[0])
 
     theirs = edits(unchecked(GENESIS), key("perth"))
@@ -42,7 +41,7 @@ async def test_a_client_builds_only_on_edits_that_all_honest_members_will_accept
     assert takes(PARIS, edits(unchecked(GENESIS), key("paris")))
     assert not takes(PERTH, edits(unchecked(GENESIS), key("perth", "next"), epoch=1))
     assert not documents.store.find("all/notes").held
-    assert hooks.checker.wants_records
+    assert session_core_of(client).checker.wants_records
 
 
 def test_priorities_still_name_the_founders_clients() -> None:

@@ -19,6 +19,7 @@ from dwcp.wire.documents.strategies import DocumentSettings
 from dwcp_replica.documents import compaction
 from dwcp_replica.limits import NodeLimits
 from support.client.documents import Cluster, cluster, shows, typed
+from support.client.inside import synchronizer_of
 from support.replica.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
@@ -101,7 +102,7 @@ async def test_a_client_is_not_synced_after_a_failed_download_of_the_image(
         typed(mine, "text")
         await mine.safe()
         with monkeypatch.context() as patch:
-            patch.setattr(mine._owner._fetcher, "obtain", fail)
+            patch.setattr(synchronizer_of(mine)._fetcher, "obtain", fail)
             await ann.set_document_settings(DocumentSettings((), 1))
             await until(
                 lambda: failures and not mine._is_synced(set()), what="it waits for the image"
@@ -192,7 +193,7 @@ async def test_a_confirmed_edit_survives_compactions_that_its_members_missed(
             typed(bob.doc("notes"), "of bob ")
             await bob.doc("notes").safe()
         liar = here.documents()[2]
-        liar.member.store.put(Document("notes", liar.member._rules, 1))
+        liar.member.store.put(Document("notes", liar.member.rules, 1))
         liar.connected(0)
         here.documents()[0].connected(2)
         for number in range(EDITS):
@@ -229,7 +230,7 @@ async def test_with_default_settings_endless_editing_takes_no_more_memory_or_dis
                             edit.increment("edits")
                 await bob.doc("notes").safe()
             await mine.safe()
-            for store in (member.store, mine._owner.store):
+            for store in (member.store, synchronizer_of(mine).store):
                 await until(
                     lambda s=store: s.find("notes").operations_bytes < 150_000,
                     what="it",

@@ -20,6 +20,7 @@ from dwcp_replica.api import documents as documents_api
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from support.backups.history import rows
 from support.client.documents import cluster, shows, typed
+from support.client.inside import synchronizer_of
 from support.replica.backups import from_backup
 from support.replica.wait import until
 
@@ -112,7 +113,9 @@ async def test_drafts_of_a_new_document_merge_when_the_quorum_returns(tmp_path: 
             for doc in (docs := [ann.doc("new"), bob.doc("new")]):
                 with doc.edit() as edit:
                     edit.increment("count")
-            await until(lambda: "creating it failed" in doc._owner.last_denial, what="a failure")
+            await until(
+                lambda: "creating it failed" in synchronizer_of(doc).last_denial, what="a failure"
+            )
             for place in here.tasks.places[2:]:
                 here.tasks.start(place, token=False)
             await asyncio.gather(*(doc.safe(60_000) for doc in docs))

@@ -11,13 +11,13 @@ import pytest
 
 from dwcp import errors
 from dwcp.documents._sync import log_route
-from dwcp.driver import driver_of
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.documents.strategies import DocumentSettings
 from dwcp.wire.operations import Access
 from dwcp.wire.records import Protocol, scope_of
 from dwcp_runtime.wire.switch import AdminSwitch
 from support.client.documents import cluster, shows, typed
+from support.client.inside import is_sending_to_log, synchronizer_of
 from support.replica.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
@@ -56,7 +56,9 @@ async def test_what_arrives_during_an_edit_is_applied_after_it(tmp_path: Path) -
                 edit.increment("ann")
                 typed(theirs, f"bob {count}")
                 await theirs.safe()
-                await until(lambda: mine._owner._edit_ended._waiters, what="something has arrived")
+                await until(
+                    lambda: synchronizer_of(mine)._edit_ended._waiters, what="something has arrived"
+                )
                 assert f"bob {count}" not in str(mine.view())
             await asyncio.gather(shows(mine, f"bob {count}"), mine.safe())
             await theirs.synced()
@@ -93,7 +95,10 @@ async def test_a_new_client_waits_for_a_member_that_has_the_safe_edit(tmp_path: 
             await here.tasks.stop(place)
         async with here.client(0) as worker:
             doc = worker.doc("notes")
-            await until(lambda: len([*doc._owner.members_in_sync("notes")]) == 2, what="two answer")
+            await until(
+                lambda: len([*synchronizer_of(doc).members_in_sync("notes")]) == 2,
+                what="two answer",
+            )
             with pytest.raises(errors.TimedOut, match="3 members show the same version"):
                 await doc.synced(timeout_ms=1)
             here.tasks.start(here.tasks.places[0], token=False)
@@ -167,9 +172,9 @@ async def test_in_datacenter_mode_edits_go_through_the_log(tmp_path: Path) -> No
                 lambda r=held: r.member.store.find("notes").heads == mine.heads,
                 what="from the log",
             )
-        documents = driver_of(ann)._documents
+        documents = synchronizer_of(mine)
         assert documents is not None
-        await until(lambda: not documents._sending, what="the log answers", seconds=15)
+        await until(lambda: not is_sending_to_log(documents), what="the log answers", seconds=15)
         assert (documents.by_log, documents.by_gossip) == (1, 0)
         place = here.tasks.places[0]
         mode = 'dwcp_sync_mode{mode="Datacenter"}'
@@ -187,15 +192,15 @@ async def test_edits_are_gossiped_while_the_log_has_no_quorum(tmp_path: Path) ->
         typed(mine, "by gossip")
         assert mine.status == "local"
         await mine.safe()
-        documents = driver_of(ann)._documents
+        documents = synchronizer_of(mine)
         assert documents is not None
-        await until(lambda: not documents._sending, what="the log misses its deadline")
+        await until(lambda: not is_sending_to_log(documents), what="the log misses its deadline")
         assert (documents.by_log, documents.by_gossip) == (0, 1)
         assert documents.log_route.missed_in_a_row == 1
         for _ in range(4):  # more misses make the client avoid the log for longer
             documents.log_route.missed(documents.now_ms())
         typed(mine, ", at once")
-        assert not documents._sending, "the log is left alone"
+        assert not is_sending_to_log(documents), "the log is left alone"
         await mine.safe()
 
 
@@ -215,9 +220,9 @@ async def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_p
                 edit.set("title", value)
         await asyncio.gather(mine.safe(), other.safe())
         await until(lambda: mine.heads == other.heads, what="equal")
-        documents = driver_of(ann)._documents
+        documents = synchronizer_of(mine)
         assert documents is not None
-        await until(lambda: not documents._sending, what="the log answers", seconds=15)
+        await until(lambda: not is_sending_to_log(documents), what="the log answers", seconds=15)
         assert documents.by_log == 1
         member, place = here.documents()[0], here.tasks.places[0]
         await until(lambda: member.member.store.find("notes").heads == mine.heads, what="level")
@@ -290,7 +295,8 @@ async def test_an_author_over_its_quota_waits_until_there_is_room(tmp_path: Path
             await until(lambda r=held: r.member.quotas.used(ann.public_key), what="it has the edit")
         typed(mine, "z" * 2000)
         await until(
-            lambda: "quota" in mine._owner.describe_connections(), what="a member refuses it"
+            lambda: "quota" in synchronizer_of(mine).describe_connections(),
+            what="a member refuses it",
         )
         with pytest.raises(errors.NotEnoughReplies, match="quota"):
             await mine.safe(timeout_ms=1500)

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 import dwcp
+from support.client.inside import database_of, synchronizer_of
 from support.client.loopback import Loopback
 
 
@@ -33,10 +34,10 @@ async def test_an_edit_that_finds_the_disk_full_can_be_repeated(
     members = loopback.members
     async with dwcp.Client.connect(members.genesis, members.client, documents_dir=tmp_path) as one:
         sell(doc := one.doc("stock"))
-        doc._owner._file._db.execute("PRAGMA max_page_count=1")
+        database_of(synchronizer_of(doc)._file).execute("PRAGMA max_page_count=1")
         with pytest.raises(dwcp.NotExecuted):
             sell(doc)
-        doc._owner._file._db.execute("PRAGMA max_page_count=1000000")
+        database_of(synchronizer_of(doc)._file).execute("PRAGMA max_page_count=1000000")
         sell(doc)
         assert doc.view()["sold"] == 2
 

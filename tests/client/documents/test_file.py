@@ -20,6 +20,7 @@ from dwcp.crdt.document import Dump
 from dwcp.documents.errors import DocumentFileBusy, DocumentFileError, DocumentFileFull
 from dwcp.documents.file import DocumentFile
 from support.client.documents import write
+from support.client.inside import database_of
 from support.crdt.people import document, rules, signers
 
 
@@ -42,7 +43,7 @@ def test_closing_waits_for_a_write_on_another_thread(tmp_path: Path) -> None:
 
 def test_sqlite_is_told_to_flush_the_drives_cache_on_macos(tmp_path: Path) -> None:
     with contextlib.closing(DocumentFile(tmp_path / "documents.db")) as file:
-        assert file._db.execute("PRAGMA fullfsync").fetchone() == (1,)
+        assert database_of(file).execute("PRAGMA fullfsync").fetchone() == (1,)
 
 
 def test_appended_operations_are_loaded_after_reopening(tmp_path: Path) -> None:
@@ -122,14 +123,14 @@ def test_an_append_to_a_full_disk_writes_nothing_and_can_be_retried(tmp_path: Pa
     notes = document("notes")
     kept = write(notes, "kept ")
     file.append([("notes", kept)])
-    pages = file._db.execute("PRAGMA page_count").fetchone()[0]
-    file._db.execute(f"PRAGMA max_page_count={pages}")
+    pages = database_of(file).execute("PRAGMA page_count").fetchone()[0]
+    database_of(file).execute(f"PRAGMA max_page_count={pages}")
     many = [("notes", write(notes, "x" * 2000)) for _ in range(50)]
     with pytest.raises(DocumentFileFull):
         file.append(many)
     (only,) = file.load(rules()).store
     assert only.view() == {"body": "kept "}
-    file._db.execute("PRAGMA max_page_count=1000000")
+    database_of(file).execute("PRAGMA max_page_count=1000000")
     file.append(many)
     (whole,) = file.load(rules()).store
     assert whole.view() == notes.view()

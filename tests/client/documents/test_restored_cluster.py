@@ -62,6 +62,6 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
         for service in Cluster(new, new.genesis.record, old.keys).documents().values():
             stored = service.member.store.find("notes")
             await until(lambda one=stored: one.heads == heads, what="the member has all edits")
-            copy = Document.restore(stored.dump(), stored._rules)
+            copy = Document.restore(stored.dump(), stored.rules)
             copy.collect([copy.graph.hashes[copy.graph.floor]])
             assert copy.view() == {"body": "kept offline", "count": 1}

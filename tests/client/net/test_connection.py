@@ -23,6 +23,7 @@ from dwcp.wire.envelope import BusyReply
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp_replica.api.connect import check_hello
 from support.client.members import Members, server_tls
+from support.net.raw import transport_of
 from support.replica.wait import until
 
 MEMBERS = Members()
@@ -168,7 +169,7 @@ def test_frames_for_a_killed_replica_are_dropped(
     async def script(socket: web.WebSocketResponse) -> None:
         await greet(socket)
         await socket.receive()
-        transport = socket._req.transport  # type: ignore[union-attr]
+        transport = transport_of(socket)
         assert transport is not None
         transport.abort()
 
@@ -348,7 +349,7 @@ def test_a_connection_lives_while_bytes_arrive(monkeypatch: pytest.MonkeyPatch) 
     async def script(socket: web.WebSocketResponse) -> None:
         await greet(socket)
         for byte in bytes([0x82, len(message)]) + message:
-            socket._req.transport.write(bytes([byte]))  # type: ignore[union-attr]
+            transport_of(socket).write(bytes([byte]))
             await asyncio.sleep(0.005)
         await asyncio.Event().wait()
 

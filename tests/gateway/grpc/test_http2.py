@@ -14,7 +14,6 @@ import grpc
 import pytest
 import pytest_asyncio
 
-from dwcp.driver import driver_of
 from dwcp.wire.codes import Code
 from dwcp_gateway.grpc import http2
 from dwcp_gateway.grpc.http2_headers import (
@@ -30,6 +29,7 @@ from dwcp_gateway.grpc.http2_headers import (
 )
 from dwcp_gateway.grpc.rpc import REQUEST_BYTES_MAX
 from dwcp_gateway.proto import rpc_pb2 as pb
+from support.client.inside import open_watches
 from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import PUT, RANGE, RANGE_MESSAGE, RawClient, raw_client
 from support.replica.wait import until
@@ -139,7 +139,6 @@ async def test_a_protocol_violation_closes_the_connection_with_its_code(gateway:
 
 async def test_a_watch_ends_when_its_client_cancels_or_disconnects(gateway: Running) -> None:
     """Covers a watch whose client resets its stream, and a watch whose client disconnects."""
-    core = driver_of(gateway.client)._watches.core
     watch = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
     data = watch.SerializeToString()
     for gone in (False, True):
@@ -153,11 +152,13 @@ async def test_a_watch_ends_when_its_client_cancels_or_disconnects(gateway: Runn
                 ),
                 frame(DATA, 0, 1, struct.pack(">BL", 0, len(data)) + data),
             )
-            await until(lambda: core._watches, what="the watch is there")
+            await until(lambda: open_watches(gateway.client), what="the watch is there")
             if not gone:
                 client.send(frame(RST_STREAM, 0, 1, bytes((0, 0, 0, 8))))
-                await until(lambda: not core._watches, what="the watch ends")
-        await until(lambda: not core._watches, what="the watch ends with its connection")
+                await until(lambda: not open_watches(gateway.client), what="the watch ends")
+        await until(
+            lambda: not open_watches(gateway.client), what="the watch ends with its connection"
+        )
 
 
 async def test_json_and_health_answer_on_the_same_port(gateway: Running) -> None:

@@ -8,7 +8,6 @@ import json
 import hpack
 from aiohttp import web
 
-from dwcp.driver import driver_of
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc import http2
 from dwcp_gateway.grpc.http2_headers import (
@@ -22,6 +21,7 @@ from dwcp_gateway.grpc.http2_headers import (
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
 from dwcp_gateway.port import open_port
+from support.client.inside import open_watches
 from support.gateway.harness import Running
 from support.gateway.raw_http2 import RawClient, raw_client
 from support.replica.wait import until
@@ -71,7 +71,7 @@ async def test_a_watch_streams_until_it_is_cancelled(gateway: Running) -> None:
             assert json.loads(received[3])["result"][field]
             await gateway.client.put("k", "v")
         client.send(frame(RST_STREAM, 0, 1, bytes(4)))
-        await until(lambda: not driver_of(gateway.client)._watches.core._watches, what="it ends")
+        await until(lambda: not open_watches(gateway.client), what="it ends")
 
 
 async def test_a_page_gets_its_host_and_all_cookies(gateway: Running) -> None:

@@ -14,6 +14,7 @@ from dwcp_gateway.backends import Backends
 from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import METHODS, UNARY
+from support.client.inside import queue_of
 from support.gateway.guarded import cluster
 from support.gateway.harness import running, serving
 from support.gateway.process import post
@@ -63,7 +64,7 @@ async def test_the_queue_knows_the_user_and_the_deadline_of_a_call(tmp_path: Pat
         gateway = await members.gateway(file=True)
         root, _ = await gateway.enable()
         backend = await gateway.backends.choose("KV.Put", Caller(root))
-        queue = backend.driver._core._waiting
+        queue = queue_of(backend.client)
         await until(lambda: not queue.window.sent, what="nothing is in flight")
         queue.window.sent.update(dict.fromkeys(range(-4, 0), (0, 0, 0)))  # no room
         async with grpc.aio.insecure_channel(gateway.address) as channel:

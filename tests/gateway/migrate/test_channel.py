@@ -9,7 +9,6 @@ from contextlib import aclosing, suppress
 import pytest
 
 from dwcp import Code, errors
-from dwcp.driver import driver_of
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
@@ -17,6 +16,7 @@ from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.migrate.stores import one
 from dwcp_gateway.port import open_port
 from dwcp_gateway.proto import rpc_pb2 as pb
+from support.client.inside import open_watches
 from support.gateway.harness import Running
 from support.replica.ports import free_port
 from support.replica.wait import until
@@ -50,7 +50,7 @@ async def test_closing_a_stream_ends_it_in_the_server(
         assert (await anext(answers)).created
         await client.call("KV.Put", PUT)
         assert (await anext(answers)).events[0].kv.value == b"v"
-    await until(lambda: not driver_of(gateway.client)._watches.core._watches, what="the watch ends")
+    await until(lambda: not open_watches(gateway.client), what="the watch ends")
 
 
 async def test_an_error_of_the_requests_reaches_the_reader(client: GrpcChannel) -> None:

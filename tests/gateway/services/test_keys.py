@@ -13,6 +13,7 @@ from dwcp._session.operation_queue import Group
 from dwcp.wire.operations import LeaseGrantRequest
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import keys
+from support.client.inside import queue_of
 from support.gateway.harness import Running
 from support.replica.wait import until
 
@@ -41,7 +42,7 @@ class Holder:
 async def holder(gateway: Running, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Holder]:
     for ttl_s in (2, 60, DAY_S):
         await gateway.client.execute(LeaseGrantRequest(ttl_s, ttl_s))
-    holder, queue = Holder(gateway), gateway.backend.driver._core._waiting
+    holder, queue = Holder(gateway), queue_of(gateway.backend.client)
     add = queue.add
 
     def note(group: Group) -> None:

@@ -16,6 +16,7 @@ from dwcp_gateway.proto import election_pb2 as election
 from dwcp_gateway.proto import lock_pb2 as lock
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import locks, messages
+from support.client.inside import queue_of
 from support.gateway.harness import Running, running
 from support.replica.wait import until
 
@@ -84,7 +85,7 @@ async def test_joining_a_busy_lock_shares_an_entry_with_the_next_release(
     async with client.watch("busy/1"), grpc.aio.insecure_channel(gateway.address) as channel:
         before = backend.driver.envelopes
         joining = channel.unary_unary("/etcdserverpb.KV/Txn")(join.SerializeToString())
-        await until(lambda: bool(backend.driver._core._waiting.groups), what="the join waits")
+        await until(lambda: bool(queue_of(backend.client).groups), what="the join waits")
         await client.delete("busy/1")
         await joining
         assert backend.driver.envelopes == before + 1

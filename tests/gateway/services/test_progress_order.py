@@ -13,11 +13,11 @@ from support.replica.wait import until
 async def test_progress_waits_for_a_new_watch_of_the_past(gateway: Running) -> None:
     gateway.backend.limits.responses_waiting_max = 1
     revision = (await gateway.client.put(b"past", b"")).header.revision
-    stream = watches._Stream(gateway.backend)
-    await stream._handle(pb.WatchRequest(create_request={"key": b"idle"}))
-    await stream._handle(pb.WatchRequest(progress_request={}))
+    stream = watches.WatchCall(gateway.backend)
+    await stream.handle(pb.WatchRequest(create_request={"key": b"idle"}))
+    await stream.handle(pb.WatchRequest(progress_request={}))
     past = pb.WatchRequest(create_request={"key": b"past", "start_revision": revision})
-    stream.start(stream._handle(past))
+    stream.start(stream.handle(past))
     await until(lambda: stream._watches[0].updates > 0, what="the first watch has progress")
     sent: list[pb.WatchResponse] = []
     async with asyncio.timeout(20):

@@ -14,11 +14,11 @@ import grpc
 import pytest
 
 from dwcp import subscription
-from dwcp.driver import driver_of
 from dwcp.wire.codes import Code
 from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import keys, watches
+from support.client.inside import open_watches
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import Running, running
 from support.replica.wait import until
@@ -98,14 +98,14 @@ async def test_a_progress_request_reports_the_revision_of_all_watches(
 
 
 async def test_a_progress_request_during_another_gets_a_later_answer(gateway: Running) -> None:
-    stream, request = watches._Stream(gateway.backend), pb.WatchRequest(progress_request={})
+    stream, request = watches.WatchCall(gateway.backend), pb.WatchRequest(progress_request={})
     async with asyncio.timeout(WAIT_S):
-        await stream._create(pb.WatchCreateRequest(key=b"k"))
+        await stream.handle(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
         await stream.next()
-        await stream._handle(request)
+        await stream.handle(request)
         await asyncio.sleep(0)  # the first request goes to the members
         for _ in range(100):
-            await stream._handle(request)
+            await stream.handle(request)
         await stream._progress
     assert stream._responses.qsize() == 2
     await stream.close()
@@ -116,12 +116,16 @@ async def test_progress_is_not_reported_before_a_watch_begins(
     gateway: Running, starts: tuple[int, ...], answers: int
 ) -> None:
     """Clients resume their watches from these revisions, and would get the wrong events."""
-    stream = watches._Stream(gateway.backend)
+    stream = watches.WatchCall(gateway.backend)
     async with asyncio.timeout(WAIT_S):
         for start in starts:
-            await stream._create(pb.WatchCreateRequest(key=b"k", start_revision=start))
+            await stream.handle(
+                pb.WatchRequest(
+                    create_request=pb.WatchCreateRequest(key=b"k", start_revision=start)
+                )
+            )
             assert [one.header.revision for one in await stream.next()] == [1]
-        await stream._handle(pb.WatchRequest(progress_request={}))
+        await stream.handle(pb.WatchRequest(progress_request={}))
         await stream._progress
     assert (stream._responses.qsize(), gateway.backend.newest) == (answers, 1)
     await stream.close()
@@ -187,8 +191,8 @@ async def test_idle_watches_outlive_a_compaction_and_get_progress_if_they_asked(
 async def test_a_watch_that_nobody_reads_holds_few_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subscription, "BYTES_WAITING_MAX", 2 * watches.LARGE_BYTES)
     async with running() as gateway, asyncio.timeout(WAIT_S):
-        stream = watches._Stream(gateway.backend)
-        await stream._create(pb.WatchCreateRequest(key=b"k"))
+        stream = watches.WatchCall(gateway.backend)
+        await stream.handle(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
         await stream.next()
         (entry,) = stream._watches.values()
         value = bytes(watches.LARGE_BYTES)
@@ -262,13 +266,13 @@ async def test_each_watch_stays_in_order_when_its_stream_is_full(shared: int) ->
 async def test_no_event_overtakes_a_progress_notification_that_waits_for_room() -> None:
     limits = GatewayLimits(responses_waiting_max=1)
     async with running(limits=limits) as gateway, asyncio.timeout(WAIT_S):
-        stream = watches._Stream(gateway.backend)
-        await stream._create(pb.WatchCreateRequest(key=b"k"))
+        stream = watches.WatchCall(gateway.backend)
+        await stream.handle(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k")))
         await stream.next()
         (entry,) = stream._watches.values()
         first = (await gateway.client.put("k", "v")).revision
         await until(lambda: entry.revision == first, what="the event fills the queue")
-        await stream._handle(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
+        await stream.handle(pb.WatchRequest(progress_request=pb.WatchProgressRequest()))
         await until(lambda: stream._putting == 1, what="the notification waits")
         second = (await gateway.client.put("k", "v")).revision
         await until(lambda: stream._sent_revision == second, what="the next event has come")
@@ -328,8 +332,7 @@ async def test_streaming_methods_work_over_json() -> None:
             assert (answer.status, (await answer.json())["code"]) == (501, Code.UNIMPLEMENTED)
         async with http.post("/v3/watch", data='{"create_request": 5}') as answer:
             assert (answer.status, (await answer.json())["code"]) == (400, Code.INVALID_ARGUMENT)
-        core = driver_of(gateway.client)._watches.core
-        await until(lambda: not core._watches, what="the watch ends with its caller")
+        await until(lambda: not open_watches(gateway.client), what="the watch ends with its caller")
 
 
 async def result(lines: AsyncIterator[bytes | str]) -> Any:
@@ -394,6 +397,7 @@ async def test_one_json_stream_holds_several_watches() -> None:
     async with running() as gateway, aiohttp.ClientSession(gateway.url) as http:
         await over_websocket(gateway, http)
         await over_a_body(gateway, http)
-        core = driver_of(gateway.client)._watches.core
-        await until(lambda: not core._watches, what="all watches end with their callers")
+        await until(
+            lambda: not open_watches(gateway.client), what="all watches end with their callers"
+        )
     assert not problems

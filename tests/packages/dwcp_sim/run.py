@@ -132,7 +132,7 @@ class Simulation:
         if (misuse := self.admin.misuse()) is not None:
             raise Violation(f"validity: {misuse}")
         if not is_settled:
-            raise Violation(f"liveness: {self._describe_stall()}")
+            raise Violation(f"liveness: {self.describe_stall()}")
         self._check_leader_changes()
         calls = [call for client in self.clients[: self.scenario.clients] for call in client.calls]
         self._check_latency(calls)
@@ -364,7 +364,7 @@ class Simulation:
 
     # --- changes of members ----------------------------------------------------------------------
 
-    def _newcomer(self) -> Host:
+    def start_newcomer(self) -> Host:
         """Start a new machine that is not a member yet. It gets the epoch records."""
         me = len(self.hosts)
         furthest = max(self.hosts, key=lambda host: host.epoch)
@@ -397,7 +397,7 @@ class Simulation:
         sound = {host.identity for host in self.hosts if host.me not in self.scenario.faulty}
         staying = sound & {m.identity for m in self.admin.planned()} - {old.identity}
         if all(client.knows(staying) for client in self.clients):
-            self.admin.replace(old.identity, self._newcomer().member)
+            self.admin.replace(old.identity, self.start_newcomer().member)
         else:
             self._resize()  # otherwise, an idle client would no longer know any member
 
@@ -409,7 +409,7 @@ class Simulation:
             few, more = to, to - len(self.admin.planned())
             is_small = more > 0
         if is_small and len(self.admin.planned()) + more <= most:
-            self.admin.grow([self._newcomer().member for _ in range(more)])
+            self.admin.grow([self.start_newcomer().member for _ in range(more)])
             return
         faulty = {host.identity for host in self.hosts if host.me in self.scenario.faulty}
         self.admin.shrink(few, lambda identity: identity not in faulty)
@@ -508,7 +508,8 @@ class Simulation:
                 "state: honest members executed the same entries, but their states differ"
             )
 
-    def _describe_stall(self) -> str:
+    def describe_stall(self) -> str:
+        """Say what the run still waits for."""
         standings = [_describe(host) for host in self.hosts if not host.gone]
         left = [f"{c.name} waits for {c.waiting}" for c in self.clients]
         left += [] if self.checker.leases.all_ended else ["a lease does not end"]

@@ -32,6 +32,7 @@ from dwcp_replica.api.connect import (
 )
 from dwcp_replica.store.admission_rules import SPARE_PLACES
 from support.client.processes import process_cluster
+from support.net.raw import transport_of
 from support.replica.harness import Answer, Place, Tasks, decode_answer
 from support.replica.wait import until
 from support.speed import assert_fast
@@ -296,7 +297,7 @@ async def test_a_stranger_cannot_make_a_member_wait_for_a_large_frame(
         url = f"{shared_cluster.places[0].url}/dwcp/v1/{path}"
         async with shared_cluster.http.session.ws_connect(url) as ws:
             await ws.receive_bytes(timeout=20)
-            ws._writer.transport.write(header + bytes(512))
+            transport_of(ws).write(header + bytes(512))
             assert (await ws.receive(timeout=20)).extra == "hello-oversize", path
 
 

@@ -15,6 +15,7 @@ import pytest
 from dwcp.net.tls import client_context
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp_replica.net.hello import PEER_PATH, answer
+from support.net.raw import transport_of
 from support.replica.harness import Tasks
 from support.replica.wait import until
 
@@ -59,7 +60,7 @@ async def ping_and_hang_up(ws: aiohttp.ClientWebSocketResponse) -> None:
     """Send pings and cut the connection, so that all of it arrives at once."""
     for _ in range(10):
         await ws.ping()
-    ws._writer.transport.abort()
+    transport_of(ws).abort()
 
 
 @pytest.mark.slow

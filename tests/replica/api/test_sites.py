@@ -38,6 +38,7 @@ from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.wire.backup import Permit
 from support.backups.ledger import audited
 from support.client.members import signer
+from support.net.raw import transport_of
 from support.replica.harness import RawClient, Tasks
 from support.replica.site_keys import NAMES, clients_of, list_of, policy_of
 
@@ -224,8 +225,8 @@ async def test_unfinished_requests_of_a_site_share_one_limit(tmp_path: Path) -> 
             ws = await held.enter_async_context(http.session.ws_connect(url, ssl=False))
             hello = msgspec.msgpack.decode(await ws.receive_bytes(), type=ServerHello)
             await ws.send_bytes(msgspec.msgpack.encode(client_hello(genesis, key, hello)))
-            ws._writer.transport.write(data)
-            held.callback(ws._writer.transport.abort)
+            transport_of(ws).write(data)
+            held.callback(transport_of(ws).abort)
             return ws
 
         async def has_dropped(count: int) -> bool:

@@ -86,7 +86,7 @@ def test_an_author_with_many_heads_cannot_hold_up_the_others() -> None:
 
 def run_of(member: Document, session: int, author: int = 0, epoch: int = 0) -> Operation:
     """The only edit of a program that starts with the member's image."""
-    copy = Document("notes", replace(member._rules, session=session, now_ms=lambda: session))
+    copy = Document("notes", replace(member.rules, session=session, now_ms=lambda: session))
     copy.adopt(member.image)
     with copy.edit(signers(8)[author], epoch) as edit:
         edit.increment("runs")
@@ -129,7 +129,7 @@ def test_twenty_thousand_runs_beside_an_idle_author_take_no_more_room_than_four_
     member, sizes = Document("notes", rules()), []
     member.receive(first := run_of(member, 0))
     for session in range(1, 20_001):
-        member._rules = replace(member._rules, session=session)
+        member.rules = replace(member.rules, session=session)
         with member.edit(signers(8)[0], 0) as edit:
             edit.increment("runs")
         if not session % 500:

@@ -120,7 +120,7 @@ async def test_neither_new_keys_nor_compaction_nor_a_restart_free_a_share(
     assert 1 < notes.size_bytes / member.quotas.site_bytes < 1.4
     assert shares(member, "ohio") < 0.1
     used = member.quotas.by_site
-    member.quotas = SiteQuotas(DocumentStore(member._rules), member.authors)
+    member.quotas = SiteQuotas(DocumentStore(member.rules), member.authors)
     await member.load()
     assert member.quotas.by_site == used
 

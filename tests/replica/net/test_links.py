@@ -90,7 +90,7 @@ class Two:
 
     def measure(self) -> Link:
         """Run one measurement round manually."""
-        self.watches[0]._ping_all()
+        self.watches[0].ping_all()
         self.carry()
         self.watches[0].end_round()
         self.carry()
@@ -145,7 +145,7 @@ def test_probes_stay_within_their_budget() -> None:
     two = Two(replace(PROBING, probe_bytes=1000))
     sizes = []
     for _ in range(2 * links.PROBE_ROUNDS):
-        two.watches[0]._ping_all()
+        two.watches[0].ping_all()
         two.carry()
         two.watches[0].end_round()
         sizes += [len(frame) for _, frame in two.wires[0].sent if len(frame) > 500]
@@ -158,7 +158,7 @@ def test_an_unrequested_or_forged_pong_is_refused() -> None:
     two = Two()
     two.watches[0].take(1, Pong(bytes(NONCE_BYTES), bytes(64)))
     assert two.seen[0].refused == {"pong-not-asked": 1}
-    two.watches[0]._ping_all()
+    two.watches[0].ping_all()
     (ping,) = two.wires[0].taken()
     forged = pong_signing_bytes(GENESIS, ping.nonce, two.keys[0].public_key, two.keys[1].public_key)
     two.watches[0].take(1, Pong(ping.nonce, two.keys[0].sign(forged)))

@@ -16,6 +16,7 @@ from dwcp_replica.net.hello import PEER_PATH
 from dwcp_runtime import listener as ports
 from dwcp_runtime.frame_socket import HELLO_BYTES_MAX
 from support.net.cluster import Dialing, Pair
+from support.net.raw import transport_of
 from support.replica.wait import until
 
 
@@ -73,5 +74,5 @@ async def test_a_large_first_frame_is_refused_before_it_is_complete(tmp_path: Pa
     ):
         await ws.receive_bytes(timeout=20)
         unfinished = Frame(Opcode.BINARY, bytes(HELLO_BYTES_MAX + 1)).serialize(mask=True)[:-1]
-        ws._writer.transport.write(unfinished)
+        transport_of(ws).write(unfinished)
         await until(lambda: listener.seen.refused["hello-oversize"], what="the refusal")

@@ -17,6 +17,7 @@ from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.node.startup import recover
+from support.consensus.conversation import manager_of
 from support.durable.descriptors import is_below
 from support.replica.config import config_at
 from support.replica.harness import Tasks
@@ -36,7 +37,7 @@ async def test_a_newcomer_is_not_removed_by_the_epoch_before_its_first(tmp_path:
         me = Member("m-4", directory.signer.public_key, bytes(32), "m-4:7421", "http://m-4:7420")
         members = (me, *GENESIS.members[1:])
         following = msgspec.structs.replace(GENESIS, epoch=1, members=members)
-        recovered.core._manager.past.chain.add(CertifiedRecord(following, 0, ()))
+        manager_of(recovered.core).past.chain.add(CertifiedRecord(following, 0, ()))
         replica.publish([Retired(0)])
         assert not replica.removed.is_set(), "it would erase its key"
     finally:

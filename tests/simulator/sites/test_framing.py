@@ -32,7 +32,7 @@ class Attack:
         self.run.world.link = Link(20, 20)
         self._values = count()
         for client in self.run.clients:
-            client._left = 0
+            client.calls_left = 0
         self.wait(500)
 
     def wait(self, time_ms: int) -> None:
@@ -40,7 +40,7 @@ class Attack:
 
     def open_session(self) -> None:
         """Open session 1, and use its first sequence number."""
-        self.run.clients[-1]._left = 1
+        self.run.clients[-1].calls_left = 1
         self.run.clients[-1].release()
         self.wait(1000)
 

@@ -83,7 +83,7 @@ def test_a_hostile_site_cannot_make_backups_time_requests_that_the_leader_lacks(
     *others, client = run.clients
     client._send = send  # type: ignore[assignment, method-assign]
     for other in others:
-        other._left = 0
+        other.calls_left = 0
     run.world.link = Link(20, 22)
     run.world.run(10_000, lambda: False)
     assert run.checker.views == 1

@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
-from dwcp import Client
+import sqlite3
+
+from dwcp import Client, Watch
+from dwcp._session.operation_queue import OperationQueue
 from dwcp._session.session import SessionCore
+from dwcp.documents._sync.synchronizer import Synchronizer
+from dwcp.documents.doc import Doc
+from dwcp.documents.file import DocumentFile
 from dwcp.driver import driver_of
 from dwcp.subscription import Subscriptions
 
@@ -14,3 +20,51 @@ def session_core_of(client: Client) -> SessionCore:
 
 def watches_of(client: Client) -> Subscriptions:
     return driver_of(client)._watches
+
+
+def open_watches(client: Client) -> int:
+    """The number of watches for which the client asks the members."""
+    return len(watches_of(client).core._watches)
+
+
+def open_calls(client: Client) -> int:
+    """The number of calls that wait for their answers."""
+    return len(driver_of(client)._waiters)
+
+
+def task_count(client: Client) -> int:
+    return len(driver_of(client)._tasks)
+
+
+def queue_of(client: Client) -> OperationQueue:
+    """The operations that were not sent yet."""
+    return session_core_of(client)._waiting
+
+
+def sockets_of(client: Client) -> list[object]:
+    """One for each member. A connection that was made again has another socket."""
+    return [connection._socket for connection in driver_of(client)._connections]
+
+
+def unread_responses(watch: Watch) -> int:
+    return len(watch._subscription._responses)
+
+
+def synchronizer_of(doc: Doc) -> Synchronizer:
+    """What connects all documents of a client to the members."""
+    return doc._owner
+
+
+def offline_synchronizer(client: Client, *opened: str) -> Synchronizer:
+    """One that connects to nobody. The test passes it the members' messages."""
+    synchronizer = Synchronizer(driver_of(client)._hooks(), None, None)
+    synchronizer._open.update(opened)
+    return synchronizer
+
+
+def is_sending_to_log(synchronizer: Synchronizer) -> bool:
+    return bool(synchronizer._sending)
+
+
+def database_of(file: DocumentFile) -> sqlite3.Connection:
+    return file._db

@@ -94,6 +94,10 @@ def core_of(engine: Replica) -> Core:
     return engine._core
 
 
+def manager_of(engine: Replica) -> EpochManager:
+    return engine._manager
+
+
 class Conversation:
     """n engines, the messages between them, and what each has executed."""
 
@@ -167,7 +171,7 @@ class Conversation:
 
     def manager(self, member: int) -> EpochManager:
         """What a member keeps across epochs."""
-        return self.replicas[member]._manager
+        return manager_of(self.replicas[member])
 
     # --- test actions ----------------------------------------------------------------------------
 

@@ -102,6 +102,10 @@ class Stateful(Conversation):
         self.committed[member] = held.committed
         self.due[member].clear()
 
+    def newest_checkpoint(self, member: int) -> int:
+        """The index of the newest state that a member can serve."""
+        return max(self.checkpoints[member]._views)
+
     def digests(self) -> list[bytes]:
         return [self.stores[member].digest() for member in range(self.n)]
 

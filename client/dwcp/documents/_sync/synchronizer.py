@@ -495,7 +495,7 @@ class Synchronizer:
             authority=hooks.authority,
             answer=hooks.answer,
             on_change=self._on_change,
-            on_message=self._on_message,
+            on_message=self.on_message,
             path=PATH,
             decode=decode_replica_gossip,
             until_ready=self.until_no_edit,
@@ -579,7 +579,8 @@ class Synchronizer:
             self._connections[member].send(encode_gossip(Open(name)))
             self.exchanges.begin(member, name, self.now_ms())
 
-    def _on_message(self, member: int, message: ReplicaGossip) -> None:
+    def on_message(self, member: int, message: ReplicaGossip) -> None:
+        """Process a message from a member."""
         match message:
             case SyncMessage():
                 self._on_sync_message(member, message)

@@ -79,7 +79,7 @@ class Elector:
         last_error = ""
         while True:
             try:
-                if await self._try():
+                if await self.try_acquire():
                     _log.info("lease-acquired", extra={"holder": self._identity})
                     return
                 last_error = ""
@@ -94,7 +94,7 @@ class Elector:
         while True:
             await asyncio.sleep(self._renew_every_s)
             try:
-                await self._renew()
+                await self.renew()
             except ApiError as error:
                 _log.warning("lease-renewal-failed", extra={"detail": str(error)})
             self.require()
@@ -110,7 +110,8 @@ class Elector:
         except ApiError as error:
             _log.warning("lease-not-released", extra={"detail": str(error)})
 
-    async def _try(self) -> bool:
+    async def try_acquire(self) -> bool:
+        """Try once to take the Lease. True if this process holds it now."""
         lease = await self._api.get(LEASE, self._namespace, self._name)
         sent = self.contact_at = self._clock()
         if lease is None:
@@ -147,7 +148,8 @@ class Elector:
             self._seen = (version, now)
         return now - self._seen[1] >= float(spec.get("leaseDurationSeconds", DURATION_S))
 
-    async def _renew(self) -> None:
+    async def renew(self) -> None:
+        """Extend the Lease once."""
         assert self._lease is not None, "renewed after it was acquired"
         sent = self._clock()
         body = {**self._lease, "spec": {**self._lease["spec"], "renewTime": _now()}}

@@ -138,13 +138,13 @@ class Loops:
             if delay_s is None:
                 return
             with suppress(TimeoutError):
-                async with asyncio.timeout(self._spread(delay_s)):
+                async with asyncio.timeout(self.spread(delay_s)):
                     await running.woken.wait()
                     await asyncio.sleep(max(0.0, running.wakes_at - self._clock()))
                     earliest = self._clock() - WAKES_BURST * WAKE_EVERY_S
                     running.wakes_at = max(running.wakes_at, earliest) + WAKE_EVERY_S
 
-    def _spread(self, delay_s: float) -> float:
+    def spread(self, delay_s: float) -> float:
         """Space out idle rounds, so that their total cost does not grow with the clusters."""
         if delay_s < IDLE_S_MIN:
             return delay_s

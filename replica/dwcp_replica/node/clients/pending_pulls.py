@@ -148,7 +148,7 @@ class PendingPulls:
             while True:
                 await self._filled.wait()
                 self._filled.clear()
-                await self._serve()
+                await self.serve_due()
                 # New pulls are due later, so the timer rarely has to move.
                 if self._arrived or loop.time() + AGAIN_S / 2 > due_s:
                     timer.cancel()
@@ -162,7 +162,8 @@ class PendingPulls:
         waited_s = 0.0 if oldest is None else time.monotonic() - oldest.since_s
         return AGAIN_S if self._arrived else max(AGAIN_S, self._limits.progress_s - waited_s)
 
-    async def _serve(self) -> None:
+    async def serve_due(self) -> None:
+        """Answer the pulls that are due now."""
         while not self._store.is_fetching_state:
             for waiting in dict.fromkeys(self._due()):
                 if waiting.queued_as is not None or not self._is_waiting(waiting):

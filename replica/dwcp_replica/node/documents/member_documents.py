@@ -108,12 +108,12 @@ class MemberDocuments:
         self._metrics = metrics
         # A verifier's cache belongs to one thread. An operation is checked only once anyway.
         verifier = Ed25519Verifier(remembered_max=0)
-        self._rules = Rules(self.genesis.hash(), verifier, self.authors, self._failed)
+        self.rules = Rules(self.genesis.hash(), verifier, self.authors, self._failed)
         try:
             self._file = DocumentFile(path)
         except DocumentFileError as error:
             raise ForeignDirectory(str(error)) from error
-        self.store = DocumentStore(self._rules)
+        self.store = DocumentStore(self.rules)
         self.ages: dict[str, Marks] = {}
         self._sinks: dict[Link, Sink] = {}
         self.gossip = Gossip(self.store, _RANDOM.randrange, self._wake)
@@ -143,7 +143,7 @@ class MemberDocuments:
     async def load(self) -> None:
         """Read the documents from the file. Raises DiskFailure."""
         try:
-            loaded, ages = self._file.load(self._rules), self._file.ages()
+            loaded, ages = self._file.load(self.rules), self._file.ages()
         except DocumentFileError as error:
             raise DiskFailure(str(error)) from error
         for document in loaded.store:

@@ -51,7 +51,7 @@ def test_a_download_that_is_not_the_agreed_image_is_refused(lie: ImagePart) -> N
 
 def test_a_document_serves_only_its_current_image() -> None:
     whole = merged(history(5))
-    store = DocumentStore(document()._rules)
+    store = DocumentStore(document().rules)
     store.put(whole)
     images = Images(store)
     image = whole.image_input(whole.heads).image()

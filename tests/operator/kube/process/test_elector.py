@@ -69,16 +69,16 @@ async def test_a_silent_holder_stops_acting_before_another_begins(clock: Clock) 
     async with serving() as (server, api):
         first, second = make(api, "a", clock), make(api, "b", clock)
         await first.acquire()
-        assert not await second._try()
+        assert not await second.try_acquire()
         await clock.advance(elector.DURATION_S - 1)
-        assert not await second._try()
+        assert not await second.try_acquire()
         assert not first.held
         await clock.advance(1)
         await asyncio.wait_for(second.acquire(), timeout=20)
         with pytest.raises(LeaseLostError):
             first.require()
         with pytest.raises(LeaseLostError, match="held by b"):
-            await first._renew()
+            await first.renew()
         assert holder(server) == "b"
 
 

@@ -167,8 +167,8 @@ async def test_a_failed_round_is_tried_again_with_everything_read() -> None:
 async def test_idle_rounds_are_spaced_out_when_there_are_many_clusters() -> None:
     """Pending work waits no longer than it would with a single cluster."""
     loops = Loops(OperatorMetrics())
-    assert loops._spread(IDLE_S_MIN) == IDLE_S_MIN
+    assert loops.spread(IDLE_S_MIN) == IDLE_S_MIN
     async with running(loops, Rounds(), *(DEMO._replace(name=f"c{n}") for n in range(200))):
-        assert loops._spread(IDLE_S_MIN) == 200 / IDLE_ROUNDS_PER_S
-        assert loops._spread(0.25) == 0.25
-        assert loops._spread(60.0) == 60.0
+        assert loops.spread(IDLE_S_MIN) == 200 / IDLE_ROUNDS_PER_S
+        assert loops.spread(0.25) == 0.25
+        assert loops.spread(60.0) == 60.0

@@ -79,7 +79,7 @@ class SimClient:
         self.watcher: Watcher | None = None
         self._world = world
         self._random = random
-        self._left = count
+        self.calls_left = count
         self._held = min(1, count)
         self._think_ms = scenario.think_ms
         self._quiet = scenario.quiet
@@ -138,12 +138,12 @@ class SimClient:
     @property
     def done(self) -> bool:
         """True if every operation has been answered."""
-        return self._left == 0 and not self._tickets
+        return self.calls_left == 0 and not self._tickets
 
     @property
     def idle(self) -> bool:
         """True if every operation except the last one has been answered."""
-        return self._left <= self._held and not self._tickets
+        return self.calls_left <= self._held and not self._tickets
 
     @property
     def waiting(self) -> int:
@@ -204,12 +204,12 @@ class SimClient:
         self._fetch_records()
 
     def _next(self) -> None:
-        if self._left <= self._held or self._tickets:
+        if self.calls_left <= self._held or self._tickets:
             return
         if self._quiet[0] <= self._world.now_ms < self._quiet[1]:
             self._world.at(self._quiet[1], self._next)
             return
-        self._left -= 1
+        self.calls_left -= 1
         operation = self.workload.next(self._revision)
         # This network loses single messages, so a read must not wait as for a slow connection.
         ticket = self.session.submit([operation], 0 if reads_only(operation) else DEADLINE_MS)
@@ -245,8 +245,8 @@ class SimClient:
                 if self.may_open_late and isinstance(outcome, Declined):
                     is_late |= "no session could be opened: the request names" in outcome.message
                 assert is_late, f"{self.name}: {outcome}"
-                if self._left == 0:
-                    self._left = 1  # the last operation must be answered
+                if self.calls_left == 0:
+                    self.calls_left = 1  # the last operation must be answered
             self._world.after(self._random.randint(0, self._think_ms), self._next)
         self.lies += out.lies
         self._plan_tick()

@@ -53,7 +53,7 @@ class SitesSimulation(Simulation):
         return self._keys.signer(self._site_rng.randbytes(32))
 
     def _new_member(self, site: str) -> SiteMember:
-        host = self._newcomer()
+        host = self.start_newcomer()
         return site_member(site, host.me, host.signer)
 
     def liar(self, me: int, signer: Signer, side: int) -> Liar | None:
@@ -133,5 +133,6 @@ class SitesSimulation(Simulation):
     def _is_settled(self) -> bool:
         return super()._is_settled() and not self._missing()
 
-    def _describe_stall(self) -> str:
-        return "; ".join((*self._missing(), super()._describe_stall()))
+    def describe_stall(self) -> str:
+        """Say what the run still waits for."""
+        return "; ".join((*self._missing(), super().describe_stall()))

@@ -356,7 +356,7 @@ class Host:
         if incarnation == self.incarnation:
             self._read(place, self._paused.pop(place))
 
-    def _timing(self) -> Timing:
+    def timing(self) -> Timing:
         return Timing(self.clock_ms, self.disk.busy_ms)
 
     def _rtts_ms(self) -> dict[bytes, float]:
@@ -402,7 +402,7 @@ class Host:
         else:
             decision = checked
         if decision is Verdict.SUBMIT:
-            self.feed(Submit(envelope, self._timing()))
+            self.feed(Submit(envelope, self.timing()))
         elif isinstance(decision, Outcome):
             self._answer(decision)
         elif isinstance(decision, Refusal):
@@ -575,7 +575,7 @@ class Host:
             self._admission.forget(outcome.request)
             self._answer(outcome)
         if self.core.is_timing:
-            self.feed(Executed(batch.envelopes, self._timing(), self._rtts_ms()))
+            self.feed(Executed(batch.envelopes, self.timing(), self._rtts_ms()))
         self.reads.answer_pulls()
         self._answer_early()
         if (state := self.checkpoints.executed(len(entry.body))) is not None:

@@ -7,7 +7,7 @@ import pytest
 from dwcp.wire.epoch_chain import RecordsPage
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.epochs import past_epochs
-from support.consensus.conversation import Conversation
+from support.consensus.conversation import Conversation, manager_of
 from support.consensus.stateful import Stateful
 from support.sizes import growth, objects_in
 
@@ -44,7 +44,7 @@ def test_memory_and_log_do_not_grow_with_epochs(protocol: Protocol, puts: int) -
         sizes, records = objects_in(), 0
         for _ in range(epochs):
             refresh(talk, 1, puts)
-            sizes |= objects_in(engine._manager)
+            sizes |= objects_in(manager_of(engine))
             records = max(records, len(engine.durable()))
         most.append((sizes, records))
     assert growth(most[0][0], most[1][0], allowed=10) == {}

@@ -54,7 +54,7 @@ def loses_its_state(talk: Stateful, member: int) -> None:
 
 def test_a_source_without_the_requested_state_offers_its_newer_checkpoint() -> None:
     talk = refreshed()
-    newest = max(talk.checkpoints[0]._views)
+    newest = talk.newest_checkpoint(0)
     gone = FetchState(newest - 400, bytes(32), root=True)
     assert checkpoint_shown(talk, 0, gone) == newest
     held = FetchState(newest, talk.manager(0).past.checkpoints[newest].state, root=True)
@@ -63,7 +63,7 @@ def test_a_source_without_the_requested_state_offers_its_newer_checkpoint() -> N
 
 def test_a_source_offers_no_checkpoint_older_than_the_requested_one() -> None:
     talk = refreshed()
-    newer = FetchState(max(talk.checkpoints[0]._views) + 4, bytes(32), root=True)
+    newer = FetchState(talk.newest_checkpoint(0) + 4, bytes(32), root=True)
     assert shown(talk, 0, newer) == []
 
 
@@ -107,7 +107,7 @@ def is_vote(message: object) -> bool:
 
 def test_sources_offer_the_old_checkpoint_after_compaction_and_a_restart() -> None:
     talk = refreshed()
-    newest = max(talk.checkpoints[0]._views)
+    newest = talk.newest_checkpoint(0)
     loses_its_state(talk, 3)
     for member in (0, 1, 2):
         talk.records[member] = talk.replicas[member].durable()

@@ -13,7 +13,7 @@ from dwcp_replica.consensus.transfer import catchup
 from dwcp_runtime.wire.epochs import FetchHistory, History
 from dwcp_runtime.wire.peer import Entries
 from dwcp_sim.world.crypto import HashVerifier
-from support.consensus.conversation import Conversation
+from support.consensus.conversation import Conversation, manager_of
 from support.consensus.messages import final_run
 
 LIAR = 0
@@ -87,9 +87,9 @@ def test_a_source_that_sends_an_ended_epoch_entry_by_entry_is_replaced() -> None
     talk.receive(BEHIND, 1, RecordsPage(talk.replicas[1].certified))
     talk.wait(600)
     late = talk.replicas[BEHIND]
-    asked = late._manager._fetch_from
+    asked = manager_of(late)._fetch_from
     talk.receive(BEHIND, asked, History(0, (first,), tuple(one.header for one in rest), None))
-    assert late._manager.past.final == 1
+    assert manager_of(late).past.final == 1
     (following,) = [to for _, to, message in talk.step() if isinstance(message, FetchHistory)]
     assert following != asked
 

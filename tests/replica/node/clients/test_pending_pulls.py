@@ -22,7 +22,7 @@ async def test_a_pull_may_start_at_any_revision(after: tuple[int, int]) -> None:
         driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
     )
     pulls.enter(BOB.public_key, Pull(1, b"a", b"", after), pages.append)
-    await pulls._serve()
+    await pulls.serve_due()
     assert len(pages) == (after[0] == 1)
 
 
@@ -35,7 +35,7 @@ async def test_a_prompt_pull_is_answered_when_its_revision_is_executed() -> None
     pulls.enter(BOB.public_key, Pull(1, b"a", b"", (1, LAST), prompt_at=3), pages.append)
     for number in (1, 2, 3):
         driver.one(envelope(session, number, PutRequest(b"other")))
-        await pulls._serve()
+        await pulls.serve_due()
     assert [page.upto for page in pages] == [(3, LAST)]
 
 
@@ -52,12 +52,12 @@ async def test_a_pull_that_fails_hides_no_event_from_the_others() -> None:
     )
     pulls.enter(BOB.public_key, Pull(1, b"a", b"", (1, LAST)), broken)
     pulls.enter(ALICE.public_key, Pull(1, b"a", b"", (1, LAST)), pages.append)
-    await pulls._serve()
+    await pulls.serve_due()
     driver.one(envelope(session, 1, PutRequest(b"a")))
     with pytest.raises(RuntimeError, match="a bug"):
-        await pulls._serve()
+        await pulls.serve_due()
     driver.one(envelope(session, 2, PutRequest(b"a")))
-    await pulls._serve()
+    await pulls.serve_due()
     assert [event.kv.mod_revision for page in pages for event in page.events] == [2, 3]
 
 
@@ -72,7 +72,7 @@ async def test_the_expensive_watches_of_one_client_do_not_delay_those_of_another
         pulls.enter(BOB.public_key, pull, lambda _page: answered.append("bob"))
     pulls.enter(ALICE.public_key, pull, lambda _page: answered.append("alice"))
     for _ in range(20):
-        await pulls._serve()
+        await pulls.serve_due()
     assert (answered.index("alice"), len(answered)) == (1, 21)
 
 
@@ -100,12 +100,12 @@ async def test_events_after_a_failure_wait_until_a_quorum_has_reported_it(
     pulls = PendingPulls(log.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail)
     for number, key in enumerate((b"before", b"after")):
         pulls.enter(BOB.public_key, Pull(number, key, b"", (1, LAST)), pages.append)
-    await pulls._serve()
+    await pulls.serve_due()
     fail_to_put(monkeypatch)
     for key in (b"before", b"bad", b"after"):
         log.run(PutRequest(key))
-    await pulls._serve()
+    await pulls.serve_due()
     assert [event.kv.key for page in pages for event in page.events] == [b"before"]
     log.report(0, 1, 2)
-    await pulls._serve()
+    await pulls.serve_due()
     assert [event.kv.key for page in pages for event in page.events] == [b"before", b"after"]

@@ -20,9 +20,7 @@ from dwcp.crdt.coverage import Coverage, author_of
 from dwcp.crdt.replication import sync
 from dwcp.crdt.replication.receipts import Voters
 from dwcp.crdt.replication.sync import SyncState, generate
-from dwcp.documents._sync.synchronizer import Synchronizer
 from dwcp.documents.doc import Doc
-from dwcp.driver import driver_of
 from dwcp.limits import Allowance
 from dwcp.wire.documents.frontiers import Frontier
 from dwcp.wire.documents.gossip import (
@@ -44,6 +42,7 @@ from dwcp_replica.limits import NodeLimits
 from dwcp_replica.net import throttle
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_runtime.wire.gossip import Receipts, decode_frame
+from support.client.inside import offline_synchronizer
 from support.client.members import Members
 from support.replica.mutations import mutated
 from support.replica.wait import until
@@ -163,10 +162,9 @@ async def test_a_member_accepts_no_forged_edit_from_mutated_frames(
 async def test_a_client_accepts_no_forged_edit_or_receipt_from_mutated_frames(kind: str) -> None:
     """One member's frames cannot mark an edit as safe, or create content that nobody wrote."""
     client = Client.connect(MEMBERS.genesis, MEMBERS.client)
-    documents = Synchronizer(driver_of(client)._hooks(), None, None)
+    documents = offline_synchronizer(client, "notes")
     doc = Doc(documents, "notes")
     documents.store.reset("notes", 1)
-    documents._open.add("notes")
     documents.exchanges.add(1)
     documents.outbox("notes").add(OPERATIONS[0])
     draw, heard = Random(SEED), 0
@@ -177,13 +175,13 @@ async def test_a_client_accepts_no_forged_edit_or_receipt_from_mutated_frames(ki
         except (msgspec.DecodeError, RecursionError):
             continue
         heard += 1
-        documents._on_message(1, message)
+        documents.on_message(1, message)
         documents.exchanges.next_frame(1, heard)
     assert heard, "nothing decodes: the test shows nothing"
     assert doc.status == "local"
     assert only_genuine(doc.document)
     documents.exchanges.add(2)
-    documents._on_message(2, FULL)
+    documents.on_message(2, FULL)
     assert doc.view() == NOTES.view()
 
 
