@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """The client over real WebSockets: answers are correct, liars are named, and errors are clear."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Prefixes, and ranges that are read in pages."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Exactly-once execution over whole histories, despite network faults, liars and lost sessions."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """SyncClient offers what Client offers, and so do the objects that it returns."""
 
 from __future__ import annotations

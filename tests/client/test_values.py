@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Errors and results can go wherever frameworks send Python values."""
 
 from __future__ import annotations

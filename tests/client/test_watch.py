@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Watches deliver every event once and in order, whatever f members do."""
 
 from __future__ import annotations

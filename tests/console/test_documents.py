@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """A window's edit is based on the version that it showed, also after a compaction."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """The most frequent gRPC calls need no task, and are answered exactly like those that have one."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """After any edits, faults and restarts, a cluster ends flawless, or its status says what to do.
 
 The reconcile loop is real. Kubernetes, the replicas and time are simulated.

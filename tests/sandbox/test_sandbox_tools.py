@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """How the sandbox acts on the machine: processes, waiting, records, the command line; no root."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """`dwcp status` and `dwcp up` on clusters whose members are frozen or damaged."""
 
 from __future__ import annotations

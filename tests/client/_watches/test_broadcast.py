@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Watches share verified streams, and each gets the same events as it would alone."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Compares our spans with a naive implementation of the tree from the Fugue paper."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Clients of several sites share documents. The site perth is hostile."""
 
 from __future__ import annotations

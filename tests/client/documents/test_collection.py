@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Members agree to delete old edits. A client that was offline for longer loses nothing."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """A deleted document frees all that it took, and nothing brings it back."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Client documents on real replicas: edits, receipts, partitions, restarts."""
 
 from __future__ import annotations

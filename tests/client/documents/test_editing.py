@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Editing and reading documents on a healthy cluster, which these tests share."""
 
 from __future__ import annotations

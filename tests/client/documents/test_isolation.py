@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Whatever a merge does, members go on voting."""
 
 from __future__ import annotations

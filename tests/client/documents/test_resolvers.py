@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """User-defined resolvers from entry points, and resource limits for CEL expressions."""
 
 from __future__ import annotations

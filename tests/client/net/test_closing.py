@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """No socket stays open for a server that never answers the end of TLS."""
 
 from __future__ import annotations

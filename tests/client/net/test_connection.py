@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Connections to a misbehaving replica: faults are counted, and the client reconnects."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """gzip and deadlines, also from clients that lie."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """The gateway over HTTP, backed by four members with real stores."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """A progress notification is true for watches that were created after its request, too."""
 
 from __future__ import annotations

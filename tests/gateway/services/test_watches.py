@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """etcd's streams over gRPC and JSON: watches, progress, keep-alives; and the generated messages."""
 
 from __future__ import annotations

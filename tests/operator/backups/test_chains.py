@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Encrypted, incremental backups of a real cluster: taken, damaged, forged and restored."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """What an honest client sees at a member's limits, and what the member reports."""
 
 from __future__ import annotations

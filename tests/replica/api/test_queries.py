@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Reads that bypass the log, against real replicas."""
 
 from __future__ import annotations

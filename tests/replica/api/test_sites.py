@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """The client port of real members, after a policy with three sites."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """The state on disk after a killed process, a machine crash or a full disk."""
 
 from __future__ import annotations

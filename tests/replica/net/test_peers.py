@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Two members and an unknown peer, over real sockets and real TLS on loopback."""
 
 from __future__ import annotations

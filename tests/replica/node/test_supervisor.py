@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """A member keeps voting when a component that voting does not need fails."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """What one client's envelope may cost every replica at once."""
 
 from __future__ import annotations

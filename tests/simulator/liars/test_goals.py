@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """No liar reaches its goal, and honest leaders stay even if they are slow."""
 
 from __future__ import annotations

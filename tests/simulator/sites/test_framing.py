@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """A hostile site makes the backups wait for requests that an honest leader rightly ignores."""
 
 from __future__ import annotations

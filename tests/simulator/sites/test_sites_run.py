@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Simulated runs with sites. The planted bugs of site_bugs.py test their checks."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """A cluster in the event loop of a test, and shortcuts for editing its documents."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """The parts of a running client that tests observe, but that no program needs."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Programs that fork, exit or get signals while they use a client at module level.
 
 Run: python life_cycle.py PROGRAM CLIENT_DIRECTORY. A program that works prints nothing.

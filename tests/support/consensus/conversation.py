@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """A cluster of engines with manual message delivery and a readable transcript.
 
 Persisted records are durable immediately, and nothing happens until the test says so. Used by unit

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Engines with real stores, to test saving state, compacting the log and fetching state."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """A small fake Kubernetes API server: resource versions, conflicts, label selectors.
 
 Other features (garbage collection, admission, server-side apply of lists) are tested in the

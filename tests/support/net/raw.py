@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Access to the bytes below an aiohttp WebSocket, which aiohttp does not offer."""
 
 import asyncio

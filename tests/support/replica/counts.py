@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Counts the signatures, syncs and frames of the replicas in this process."""
 
 from __future__ import annotations

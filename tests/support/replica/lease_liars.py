@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Leaders that try to end a lease early or to keep it, among real replicas.
 
 `benchmarks/leases.py` measures them with a lease of 10 s.

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Reads that bypass the log wait in a bounded queue and are served in turn."""
 
 from __future__ import annotations

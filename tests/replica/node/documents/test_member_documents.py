@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Mutated document frames, sent to a member and to a client. Neither may trust them."""
 
 from __future__ import annotations

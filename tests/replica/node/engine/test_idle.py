@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """An idle cluster sends few frames, signs next to nothing, and seldom wakes up."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Signatures are checked in order before the core needs them, so the core never computes one."""
 
 from __future__ import annotations

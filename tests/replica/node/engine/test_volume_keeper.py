@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Real replicas keep their files within limits, and survive disks that really fill."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """A large delete takes effect at once, although its records stay until they are compacted."""
 
 from __future__ import annotations

@@ -1,3 +1,4 @@
+# ruff: noqa: SLF001
 """Fuzz targets in the replica: requests, batches, handshakes and the genesis."""
 
 from __future__ import annotations
