@@ -15,9 +15,7 @@ from dwcp_operator.plan.steps import WaitFor
 from dwcp_operator.resource.access import GatewayStatus
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.resource.pods import PodTemplate
-from dwcp_operator.secret_store import (
-    SecretStore,
-)
+from dwcp_operator.secret_store import SecretStore
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.events import EventKind, EventReason

@@ -17,10 +17,7 @@ from dwcp_operator.errors import StoreError, UnreadableError
 from dwcp_operator.kube.credentials import as_secret
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS, data_of
 from dwcp_operator.kube.snapshot import subject_of
-from dwcp_operator.secret_store import (
-    ADMIN,
-    SITE,
-)
+from dwcp_operator.resource.secret_ids import ADMIN, SITE
 
 
 @click.command(help=local.help)

@@ -38,9 +38,7 @@ from dwcp_operator.plan.observation import GenesisHeld, ObservedMembership
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import ClusterStatus, MembershipStatus
-from dwcp_operator.secret_store import (
-    SITE,
-)
+from dwcp_operator.resource.secret_ids import SITE
 
 
 class Genesis:

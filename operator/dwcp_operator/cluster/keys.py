@@ -14,7 +14,8 @@ from dwcp.identity import Ed25519Signer
 from dwcp_operator.errors import StoreError
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import ClusterStatus
-from dwcp_operator.secret_store import ADMIN, NEXT_ADMIN_FILE, SITE, Secret, SecretId, new_key
+from dwcp_operator.resource.secret_ids import ADMIN, NEXT_ADMIN_FILE, SITE, SecretId
+from dwcp_operator.secret_store import Secret, new_key
 from dwcp_operator.status.events import EventReason
 
 TOKEN_BYTES: Final = 32

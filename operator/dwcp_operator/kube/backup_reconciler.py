@@ -42,10 +42,7 @@ from dwcp_operator.resource.backups import (
     BackupTaken,
     DWCPBackup,
 )
-from dwcp_operator.secret_store import (
-    ADMIN,
-    SITE,
-)
+from dwcp_operator.resource.secret_ids import ADMIN, SITE
 from dwcp_runtime.wire.backup import Permit
 
 POLL_S: Final = 1.0

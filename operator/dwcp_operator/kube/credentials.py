@@ -9,11 +9,8 @@ from dwcp_operator.kube.api import SECRET
 from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.names import CLUSTER_ID_LABEL, CLUSTER_LABEL, Object, Subject
 from dwcp_operator.kube.snapshot import KubeSnapshot
-from dwcp_operator.secret_store import (
-    MISSING,
-    Secret,
-    SecretId,
-)
+from dwcp_operator.resource.secret_ids import SecretId
+from dwcp_operator.secret_store import MISSING, Secret
 from dwcp_runtime.expiry import Validity, validity_of
 
 

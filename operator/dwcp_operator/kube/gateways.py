@@ -22,10 +22,8 @@ from dwcp_operator.kube.objects.resources import with_advice
 from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.access import Gateway, GatewayStatus
+from dwcp_operator.resource.secret_ids import SecretId
 from dwcp_operator.resource.services import NAMES_MAX
-from dwcp_operator.secret_store import (
-    SecretId,
-)
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventKind, EventReason
 from dwcp_runtime.addresses import join_address

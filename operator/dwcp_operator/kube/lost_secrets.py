@@ -26,10 +26,7 @@ from dwcp_operator.kube.objects.gateway import clients
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.pod import mounts_token
 from dwcp_operator.kube.snapshot import KubeSnapshot
-from dwcp_operator.secret_store import (
-    ADMIN,
-    SITE,
-)
+from dwcp_operator.resource.secret_ids import ADMIN, SITE
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventReason
 

@@ -68,10 +68,8 @@ from dwcp_operator.platform import (
 )
 from dwcp_operator.resource.cluster import ClusterStatus, StatusCondition
 from dwcp_operator.resource.pods import PodTemplate
-from dwcp_operator.secret_store import (
-    Secret,
-    SecretId,
-)
+from dwcp_operator.resource.secret_ids import SecretId
+from dwcp_operator.secret_store import Secret
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.events import EventKind, EventReason

@@ -19,11 +19,9 @@ from dwcp_operator.kube.retained import records_in
 from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.site import first_policy_problem
+from dwcp_operator.resource.secret_ids import SITE
 from dwcp_operator.resource.sites import slot_urls
-from dwcp_operator.secret_store import (
-    SITE,
-    new_key,
-)
+from dwcp_operator.secret_store import new_key
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Reason
 from dwcp_runtime.wire.site_rules import is_address

@@ -45,9 +45,7 @@ from dwcp_operator.resource.cluster import (
 )
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_operator.resource.sites import origin_line, policy_line
-from dwcp_operator.secret_store import (
-    new_key,
-)
+from dwcp_operator.secret_store import new_key
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.files import DRAFTS, replace_file, write_once
 

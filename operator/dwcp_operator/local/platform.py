@@ -50,14 +50,9 @@ from dwcp_operator.resource.pods import (
     tracing_variables,
 )
 from dwcp_operator.resource.rules import duration_ms
+from dwcp_operator.resource.secret_ids import NEXT_ADMIN_FILE, SITE, SecretId
 from dwcp_operator.resource.sites import inside_url, slot_ports, slot_urls
-from dwcp_operator.secret_store import (
-    MISSING,
-    NEXT_ADMIN_FILE,
-    SITE,
-    Secret,
-    SecretId,
-)
+from dwcp_operator.secret_store import MISSING, Secret
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import Situation
 from dwcp_operator.status.events import EventKind, EventReason

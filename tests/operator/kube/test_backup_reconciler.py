@@ -20,7 +20,7 @@ from dwcp_operator.kube.objects import storage
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import KubeSettings
 from dwcp_operator.kube.writer import Writer
-from dwcp_operator.secret_store import SecretId
+from dwcp_operator.resource.secret_ids import SecretId
 from dwcp_runtime.wire.backup import Permit
 from support.kube.apiserver import ApiServer, now, serving
 from support.kube.subjects import resource, subject

@@ -20,9 +20,7 @@ from dwcp_operator.kube.objects import secrets
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.snapshot import KubeSnapshot, read
 from dwcp_operator.kube.writer import Writer
-from dwcp_operator.secret_store import (
-    SecretId,
-)
+from dwcp_operator.resource.secret_ids import SecretId
 from support.kube.apiserver import ApiServer, serving
 from support.kube.subjects import resource, subject
 

@@ -22,9 +22,7 @@ from dwcp_operator.plan.observation import Desired, Observed, ObservedMembership
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.resource.manifest import load_manifest
-from dwcp_operator.secret_store import (
-    ADMIN,
-)
+from dwcp_operator.resource.secret_ids import ADMIN
 from dwcp_operator.status.conditions import situation
 from support.kube.genesis_setup import IDENTITIES, SIGNERS, signed_by_all
 

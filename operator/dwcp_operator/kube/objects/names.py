@@ -7,9 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from dwcp_operator.resource.cluster import API_VERSION, KIND, BackupSource, DWCPCluster
-from dwcp_operator.secret_store import (
-    SecretId,
-)
+from dwcp_operator.resource.secret_ids import SecretId
 
 Object = dict[str, Any]
 """A Kubernetes object as it is in JSON."""

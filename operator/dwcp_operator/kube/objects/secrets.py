@@ -8,9 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dwcp_operator.kube.objects.names import Object, Subject, manifest
-from dwcp_operator.secret_store import (
-    SecretId,
-)
+from dwcp_operator.resource.secret_ids import SecretId
 
 TOKEN = "token"  # noqa: S105 - the name of a key
 CLIENT_KEY = "client.key"

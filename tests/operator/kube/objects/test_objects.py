@@ -8,12 +8,8 @@ import pytest
 
 from dwcp.wire.quorum import quorum
 from dwcp_operator.kube.objects import disruption, network, secrets, storage
-from dwcp_operator.secret_store import (
-    ADMIN,
-    SITE,
-    SecretId,
-    new_key,
-)
+from dwcp_operator.resource.secret_ids import ADMIN, SITE, SecretId
+from dwcp_operator.secret_store import new_key
 from support.kube.subjects import UID, subject
 
 
