@@ -113,6 +113,7 @@ NOT_FOLLOWED = {
         "cli/data/doc.py: doc list",
         "replica/api/documents.py: doc token",
     },
+    "tests/cli/cluster/test_audit.py": {"cli/cluster/audit.py: audit"},
     "tests/cli/diagnostics/test_evidence.py": {"console/src/evidence.tsx: evidence"},
     "tests/gateway/auth/test_accounts.py": {"gateway/auth/account_store.py: gateway disable-auth"},
     "tests/operator/backups/test_local_restore.py": {"operator/backups/local_restore.py: up"},
