@@ -40,7 +40,8 @@ TORTURE_PAUSE_S: Final = 2.0
 """Slower than in `dwcp torture`, since all nodes share this machine's processors."""
 _PYTHON: Final = ("exec", "-i", "checker", "--", "python", "-m")
 _CALLERS: Final = (*_PYTHON, "support.rehearsal.callers")
-_WATCH: Final = "/apis/dwcp.dev/v1alpha1/dwcpclusters?watch=1&timeoutSeconds=604800"
+_WATCH: Final = "/apis/dwcp.dev/v1alpha1/dwcpclusters?watch=1&timeoutSeconds=15"
+"""Each watch begins with the current status. A change of the CRD ends it early."""
 
 
 class Recorder:
@@ -78,33 +79,34 @@ class Recorder:
             yield
         self.add("ended", name)
 
-    @contextmanager
-    def _follow(self, take: Callable[[str], None], *words: str, end_s: float) -> Iterator[None]:
-        """Pass kubectl's lines to `take`. At the end, close its stdin and give it `end_s`."""
-        sandbox, has_ended = self._sandbox, False
-        process = subprocess.Popen(
-            [*sandbox.enter, sandbox.programs / "kubectl", *words],
+    def _kubectl(self, *words: str) -> subprocess.Popen[str]:
+        return subprocess.Popen(
+            [*self._sandbox.enter, self._sandbox.programs / "kubectl", *words],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
-            env={**os.environ, **sandbox.environment()},
+            env={**os.environ, **self._sandbox.environment()},
         )
+
+    @contextmanager
+    def _follow(self, take: Callable[[str], None], *words: str) -> Iterator[None]:
+        """Pass a program's lines to `take`. At the end, close its stdin and let it finish."""
 
         def read() -> None:
             with self.errors_of(" ".join(words)):
                 for line in process.stdout:
                     take(line)
-                assert has_ended, "it ended early"
+                assert process.stdin.closed, "it ended early"
+                assert process.wait() == 0, f"it ended with code {process.returncode}"
 
-        with process, ThreadPoolExecutor(1) as pool:
+        with self._kubectl(*words) as process, ThreadPoolExecutor(1) as pool:
             pool.submit(read)
             try:
                 yield
             finally:
-                has_ended = True
                 process.stdin.close()
                 with suppress(subprocess.TimeoutExpired):
-                    process.wait(end_s)
+                    process.wait(CHECK_S_MAX)
                 process.kill()
 
     # --- callers ---------------------------------------------------------------------------------
@@ -119,8 +121,8 @@ class Recorder:
 
         torture = (*_PYTHON, "dwcp_torture.load", "/etc/dwcp", "1", str(TORTURE_PAUSE_S))
         with (
-            self._follow(self.take_report, *torture, end_s=CHECK_S_MAX),
-            self._follow(self._append, *_CALLERS, "write", end_s=CHECK_S_MAX),
+            self._follow(self.take_report, *torture),
+            self._follow(self._append, *_CALLERS, "write"),
         ):
             wait_until(silent, timeout_s=120, interval_s=1)
             with self.period(LOAD):
@@ -157,11 +159,16 @@ class Recorder:
             while not stop.wait(SCRAPE_S):
                 self.scrape()
 
+        def watch() -> None:
+            while not stop.wait(0.1):
+                with self.errors_of("watching"), self._kubectl("get", "--raw", _WATCH) as process:
+                    lines = [self.take_status(line) for line in process.stdout]
+                    if not lines:  # the last status no longer counts
+                        self.take_status('{"type": "DELETED"}')
+
         exits.start()
-        with (
-            self._follow(self.take_status, "get", "--raw", _WATCH, end_s=0),
-            ThreadPoolExecutor(1) as pool,
-        ):
+        with ThreadPoolExecutor(2) as pool:
+            pool.submit(watch)
             pool.submit(scrape)
             try:
                 yield
