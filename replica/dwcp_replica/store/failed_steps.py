@@ -23,9 +23,9 @@ from dwcp.wire.operations import Failure
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.reports import REPORTED_STEPS_MAX, FailureReport, FailureReported, Step
-from dwcp_replica.store.failures import STALE_REPORT
 from dwcp_replica.store.layout import decoder, encode
 from dwcp_replica.store.records import WritableRecords
+from dwcp_replica.store.refusals import STALE_REPORT
 from dwcp_runtime.wire.log import Batch
 
 FAILED: Final = b"\x06"

@@ -48,12 +48,6 @@ ACCESS_TOO_LARGE: Final = Failure(
     Code.RESOURCE_EXHAUSTED, "the permissions of all clients would take more than 4 MiB"
 )
 ACCOUNTS_CHANGED: Final = Failure(Code.ABORTED, "users or roles were changed at the same time")
-STALE_VOTE: Final = Failure(
-    Code.FAILED_PRECONDITION, "a later vote of this member was already counted: send a new one"
-)
-STALE_REPORT: Final = Failure(
-    Code.FAILED_PRECONDITION, "a later report of this member was already counted: send a new one"
-)
 NO_MACHINE: Final = Failure(
     Code.UNIMPLEMENTED,
     "this cluster runs no state machine of its own, only the key store: set spec.machine",

@@ -34,9 +34,9 @@ from dwcp_replica.consensus.modes.decide import (
 )
 from dwcp_replica.consensus.modes.reach import Reach, median
 from dwcp_replica.consensus.state.cluster_clock import BEHIND_MS, INHERITED_MS
-from dwcp_replica.store import failures
 from dwcp_replica.store.layout import decoder, encode
 from dwcp_replica.store.records import WritableRecords
+from dwcp_replica.store.refusals import STALE_REPORT
 
 MODES: Final = b"\x05"
 REPORTS_LIVE: Final = 12
@@ -181,7 +181,7 @@ class ModeTable:
         timed = self.report_of_member(member)
         # A leader can order an old report again, and must not steer the mode with it.
         is_new = timed is None or report.stamp_ms > timed.report.stamp_ms
-        return None if is_new else failures.STALE_REPORT
+        return None if is_new else STALE_REPORT
 
     def report_of_member(self, identity: bytes) -> TimedReport | None:
         """Return the latest report of the member with this key, or None."""

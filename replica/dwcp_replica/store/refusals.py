@@ -18,6 +18,12 @@ from dwcp.wire.operations import (
 )
 
 EXECUTED: Final = "the command was executed"
+STALE_VOTE: Final = Failure(
+    Code.FAILED_PRECONDITION, "a later vote of this member was already counted: send a new one"
+)
+STALE_REPORT: Final = Failure(
+    Code.FAILED_PRECONDITION, "a later report of this member was already counted: send a new one"
+)
 
 
 class RefusalReason(StrEnum):

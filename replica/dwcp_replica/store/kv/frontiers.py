@@ -26,8 +26,8 @@ from dwcp.wire.operations import Failure
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import ZERO_HASH
-from dwcp_replica.store.failures import STALE_VOTE
 from dwcp_replica.store.layout import FRONTIER, VOTES, after, decoder, encode
+from dwcp_replica.store.refusals import STALE_VOTE
 from dwcp_replica.store.undo import UndoRecords
 
 VOTES_MAX: Final = 64

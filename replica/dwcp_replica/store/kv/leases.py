@@ -66,6 +66,7 @@ from dwcp_replica.store.layout import (
     unsigned,
 )
 from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, WRITE_UNITS
+from dwcp_replica.store.refusals import STALE_VOTE
 
 TTL_MIN: Final = 2
 """In seconds. etcd also raises shorter TTLs, to a value that depends on its election timeout."""
@@ -189,7 +190,7 @@ class Leases:
         """Check whether the member has sent a newer vote. Returns None if this vote may count."""
         voter = self.voters().get(member)
         # A leader can order a vote again, and must not bring back one that an outage has voided.
-        return failures.STALE_VOTE if vote.sequence <= (voter.sequence if voter else 0) else None
+        return STALE_VOTE if vote.sequence <= (voter.sequence if voter else 0) else None
 
     def vote(self, member: bytes, vote: LeaseVote) -> LeaseVoted | Failure:
         """Count a member's vote, and end the leases that have enough votes, one per revision."""

@@ -24,10 +24,10 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.reports import LeaseVote, LeaseVoted
 from dwcp_replica.store import layout
-from dwcp_replica.store.failures import STALE_VOTE
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.leases import CREDITS_PER_RENEWAL, CREDITS_PER_VOTE
 from dwcp_replica.store.kv.limits import KeyLimits
+from dwcp_replica.store.refusals import STALE_VOTE
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.store.driver import ALICE, BOB, GENESIS
 from support.store.member_log import MemberLog, unsigned_envelope
