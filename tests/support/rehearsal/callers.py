@@ -28,7 +28,7 @@ from support.rehearsal.timeline import SERVICES, Event, Kind
 
 TIMEOUT_S: Final = 10
 RETRY_S: Final = 0.25
-CALLERS: Final = (("keys", 0.25), ("vault", 0.5), ("shop", 1.0), ("shop", 0.9))
+CALLERS: Final = (("keys", 0.4), ("vault", 0.6), ("shop", 1.5), ("shop", 1.3))
 """Each caller's service, and its pause in seconds. Two compete for the shop's lock."""
 
 

@@ -29,14 +29,14 @@ from support.sandbox.shell import say, wait_until
 
 COMPONENT: Final = "app.kubernetes.io/component"
 SERVERS: Final = f"--selector={COMPONENT} in (member,gateway)"
-SCRAPE_S: Final = 5.0
+SCRAPE_S: Final = 10.0
 METRICS: Final[dict[str, Kind]] = {
     "dwcp_refusals_total": "refused",
     "dwcp_byzantine_evidence_total": "accused",
     "dwcp_state_source_lies_total": "accused",
     "dwcp_gateway_liars": "accused",
 }
-TORTURE_PAUSE_S: Final = 2.0
+TORTURE_PAUSE_S: Final = 3.0
 """Slower than in `dwcp torture`, since all nodes share this machine's processors."""
 _PYTHON: Final = ("exec", "-i", "checker", "--", "python", "-m")
 _CALLERS: Final = (*_PYTHON, "support.rehearsal.callers")
