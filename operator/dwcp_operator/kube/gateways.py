@@ -78,8 +78,10 @@ class Gateways:
         if (asked := snapshot.subject.cluster.spec.gateway) is None:
             return False
         deployment = snapshot.find(DEPLOYMENT, snapshot.subject.gateway_name)
-        # The Deployment stays as it is until a new client has its Secret.
-        if deployment is None or not _mounted_keys(snapshot, asked):
+        if deployment is None or not (keys := _key_annotations(snapshot, asked)):
+            return True
+        # A new key gets into the Deployment only in the round after its Secret was written.
+        if keys.items() - deployment["spec"]["template"]["metadata"].get("annotations", {}).items():
             return True
         status, metadata = deployment.get("status", {}), deployment["metadata"]
         # The snapshot is older than a change that this round has applied.
@@ -158,11 +160,9 @@ class Gateways:
                 return
             given_secret(snapshot, name, "spec.gateway.tls", TLS_KEYS)
         await PodPolicy.of(self._writer.api, self._settings, snapshot).gateway()
-        if not (keys := _mounted_keys(snapshot, asked)):
+        if not (annotations := _key_annotations(snapshot, asked)):
             return
         is_new = snapshot.find(DEPLOYMENT, subject.gateway_name) is None
-        # Gateways read keys only at startup, so another key must give another Pod template.
-        annotations = {f"client-key.dwcp.dev/{client}": key.hex() for client, key in keys.items()}
         body = build.deployment(subject, asked, self._settings, annotations)
         self._applied = (await self._writer.ensure(snapshot, body))["metadata"]
         if is_new:
@@ -211,14 +211,17 @@ class Gateways:
                 await self._events.post(snapshot.raw, EventReason.CERTIFICATE_MADE, note)
 
 
-def _mounted_keys(snapshot: KubeSnapshot, asked: Gateway) -> dict[str, bytes]:
-    """The public keys of the gateways' clients. Empty unless all have their Secret."""
+def _key_annotations(snapshot: KubeSnapshot, asked: Gateway) -> dict[str, str]:
+    """The public keys of the gateways' clients. Empty unless all have their Secret.
+
+    Gateways read keys only at startup, so another key must give another Pod template.
+    """
     # Names can coincide: the client "client" of the cluster web, and the cluster web-client.
     clients = build.clients(snapshot.subject, asked)
     mounted = {c: secret_in(snapshot, SecretId("published", c)) for c in clients}
     if not all(secret.valid_key() for secret in mounted.values()):
         return {}
-    return {client: secret.key().public_key for client, secret in mounted.items()}
+    return {f"client-key.dwcp.dev/{c}": mounted[c].key().public_key.hex() for c in clients}
 
 
 def _require_admitted(snapshot: KubeSnapshot) -> None:

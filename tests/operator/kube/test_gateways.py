@@ -206,6 +206,8 @@ async def test_gateways_are_not_ready_before_they_use_a_new_client() -> None:
         cluster.server.put("dwcpclusters", moved)
         await cluster.round()
         assert cluster.gateways.is_waiting(await cluster.snapshot())
+        cluster.change(clients=["default", "new"], gateway={"client": "new"})
+        assert cluster.gateways.is_waiting(await cluster.snapshot())
 
 
 async def test_the_status_counts_ready_gateways() -> None:

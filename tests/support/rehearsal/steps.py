@@ -139,6 +139,11 @@ def _rotate_clients(customer: Customer) -> None:
     ]
     spec["gateway"]["client"] = "web-2"
     customer.apply_cluster()
+    with customer.recorder.errors_of("rotate-keys"):
+        gateways = customer.get(f"deployment/{NAME}-gateway")
+        assert "web-2" in str(gateways["spec"]), "Ready before the gateways were changed"
+        counts = gateways["status"]
+        assert counts.get("updatedReplicas") == counts["replicas"], "Ready with old gateways"
     customer.apply(*manifests.shop(customer.provider.programs, "shop-2"))
     customer.wait_for_rollout("shop")
 
