@@ -154,7 +154,7 @@ model: ## search the switching protocol for mistakes, about four minutes (docs/d
 bench: setup-dev ## compare with etcd, about ten minutes; writes docs/reference/performance.md
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare etcd --write
 
-bench-all: bench ## bench, and all other marks of speed, about half an hour; writes benchmarks/results and the pages
+bench-all: bench ## bench, and the other measurements of speed, about half an hour; writes benchmarks/results and the pages
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare lists python cometbft --write
 	@$(BIN)/python benchmarks/targets.py --write
 	@PYTHONPATH=tests $(BIN)/python benchmarks/load/slow_links.py

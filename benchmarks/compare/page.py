@@ -35,7 +35,7 @@ def generated(root: Path, runs: Runs) -> dict[Path, str]:
         PERFORMANCE: {name: lines(run) if run else () for name, lines in shown.items()},
         "README.md": {"figures": _summary(run) if run else ()},
         "docs/reference/sizing.md": {"cpu": _cpu(runs)},
-        "benchmarks/README.md": {"marks": _marks(runs)},
+        "benchmarks/README.md": {"results": _results(runs)},
     }
     files = {}
     for name, parts in blocks.items():
@@ -47,7 +47,7 @@ def generated(root: Path, runs: Runs) -> dict[Path, str]:
 
 
 def mark_row(mark: Mapping[str, Any]) -> str:
-    """A mark as a row of a table."""
+    """A figure beside its target, for the terminal."""
     measured, bound, target = mark["measured"], mark["bound"], mark["target"]
     if measured is None:
         return _row(mark["what"], "failed", f"{bound} {target:,g}", "no")
@@ -87,16 +87,12 @@ def _both(run: Run, case: str, field: str, form: str, factor: float = 1) -> str:
     return " / ".join(format(one * factor, form) for one in both) if any(both) else ""
 
 
-def _judged(run: Run, case: str) -> tuple[str, str]:
-    """The ratio of a case's processor times, and its mark."""
-    ratio, (_, mark) = None, run["cases"][case]
-    if not _has_failed(run, case):
-        rounds = (_values(run, "cpu_s", system=name, case=case) for name in (GATEWAY, ETCD))
-        ratio = round(median(ours / theirs for ours, theirs in zip(*rounds, strict=True)), 3)
-    shown = "calls failed" if ratio is None else f"{ratio:.2f}"
-    if mark is None:
-        return shown, "none"
-    return shown, f"{mark}, {'reached' if ratio is not None and ratio <= mark else 'missed'}"
+def _ratio(run: Run, case: str) -> str:
+    """The ratio of a case's processor times."""
+    if _has_failed(run, case):
+        return "calls failed"
+    rounds = (_values(run, "cpu_s", system=name, case=case) for name in (GATEWAY, ETCD))
+    return f"{median(ours / theirs for ours, theirs in zip(*rounds, strict=True)):.2f}"
 
 
 def _summary(run: Run) -> Iterator[str]:
@@ -134,23 +130,23 @@ def _expect(run: Run) -> Iterator[str]:
 
 
 def _loads(run: Run) -> Iterator[str]:
-    yield from _head("load", "processor time", "ratio", "mark", "operations/s", "p99 latency, ms")
+    yield from _head("load", "processor time", "ratio", "operations/s", "p99 latency, ms")
     for case, (words, _) in run["cases"].items():
         if case not in (*LARGE, PYTHON_PUTS):
             form, factor, unit = (".3f", 1, "cores") if case == "idle" else (",.0f", 1e6, "µs")
             cost = f"{_both(run, case, 'cpu_s', form, factor)} {unit}"
             speed = _both(run, case, "per_second", ",.0f"), _both(run, case, "p99_ms", ",.1f")
-            yield _row(words, cost, *_judged(run, case), *speed)
+            yield _row(words, cost, _ratio(run, case), *speed)
 
 
 def _large(run: Run) -> Iterator[str]:
     waits = "the caller waits, s", "another client's slowest write, s"
-    yield from _head("work", "processor time, s", "ratio", "mark", *waits)
+    yield from _head("work", "processor time, s", "ratio", *waits)
     for case in LARGE:
         cost, *waits_s = (
             _both(run, case, one, ".2f") for one in ("cpu_s", "seconds", "slowest_write_s")
         )
-        yield _row(run["cases"][case][0], cost, *_judged(run, case), *waits_s)
+        yield _row(run["cases"][case][0], cost, _ratio(run, case), *waits_s)
 
 
 def _cpu(runs: Runs) -> Iterator[str]:
@@ -165,9 +161,12 @@ def _cpu(runs: Runs) -> Iterator[str]:
         yield _row(words, f"{round(rate * cost / REPLICAS, -1):.0f}m")
 
 
-def _marks(runs: Runs) -> Iterator[str]:
+def _results(runs: Runs) -> Iterator[str]:
     for part, run in runs.items():
         keys = f", puts on {run['keys']:,} keys" if "keys" in run else ""
         yield from (f"**{part}** ([data](results/{part}.json); {_source(run)}{keys})", "")
-        yield from _head("what", "measured", "mark", "reached")
-        yield from (*map(mark_row, run["marks"]), "")
+        yield from _head("what", "measured")
+        for figure in run["marks"]:
+            value = figure["measured"]
+            yield _row(figure["what"], "failed" if value is None else f"{round(value, 3):,g}")
+        yield ""

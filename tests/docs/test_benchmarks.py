@@ -101,20 +101,20 @@ def test_a_commit_during_a_run_is_noticed(
 
 
 @pytest.mark.parametrize(
-    ("ours", "goal", "mark"),
+    ("ours", "goal", "ratio"),
     [
-        ({"per_second": 10_000, "p99_ms": 99, "cpu_s": 2}, "reached", "reached"),
-        ({"per_second": 9_999, "cpu_s": 2.1}, "not reached", "missed"),
-        ({"per_second": 10_000, "p99_ms": 100}, "not reached", "reached"),
-        ({"per_second": 10_000, "failed": 1}, "not reached", "missed"),
+        ({"per_second": 10_000, "p99_ms": 99, "cpu_s": 2}, "reached", "2.00"),
+        ({"per_second": 9_999, "cpu_s": 2.1}, "not reached", "2.10"),
+        ({"per_second": 10_000, "p99_ms": 100}, "not reached", "1.00"),
+        ({"per_second": 10_000, "failed": 1}, "not reached", "calls failed"),
     ],
 )
 def test_the_page_says_what_was_reached(
-    results: ModuleType, ours: dict[str, float], goal: str, mark: str
+    results: ModuleType, ours: dict[str, float], goal: str, ratio: str
 ) -> None:
     page = performance_page(results, results.load() | {"etcd": invented(results, **ours)})
     assert page.count(f"It was {goal} ") == 2
-    assert set(re.findall(r"\| 2, (\w+) \|", page)) == {mark}
+    assert set(re.findall(r"^\| \w+ \| \d[^|]+ \| ([^|]+) \|", page, re.MULTILINE)) == {ratio}
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ from support.replica.counts import Counts
 from support.replica.harness import RawClient, Tasks, decode_answer
 from support.replica.wait import until
 
-PAGE: Final = Path(__file__).resolve().parents[2] / "benchmarks" / "experiments.md"
+PAGE: Final = Path(__file__).resolve().parents[2] / "benchmarks" / "README.md"
 WRITES: Final = 20
 CALM: Final = Settings(checkpoint_interval=1000, request_timeout_ms=20_000)
 """Heartbeats are rare, so that a slow machine sends no certificate twice."""

@@ -20,7 +20,7 @@ that is due, or with a full request.
 Very many callers are split over a few requests. The client then prepares one request while the
 replicas work on another, instead of both waiting for each other.
 
-Sans-IO, like session.py. `benchmarks/experiments.md` shows what this gains.
+Sans-IO, like session.py.
 """
 
 from __future__ import annotations
