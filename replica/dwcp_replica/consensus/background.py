@@ -3,8 +3,6 @@
 If a part that voting needs fails, the process ends with the error: it must not sign anything with a
 broken engine. Any other part starts again after a pause, and the member goes on voting. Otherwise
 one unexpected error in a measurement could stop several members at the same moment.
-
-docs/reference/replica.md shows this table; a test compares them.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Each part (state/, log/) owns its fields. Anybody may read them, and only the part's own methods
 change them. The rules of the protocols are functions on the core: they check a message, and then
-call these methods. docs/design/engine.md has a table of the parts.
+call these methods.
 
 This module knows neither protocol. `PbftCore` and `RaftCore` add their own parts, and extend the
 few methods that concern those parts too.

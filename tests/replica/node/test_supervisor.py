@@ -18,8 +18,6 @@ from dwcp_replica.node.supervisor import TaskSupervisor
 from support.replica.harness import Tasks
 from support.replica.wait import until
 
-DOCS = Path(__file__).parents[3] / "docs" / "reference" / "replica.md"
-
 
 def failures() -> Counter:
     return Counter("failures", "", ("part",), registry=CollectorRegistry())
@@ -87,15 +85,6 @@ async def test_every_part_of_a_running_member_is_in_the_table(tmp_path: Path) ->
         running = {task.get_name() for loop in loops for task in asyncio.all_tasks(loop)}
     elsewhere = {"answers", "proofs", "genesis"}  # not tasks, or not always running
     assert running >= PARTS.keys() - elsewhere
-
-
-@pytest.mark.lint
-def test_the_reference_lists_every_part_of_the_process() -> None:
-    rows = [
-        f"| {name} | {part.needed_for} | {'the process ends' if part.vital else 'starts again'} |"
-        for name, part in PARTS.items()
-    ]
-    assert "\n".join(rows) in DOCS.read_text()
 
 
 def test_restart_pauses_double_up_to_a_limit_and_have_jitter() -> None:

@@ -1,4 +1,4 @@
-"""Forged, stale and mismatched messages change nothing (assurance.md, flaws 4-7)."""
+"""Forged, stale and mismatched messages change nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Regression tests for flaws of DWCP's predecessor (docs/design/assurance.md lists them)."""
+"""Common mistakes in CRDTs: data that is lost or doubled when it is merged or serialized."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def exchange(*replicas: Document) -> None:
 
 
 def again(replica: Document) -> Document:
-    """Serialize and deserialize, which is where the predecessor lost data."""
+    """Serialize and deserialize, which is where data is easily lost."""
     return Document.restore(replica.dump(), rules())
 
 
