@@ -24,6 +24,7 @@ from dwcp.wire.operations import (
     Preview,
 )
 from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_replica.store.layout import VERSION_OVERHEAD_BYTES, stored_bytes
 
 _KEY_WEIGHT: Final = 8
@@ -34,7 +35,7 @@ LIST_UNITS_MAX: Final = 40_000
 
 def list_keys(keys: Mvcc, request: ListRequest) -> ListResponse:
     """List a page of keys and folders."""
-    count = keys.ranges.count(request.prefix, prefix_end(request.prefix))
+    count = Ranges(keys).count(request.prefix, prefix_end(request.prefix))
     entries: list[Preview | Folder] = []
     read_bytes, used_max = 0, keys.meter.used + LIST_UNITS_MAX
     for kv, folder in _first_keys(keys, request):
@@ -43,7 +44,7 @@ def list_keys(keys: Mvcc, request: ListRequest) -> ListResponse:
             return ListResponse(tuple(entries), count, folder or kv.key)
         read_bytes += len(kv.value)
         if folder:
-            entries.append(Folder(folder, keys.ranges.count(folder, prefix_end(folder))))
+            entries.append(Folder(folder, Ranges(keys).count(folder, prefix_end(folder))))
         else:
             entries.append(_preview(kv))
     return ListResponse(tuple(entries), count)

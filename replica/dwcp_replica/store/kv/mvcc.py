@@ -31,7 +31,6 @@ from dwcp.wire.operations import (
     PutRequest,
     PutResponse,
     RangeRequest,
-    RangeResponse,
 )
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.event_log import EventLog, Position, append_event, jumps
@@ -39,7 +38,6 @@ from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.index import KeyIndex
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.kv.pending_deletes import KEY_BYTE_WEIGHT, KeyRecords
-from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_replica.store.kv.recent_writes import WRITES_MAX, RecentWrites
 from dwcp_replica.store.layout import (
     ATTACHED,
@@ -118,7 +116,6 @@ class Mvcc:
         self._event_log = EventLog(self.records)
         self._stored = records
         self.index = KeyIndex(self.records, limits.block_weight)
-        self.ranges = Ranges(self)
         self._written: set[bytes] | None = None
         self.recent = RecentWrites(head.revision)
         self.changed: list[TrailChange] = []
@@ -161,12 +158,6 @@ class Mvcc:
             return failures.NO_SPACE
         self._write(key, live, now, len(now.value) + len(data))
         return response
-
-    def range(self, request: RangeRequest, answer_bytes_max: int) -> RangeResponse | Failure:
-        """Read keys at the newest revision or at an older one."""
-        if (failure := self.check_range(request)) is not None:
-            return failure
-        return self.ranges.read(request, answer_bytes_max)
 
     def delete_range(
         self, request: DeleteRangeRequest, answer_bytes_max: int

@@ -22,6 +22,7 @@ from dwcp.wire.reports import HandOverRequest
 from dwcp_replica.store.kv import browse, txn
 from dwcp_replica.store.kv.access import AccessRule, AccessTable, ClientRights
 from dwcp_replica.store.kv.frontiers import documents_max
+from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_replica.store.kv.tables import Tables
 from dwcp_replica.store.layout import NO_CHANGE, OK, TrailChange, clamped, encode
 from dwcp_replica.store.meter import WorkMeter
@@ -182,7 +183,7 @@ OPERATIONS: Final[dict[type, OperationRules]] = {
         audit=lambda one, _: {"key": clamped(one.key), "lease": one.lease, "outcome": NO_CHANGE},
     ),
     wire.RangeRequest: OperationRules(
-        lambda s, one, size, _: s.keys.range(one, size), _by_keys, txn.check_key
+        lambda s, one, size, _: Ranges(s.keys).read(one, size), _by_keys, txn.check_key
     ),
     wire.DeleteRangeRequest: OperationRules(
         lambda s, one, size, _: s.keys.delete_range(one, size),
@@ -198,7 +199,7 @@ OPERATIONS: Final[dict[type, OperationRules]] = {
         answer_bytes=lambda s, _: s.transactions.answer_bytes,
     ),
     wire.PageRequest: OperationRules(
-        lambda s, one, *_: s.keys.check_range(one) or s.keys.ranges.page(one),
+        lambda s, one, *_: s.keys.check_range(one) or Ranges(s.keys).page(one),
         _by_keys,
         txn.check_key,
         answer_bytes=lambda _, page: len(page.kvs) + len(page.next_key),

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import structs
 
@@ -26,6 +26,7 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.limits import KeyLimits
+from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.layout import (
     DEAD,
     LAST,
@@ -43,9 +44,6 @@ from dwcp_replica.store.layout import (
     stored_bytes,
 )
 from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT
-
-if TYPE_CHECKING:
-    from dwcp_replica.store.kv.mvcc import Mvcc
 
 SEEKS_PER_COUNT: Final = 4
 """The index finds both ends of a range, and passes a few keys at each."""
@@ -125,7 +123,9 @@ class Ranges:
         self._keys = keys
 
     def read(self, request: RangeRequest, answer_bytes_max: int) -> RangeResponse | Failure:
-        """Read keys at a revision that `Mvcc.check_range` has accepted."""
+        """Read keys at the newest revision or at an older one."""
+        if (failure := self._keys.check_range(request)) is not None:
+            return failure
         if not (request.range_end or request.revision > 0 or is_filtered(request)):
             return self._get(request, answer_bytes_max)
         kvs, count = self._fetch(request)

@@ -34,6 +34,7 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import PUT_DONE, Mvcc
+from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_replica.store.layout import FROM_KEY, stored_bytes
 from dwcp_replica.store.meter import WorkMeter
 
@@ -236,7 +237,7 @@ class Transactions:
                 if isinstance(one, PutRequest):
                     result = keys.put(one, left_bytes)
                 elif isinstance(one, RangeRequest):
-                    result = keys.range(one, left_bytes)
+                    result = Ranges(keys).read(one, left_bytes)
                 else:
                     assert isinstance(one, DeleteRangeRequest), "there is no other kind"
                     result = keys.delete_range(one, left_bytes)

@@ -27,6 +27,7 @@ from dwcp_replica.consensus.state.certificates import Certificates
 from dwcp_replica.consensus.status import EngineStatus
 from dwcp_replica.consensus.transfer import catchup, checkpoints
 from dwcp_replica.store.kv.mvcc import Mvcc
+from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_runtime.wire.log import DoubleVote, Entry, Evidence, decode_batch
 from dwcp_runtime.wire.peer import CheckpointVote, Commit, Prepare
 from dwcp_sim.bugs.bug_hunt import Patches
@@ -348,14 +349,14 @@ def fast_reads_in_a_sealed_epoch(patches: Patches) -> None:
 
 def stale_reads(patches: Patches) -> None:
     """A read returns the keys as they were before the last write."""
-    original = Mvcc.range
+    original = Ranges.read
 
-    def range_(self: Mvcc, request: RangeRequest, answer_bytes_max: int) -> Any:
-        if request.revision <= 0 and self.revision > 1:
-            request = structs.replace(request, revision=self.revision - 1)
+    def read(self: Ranges, request: RangeRequest, answer_bytes_max: int) -> Any:
+        if request.revision <= 0 and self._keys.revision > 1:
+            request = structs.replace(request, revision=self._keys.revision - 1)
         return original(self, request, answer_bytes_max)
 
-    patches.set(Mvcc, "range", range_)
+    patches.set(Ranges, "read", read)
 
 
 def lost_writes(patches: Patches) -> None:
