@@ -29,7 +29,6 @@ pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
 PREVIOUS = "HEAD"
 """The last release. Until there is one, today's code is updated to a copy with a new setting."""
 NEW_VERSION = CLUSTER_VERSION + (PREVIOUS == "HEAD")
-OLDER_FORMAT = "a8bde43f48d2f1bb0b3a1d4ab760a6461d3e5493"
 FOLDERS = ("cli", "client", "gateway", "operator", "replica", "runtime")
 WRITER = """
 import asyncio, json, sys, time
@@ -111,12 +110,14 @@ def cluster_versions(local: Local) -> set[int]:
     return {max(int(path.name.rpartition("-")[2]) for path in paths) for paths in markers}
 
 
-def test_a_cluster_with_an_older_format_is_refused_and_left_as_it_is(
+def test_a_cluster_with_another_format_is_refused_and_left_as_it_is(
     cluster: Local,
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
-    old, folder = Local(cluster.root), tmp_path_factory.mktemp("older")
-    old.command = ["env", f"PYTHONPATH={checked_out(OLDER_FORMAT, folder)}", *old.command]
+    old, folder = Local(cluster.root), tmp_path_factory.mktemp("other")
+    records = shutil.copytree(ROOT / "client/dwcp", folder / "dwcp") / "wire/records.py"
+    records.write_text(records.read_text().replace("STATE_FORMAT: Final =", "STATE_FORMAT = 1 +"))
+    old.command = ["env", f"PYTHONPATH={folder}", *old.command]
     old.ok("up", "-f", str(QUICKSTART), "--detach")
     old.ok("put", "colour", "blue")
     backup = old.ok("backup create", "--to", str(folder), "-o", "json")

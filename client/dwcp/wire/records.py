@@ -39,8 +39,8 @@ EncodedSettings = Annotated[bytes, Meta(max_length=4096)]
 MACHINE_NAME: Final = r"^([A-Za-z][A-Za-z0-9_]*[.])*[A-Za-z][A-Za-z0-9_]*:[A-Za-z][A-Za-z0-9_]*$"
 """MODULE:CLASS. No part starts with an underscore, since importing a `__main__` runs a program."""
 CLUSTER_ID_BYTES: Final = 16
-STATE_FORMAT: Final = 10
-"""Marks clusters and backups, so that those of development versions are refused."""
+STATE_FORMAT: Final = 1
+"""Marks clusters and backups. Every later version must read this format."""
 CLUSTER_VERSION: Final = 1
 """The highest cluster version that this code supports (docs/design/versions.md)."""
 ADDED_IN: Final[dict[str, int]] = {"append_only": 1}
@@ -49,9 +49,9 @@ SITE_MEMBERS_MIN: Final = 3
 """Three of four sites can evict the fourth. One of them may then lie, and none may be down."""
 NO_ADMIN: Final = digest("no-admin")
 """The admin key of a cluster of sites. It is a hash, so nobody has its private key."""
-OLDER_FORMAT: Final = (
-    "an older version of DWCP created this cluster, and this version cannot read its data: run "
-    "it with the older version, and copy its keys to a new cluster with `dwcp migrate`"
+OTHER_FORMAT: Final = (
+    "another version of DWCP created this cluster, and this version cannot read its data: run "
+    "it with that version, and copy its keys to a new cluster with `dwcp migrate`"
 )
 
 
@@ -370,20 +370,20 @@ def start_hash(cluster_id: bytes, state_format: int = STATE_FORMAT) -> bytes:
     return digest("start", cluster_id, bytes((state_format,)))
 
 
-class OlderFormatError(msgspec.DecodeError):
-    """The bytes are the genesis of an older state format."""
+class OtherFormatError(msgspec.DecodeError):
+    """The bytes are the genesis of another state format."""
 
 
 _decode_genesis: Callable[[bytes], SignedGenesis] = canonical_decoder_of(SignedGenesis)
 
 
 def decode_genesis(data: bytes) -> SignedGenesis:
-    """Decode a stored genesis, unverified. Raises OlderFormatError, msgspec.DecodeError."""
+    """Decode a stored genesis, unverified. Raises OtherFormatError, msgspec.DecodeError."""
     # In every format, the cluster id is the first binary value of 16 bytes.
     cluster_id = data.partition(b"\xc4\x10")[2][:CLUSTER_ID_BYTES]
-    known = [number for number in range(STATE_FORMAT + 1) if start_hash(cluster_id, number) in data]
-    if known and STATE_FORMAT not in known:
-        raise OlderFormatError(OLDER_FORMAT)
+    formats = (number for number in range(256) if start_hash(cluster_id, number) in data)
+    if next(formats, STATE_FORMAT) != STATE_FORMAT:
+        raise OtherFormatError(OTHER_FORMAT)
     return _decode_genesis(data)
 
 

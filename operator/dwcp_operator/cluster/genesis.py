@@ -22,8 +22,8 @@ from dwcp.wire.records import (
     EpochRecord,
     Identity,
     Member,
-    OlderFormatError,
     Origin,
+    OtherFormatError,
     SignedGenesis,
     check_genesis,
     decode_genesis,
@@ -279,7 +279,7 @@ class Genesis:
     def _checked(self, data: bytes, place: str) -> SignedGenesis:
         try:
             signed = decode_genesis(data)
-        except OlderFormatError as error:
+        except OtherFormatError as error:
             raise StoreError(f"{place}: {error}") from None
         except msgspec.DecodeError as error:
             raise StoreError(f"{place} is damaged ({error}): restore it") from None

@@ -21,7 +21,7 @@ from dwcp.directory import data_flag, no_cluster, stored_records
 from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp.wire.records import (
     CLUSTER_ID_BYTES,
-    OLDER_FORMAT,
+    OTHER_FORMAT,
     STATE_FORMAT,
     EpochRecord,
     Origin,
@@ -180,10 +180,8 @@ def open_layout(path: Path) -> tuple[Layout, ClusterFile, DWCPCluster]:
         raise NotADataDirectoryError(
             f"{layout.cluster_file} is damaged ({error}): restore it"
         ) from None
-    if cluster.format < STATE_FORMAT:
-        raise NotADataDirectoryError(f"{path}: {OLDER_FORMAT}")
-    if cluster.format > STATE_FORMAT:
-        raise NotADataDirectoryError(f"a newer version of DWCP created {path}: use that version")
+    if cluster.format != STATE_FORMAT:
+        raise NotADataDirectoryError(f"{path}: {OTHER_FORMAT}")
     return layout, cluster, load_manifest(layout.manifest)
 
 

@@ -29,7 +29,7 @@ from msgspec import Struct
 
 from dwcp import system
 from dwcp.identity import Ed25519Signer, KeyFileError
-from dwcp.wire.records import OlderFormatError, SignedGenesis, decode_genesis, version_problem
+from dwcp.wire.records import OtherFormatError, SignedGenesis, decode_genesis, version_problem
 from dwcp_replica.durable import rekey
 from dwcp_replica.durable.faults import (
     DirectoryLocked,
@@ -387,7 +387,7 @@ def _load_genesis(path: Path) -> SignedGenesis | None:
         return decode_genesis(path.read_bytes())
     except FileNotFoundError:
         return None
-    except OlderFormatError as error:
+    except OtherFormatError as error:
         raise ForeignDirectory(f"{path}: {error}") from error
     except msgspec.DecodeError as error:
         raise ForeignDirectory(f"{path} is damaged ({error}): {_REPLACE}") from error

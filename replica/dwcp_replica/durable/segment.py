@@ -32,7 +32,7 @@ from typing import BinaryIO, Final, NamedTuple
 
 from dwcp_replica.durable.faults import ForeignDirectory
 
-MAGIC: Final = b"DWCPLOG\x02"
+MAGIC: Final = b"DWCPLOG\x01"
 """The last byte is the version of the format."""
 BINDING_BYTES: Final = 32
 SALT_BYTES: Final = 16

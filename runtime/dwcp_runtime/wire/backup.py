@@ -41,7 +41,7 @@ from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.operations import MAX_HEADS, DocumentName, Operation
 from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp.wire.records import OLDER_FORMAT, STATE_FORMAT, SignedGenesis
+from dwcp.wire.records import OTHER_FORMAT, STATE_FORMAT, SignedGenesis
 from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, Scope, Signature, Signer
 from dwcp_runtime.wire.log import Entry
 
@@ -202,8 +202,8 @@ BackupPart = (
 
 _encoder: Final = msgspec.msgpack.Encoder()
 _decode: Callable[[bytes], BackupPart] = decoder_of(BackupPart)
-_OLDER_HEADS: Final = tuple(_encoder.encode(("backup-head", older))[1:] for older in range(FORMAT))
-"""How the heads of older formats begin, after the byte that counts their fields."""
+_HEAD: Final = _encoder.encode("backup-head")
+"""In every format, a head begins with the number of its fields, this tag, and the format."""
 
 
 class BackupDamagedError(Exception):
@@ -248,8 +248,8 @@ def parts_of(pieces: Iterable[bytes]) -> Iterator[BackupPart]:
 
 
 def _decoded(body: bytes) -> BackupPart:
-    if body.startswith(_OLDER_HEADS, 1):
-        raise BackupDamagedError(OLDER_FORMAT)
+    if body.startswith(_HEAD, 1) and not body.startswith(_HEAD + _encoder.encode(FORMAT), 1):
+        raise BackupDamagedError(OTHER_FORMAT)
     try:
         return _decode(body)
     except msgspec.DecodeError as error:

@@ -154,7 +154,7 @@ async def test_a_genesis_in_an_older_format_is_refused_with_advice_to_migrate() 
         record = msgspec.structs.replace(genesis.signed.record, start_hash=older_start)
         older = msgspec.msgpack.encode(msgspec.structs.replace(genesis.signed, record=record))
         server.put("configmaps", genesis_map(subject(), older))
-        with pytest.raises(StoreError, match=r"-genesis: an older version.*`dwcp migrate`"):
+        with pytest.raises(StoreError, match=r"-genesis: another version.*`dwcp migrate`"):
             await refreshed(platform)
 
 

@@ -146,9 +146,9 @@ def test_a_damaged_older_or_newer_cluster_file_is_refused_with_advice(tmp_path: 
     make(tmp_path / "d", manifest())
     path = tmp_path / "d" / "cluster.json"
     text, ours = path.read_text(), f'"format": {STATE_FORMAT}'
-    for other, advice in ((STATE_FORMAT - 1, "`dwcp migrate`"), (STATE_FORMAT + 1, "newer")):
+    for other in (STATE_FORMAT - 1, STATE_FORMAT + 1):
         path.write_text(text.replace(ours, f'"format": {other}'))
-        with pytest.raises(NotADataDirectoryError, match=advice):
+        with pytest.raises(NotADataDirectoryError, match="run it with that version"):
             open_layout(tmp_path / "d")
     path.write_text(text[:40])
     with pytest.raises(NotADataDirectoryError, match="is damaged"):

@@ -429,7 +429,7 @@ def test_a_record_that_does_not_read_back_is_not_written(tmp_path: Path) -> None
 
 def test_a_log_of_another_format_is_refused(tmp_path: Path) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("dwcp_replica.durable.segment.MAGIC", b"DWCPLOG\x01")
+        patch.setattr("dwcp_replica.durable.segment.MAGIC", b"DWCPLOG\x02")
         write(tmp_path, records(1))
     with pytest.raises(ForeignDirectory, match="another version"):
         open_wal(tmp_path)

@@ -27,6 +27,7 @@ from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import (
+    OTHER_FORMAT,
     EpochRecord,
     Origin,
     check_genesis,
@@ -259,10 +260,7 @@ class Importer:
         if self._head is not None:
             raise BackupFaultError("the backup has two heads")
         if head.format != FORMAT:
-            raise BackupFaultError(
-                f"the backup has format {head.format}, and this version knows {FORMAT}: use the "
-                "version that made it"
-            )
+            raise BackupFaultError(OTHER_FORMAT)
         # All trust comes from the genesis: it names the keys that certify the next record, and so
         # on. The caller compares its hash with the expected one.
         problem = check_genesis(head.genesis, self._verifier)
