@@ -686,6 +686,8 @@ class Driver:
 
     def _on_message(self, member: int, message: Incoming) -> None:
         if isinstance(message, EpochNotice):
+            if message.certified is not None:
+                self._follower.received(message.certified, member)
             self._on_epoch(member, message.epoch, message.stamp_ms)
         # Until a quorum has confirmed our record, it may be outdated, and more than f of its
         # members may be liars. See Confirmations.

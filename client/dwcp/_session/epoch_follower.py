@@ -96,7 +96,8 @@ class Confirmations:
 
     def named_epoch(self, member: int, epoch: int) -> None:
         """A connected member has named the newest epoch that it knows."""
-        self._epochs[member] = epoch
+        # A notice with a large record can be overtaken by a later one.
+        self._epochs[member] = max(epoch, self._epochs.get(member, 0))
         self._connected.add(member)
 
     def disconnected(self, member: int) -> None:
@@ -147,6 +148,14 @@ class EpochFollower:
         """A member mentioned an epoch that may be new."""
         self._checker.heard_of(epoch, member)
         self.fetch_if_behind()
+
+    def received(self, certified: CertifiedRecord, member: int) -> None:
+        """A member sent a record unasked, which saves a new connection to every member."""
+        checker, epoch = self._checker, certified.record.epoch
+        # Each member has one try for each epoch, so a liar cannot keep the client verifying.
+        if epoch == checker.epoch + 1 and member not in checker.claimants:
+            checker.heard_of(epoch, member)
+            self._learn((certified,))
 
     def fetch_if_behind(self) -> None:
         """Fetch records if a replica has answered in an unknown epoch."""

@@ -11,6 +11,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from dwcp.wire.envelope import envelope_scope
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.signing import Count, Hash, PublicKey, Signature, Signer
 
 NONCE_BYTES: Final = 32
@@ -36,11 +37,12 @@ class ServerHello(Struct, frozen=True, omit_defaults=True):
 class EpochNotice(Struct, frozen=True, array_like=True, tag="epoch"):
     """Updates the epoch and the agreed time of `ServerHello`.
 
-    A client fetches the record of an epoch that it does not know.
+    The first notice of an epoch has its record. A client that misses one fetches the records.
     """
 
     epoch: Count
     stamp_ms: Count = 0
+    certified: CertifiedRecord | None = None
 
 
 class ClientHello(Struct, frozen=True):

@@ -11,6 +11,7 @@ import msgspec
 
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import BusyReply, Envelope, Rejected, Reply
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.hello import EpochNotice
 from dwcp.wire.query import QueryReply
 from dwcp.wire.shared_replies import SharedReplies
@@ -71,10 +72,10 @@ class ReplyRoutes:
             self.stamp_ms = stamp_ms
             self.announce(self.epoch)
 
-    def announce(self, epoch: int) -> None:
+    def announce(self, epoch: int, certified: CertifiedRecord | None = None) -> None:
         """Tell all clients of a new epoch, or liars could keep answering them under the old one."""
         self.epoch = epoch
-        frame = encode_answer(EpochNotice(epoch, self.stamp_ms))
+        frame = encode_answer(EpochNotice(epoch, self.stamp_ms, certified))
         for outlets in self._outlets.values():
             for outlet in outlets:
                 outlet.put(frame)

@@ -395,7 +395,7 @@ class RunningReplica:
         self.engine.serve(self.record)
         if event.me is not None:
             self.admission.enter(self.record, event.me, self.signer)
-        self.admission.replies.announce(self.record.epoch)
+        self.admission.replies.announce(self.record.epoch, event.certified)
         self.mesh.set_peers(self.engine.core.peers)
         self.mesh.enter(self.signer, self.record)
         self.documents.enter(self.record, self.me, self.signer)

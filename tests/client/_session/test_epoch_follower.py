@@ -7,6 +7,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from dwcp._session import epoch_follower
 from dwcp._session.epoch_follower import EpochFollower
@@ -118,3 +119,22 @@ async def test_a_false_epoch_causes_few_requests_and_does_not_delay_a_real_one(
 def test_an_unknown_key_may_belong_to_an_evicted_site() -> None:
     chain = RecordChain(with_sites(Members().genesis), Ed25519Verifier())
     assert "its site was evicted" in str(epoch_follower.revoked(chain, bytes(32)))
+
+
+async def test_each_member_has_one_try_to_send_the_next_record() -> None:
+    world = Watching()
+    checker, certified = world.checker, world.next_record(world.members.genesis.members)
+    forged = replace(certified, record=replace(certified.record, leader=3))
+    faults: list[str | None] = []
+
+    async def ask(member: Member, epoch: int) -> tuple[CertifiedRecord, ...]:
+        return ()
+
+    follower = EpochFollower(checker, ask, lambda records: faults.append(checker.learn(records)))
+    for _ in range(3):
+        follower.received(forged, 3)
+    assert (checker.epoch, len(faults)) == (0, 1)
+    for member in range(3):
+        follower.received(certified, member)
+    assert (checker.epoch, faults[1:]) == (1, [None])
+    assert not checker.wants_records
