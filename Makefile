@@ -159,7 +159,7 @@ bench-all: bench ## bench, and the other measurements of speed, about half an ho
 	@$(BIN)/python benchmarks/targets.py --write
 	@PYTHONPATH=tests $(BIN)/python benchmarks/load/slow_links.py
 	@$(BIN)/python benchmarks/million.py --write docs/reference/memory.md
-	@test ! -d ../shared/conformance/text_traces || PYTHONPATH=tests:benchmarks $(BIN)/python benchmarks/documents.py --write
+	@test -z "$$DWCP_CASES" || PYTHONPATH=tests:benchmarks $(BIN)/python benchmarks/documents.py --traces "$$DWCP_CASES/text_traces" --write
 
 docs: setup-dev ## build the documentation site into build/site; needs Node.js
 	@cd operator/console && npm ci --no-audit --no-fund --silent

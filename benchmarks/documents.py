@@ -1,6 +1,6 @@
 """The size of real editing sessions once they are compacted, and the time to open them.
 
-    PYTHONPATH=tests:benchmarks python benchmarks/documents.py [--only NAME] [--write]
+    PYTHONPATH=tests:benchmarks python benchmarks/documents.py --traces FOLDER [--write]
 
 Each session is replayed with one signed operation for each edit, at a person's pace by the clock
 of its stamps, and with pycrdt. One compaction then replaces all operations. That is the largest
@@ -353,7 +353,7 @@ def write_page(rows: list[dict[str, Any]], load: int) -> None:
 @click.option(
     "--traces",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    default=ROOT.parent / "shared" / "conformance" / "text_traces",
+    required=True,
     help="A folder of editing sessions, as *.json.gz.",
 )
 @click.option("--only", default="", help="Only sessions whose name contains this.")

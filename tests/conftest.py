@@ -18,10 +18,10 @@ from dwcp import system
 from dwcp_runtime.garbage_collection import collect_rarely
 from support.faults import AccusationHandler, FaultHandler, accusations_in, faults_in
 from support.peers.build import ensure
+from support.repository import CASES, NO_CASES
 from support.sandbox.shell import SandboxError
 
 TESTS = Path(__file__).resolve().parent
-CONFORMANCE = TESTS.parents[1] / "shared" / "conformance"
 DEFAULT_SELECTION = "not (programs or kube or e2e or long or lint or slow)"
 
 os.environ.setdefault("DWCP_GATEWAY", "off")  # test clusters would share one port
@@ -141,8 +141,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def lacks_conformance_cases(report: pytest.TestReport) -> bool:
-    """Whether a test was skipped because the folder of independent cases does not exist."""
-    return "../shared/conformance" in str(report.longrepr) and not CONFORMANCE.is_dir()
+    """Whether a test was skipped because the folder of independent cases is not set."""
+    return CASES is None and NO_CASES in str(report.longrepr)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -159,9 +159,9 @@ def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.Tes
 @pytest.fixture(scope="session")
 def conformance() -> Path:
     """The folder of independent cases. Without it, the test is reported as not run."""
-    if not CONFORMANCE.is_dir():
-        pytest.skip("../shared/conformance does not exist")
-    return CONFORMANCE
+    if CASES is None:
+        pytest.skip(NO_CASES)
+    return CASES
 
 
 @pytest.fixture(scope="session")
@@ -194,7 +194,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         if name == "tell"
     ]
     if skipped := sum(map(lacks_conformance_cases, terminalreporter.getreports("skipped"))):
-        lines.append(f"not run: {skipped} tests of independent cases (no ../shared/conformance)")
+        lines.append(f"not run: {skipped} tests of independent cases ({NO_CASES})")
     if lines:
         terminalreporter.section("independent cases and counts")
     for line in lines:

@@ -19,12 +19,13 @@ import pytest
 from support.gateway.etcd import etcd_server
 from support.gateway.harness import running
 from support.gateway.json_api import KV_PATHS, b64
+from support.repository import CASES, NO_CASES
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 
+
 Json = Any
-PROJECT: Final = Path(__file__).resolve().parents[2]
-CASES: Final = PROJECT.parent / "shared" / "conformance" / "etcd_semantics" / "cases.jsonl"
+
 TARGETS: Final = {"create_revision": "CREATE", "mod_revision": "MOD"}
 LEASES: Final = {
     "lease_grant": "/v3/lease/grant",
@@ -141,9 +142,11 @@ def is_incomplete(seen: Json, expected: Json) -> bool:
 
 
 def load() -> list[Json]:
-    if not CASES.exists():
+    if CASES is None:
         return []
-    return [json.loads(line) for line in CASES.read_text().splitlines()]
+    return [
+        json.loads(line) for line in (CASES / "etcd_semantics/cases.jsonl").read_text().splitlines()
+    ]
 
 
 def to_json(item: Any) -> Any:
@@ -349,7 +352,7 @@ async def test_errors_users_and_roles_match_etcd(etcd: aiohttp.ClientSession) ->
     assert not differences, "\n".join(differences)
 
 
-@pytest.mark.skipif(not CASES.exists(), reason="../shared/conformance/etcd_semantics is absent")
+@pytest.mark.skipif(CASES is None, reason=NO_CASES)
 async def test_etcd_and_dwcp_give_the_same_answers(
     etcd: aiohttp.ClientSession, tell: Callable[[str], None]
 ) -> None:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+CASES = Path(folder).resolve() if (folder := os.environ.get("DWCP_CASES")) else None
+"""The folder of independent test cases, which are not part of the repository."""
+NO_CASES = "DWCP_CASES is not set"
 
 
 def tracked() -> list[Path]:
