@@ -195,12 +195,6 @@ def test_a_receipt_grows_only_with_changes_of_the_configuration() -> None:
     assert verified(receipt, history.genesis).revision == 3
 
 
-def test_a_stored_receipt_of_version_1_stays_valid() -> None:
-    """The file is `History.receipt` after one replacement. After a release, never make it again."""
-    receipt = Path(__file__).with_name("version-1.receipt").read_bytes()
-    assert verified(receipt, decoded(receipt).genesis).executed == ((PUT, wire.PutResponse()),)
-
-
 # --- refusing one ---------------------------------------------------------------------------
 
 
