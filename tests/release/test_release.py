@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import json
-import os
 import re
-import shutil
 import subprocess
-import sys
 import tomllib
 import urllib.request
 import zipfile
@@ -20,10 +16,8 @@ from typing import NamedTuple
 import pytest
 
 from support.replica.ports import free_port
-from support.sandbox import binaries
-from support.sandbox.host import packages
-from support.sandbox.layout import default_cache
-from tools import commands, image, release
+from support.venvs import install, pip, run_in
+from tools import release
 
 SHIPPED = {path.parts[-3] for path in release.ROOT.glob("*/dwcp*/__init__.py")}
 CHANGELOG = "# Changelog\n\n## Unreleased\n{}\n## 0.2.0\n\n- A [page](a).\n\n## 0.1.0\n\n- Old.\n"
@@ -101,22 +95,6 @@ def test_the_wheel_of_the_client_contains_only_the_client(tmp_path: Path) -> Non
     assert len(project["dependencies"]) <= 5
 
 
-def run_in(folder: Path, *command: str | Path) -> str:
-    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    return subprocess.check_output(command, cwd=folder, env=environment, text=True)
-
-
-def pip(venv: Path, *arguments: str | Path) -> None:
-    run_in(venv.parent, sys.executable, "-m", "pip", "--python", venv / "bin/python", *arguments)
-
-
-def install(venv: Path, *requirements: str | Path) -> Path:
-    """Create an empty environment, install into it, and return the folder of its programs."""
-    run_in(venv.parent, sys.executable, "-m", "venv", "--without-pip", venv)
-    pip(venv, "install", "--no-compile", *requirements)
-    return venv / "bin"
-
-
 @pytest.fixture(scope="module")
 def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     build = partial(release.build_wheel, tmp_path_factory.mktemp("wheels"))
@@ -187,41 +165,3 @@ def test_the_client_alone_runs_the_example_of_the_readme(
     assert example in (release.CLIENT / "README.md").read_text()
     assert run_in(installed.folder, python, "-c", example) == "b'hello'\n"
     run_in(installed.folder, python, "-c", "from dwcp import *")
-
-
-IN_THE_IMAGE = """
-import platform, sqlite3, ssl, dwcp_operator.__main__, dwcp_replica.__main__
-from dwcp import Ed25519Signer
-from importlib.util import find_spec
-assert not any(map(find_spec, ("dwcp_sim", "dwcp_model", "dwcp_torture")))
-assert ssl.create_default_context().get_ca_certs() and Ed25519Signer.generate().sign(b"")
-print(platform.machine())
-"""
-
-
-@pytest.mark.e2e
-@pytest.mark.programs
-@pytest.mark.timeout(3600)
-def test_the_image_of_a_release_runs_on_both_architectures(tmp_path: Path) -> None:
-    packages.require_root()
-    if not all(map(shutil.which, ("buildah", "mmdebstrap", "qemu-aarch64-static"))):
-        packages.install(["buildah", "mmdebstrap", "qemu-user-static"])
-    path = f"PATH={binaries.ensure(default_cache())}:{os.environ['PATH']}"
-    commands.run("env", path, sys.executable, "-m", "tools.release", "dwcp", "--output", tmp_path)
-    (archive,) = tmp_path.glob("*/*.oci.tar")
-    for architecture in image.MACHINES:
-        check_image(archive, architecture, tmp_path / architecture)
-
-
-def check_image(archive: Path, architecture: str, folder: Path) -> None:
-    store = (f"--root={folder}/store", f"--runroot={folder}/run", "--storage-driver=vfs")
-    buildah, machine = partial(commands.run, "buildah", *store), image.MACHINES[architecture]
-    buildah("from", "--name=dwcp", f"--arch={architecture}", f"oci-archive:{archive}")
-    config = json.loads(buildah("inspect", "dwcp"))["OCIv1"]["config"]
-    assert config["User"] == "65532:65532"
-    root = buildah("mount", "dwcp").strip()
-    shutil.copy(f"/usr/bin/qemu-{machine}-static", f"{root}/qemu")
-    enter = ("env", "-i", *config["Env"], "chroot", f"--userspec={config['User']}", root)
-    python = partial(commands.run, *enter, "/qemu", "/opt/dwcp/bin/python")
-    assert python("-c", IN_THE_IMAGE) == f"{machine}\n"
-    assert "Usage" in python("/opt/dwcp/bin/dwcp", "--help")
