@@ -23,8 +23,8 @@ from typing import Any
 import grpc
 
 from dwcp.client import Client
+from dwcp_cli.diagnostics.workload import Latencies
 from dwcp_gateway.proto import rpc_pb2 as pb
-from dwcp_operator.diagnostics.bench import Latencies
 from dwcp_runtime.event_loop import EventLoop
 
 PATIENCE_S = 60

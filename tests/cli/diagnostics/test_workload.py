@@ -14,8 +14,8 @@ from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
 from dwcp.driver import driver_of
 from dwcp.wire.envelope import Reply
-from dwcp_operator.diagnostics import bench
-from dwcp_operator.diagnostics.bench import Benchmark, Latencies
+from dwcp_cli.diagnostics import workload
+from dwcp_cli.diagnostics.workload import Benchmark, Latencies
 from support.client.loopback import Loopback, LoopbackMember
 
 
@@ -63,7 +63,7 @@ async def test_errors_after_the_end_of_the_run_are_counted(monkeypatch: pytest.M
             await client.put("warm", "up")
             load = Benchmark("write", 4, 8, 0.1, 0.0, 5, serializable=False)
             # The time is up at the first error, however late the clients start.
-            monkeypatch.setattr(bench, "time", SimpleNamespace(perf_counter=load.errors.total))
+            monkeypatch.setattr(workload, "time", SimpleNamespace(perf_counter=load.errors.total))
             for node in loopback.nodes:
                 node.alter = partial(last_reply, node)
             await load.run(client)
