@@ -296,7 +296,7 @@ CREATE_A_CLUSTER = ("up", "backup restore")
 def examples_with_data() -> Iterator[list[str]]:
     """An example for each command that has --data, without that option."""
     for name, lines in EXAMPLES.items():
-        line = re.sub(r"--data \S+| ?[<>].*", "", lines[0])
+        line = re.sub(r"--(data|genesis) \S+| ?[<>].*", "", lines[0])
         words = [*name.split(), *shlex.split(line, comments=True)]
         with suppress(AssertionError, click.UsageError):
             if name not in CREATE_A_CLUSTER and parse(f"dwcp {name} {line} --data x") == name:
@@ -306,7 +306,7 @@ def examples_with_data() -> Iterator[list[str]]:
 @pytest.mark.slow
 def test_every_command_says_the_same_without_a_cluster() -> None:
     Path("backups").mkdir()
-    for name in ("anchor.json", "proofs.json"):
+    for name in ("anchor.json", "proofs.json", "7.receipt"):
         Path(name).touch()
     Path("transfer.txt").write_text("\nget a\n")
     message = (

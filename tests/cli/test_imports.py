@@ -38,6 +38,7 @@ MAY_LOAD: Final[dict[str, set[str]]] = {
     "doc": {"sqlite3"},
     "admin": {"aiohttp", "dwcp_operator"},
     "backup": {"aiohttp", "dwcp_operator"},
+    "audit": {"aiohttp", "dwcp_operator", "dwcp_replica", "lmdb"},  # it always replays a backup
     "top": {"aiohttp", "dwcp_operator", "psutil", "rich"},
 }
 """The packages that each command's module may load. Unlisted modules may load none."""

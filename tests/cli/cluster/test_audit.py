@@ -337,15 +337,15 @@ def test_a_reader_may_stop_early(tmp_path: Path) -> None:
 async def test_a_running_cluster_agrees_with_its_backups_although_members_lie(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    honest, sent = download.download, []
+    honest, sent = download.Downloader.backup, []
 
-    async def stale_then_changed(*arguments: Any) -> None:
-        await honest(*arguments)
-        sent.append(arguments[3].read_bytes())
+    async def stale_then_changed(*arguments: Any, **options: Any) -> None:
+        await honest(*arguments, **options)
+        sent.append(arguments[2].read_bytes())
         lies = {2: sent[0], 3: sent[-1].replace(b"k001", b"k666")}
-        arguments[3].write_bytes(lies.get(len(sent), sent[-1]))
+        arguments[2].write_bytes(lies.get(len(sent), sent[-1]))
 
-    monkeypatch.setattr(download, "download", stale_then_changed)
+    monkeypatch.setattr(download.Downloader, "backup", stale_then_changed)
     async with History(tmp_path) as cluster:
         await cluster.begin()
         await cluster.write(2)
