@@ -8,6 +8,7 @@ tests/replica/test_lone_write.py --rewrite`.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -70,6 +71,7 @@ async def _usual_counts(
         syncs_remembered=1, sync_stall_s_max=60.0, quick_sync_s_max=60.0 if quick_disk else 0.0
     )
     patches.setattr("dwcp_replica.net.links.FIRST_ROUND_S", 60.0)  # few pings
+    patches.setattr("dwcp_replica.api.reply_routes.TIME_NOTICE_MS", math.inf)  # only replies
     per_write: list[Counter[str]] = []
     cluster = Tasks(directory, limits=limits)
     cluster.operator.protocol = protocol
