@@ -28,8 +28,8 @@ from dwcp_operator.backups.download import NotTakenError, Run
 from dwcp_operator.backups.encryption import read_key
 from dwcp_operator.backups.errors import BackupError
 
-_LINE: Final = "%-8s  %-24s  %-8s  %-16s  %-8s  %-12s  %-24s  %s"
-"""The widths are fixed, because the rows may not fit into memory."""
+_LINE: Final = "%-*s  %-24s  %-8s  %-16s  %-8s  %-12s  %-24s  %s"
+"""The widths do not depend on the rows, because these may not fit into memory."""
 _REVISION: Final = click.IntRange(min=1)
 
 
@@ -99,8 +99,10 @@ def _print(summary: Fields, rows: Iterable[Fields]) -> None:
             click.echo(f"Also verified: all changes by {site} {_ranges(ranges)}.", err=True)
     for warning in summary["warnings"]:
         warn(cell_text(warning))
-    show(summary, (_LINE % COLUMNS).upper())
-    formats = {"table": _line, "json": _json}
+    newest = max((one["upTo"] for one in summary["changes"]), default=0)
+    width = max(len(COLUMNS[0]), len(str(newest)))  # a restored cluster's revisions are long
+    show(summary, (_LINE % (width, *COLUMNS)).upper())
+    formats = {"table": partial(_line, width), "json": _json}
     lines = map(formats.get(output_format(), partial(serialize, output="yaml")), rows)
     while some := list(islice(lines, BLOCK_ROWS)):
         click.echo("\n".join(some))
@@ -119,9 +121,9 @@ def _ranges(ranges: Iterable[Fields]) -> str:
     )
 
 
-def _line(row: Fields) -> str:
+def _line(revision_width: int, row: Fields) -> str:
     del row["index"]
-    line = _LINE % tuple(map(_word, map(row.pop, COLUMNS)))
+    line = _LINE % (revision_width, *map(_word, map(row.pop, COLUMNS)))
     for name, value in row.items():
         line += f"  {name}={_word(value)}"
     return line

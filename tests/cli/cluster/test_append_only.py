@@ -13,7 +13,7 @@ import yaml
 
 from dwcp import Refused, SyncClient
 from dwcp.wire.codes import Code
-from support.backups.ledger import audited
+from support.backups.ledger import audit, audited
 from support.cli.local import local_cluster
 from support.gateway.json_api import b64
 from support.replica.ports import free_port
@@ -60,6 +60,8 @@ def test_the_rule_holds_until_it_is_lifted_and_returns_with_an_earlier_time(tmp_
         covered, rule, *_ = audited(backups, "--data", new.root)
         assert "this cluster was restored" in covered["warnings"][-1]
         assert rule["detail"] == "with append-only 'log/'"
+        header, *_, attempt = audit(backups, "--data", new.root).stdout.splitlines()
+        assert attempt.index("delete") == header.index("OPERATION"), "a revision has 16 digits"
         assert audited(backups, "--data", old.root)[-1]["operation"] == "delete"
         new.ok("up", "-f", without_rule(new.root / "manifest.yaml", tmp_path / "lifted.yaml"))
         new.here("del", "log/1")
