@@ -36,6 +36,12 @@ class Header(Struct, frozen=True):
     index: int
     receipt: bytes = b""
 
+    def __repr__(self) -> str:
+        # A receipt is long and contains the written values, which should not end up in logs.
+        receipt = f", receipt=<{len(self.receipt)} bytes>" if self.receipt else ""
+        position = f"revision={self.revision}, index={self.index}"
+        return f"Header(cluster_id={self.cluster_id!r}, {position}{receipt})"
+
 
 class _Result(Struct, frozen=True):
     header: Header

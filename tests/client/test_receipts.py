@@ -134,6 +134,7 @@ async def test_the_blocking_client_gets_receipts(loopback: Loopback) -> None:
 
     for result in await asyncio.to_thread(work):
         assert verified(result.receipt, loopback.members.genesis).revision == result.revision
+        assert f"receipt=<{len(result.receipt)} bytes>)" in repr(result)
 
 
 @pytest.mark.parametrize("seed", range(3))
