@@ -9,7 +9,8 @@ A restored state belongs to a new cluster. It is as it was after the last final 
 - Sessions are deleted, because signatures for the old cluster are not valid in the new one. For the
   same reason each document becomes an image, with an agreed frontier.
 - What the old members measured and voted for is deleted.
-- The audit trail is deleted. Its rows would rest on the word of whoever founds the new cluster.
+- The audit trail is deleted. The old members' signatures do not cover the new cluster's state, so
+  the person who restores it could change old rows unnoticed.
 - The revision jumps ahead, and all earlier ones are compacted.
 """
 

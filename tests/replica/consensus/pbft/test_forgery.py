@@ -48,7 +48,6 @@ def proposal(
 
 
 def test_a_forged_proposal_and_commits_of_non_members_execute_nothing() -> None:
-    """The predecessor project executed a forged proposal after three commits by non-members."""
     talk = Conversation()
     forged = proposal(talk, STRANGER)
     assert refusals(talk, 1, 0, forged) == ["signature"]
