@@ -688,7 +688,9 @@ class Driver:
         if isinstance(message, EpochNotice):
             if message.certified is not None:
                 self._follower.received(message.certified, member)
-            self._on_epoch(member, message.epoch, message.stamp_ms)
+            # The record may have removed its sender, who would then count as connected forever.
+            if self._connections[member].up:
+                self._on_epoch(member, message.epoch, message.stamp_ms)
         # Until a quorum has confirmed our record, it may be outdated, and more than f of its
         # members may be liars. See Confirmations.
         elif member not in self._usable:

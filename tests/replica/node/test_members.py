@@ -22,6 +22,7 @@ from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_replica.consensus.effects import Outbound
 from dwcp_replica.consensus.epochs import manager
 from dwcp_runtime.wire.epochs import EpochReady, FetchHistory
+from support.client.inside import missing_confirmations
 from support.replica.harness import Answer, Http, Place, RawClient, Tasks
 from support.replica.membership import catch_up, reach, swap
 from support.replica.wait import until
@@ -349,6 +350,31 @@ async def test_a_client_fetches_the_epoch_records_after_all_keys_have_changed(
             await client.put("colour", "blue")
             assert client.record.epoch == epoch
             assert driver_of(client).refused["another-member"] > 0
+
+
+@pytest.mark.slow
+async def test_a_connected_client_learns_an_epoch_without_fetching_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the member whose key the record replaces sends it, so that connection ends meanwhile."""
+    monkeypatch.setattr("dwcp_replica.api.epochs.RECORDS_MAX", 0)  # a fetch gets nothing
+    async with Tasks(tmp_path) as cluster:
+        records, places = (await cluster.bootstrap()).records, cluster.places
+        for place in places[1:]:
+            replies = cluster.running[place.name].running.admission.replies
+            monkeypatch.setattr(replies, "announce", lambda *_: None)
+        shown = await cluster.operator.next_key(places[0], records)
+        order = cluster.operator.order(records, with_key(records, places[0].name, shown.identity))
+        async with Client.connect(cluster.genesis.record, cluster.client) as client:
+            await until(lambda: all(client.connected.values()), what="it is connected")
+            await client.put("k", "before")
+            await cluster.operator.post(places, order)
+            await until(lambda: client.record.epoch == 1, what="the client has the record")
+            await client.put("k", "after")
+            for place in places:
+                await cluster.stop(place)
+            await until(lambda: not any(client.connected.values()), what="it is cut off")
+            assert missing_confirmations(client) == 3, "it may miss any number of epochs now"
 
 
 async def test_a_member_that_was_down_during_its_key_change_catches_up(tmp_path: Path) -> None:

@@ -19,6 +19,11 @@ def session_core_of(client: Client) -> SessionCore:
     return driver_of(client)._core
 
 
+def missing_confirmations(client: Client) -> int:
+    """How many more members must confirm the client's epoch record."""
+    return driver_of(client)._confirmations.missing
+
+
 def watches_of(client: Client) -> Subscriptions:
     return driver_of(client)._watches
 
