@@ -57,6 +57,10 @@ ANSWER_TOO_LARGE: Final = Failure(
     "the answer is larger than the limit: use limit, keys_only or a narrower range, leave out "
     "prev_kv, or split the transaction",
 )
+EXECUTED_TOO_LARGE: Final = Failure(
+    Code.RESOURCE_EXHAUSTED,
+    "the command was executed, but its answer is larger than the limit: ask the machine for less",
+)
 
 
 def append_only(prefix: str) -> Failure:

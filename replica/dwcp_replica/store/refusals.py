@@ -17,7 +17,6 @@ from dwcp.wire.operations import (
     OpenSession,
 )
 
-EXECUTED: Final = "the command was executed"
 STALE_VOTE: Final = Failure(
     Code.FAILED_PRECONDITION, "a later vote of this member was already counted: send a new one"
 )
@@ -68,14 +67,6 @@ def answer_dropped(index: int, revision: int) -> EnvelopeFailure:
         f"the operations were executed at index {index}, and the revision after them was "
         f"{revision}, but the answer is no longer kept: read what you need, and "
         "acknowledge answers as they arrive",
-    )
-
-
-def executed_too_large(size: int) -> Failure:
-    """The result for a command whose answer is too large."""
-    return Failure(
-        Code.RESOURCE_EXHAUSTED,
-        f"{EXECUTED}, but its answer of {size} bytes is too large: ask the machine for less",
     )
 
 

@@ -63,14 +63,7 @@ from dwcp_replica.store.member_operations import MemberOperations, check_member
 from dwcp_replica.store.meter import WRITE_UNITS
 from dwcp_replica.store.modes import ModeTable
 from dwcp_replica.store.records import StateRecords, Target
-from dwcp_replica.store.refusals import (
-    Refusal,
-    answer_dropped,
-    check_shape,
-    executed_too_large,
-    malformed,
-    too_large,
-)
+from dwcp_replica.store.refusals import Refusal, answer_dropped, check_shape, malformed, too_large
 from dwcp_replica.store.sessions import (
     Fresh,
     FreshOpen,
@@ -650,7 +643,7 @@ class Store:
             return answer, len(answer.message.encode())
         self._keys.meter.charge(WRITE_UNITS, written_bytes=len(answer))
         if len(answer) > self._limits.answer_bytes:
-            return executed_too_large(len(answer)), 0
+            return failures.EXECUTED_TOO_LARGE, 0
         return CommandResult(answer), len(answer)
 
     def _refuse(

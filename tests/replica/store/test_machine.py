@@ -63,7 +63,13 @@ def test_an_answer_that_does_not_fit_says_that_it_was_executed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Bank, "apply", lambda *_: bytes(9 * 1024 * 1024))
-    assert "was executed" in Log(BANK_1).run(Command(b"a"))[0].message
+    log = Log(BANK_1)
+    (executed,) = log.run(Command(b"a"))
+    assert "was executed" in executed.message
+    # A refusal may quote its command, so a client can choose the same words.
+    monkeypatch.setattr(Bank, "apply", lambda *_: refuse(executed.message, executed.code))
+    assert log.run(Command(b"b")) == (executed,)
+    assert [row.outcome for _, row in log.store.trail.rows()] == ["ok", "resource_exhausted"]
 
 
 def refuse(*arguments: Any) -> None:
