@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 from importlib.metadata import version
@@ -9,8 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from dwcp import Access, Client
+from dwcp_gateway.auth.account_store import read_accounts
+from dwcp_gateway.auth.passwords import matches
 from support.cli.local import Local, local_cluster
-from support.stored_data import FOLDER, KEYS
+from support.stored_data import FOLDER, GRANT, KEYS, READER, SETTINGS
 
 RELEASES = sorted(FOLDER.iterdir())
 
@@ -25,7 +29,17 @@ def backups(release: Path) -> tuple[str, ...]:
     return str(incremental), "--key-file", str(release / "backup.key")
 
 
+async def check_settings(directory: Path) -> None:
+    async with Client.from_directory(directory) as client:
+        assert await client.access(READER) == Access(grants=(GRANT,))
+        assert await client.document_settings() == SETTINGS
+        accounts, _ = await read_accounts(client, 10_000)
+    assert [accounts.role(name) for name in accounts.user("ann").roles] == [(GRANT,)]
+    assert matches("secret", accounts.user("ann").password)
+
+
 def check_content(cluster: Local) -> None:
+    asyncio.run(check_settings(cluster.root))
     ledger = "".join(f"ledger/{number:03}\n{number}\n" for number in range(KEYS))
     assert cluster.here("get", "", "--prefix") == f"colour\nblue\nleased\nyes\n{ledger}"
     assert json.loads(cluster.here("doc get", "notes")) == {"body": "Hello again", "visits": 2}

@@ -15,13 +15,24 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
-from dwcp import Client
+import msgspec
+
+from dwcp import Access, Client, DocumentSettings, Grant, Key, Put, StrategyRule
+from dwcp.driver import driver_of
+from dwcp.wire.accounts import AccountsResponse, AccountsSetRequest
+from dwcp_gateway.auth.accounts import Accounts
+from dwcp_gateway.auth.passwords import hash_password
 from support.cli.local import QUICKSTART, Local, local_cluster
 from tools.commands import ROOT, run
 
 FOLDER: Final = ROOT / "tests" / "release" / "fixtures"
 KEYS: Final = 300
 """Enough for a checkpoint, so that some keys are in the state and others only in the log."""
+READER: Final = bytes(range(32))
+GRANT: Final = Grant(key=b"ledger/", range_end=b"ledger0", read=True)
+SETTINGS: Final = DocumentSettings(
+    rules=(StrategyRule("plans/", "Prefix", path=(), strategy="Manual"),), author_bytes=10**6
+)
 _CENTURY_S: Final = 100 * 365 * 86400
 _RESERVED_PORTS: Final = (
     "from dwcp_operator.local import ports; ports.PORT_MIN = 10_300; "
@@ -30,10 +41,17 @@ _RESERVED_PORTS: Final = (
 """The genesis names the members' ports. No other test uses these."""
 
 
-async def _write_keys(directory: Path) -> None:
+async def _write_settings_and_keys(directory: Path) -> None:
     async with Client.from_directory(directory) as client:
+        await client.set_access(READER, Access(grants=(GRANT,)))
+        await client.set_document_settings(SETTINGS)
+        accounts = Accounts().add_role("reader").grant("reader", GRANT)
+        accounts = accounts.add_user("ann", hash_password("secret")).grant_role("ann", "reader")
+        request = AccountsSetRequest(1, enabled=False, data=msgspec.json.encode(accounts))
+        await driver_of(client).ask(request, AccountsResponse)
         for number in range(KEYS):
-            await client.put(f"ledger/{number:03}", str(number))
+            key = f"ledger/{number:03}"
+            await client.txn(when=[Key(key).missing()], then=[Put(key, str(number))])
 
 
 def _fill(cluster: Local, folder: Path) -> None:
@@ -41,7 +59,7 @@ def _fill(cluster: Local, folder: Path) -> None:
     backup += ("--key-file", str(folder / "backup.key"))
     cluster.ok("put", "deleted", "soon")
     cluster.ok("doc edit", "notes", "--append", "body=Hello", "--increment", "visits=2")
-    asyncio.run(_write_keys(cluster.root))
+    asyncio.run(_write_settings_and_keys(cluster.root))
     cluster.ok("backup create", *backup)
     cluster.ok("mode", "Datacenter")
     cluster.ok("admin rotate-key", "quickstart-1")
