@@ -139,6 +139,8 @@ class Connection(Generic[MessageT]):
         except FrameError as fault:
             self.problem = f"the member did not speak the protocol ({fault.reason})"
             self.faults[fault.reason] += 1
+            # The client can learn of a member's new key a moment before the member uses it.
+            return fault.reason != "another-member"
         except OSError as error:  # also TimeoutError and ssl.SSLError
             if socket.close_reason == "too-many-connections":
                 self.problem = "it has too many connections: close some clients, or use a gateway"
