@@ -1,1 +1,1 @@
-"""The work of `dwcp status`, `top`, `bench` and `report`."""
+"""The work of `dwcp status`, `top` and `report`."""

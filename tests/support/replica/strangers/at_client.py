@@ -60,7 +60,7 @@ def gateway_notices() -> Target:
 def answers() -> list[Target]:
     return [
         Answers("Reply").target(),
-        Answers("Busy").target(),
+        Answers("BusyReply").target(),
         Answers("Rejected").target(),
         QueryAnswers().target(),
         proven_answers(),
@@ -82,7 +82,7 @@ class Answers:
         self.genuine: dict[bytes, int] = {}
         if kind == "Reply":
             self.genuine = {encode(self.world.apply(m)[0]): m for m in range(4)}
-        elif kind == "Busy":
+        elif kind == "BusyReply":
             self.genuine = {encode(self.world.members.busy(0, self.envelope, 100)): 0}
         else:
             refused = self.world.members.rejected(0, self.envelope, "unknown-client", "not known")
