@@ -19,7 +19,7 @@ from dwcp.wire.reports import LeaseVote
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "e9a291a871547083d8c1df14fe5631a4a562c1f9d13c4be7284a720a5aa53270"
+GOLDEN = "31949445dbf4b2aa94ad575450bfef01b77253f4505aa87d54ddbf3c73911c74"
 """The digest of the state after `scenario`."""
 
 
