@@ -23,7 +23,8 @@ def objects_in(*roots: object, without: tuple[type, ...] = ()) -> Counter[str]:
     todo = deque((root, "") for root in roots)
     while todo:
         one, owner = todo.popleft()
-        if id(one) in seen or isinstance(one, (*_SHARED, *without)):
+        # Floats count only as items. A histogram's buckets share one 0.0 until they are first used.
+        if id(one) in seen or isinstance(one, (float, *_SHARED, *without)):
             continue
         seen.add(id(one))
         kind = type(one)
