@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import gzip
 import json
 import struct
@@ -77,8 +78,12 @@ async def no_stall() -> AsyncIterator[None]:
         timer = loop.call_later(0.001, tick)
 
     timer = loop.call_later(0.001, tick)
-    yield
-    timer.cancel()
+    gc.freeze()  # as the gateway's process does, or a collection would visit all of pytest
+    try:
+        yield
+    finally:
+        gc.unfreeze()
+        timer.cancel()
     assert max(longest_s, thread_time() - last_s) < STALL_S_MAX
 
 
