@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -104,15 +105,15 @@ class Observer:
         await self._follow(known.epoch if known is not None else 0)
         remote = await self._observe_remote()
         members = await self._observe_members()
+        joining = await asyncio.gather(*map(self._learner, self._platform.state.joining))
         # One member's word is enough here: it only makes us ask for records, and each record must
         # be certified by the epoch before it.
-        newest = max((m.report.epoch for m in members if m.report is not None), default=0)
+        newest = max((m.report.epoch for m in (*members, *joining) if m.report), default=0)
         if await self._follow(newest):
             members = await self._observe_members()  # some may sign with another key now
         if self._genesis.standing is not None:
             seen = {m.name: m for m in (*remote, *members)}
             members = [seen.get(n, MemberObserved(name=n, is_remote=True)) for n in self._members]
-        joining = await asyncio.gather(*map(self._learner, self._platform.state.joining))
         signed = self._genesis.signed is not None
         backup = await self._platform.served_backup(begun=signed)
         if backup.origin or backup.state is Source.ABSENT:  # spec.bootstrap may have changed
@@ -214,8 +215,12 @@ class Observer:
 
     async def _extend(self, chain: RecordChain) -> None:
         # The platform knows the current addresses, also of members that the chain lacks so far.
-        note = self.problems.__setitem__
-        await follow_chain(chain, lambda _: filter(None, self.probes().values()), note)
+        def connect(_: object) -> Iterable[Probe]:
+            # If all members were replaced at once, only their successors still answer.
+            names = dict.fromkeys((*self._members, *self._platform.state.joining))
+            return filter(None, map(self.probe, names))
+
+        await follow_chain(chain, connect, self.problems.__setitem__)
 
     # --- replicas that are to join ---------------------------------------------------------------
 

@@ -25,13 +25,15 @@ from click.testing import CliRunner
 from dwcp.wire.records import SignedGenesis
 from dwcp_cli.cluster.lifecycle import _print_event
 from dwcp_cli.common.output import RESULT
+from dwcp_operator.cluster.changes import ReplaceMembers
 from dwcp_operator.local import control
+from dwcp_operator.local.changes import save
 from dwcp_operator.local.errors import StartFailedError
 from dwcp_operator.local.layout import open_layout, prepare
 from dwcp_operator.local.ports import is_free
 from dwcp_operator.local.supervisor import Supervisor
 from dwcp_operator.resource.cluster import ClusterStatus
-from support.cli.local import MANIFEST, Local, left_running
+from support.cli.local import MANIFEST, QUICKSTART, Local, left_running
 from support.replica.ports import free_port
 from support.speed import assert_fast
 
@@ -344,3 +346,30 @@ def test_members_outlive_failed_rounds_and_a_failed_supervisor(cluster: Local) -
     cluster.here("put", "still", "writing")
     cluster.ok("up", "--detach")
     assert cluster.pids() == before
+
+
+@pytest.mark.slow
+def test_the_only_member_may_retire_before_the_supervisor_sees_the_new_epoch(
+    cluster: Local, tmp_path: Path
+) -> None:
+    def look_away(line: str) -> None:
+        if "the next members are" in line:
+            log = cluster.root / "logs" / "quickstart-0.log"
+            cluster.wait("the old member retires", lambda: '"removed"' in log.read_text())
+
+    def stop_when_replaced(status: ClusterStatus) -> None:
+        if status.leader == "quickstart-1":
+            supervisor.stop()
+
+    manifest = tmp_path / "one.yaml"
+    manifest.write_text(
+        QUICKSTART.read_text().replace("replicas: 4", "replicas: 1\n  trust: Crash")
+    )
+    cluster.start(manifest)
+    layout = open_layout(cluster.root)[0]
+    os.kill(first := json.loads(layout.supervisor_file.read_text())["pid"], signal.SIGSTOP)
+    save(layout, ReplaceMembers(("quickstart-0",)))
+    os.kill(first, signal.SIGKILL)
+    cluster.wait("no supervisor", lambda: not alive(first))
+    supervisor = Supervisor(layout, emit=look_away, on_status=stop_when_replaced)
+    asyncio.run(asyncio.wait_for(supervisor.run(), 60))
