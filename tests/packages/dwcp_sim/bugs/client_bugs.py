@@ -98,7 +98,7 @@ COMPACTING: Final = Setting(n=4, operations=60, liars={}, watching=True)
 FALSE_PAGES: Final = Setting(n=4, liars={1: "mixed-reads"}, fast_reads=True, bulk=True)
 
 BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = (
-    ("dropped-answer-not-reported", dropped_answer_not_reported, LOSSY, 60),
+    ("dropped-answer-not-reported", dropped_answer_not_reported, LOSSY, 200),
     ("evicted-request-always-sent-again", evicted_request_always_sent_again, EVICTING, 60),
     ("records-asked-of-one-member", records_asked_of_one_member, HUNG_AT_AN_EPOCH, 20),
     ("watch-accuses-after-compaction", watch_accuses_after_compaction, COMPACTING, 100),

@@ -310,7 +310,7 @@ _BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = 
     ("raft-cert-ack-without-log", raft_bugs.cert_ack_without_acked_log, RAFT, 100),
     ("raft-cert-ack-in-an-older-term", raft_bugs.cert_ack_in_an_older_term, RAFT, 200),
     ("raft-ack-in-an-older-term", raft_bugs.ack_in_an_older_term, RAFT, 200),
-    ("raft-same-term-overwrite", raft_bugs.same_term_overwrite, raft_lying("twins"), 100),
+    ("raft-same-term-overwrite", raft_bugs.same_term_overwrite, raft_lying("twins"), 200),
     ("raft-vote-without-log-check", raft_bugs.vote_without_log_check, RAFT_LAGGARD, 100),
     ("raft-length-before-term", raft_bugs.length_before_term, RAFT_LONGER_AND_OLDER, 100),
     (

@@ -460,7 +460,7 @@ _SETTINGS: Final[dict[Callable[[Patches], None], Setting]] = {
     offers_outlive_the_epoch: _calm(
         "raise-version",
         *_UPDATES[1:],
-        SendPanics((2, 3), 500),
+        SendPanics((2, 3), 460),  # the next epoch begins between two rounds of offers
         site=1,
     ),
     offers_unverified: _calm("forge-offers"),
