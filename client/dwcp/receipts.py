@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from dwcp._session.reply_checker import ReplyChecker
-from dwcp.directory import GENESIS_FILE, stored_records
+from dwcp.directory import GENESIS_FILE, no_cluster, stored_records
 from dwcp.errors import BadCluster, BadReceipt
 from dwcp.identity import Ed25519Verifier
 from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
@@ -142,6 +142,8 @@ def _trusted_chain(
     """The records in the anchor or the directory, which must belong to this genesis."""
     try:
         if data_dir is not None:
+            if not Path(data_dir, GENESIS_FILE).exists():
+                raise BadCluster(no_cluster(Path(data_dir)))
             own = decode_genesis(Path(data_dir, GENESIS_FILE).read_bytes())
             _check_cluster(genesis, own.record.hash().hex())
             return _chain(genesis, stored_records(Path(data_dir)), BadCluster)

@@ -52,7 +52,7 @@ def test_each_write_has_a_receipt_that_shows_what_happened(shared: Local) -> Non
     assert "64 hex digits" in verify("r", "--genesis", genesis[:8], code=3).stderr
     assert "not a receipt" in verify("txn", "--genesis", genesis, code=1).stderr
     assert "name the cluster" in verify("r", code=2).stderr
-    assert "cannot be read" in verify("r", "--data", ".", code=3).stderr
+    assert "no cluster in ." in verify("r", "--data", ".", code=3).stderr
 
 
 def test_there_is_no_write_without_its_file_and_no_file_without_its_write(shared: Local) -> None:
