@@ -1,6 +1,6 @@
 """Wears out a cluster with default settings, and checks that disk and memory stay flat.
 
-    sudo PYTHONPATH=tests .venv/bin/python benchmarks/soak.py --write docs/reference
+    sudo PYTHONPATH=tests .venv/bin/python benchmarks/soak.py --plot soak.svg
 
 Four members run as processes, each on a tmpfs of 1 GiB. Clients overwrite small and large
 values, watch them, hold leases and edit documents, while one epoch follows the other. Everything
@@ -46,7 +46,6 @@ from dwcp_operator.local.processes import find_members
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_runtime.event_loop import EventLoop
 from dwcp_sim.command import commit
-from dwcp_sim.page import rewritten
 from support.mode_order import mode_order
 
 MIB: Final = 2**20
@@ -373,7 +372,7 @@ def report(soak: Soak, parts: dict[str, Lines], minutes: float) -> tuple[str, li
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--scale", type=float, default=1.0)
-    parser.add_argument("--write", type=Path, help="the folder of reliability.md")
+    parser.add_argument("--plot", type=Path, help="draw disk and memory into this SVG file")
     options = parser.parse_args()
     root, [port] = Path(tempfile.mkdtemp(prefix="dwcp-soak-")), ports.choose(1)
     print(f"Files: {root}", flush=True)
@@ -384,10 +383,8 @@ def main() -> None:
     parts = {part: lines_of(soak.samples, part.lower()) for part in ("Disk", "Memory")}
     text, problems = report(soak, parts, (time.monotonic() - began_s) / 60)
     print(text)
-    if options.write is not None:
-        (options.write / "soak.svg").write_text(plot(parts))
-        page = options.write / "reliability.md"
-        page.write_text(rewritten(page.read_text(), "soak", text))
+    if options.plot is not None:
+        options.plot.write_text(plot(parts))
     if problems:
         sys.exit("\n".join(problems))
     shutil.rmtree(root)
