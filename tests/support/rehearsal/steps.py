@@ -36,6 +36,7 @@ def upgrade(customer: Customer, hold_s: float) -> None:
     staying = [pod for pod in pods if "deletionTimestamp" not in pod["metadata"]]
     images = {pod["spec"]["containers"][0]["image"] for pod in staying}
     assert images == {NEXT_IMAGE}, f"Ready with the images {images}"
+    customer.roll_out("vault")
 
 
 def replace_nodes(customer: Customer, hold_s: float) -> None:
@@ -50,6 +51,7 @@ def replace_nodes(customer: Customer, hold_s: float) -> None:
     places = Counter(member["node"] for member in status["members"])
     assert places == dict.fromkeys(NEW_NODES, 2), f"Ready with members on {places}"
     customer.kubectl("delete", "pvc", *status["retainedVolumes"])
+    customer.roll_out("vault")
 
 
 def _leaders_zone(customer: Customer) -> str:
