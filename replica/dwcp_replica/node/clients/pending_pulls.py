@@ -40,6 +40,8 @@ AGAIN_S: Final = 0.05
 """How often pulls that cannot be answered yet are looked at."""
 SLICE_S_MAX: Final = 0.01
 """Matching yields to the event loop after this long."""
+REST_S_MAX: Final = 0.5
+"""The longest pause after a slice that took too long. The process may have been frozen in it."""
 SLOT_BYTES: Final = 1024
 """For this limit, a pull with long keys counts once more for each such part of them."""
 PAGE_BUDGET: Final = 20_000
@@ -176,9 +178,12 @@ class PendingPulls:
             until_s = time.monotonic() + SLICE_S_MAX
             while self._queue and time.monotonic() < until_s:
                 self._take_turn(*self._queue.pop(cost=0))
-            if not self._queue:
+            overrun_s = min(time.monotonic() - until_s, REST_S_MAX)
+            if not self._queue and overrun_s < SLICE_S_MAX:
                 return
-            await asyncio.sleep(0)
+            # A write needs many turns of the loop. While a watch catches up, each of them would
+            # wait for a whole page.
+            await asyncio.sleep(overrun_s if overrun_s >= SLICE_S_MAX else 0)
 
     def _take_turn(self, owner: Owner, waiting: _WaitingPull) -> None:
         waiting.queued_as, began_s = None, time.monotonic()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections import defaultdict
 
 import pytest
@@ -9,7 +11,7 @@ import pytest
 from dwcp.wire.operations import MAX_KEY_BYTES, PutRequest
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.limits import NodeLimits
-from dwcp_replica.node.clients.pending_pulls import OnAnswer, PendingPulls
+from dwcp_replica.node.clients.pending_pulls import SLICE_S_MAX, OnAnswer, PendingPulls
 from support.store.driver import ALICE, BOB, Driver, envelope
 from support.store.failing import Log, fail_to_put
 
@@ -109,3 +111,21 @@ async def test_events_after_a_failure_wait_until_a_quorum_has_reported_it(
     log.report(0, 1, 2)
     await pulls.serve_due()
     assert [event.kv.key for page in pages for event in page.events] == [b"before", b"after"]
+
+
+async def test_other_work_gets_time_after_an_expensive_page() -> None:
+    driver, order = Driver(), []
+    driver.one(envelope(driver.open(), 1, PutRequest(b"a")))
+
+    def expensive(_page: object) -> None:
+        time.sleep(4 * SLICE_S_MAX)  # blocks the loop, as a long scan does
+        order.append("page")
+        asyncio.get_running_loop().call_later(SLICE_S_MAX, order.append, "other")
+
+    pulls = PendingPulls(
+        driver.store, NodeLimits(), lambda _request, seen, _events: seen, pytest.fail
+    )
+    for number in range(2):
+        pulls.enter(BOB.public_key, Pull(number, b"a", b"", (1, LAST)), expensive)
+    await pulls.serve_due()
+    assert order == ["page", "other"] * 2
