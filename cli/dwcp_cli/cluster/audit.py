@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache, partial
 from itertools import islice
 from pathlib import Path
@@ -102,7 +102,7 @@ def _print(summary: Fields, rows: Iterable[Fields]) -> None:
     newest = max((one["upTo"] for one in summary["changes"]), default=0)
     width = max(len(COLUMNS[0]), len(str(newest)))  # a restored cluster's revisions are long
     show(summary, (_LINE % (width, *COLUMNS)).upper())
-    formats = {"table": partial(_line, width), "json": _json}
+    formats: dict[str, Callable[[Fields], str]] = {"table": partial(_line, width), "json": _json}
     lines = map(formats.get(output_format(), partial(serialize, output="yaml")), rows)
     while some := list(islice(lines, BLOCK_ROWS)):
         click.echo("\n".join(some))
