@@ -122,7 +122,7 @@ test-programs: setup-dev
 test-sandbox: setup-dev
 	@$(BIN)/pytest -q --durations=15 -m "kube and not e2e"
 
-e2e-all: setup-dev ## every test on real Kubernetes, as root, and longer ones on processes; writes build/faults.md
+e2e-all: setup-dev ## every test on real Kubernetes, as root, and longer ones on processes; writes build/faults.txt
 	@DWCP_ASSERT_SPEED=1 DWCP_RELIABILITY=write DWCP_UPDATES=20 PYTHONPATH=tests $(BIN)/pytest -q --durations=15 -m "kube or e2e"
 
 long: lint ## larger counts: mutated frames, document histories, the fuzzer, simulated runs (about two hours)

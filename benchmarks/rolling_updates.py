@@ -7,7 +7,7 @@ On Kubernetes an update changes the members' memory limit. Locally it is `dwcp r
 clusters at the same time, in mode Datacenter (Raft) and in mode Internet (PBFT). Prints each pause
 above 500 ms together with what members have logged around it, and every member that crashed. Exits
 with 1 after a crash, a lost write, or a pause of 1 s or more. `--write` writes
-build/faults.md.
+build/faults.txt.
 
 On Kubernetes the operator waits for `--settle` after each member. With the default of 10 s, that
 alone adds 70 s to each update.
@@ -127,7 +127,7 @@ def main() -> int:
     parser.add_argument("--updates", type=int, default=20)
     parser.add_argument("--mode", default="Auto", help="spec.mode on Kubernetes")
     parser.add_argument("--settle", default="10s", help="spec.upgrade.settleTime on Kubernetes")
-    parser.add_argument("--write", action="store_true", help="write build/faults.md")
+    parser.add_argument("--write", action="store_true", help="write build/faults.txt")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that what was started is stopped
     if options.kube:

@@ -7,7 +7,7 @@ import os
 from support.kube.load import Written
 from support.kube.product import ROOT
 
-REPORT = ROOT / "build" / "faults.md"
+REPORT = ROOT / "build" / "faults.txt"
 MEASURING = os.environ.get("DWCP_RELIABILITY") == "write"
 """True in `make e2e-all`, which repeats faults more often and checks the promised times."""
 _HEAD = "| what happened | writes | lost | pause | besides |\n|---|---|---|---|---|\n"
