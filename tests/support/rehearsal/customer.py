@@ -53,7 +53,14 @@ class Customer:
         self.wait_ready()
 
     def wait_for_rollout(self, name: str, *where: str) -> None:
+        """Also wait for the old Pods to end: one of them may still be Vault's active server."""
         self.kubectl("rollout", "status", f"deployment/{name}", TIMEOUT, *where)
+
+        def old_pods_are_gone() -> bool:
+            pods = self.get("pods", *where)["items"]
+            return not any("deletionTimestamp" in pod["metadata"] for pod in pods)
+
+        self.until("the end of the old Pods", old_pods_are_gone)
 
     def roll_out(self, name: str) -> None:
         self.kubectl("rollout", "restart", f"deployment/{name}")

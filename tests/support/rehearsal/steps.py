@@ -148,12 +148,6 @@ def _rotate_clients(customer: Customer) -> None:
         assert counts.get("updatedReplicas") == counts["replicas"], "Ready with old gateways"
     customer.apply(*manifests.shop(customer.provider.programs, "shop-2"))
     customer.wait_for_rollout("shop")
-
-    def old_pods_are_gone() -> bool:
-        pods = customer.get("pods")["items"]
-        return not any("deletionTimestamp" in pod["metadata"] for pod in pods)
-
-    customer.until("the end of the old Pods", old_pods_are_gone)
     spec["clients"] = [name for name in spec["clients"] if name not in busy]
     spec["access"] = [one for one in spec["access"] if one["client"] not in busy]
     customer.apply_cluster()
