@@ -33,6 +33,7 @@ from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import Holding, document_parts
 from dwcp_replica.store.backup.state import ViewLostError, full_parts, incremental_parts
 from dwcp_runtime.http_server import take_turn, trust
+from dwcp_runtime.waiting import give_way
 from dwcp_runtime.wire.backup import (
     FORMAT,
     PERMIT_MS_MAX,
@@ -223,13 +224,15 @@ async def _send(
     """Stream the parts. An untrusted caller has a `limit`, which grows with each of them."""
     response = web.StreamResponse(headers={"Content-Type": OCTETS})
     await response.prepare(request)
+    began_s = time.monotonic()
     try:
         for frame in map(framed, parts):
+            await give_way(began_s)  # `write` lets the engine run only if the reader is slow
             if limit is not None:
                 await take_turn(request, 0)
                 limit.reschedule((limit.when() or 0) + transfer_ms(len(frame)) / 1000)
             await response.write(frame)
-            await asyncio.sleep(0)  # `write` lets the engine run only if the reader is slow
+            began_s = time.monotonic()
     except ViewLostError:
         response.force_close()
         return response  # without BackupEnd, the reader knows that the backup is incomplete

@@ -35,13 +35,12 @@ from dwcp_replica.store.kv.watch_events import (
     trimmed,
 )
 from dwcp_replica.store.store import Store
+from dwcp_runtime.waiting import give_way
 
 AGAIN_S: Final = 0.05
 """How often pulls that cannot be answered yet are looked at."""
 SLICE_S_MAX: Final = 0.01
 """Matching yields to the event loop after this long."""
-REST_S_MAX: Final = 0.5
-"""The longest pause after a slice that took too long. The process may have been frozen in it."""
 SLOT_BYTES: Final = 1024
 """For this limit, a pull with long keys counts once more for each such part of them."""
 PAGE_BUDGET: Final = 20_000
@@ -175,15 +174,12 @@ class PendingPulls:
                 else:
                     waiting.queued_as = shares_of(self._store.record).owner(waiting.client)
                     self._queue.put(waiting.queued_as, waiting)
-            until_s = time.monotonic() + SLICE_S_MAX
-            while self._queue and time.monotonic() < until_s:
+            began_s = time.monotonic()
+            while time.monotonic() - began_s < SLICE_S_MAX:
+                if not self._queue:
+                    return
                 self._take_turn(*self._queue.pop(cost=0))
-            overrun_s = min(time.monotonic() - until_s, REST_S_MAX)
-            if not self._queue and overrun_s < SLICE_S_MAX:
-                return
-            # A write needs many turns of the loop. While a watch catches up, each of them would
-            # wait for a whole page.
-            await asyncio.sleep(overrun_s if overrun_s >= SLICE_S_MAX else 0)
+            await give_way(began_s, SLICE_S_MAX)
 
     def _take_turn(self, owner: Owner, waiting: _WaitingPull) -> None:
         waiting.queued_as, began_s = None, time.monotonic()

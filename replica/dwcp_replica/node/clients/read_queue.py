@@ -23,7 +23,7 @@ from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
-from dwcp_runtime.waiting import until_next_s
+from dwcp_runtime.waiting import give_way, until_next_s
 
 QUERIES_MAX: Final = 512
 BYTES_MAX: Final = 32 * 1024 * 1024
@@ -126,7 +126,7 @@ class ReadQueue:
             while self._queue:
                 self._serve(*self._queue.pop(cost=0))
                 if time.monotonic() - since_s > self._limits.read_slice_s_max:
-                    await asyncio.sleep(0)
+                    await give_way(since_s, self._limits.read_slice_s_max)
                     since_s = time.monotonic()
 
     async def refresh_index(self) -> None:

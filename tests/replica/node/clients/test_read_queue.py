@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import msgspec
 import pytest
@@ -133,5 +134,24 @@ async def test_a_query_that_has_waited_too_long_is_refused() -> None:
     task = asyncio.create_task(queue.run())
     await until(lambda: ended, what="the query has ended")
     assert ended == [True]
+    task.cancel()
+    await asyncio.wait([task])
+
+
+async def test_other_work_gets_time_after_an_expensive_read() -> None:
+    limits = NodeLimits(read_wait_s_max=60)
+    queue, order = ReadQueue(Store(GENESIS, records=MemoryRecords()), limits), []
+
+    def expensive(*_answer: object) -> None:
+        time.sleep(4 * limits.read_slice_s_max)  # blocks the loop, as a long scan does
+        order.append("read")
+        asyncio.get_running_loop().call_later(limits.read_slice_s_max, order.append, "other")
+
+    for number in range(2):
+        queue.hold(query := _query(b"a", number))
+        queue.enter(query, BODY, expensive, pytest.fail, 0)
+    task = asyncio.create_task(queue.run())
+    await until(lambda: len(order) == 4, what="all work is done")
+    assert order == ["read", "other"] * 2
     task.cancel()
     await asyncio.wait([task])
