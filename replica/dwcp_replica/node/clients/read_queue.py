@@ -34,7 +34,7 @@ OnUnread = Callable[[bool], None]
 """Gets True if the queue was too long, and False if this member has to catch up."""
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)
 class _WaitingRead:
     query: Query
     body: QueryBody
@@ -113,6 +113,7 @@ class ReadQueue:
     def _put(self, waiting: _WaitingRead) -> None:
         if timer := self._early.pop(waiting, None):
             timer.cancel()
+            waiting.since_s = time.monotonic()
         self._queue.put(shares_of(self._store.record).owner(waiting.query.client), waiting)
         self._filled.set()
 

@@ -21,7 +21,7 @@ from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.replica.wait import until
-from support.store.driver import GENESIS
+from support.store.driver import GENESIS, Driver
 
 BODY = QueryBody(bytes(16), (RangeRequest(b"\0", b"\0"),))
 
@@ -153,5 +153,21 @@ async def test_other_work_gets_time_after_an_expensive_read() -> None:
     task = asyncio.create_task(queue.run())
     await until(lambda: len(order) == 4, what="all work is done")
     assert order == ["read", "other"] * 2
+    task.cancel()
+    await asyncio.wait([task])
+
+
+async def test_the_wait_for_an_entry_does_not_count_as_time_in_the_queue() -> None:
+    driver, ended = Driver(), []
+    queue = ReadQueue(driver.store, limits := NodeLimits())
+    queue.hold(query := _query(b"a"))
+    index = driver.store.applied_index + 1
+    queue.enter(query, BODY, lambda *_: ended.append("read"), ended.append, index)
+    time.sleep(limits.read_wait_s_max)  # noqa: ASYNC251 - a slow entry blocks the loop
+    driver.open()
+    queue.catch_up()
+    task = asyncio.create_task(queue.run())
+    await until(lambda: ended, what="the query has ended")
+    assert ended == ["read"]
     task.cancel()
     await asyncio.wait([task])
