@@ -18,6 +18,7 @@ import (
 	"sync"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
 )
@@ -206,7 +207,11 @@ func revokeLeases(client *clientv3.Client) {
 		go func() {
 			defer revoked.Done()
 			for _, lease := range some {
-				must(client.Revoke(client.Ctx(), lease.ID))
+				// A lease can expire before its turn.
+				answer, err := client.Revoke(client.Ctx(), lease.ID)
+				if !errors.Is(err, rpctypes.ErrLeaseNotFound) {
+					must(answer, err)
+				}
 			}
 		}()
 	}
