@@ -20,7 +20,8 @@ from support.kube import product
 from support.peers.packages import conda_with
 from support.sandbox import bring_up, wheels
 from support.sandbox.cluster import Sandbox
-from support.sandbox.components.node import ctr
+from support.sandbox.components.node import ctr, pods_group
+from support.sandbox.host import cgroups
 from support.sandbox.host.delay import delayed_matching
 from support.sandbox.layout import IPV4, Node
 from support.sandbox.shell import run
@@ -29,6 +30,9 @@ HOME: Final = {"kubernetes.io/hostname": "node-1"}
 HOME_ZONE: Final = "zone-1"
 PREFERRED: Final = {"requests": {"cpu": "300m"}}
 """With smaller requests, DNS and the operator starve whenever an application starts."""
+PODS_WEIGHT: Final = 4
+CONTROL_PLANE_WEIGHT: Final = 1.5
+"""In a cloud, Kubernetes and kubectl have their own processors. Here a drain takes half of ours."""
 POOL: Final = {"pool": "dwcp"}
 OLD_NODES: Final = ("node-2", "node-3", "node-4")
 NEW_NODES: Final = ("node-5", "node-6", "node-7")
@@ -61,7 +65,10 @@ class Provider:
         tag, archive = product.build(sandbox)
         product.down(sandbox)
         bring_up.up(sandbox, 1 + len(OLD_NODES) + len(NEW_NODES), VOLUMES, [archive])
+        cgroups.set_weight(sandbox.layout.name, PODS_WEIGHT)
+        cgroups.set_weight(bring_up.control_group(sandbox), CONTROL_PLANE_WEIGHT)
         for node in sandbox.nodes:
+            cgroups.set_weight(pods_group(sandbox.layout, node), PODS_WEIGHT)
             ctr(node, "images", "tag", tag, IMAGE, NEXT_IMAGE)
         dns = ("deployment/coredns", "--namespace=kube-system")
         pod = {"nodeSelector": HOME, "containers": [{"name": "coredns", "resources": PREFERRED}]}

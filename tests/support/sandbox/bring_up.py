@@ -120,7 +120,7 @@ def _start(sandbox: Sandbox, wanted: record.Record, images: Sequence[Path]) -> N
         network.create(layout, nodes)
         pki.create(layout, nodes)
         storage.make_directories(nodes, wanted.volumes)
-        cgroups.create(_control_group(sandbox))
+        cgroups.create(control_group(sandbox))
     outage = _stop_watchers(sandbox, nodes)
     with ThreadPoolExecutor(max_workers=len(nodes)) as pool:
         runtimes = [pool.submit(_start_runtime, sandbox, n, images) for n in nodes]
@@ -163,7 +163,7 @@ def _stop_watchers(sandbox: Sandbox, nodes: list[Node]) -> bool:
     return outage
 
 
-def _control_group(sandbox: Sandbox) -> str:
+def control_group(sandbox: Sandbox) -> str:
     return f"{sandbox.layout.name}/control-plane"
 
 
@@ -171,7 +171,7 @@ def _start_components(sandbox: Sandbox, names: Sequence[str]) -> None:
     for name in names:
         program, *arguments = control_plane.COMMANDS[name](sandbox.layout)
         command: list[str | Path] = [*sandbox.enter, sandbox.programs / program, *arguments]
-        sandbox.processes.start(name, command, _control_group(sandbox))
+        sandbox.processes.start(name, command, control_group(sandbox))
 
 
 def _start_runtime(sandbox: Sandbox, target: Node, images: Sequence[Path]) -> None:

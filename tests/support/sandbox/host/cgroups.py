@@ -63,6 +63,14 @@ def _fill_cpuset(directory: Path) -> None:
             own.write_text(parent.read_text())
 
 
+def set_weight(group: str, factor: float) -> None:
+    """On a busy machine, give `group` this many times the processor time of an ordinary sibling."""
+    for root in hierarchies():
+        for name, default in (("cpu.shares", 1024), ("cpu.weight", 100)):
+            if (file := root / group / name).exists():
+                file.write_text(str(round(factor * default)))
+
+
 def join(group: str, pid: int) -> None:
     """Move the process `pid` into `group`, in every hierarchy."""
     for root in hierarchies():
