@@ -17,7 +17,7 @@ from aiohttp import web
 from dwcp._session.reply_checker import ReplicaMessage
 from dwcp.limits.channel import LAST_PART
 from dwcp.net import websocket
-from dwcp.net.connection import Connection
+from dwcp.net.connection import RECONNECT, Connection
 from dwcp.net.websocket import SEND_BUFFER_BYTES_MAX
 from dwcp.wire.decoders import MAX_FRAME_BYTES
 from dwcp.wire.envelope import BusyReply
@@ -142,6 +142,20 @@ def test_a_wrong_greeting_is_a_fault(frame: str | bytes, fault: str) -> None:
         assert seen.connection.faults == {fault: 1}
         assert fault in seen.connection.problem
         assert not seen.changes
+
+    converse(script, check)
+
+
+def test_a_member_that_still_has_its_old_key_is_tried_again_soon() -> None:
+    async def script(socket: web.WebSocketResponse) -> None:
+        await socket.send_bytes(msgspec.msgpack.encode(ServerHello(bytes(32), bytes(32))))
+        await socket.receive()
+
+    async def check(seen: Seen) -> None:
+        faults = seen.connection.faults
+        # After a lasting fault, each of the three waits would take at least half of the longest.
+        limit_s = 1.5 * RECONNECT.longest_ms / 1000
+        await until(lambda: faults["another-member"] >= 4, what="four tries", seconds=limit_s)
 
     converse(script, check)
 
