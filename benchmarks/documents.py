@@ -41,6 +41,7 @@ from dwcp.crdt.document import Rules
 from dwcp.crdt.image import encode_image
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.documents.frontiers import Frontier, image_digest
+from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.documents.compaction import IDLE_WORTH_BYTES
 from support.client.documents import Cluster, cluster
@@ -226,7 +227,12 @@ async def in_new_process(work: Callable[..., T], *arguments: Any) -> T:
 async def install(here: Cluster, session: Session) -> None:
     """Give the members a session's image, and let them agree on it."""
     heads, image = await in_new_process(compacted, session)
-    frontier = Frontier(heads, image_digest(image))
+    async with here.client(0) as client:
+        await client.execute(DocumentCreateRequest(session.name))
+    stores = [thread.member.store for thread in here.documents().values()]
+    await until(lambda: all(one.find(session.name).incarnation for one in stores), what="created")
+    incarnation = stores[0].find(session.name).incarnation
+    frontier = Frontier(heads, image_digest(image), incarnation=incarnation)
     members = [replica.running for replica in here.tasks.running.values() if replica.running]
     for member in members:
         adopt = partial(member.documents.member.adopt, session.name, image)
