@@ -108,11 +108,12 @@ async def kills(data: Path, count: int) -> Part:
         await set_mode(data, "Datacenter")
         load = Steady(client, CLIENTS, "kill")
         load.begin()
-        since_s = time.monotonic()
+        since_s, killed = time.monotonic(), 0
         while len(pauses) < count:
-            leader = await leading(data)
+            leader = await leading(data, killed)
+            killed = leader["pid"]
             began_s = time.monotonic()
-            os.kill(leader["pid"], signal.SIGKILL)
+            os.kill(killed, signal.SIGKILL)
             await asyncio.sleep(0.2)  # requests in flight are answered, so the pause starts now
             await answers_again(load, began_s)
             pauses.append(load.pause_s(began_s, time.monotonic()) * 1000)
@@ -121,13 +122,13 @@ async def kills(data: Path, count: int) -> Part:
         return await finished("kill", load, pauses, taken_s)
 
 
-async def leading(data: Path) -> dict[str, Any]:
-    """The leader, once all members are ready and agree on it."""
+async def leading(data: Path, killed: int) -> dict[str, Any]:
+    """The leader, once all members are ready and agree on it. The status lags behind a kill."""
     deadline_s = time.monotonic() + READY_S_MAX
     while time.monotonic() < deadline_s:
         tree = json.loads(await asyncio.to_thread(dwcp, data, "status", "-o", "json"))
         leaders = [m for m in tree["members"] if m["role"] == "leader" and m["pid"]]
-        if len(leaders) == 1 and all(m["ready"] for m in tree["members"]):
+        if len(leaders) == 1 and all(m["ready"] and m["pid"] != killed for m in tree["members"]):
             leader: dict[str, Any] = leaders[0]
             return leader
         await asyncio.sleep(0.2)
