@@ -183,7 +183,8 @@ ROWS: Final = (
     ),
     Row(
         "reads that wait in a member",
-        f"{_NODE.read_wait_s_max:g} s, {read_queue.QUERIES_MAX} reads and "
+        f"{_NODE.read_wait_s_max:g} s for earlier writes, and as long for their turn; "
+        f"{read_queue.QUERIES_MAX} reads and "
         f"{_size(read_queue.BYTES_MAX)}. {_SHARE} of the room",
         "hundreds of readers at once",
         "Slower reads",
