@@ -199,6 +199,7 @@ async def test_a_gateway_that_may_not_store_its_users_still_checks_them(
 
 async def test_a_gateway_with_a_file_never_serves_strangers(members: Cluster) -> None:
     """Not before it has seeded, not after authentication is disabled, not with an empty file."""
+    members.timeout_ms = 2000  # the first attempt to seed gets no answer
     for node in members.loopback.nodes:
         node.deaf = True
     gateway = await members.gateway(file=lines(boss="app"))

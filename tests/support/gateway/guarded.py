@@ -119,6 +119,7 @@ class Cluster:
     directory: Path
     stack: AsyncExitStack
     limits: GatewayLimits | None = None
+    timeout_ms: int = TIMEOUT_MS
 
     async def gateway(
         self, *, file: bool | str = False, client: str = "", tls: TlsFiles | None = None
@@ -133,7 +134,9 @@ class Cluster:
             (directory / "client.key").rename(directory / "clients" / "app.key")
             signer(client).save(directory / "client.key")
         users = None if file is False else directory / "users"
-        backends = await open_backends(self.stack, directory, TIMEOUT_MS, users, limits=self.limits)
+        backends = await open_backends(
+            self.stack, directory, self.timeout_ms, users, limits=self.limits
+        )
         console = Console(GatewayHost(backends, no_status, None)).application()
         runner = JsonServer(backends, GatewayMetrics(), {PREFIX: console}).runner()
         rpc = RpcServer(backends, GatewayMetrics())
