@@ -13,7 +13,7 @@ import pytest
 from dwcp.client import Client
 from dwcp.wire.records import ModePolicy, Protocol, Settings
 from support.cli.full_load import FullLoad, busy_processors
-from support.replica.harness import Http, Operator, Processes
+from support.replica.harness import Http, Operator, Processes, Tasks
 from support.speed import assert_fast
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -69,3 +69,28 @@ async def test_a_busy_leader_stays_and_a_dead_one_is_replaced(
             assert '"leader-changed"' in processes.log(follower).read_text()
         tell(f"busy machine, {protocol}: {pause_s:.1f} s without a primary")
         assert_fast(pause_s, PAUSE_S_MAX, "seconds without a primary")
+
+
+async def test_a_slow_start_does_not_prolong_the_next_fail_over(tmp_path: Path) -> None:
+    async with Tasks(tmp_path) as cluster:
+        client, http, (slow, *others) = await cluster.bootstrap(), cluster.http, cluster.places
+        for place in cluster.places:
+            await cluster.stop(place)
+        process = cluster.start(slow)
+
+        async def is_running() -> bool:
+            return process.running is not None
+
+        async def is_delayed() -> bool:
+            return await http.metric(slow, "dwcp_process_delay_seconds") > STALL_S
+
+        await http.eventually(is_running, what="the member runs")
+        assert not await is_delayed()
+        time.sleep(4 * STALL_S)  # noqa: ASYNC251 - the stall of its start
+        await http.eventually(is_delayed, what="the stall is measured")
+        for place in others:
+            cluster.start(place)
+        await http.all_ready(cluster.places)
+        for _ in range(3):
+            client.agreed(await http.post_all(cluster.places, client.put(b"key", b"value")))
+        assert not await is_delayed()

@@ -55,6 +55,10 @@ class ListeningClock:
         if delay_s > LATE_S:
             self._delay_s = max(self._delay_s, delay_s)
 
+    def forget_delay(self) -> None:
+        """Forget the delays of this member's start. The leader had none of that work."""
+        self._delay_s = 0.0
+
     def begin_execution(self, monotonic_s: float) -> None:
         """Note that the member executes entries from now on."""
         self._stands_from_s = monotonic_s + EXECUTION_COUNTED_S

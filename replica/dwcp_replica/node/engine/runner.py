@@ -281,8 +281,16 @@ class Engine:
                 tasks.create_task(self._step_forever())
                 tasks.create_task(self._release_forever())
                 tasks.create_task(self._compactor.run(self._disk))
+                await self.watch(self._has_caught_up)
+                self._clock.forget_delay()
         finally:
             self._disk.shutdown()  # waits for a write that is under way
+
+    def _has_caught_up(self) -> bool:
+        """True if this member has executed all that half of the members report as final."""
+        applied = self._store.applied_index
+        reached = sum(peer.final <= applied for peer in self.status.peers.values())
+        return not self._releasing and reached >= len(self.record.members) // 2
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait for a condition. It is checked after every step and every release."""
