@@ -7,6 +7,8 @@ returns a prefix of them.
 from __future__ import annotations
 
 from functools import partial
+from itertools import islice
+from typing import Final
 
 from msgspec import Struct, structs
 
@@ -15,6 +17,9 @@ from dwcp.wire.watch import LAST, Place, Pull, WatchEvent
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.layout import FROM_KEY, Event, clamped, key_value, stored_bytes
 from dwcp_replica.store.meter import UNLIMITED
+
+CHANGES_MAX: Final = 4
+"""A watch of one key skips ahead if the key has changed fewer times than this."""
 
 
 class PulledEvents(Struct, frozen=True):
@@ -80,6 +85,8 @@ def read_page(
     size_bytes = 0
     used_max = keys.meter.used + budget
     newest = keys.head.revision if newest is None else newest
+    if not pull.range_end and newest - start[0] > events_max:
+        start = _skip_to_change(keys, pull.key, start)
     events = keys.events(start, newest + 1)
     for count, (place, event) in enumerate(events, start=1):
         if (
@@ -92,6 +99,18 @@ def read_page(
         if size_bytes >= bytes_max or count >= events_max or keys.meter.used >= used_max:
             return PulledEvents(upto=place, events=tuple(matches))
     return PulledEvents(upto=max(pull.after, (newest, LAST)), events=tuple(matches))
+
+
+def _skip_to_change(keys: Mvcc, key: bytes, start: Place) -> Place:
+    """Move `start` to the key's next change, if that is cheap to find.
+
+    A standby that waits for a lock resumes its watch from when it began to wait, perhaps days ago.
+    """
+    changes = islice(keys.changes(key), CHANGES_MAX)
+    later = [kv.mod_revision for kv in changes if kv.mod_revision >= start[0]]
+    if len(later) == CHANGES_MAX:
+        return start
+    return max(start, (min(later, default=keys.revision + 1), 0))
 
 
 def _watch_event(keys: Mvcc, pull: Pull, place: Place, event: Event) -> WatchEvent | None:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import cycle
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest, TxnRequest
 from dwcp.wire.watch import LAST, Pull, WatchEvent
 from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_replica.store.kv.watch_events import PulledEvents, read_page
+from dwcp_replica.store.kv.limits import KeyLimits
+from dwcp_replica.store.kv.watch_events import CHANGES_MAX, PulledEvents, read_page
 from support.store.etcd_twin import Twin
 from support.store.key_store import ENDS, KEYS, START_MS, STEPS, check, make, run
 from support.store.lease_clock import pass_time
@@ -62,6 +65,27 @@ def test_a_watch_gets_the_same_events_as_the_model(
         filtered = Pull(0, key, end, pull.after, filters, prev_kv=True)  # type: ignore[arg-type]
         seen = read_page(store.keys, filtered, bytes_max=2**62, events_max=ALL_EVENTS)
         assert list(seen.events) == [event for event in wanted if event.type == kind]
+
+
+@pytest.mark.parametrize("changes", range(CHANGES_MAX + 3))
+@pytest.mark.parametrize("at_once_keys_max", [0, 256], ids=["pending", "deleted"])
+def test_a_watch_of_one_key_skips_the_history_of_others(
+    changes: int, at_once_keys_max: int
+) -> None:
+    store, _ = make(KeyLimits(at_once_keys_max=at_once_keys_max))
+    own, revisions = cycle([PutRequest(b"lock", b"held"), DeleteRangeRequest(b"lock")]), []
+    run(store, next(own))
+    pull = Pull(0, b"lock", b"", (store.revision, LAST))
+    for _ in range(changes):
+        for _ in range(50):
+            run(store, PutRequest(b"other", b""))
+        run(store, next(own))
+        revisions.append(store.revision)
+    for _ in range(1000):
+        run(store, PutRequest(b"other", b""))
+    before = store.keys.meter.used
+    assert [event.kv.mod_revision for event in pages(store, pull, 1000, 10)] == revisions
+    assert store.keys.meter.used - before < 500
 
 
 def test_a_watch_below_the_compaction_gets_the_compact_revision() -> None:
