@@ -218,7 +218,7 @@ class Twin:
                 if id_ not in self.leases:
                     return LeaseTimeToLiveResponse(id_, -1)
                 ttl, deadline_ms = self.leases[id_]
-                left = -((self.now_ms - deadline_ms) // 1000)
+                left = (deadline_ms - self.now_ms) // 1000
                 mine = tuple(k for k, kv in sorted(now.items()) if kv.lease == id_)
                 return LeaseTimeToLiveResponse(id_, left, ttl, mine if keys else ())
             case LeaseLeasesRequest():
