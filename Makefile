@@ -97,12 +97,16 @@ ci: lint planted ## lint, planted, and the main paths on processes and real Kube
 	@$(BIN)/pytest -q --durations=10 -m main_path
 
 nightly: ## test-all and test-kube, with the limits on speed checked (an idle Debian, as root)
-	@DWCP_ASSERT_SPEED=1 $(MAKE) --no-print-directory --keep-going -j 1 WORKERS=logical test-all test-kube
+	@$(MAKE) --no-print-directory --keep-going -j 1 test-all test-timed test-kube PLAIN="$(PLAIN) and not timed"
+
+# One test at a time, because a limit on speed means nothing beside other work.
+test-timed: setup-dev
+	@DWCP_ASSERT_SPEED=1 $(OFFLINE) $(BIN)/pytest -q -m "timed and not e2e and not long"
 
 test-all: test ## test and lint, plus planted bugs, simulated campaigns and wide variations
 	@$(MAKE) --no-print-directory -j 2 WORKERS=logical test-waiting test-computing
 
-.PHONY: planted ci nightly test-waiting test-computing
+.PHONY: planted ci nightly test-timed test-waiting test-computing
 test-waiting: setup-dev
 	@$(OFFLINE) $(PYTEST) -m "$(PLAIN) and slow" $(addprefix --ignore=,$(COMPUTING))
 
@@ -120,7 +124,7 @@ test-programs: setup-dev
 	@$(BIN)/pytest -q --durations=15 -m "programs and not kube and not e2e and not long"
 
 test-sandbox: setup-dev
-	@$(BIN)/pytest -q --durations=15 -m "kube and not e2e"
+	@DWCP_ASSERT_SPEED=1 $(BIN)/pytest -q --durations=15 -m "kube and not e2e"
 
 e2e-all: setup-dev ## every test on real Kubernetes, as root, and longer ones on processes; writes build/faults.txt
 	@DWCP_ASSERT_SPEED=1 DWCP_RELIABILITY=write DWCP_UPDATES=20 PYTHONPATH=tests $(BIN)/pytest -q --durations=15 -m "kube or e2e"

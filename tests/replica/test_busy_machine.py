@@ -24,6 +24,7 @@ STALL_S = 1.0
 PAUSE_S_MAX = 5.0
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 async def test_a_busy_leader_stays_and_a_dead_one_is_replaced(
     tmp_path: Path, protocol: Protocol, tell: Callable[[str], None]

@@ -50,6 +50,7 @@ def run_demo(
     )
 
 
+@pytest.mark.timed
 @pytest.mark.slow  # CI runs `make demo` itself
 @pytest.mark.parametrize("program", [MAIN, SLOW_TO_RECONNECT], ids=["plain", "slow client"])
 @pytest.mark.liars

@@ -27,6 +27,7 @@ def manifest(directory: Path, mode: str) -> str:
     return str(path)
 
 
+@pytest.mark.timed
 def test_a_new_cluster_chooses_raft_on_a_local_network(cluster: Local) -> None:
     def chosen() -> bool:
         status = cluster.status()
@@ -55,6 +56,7 @@ async def switch_under_load(cluster: Local, tmp_path: Path) -> None:
         assert await load.lost_and_repeated() == (0, 0)
 
 
+@pytest.mark.timed
 def test_mode_and_settings_follow_the_manifest(cluster: Local, tmp_path: Path) -> None:
     cluster.ok("up", "-f", manifest(tmp_path, "Internet"), "--detach")
 

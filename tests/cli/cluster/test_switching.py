@@ -23,6 +23,7 @@ HUNG_PAUSE_S_MAX = 4.5
 """Up to a second is usual. A client that waits for the hung member pauses for at least 5 s."""
 
 
+@pytest.mark.timed
 def test_the_mode_is_changed_and_rolled_back_under_load(shared: Local) -> None:
     status = shared.status()
     assert status["mode"] == "Internet"
@@ -50,6 +51,7 @@ async def under_load(cluster: Local) -> None:
         assert_fast(pause_s, PAUSE_S_MAX, "seconds without an answer")
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize("number", [0, 2], ids=["follower", "next leader"])
 def test_a_hung_member_stops_no_writes_when_an_epoch_ends(
     cluster: Local,

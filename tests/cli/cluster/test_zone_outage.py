@@ -19,6 +19,7 @@ from support.speed import assert_fast
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(240)]
 
 
+@pytest.mark.timed
 @pytest.mark.parametrize(
     ("n", "mode", "next_mode"), [(6, "Datacenter", "Internet"), (9, "Internet", "Datacenter")]
 )

@@ -77,6 +77,7 @@ async def test_no_write_is_lost_when_one_or_all_members_are_killed(cluster: Proc
         assert states == {16}
 
 
+@pytest.mark.timed
 @pytest.mark.slow
 async def test_on_sigterm_the_leader_hands_over_and_exits_in_time(cluster: Processes) -> None:
     async with Http() as http:
@@ -105,6 +106,7 @@ async def test_on_sigterm_the_leader_hands_over_and_exits_in_time(cluster: Proce
         )
 
 
+@pytest.mark.timed
 @pytest.mark.slow
 async def test_a_replica_without_peers_exits_in_time_and_refuses_another_members_directory(
     cluster: Processes,
