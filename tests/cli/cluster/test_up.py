@@ -224,9 +224,10 @@ def test_a_partly_signed_genesis_is_completed_and_not_created_again(cluster: Loc
             stored.write_bytes(msgspec.msgpack.encode(alone))
         else:
             stored.unlink()
-            shutil.rmtree(stored.parent / "wal")
-            (stored.parent / "wal").mkdir()
-            (stored.parent / "log-opened").unlink()
+        # Nobody has voted before the genesis is complete. Old votes would contradict the new ones.
+        shutil.rmtree(stored.parent / "wal")
+        (stored.parent / "wal").mkdir()
+        (stored.parent / "log-opened").unlink()
     cluster.ok("up", "--detach")
     again = msgspec.msgpack.decode(
         (cluster.root / "genesis.msgpack").read_bytes(), type=SignedGenesis
