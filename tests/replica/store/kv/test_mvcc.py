@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from dwcp.scan import decode_kvs
@@ -23,6 +23,7 @@ from dwcp.wire.operations import (
     HashKVRequest,
     HashKVResponse,
     LeaseGrantRequest,
+    LeaseTimeToLiveRequest,
     PageRequest,
     PutRequest,
     PutResponse,
@@ -52,6 +53,7 @@ ALL = (b"\0", b"\0")
 @pytest.mark.parametrize("counted_max", [0, 2, 2000])
 @settings(max_examples=100)
 @given(STEPS, st.integers(0, 2), st.integers(100, 2000))
+@example([LeaseGrantRequest(5, 1), 1, LeaseTimeToLiveRequest(1)], 0, 2000)
 def test_all_operations_give_the_same_answers_as_the_model(
     counted_max: int, steps: list[Any], again: int, answer_bytes: int
 ) -> None:
