@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import cycle
+from itertools import cycle, product
 from typing import Any
 
 import pytest
@@ -86,6 +86,21 @@ def test_a_watch_of_one_key_skips_the_history_of_others(
     before = store.keys.meter.used
     assert [event.kv.mod_revision for event in pages(store, pull, 1000, 10)] == revisions
     assert store.keys.meter.used - before < 500
+
+
+@pytest.mark.parametrize("at_once_keys_max", [0, 256], ids=["pending", "deleted"])
+def test_skipping_misses_no_event_wherever_the_watch_starts(at_once_keys_max: int) -> None:
+    writes = {"put": PutRequest(b"k", b""), "delete": DeleteRangeRequest(b"a", b"l")}
+    for history in product(["put", "delete", "compact"], repeat=CHANGES_MAX + 1):
+        store, _ = make(KeyLimits(at_once_keys_max=at_once_keys_max))
+        for step in history:
+            run(store, writes.get(step, CompactionRequest(store.revision)))
+            store.keys.collect(ALL_EVENTS)
+        for _ in range(2):
+            run(store, PutRequest(b"other", b""))
+        for start in range(max(store.keys.head.compacted, 1), store.revision):
+            pull = Pull(0, b"k", b"", (start - 1, LAST))
+            assert pages(store, pull, 1000, 1) == pages(store, pull, 1000, ALL_EVENTS), history
 
 
 def test_a_watch_below_the_compaction_gets_the_compact_revision() -> None:
