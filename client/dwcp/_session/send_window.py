@@ -12,10 +12,11 @@ Sans-IO, like session.py.
 
 from __future__ import annotations
 
-from math import inf
 from typing import Final
 
 BYTES_MIN: Final = 4096
+INITIAL_BYTES: Final = 64 * 1024
+"""A client's first burst must not hold up others. A full window grows with each quick answer."""
 QUEUED_MS: Final = 250
 """An answer may take this much longer than twice the quickest one."""
 QUICKEST_MS_MAX: Final = 500
@@ -30,7 +31,7 @@ class SendWindow:
     """The requests in flight, each under the ticket of its first call."""
 
     def __init__(self) -> None:
-        self.size_bytes = inf
+        self.size_bytes: float = INITIAL_BYTES
         self.usual_ms = 0.0
         self.served_ms = 0.0
         """A clock that runs only while the members answer, and so stops for a leader change."""

@@ -123,6 +123,18 @@ def test_a_burst_with_just_enough_time_is_answered(
     assert model.ends["burst answered"] == calls
 
 
+@pytest.mark.parametrize("load_before", [0, 0.5])
+def test_the_first_burst_of_a_client_does_not_hold_up_the_members(load_before: float) -> None:
+    model = Model()
+    model.run(5, load_before)
+    for _ in range(4 * CAPACITY_PER_S):
+        model.call()
+    for _ in range(5):
+        model.run(1)
+        assert model.free_ms - model.now_ms < 1000
+    assert set(model.ends) == {"put answered"}
+
+
 def test_a_leader_change_is_no_overload() -> None:
     model = Model()
     model.run(2, load=0.5)
