@@ -22,7 +22,7 @@ from typing import Any, Final
 from dwcp import Limits
 from dwcp.client import Client
 from dwcp.driver import driver_of
-from dwcp.errors import DWCPError
+from dwcp.errors import Busy, DWCPError
 from dwcp.wire.envelope import REPLICA_WINDOW
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import EpochRecord
@@ -123,6 +123,7 @@ class Benchmark:
             try:
                 await operation
             except DWCPError as error:
+                self.sent -= isinstance(error, Busy)  # it never left the client
                 if began_s <= time.perf_counter():
                     self.errors[type(error).__name__] += 1
                 await asyncio.sleep(PAUSE_S)
