@@ -22,7 +22,7 @@ from typing import Any, Final
 from dwcp import Limits
 from dwcp.client import Client
 from dwcp.driver import driver_of
-from dwcp.errors import Busy, DWCPError
+from dwcp.errors import DWCPError
 from dwcp.wire.envelope import REPLICA_WINDOW
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import EpochRecord
@@ -76,7 +76,7 @@ class Benchmark:
     timeout_ms: int = 10_000
     latencies: Latencies = field(default_factory=Latencies)
     errors: Counter[str] = field(default_factory=Counter)
-    sent: int = 0
+    answered: int = 0
     envelopes: int = 0
     """Those of the load, without the ones that prepared it."""
     records: list[EpochRecord] = field(default_factory=list)
@@ -111,7 +111,6 @@ class Benchmark:
         """Run one client: send one operation at a time until the time is up."""
         value = dice.randbytes(self.value_bytes)
         while (sent_s := time.perf_counter()) < end_s:
-            self.sent += 1
             key = _key(dice.randrange(self.keys))
             operation: Coroutine[Any, Any, object]
             if dice.random() < READ_SHARE[self.kind]:
@@ -123,11 +122,11 @@ class Benchmark:
             try:
                 await operation
             except DWCPError as error:
-                self.sent -= isinstance(error, Busy)  # it never left the client
                 if began_s <= time.perf_counter():
                     self.errors[type(error).__name__] += 1
                 await asyncio.sleep(PAUSE_S)
             else:
+                self.answered += 1
                 done_s = time.perf_counter()
                 if began_s <= done_s < end_s:
                     self.latencies.add(done_s - sent_s)
@@ -179,7 +178,7 @@ def _conditions(benchmark: Benchmark, client: Client, *, folded: bool) -> dict[s
     """The conditions of the measurement. The genesis would say how the cluster began, not now."""
     driver, records = driver_of(client), benchmark.records or [client.record]
     unlogged = sum(driver.reads.get(kind, 0) for kind in ("fast", "serializable"))
-    logged = benchmark.sent - unlogged
+    logged = benchmark.answered - unlogged
     return {
         "members": len(records[-1].members),
         "protocol": ", then ".join(name for name, _ in groupby(r.protocol for r in records)),

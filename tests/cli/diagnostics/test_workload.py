@@ -48,13 +48,13 @@ async def test_answers_within_the_measured_time_are_counted(kind: str) -> None:
         assert report["ops_per_second"] == round(load.latencies.count / 0.3, 1)
 
 
-async def test_refused_calls_do_not_count_as_sent() -> None:
+async def test_refused_calls_do_not_count_as_part_of_an_envelope() -> None:
     async with Loopback(time.time_ns() // 1_000_000) as loopback:
         members, limits = loopback.members, Limits(waiting_operations_max=1)
         async with Client.connect(members.genesis, members.client, limits=limits) as client:
             load = Benchmark("write", 50, 8, 0.2, 0.0, 5, serializable=False)
             await load.run(client)
-        assert load.sent == load.envelopes
+        assert load.answered == load.envelopes
 
 
 async def test_errors_after_the_end_of_the_run_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
