@@ -264,7 +264,7 @@ def campaign(
 @sim.command()
 @click.option("--only", multiple=True, help="Test only this bug. Can be repeated.")
 @click.option(
-    "--seconds", type=Duration(0), default="60s", show_default=True, help="The limit for each bug."
+    "--seconds", type=Duration(0), default="5m", show_default=True, help="The limit for each bug."
 )
 @click.option(
     "--write",
