@@ -23,8 +23,11 @@ QUICKEST_MS_MAX: Final = 500
 """A client that starts during an overload never sees a quick answer."""
 NEWEST_SHARE: Final = 4
 LARGE_BYTES: Final = 256 * 1024
-LARGE_IN_FLIGHT: Final = 3
-"""A large value can fill the window alone. Links would then idle while the members vote on it."""
+LARGE_IN_FLIGHT: Final = 4
+"""A large value can fill the window alone. Links would then idle while the members vote on it.
+
+An answer takes three exchanges among the members, so a fourth value must be on its way.
+"""
 
 
 class SendWindow:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp._session.send_window import LARGE_IN_FLIGHT
 from dwcp.limits import transfer_ms
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.operations import PutRequest, PutResponse
@@ -31,7 +30,7 @@ def receivers(world: World, during_ms: int) -> list[int]:
 
 def test_nothing_is_repeated_while_the_leader_answers_one_envelope_after_another() -> None:
     world = opened()
-    for envelope in [send(world) for _ in range(LARGE_IN_FLIGHT)]:
+    for envelope in [send(world) for _ in range(4)]:
         assert receivers(world, 4000) == []
         answer(world, envelope, PutResponse(), members=(0, 1))
     send(world)
