@@ -403,3 +403,16 @@ def test_the_status_says_how_to_update_a_single_member() -> None:
         assert SINGLE in world.messages
         world.edit(replicas=3)
         world.converge()
+
+
+def test_a_new_operator_deletes_the_token_of_a_former_member() -> None:
+    with closing(World()) as world:
+        world.converge()
+        key = "secrets", "shop", subject().token_secret("demo-0")
+        token = world.kube.objects[key]
+        world.replace("demo-0")
+        world.converge()
+        world.kube.objects[key] = token  # as if the operator was killed just after deleting the Pod
+        world.restart_operator()
+        world.converge()
+        assert key not in world.kube.objects

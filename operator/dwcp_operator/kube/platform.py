@@ -189,8 +189,9 @@ class KubePlatform:
         snapshot = await sites.prepared(self._writer, snapshot)
         refusals = (snapshot.subject.refusal, *await self._admission(snapshot).refusals())
         self._refusals = tuple(filter(None, refusals))
-        if before is None:  # our predecessor may have stopped in its turn
+        if before is None:  # our predecessor may have stopped in its turn, or left a token
             self._is_drainable = sites.is_budget_open(snapshot)
+            self._named = {*snapshot.subject.everyone, *snapshot.orphans, *snapshot.retained}
         gateways = self._gateways.is_waiting(snapshot)
         causes = await read_causes(self._writer.api, snapshot, gateways=gateways)
         snapshot = replace(snapshot, causes=causes)

@@ -133,9 +133,10 @@ class World:
     def restart_operator(self) -> None:
         self._loop.run_until_complete(self._operator.close())
         self._operator = self._new_operator()
-        # A new operator cannot find the token of a replica that has neither a Pod nor a name in the
+        # A new operator cannot find the token of a replica that has no Pod, claim or name in the
         # status. Such a token opens nothing, and is deleted with the resource.
-        known = map(subject().token_secret, self.kube.names("pods"))
+        claimed = (name.removesuffix(subject().claim("")) for name in self.kube.names(CLAIMS))
+        known = map(subject().token_secret, {*self.kube.names("pods"), *claimed})
         self._forgotten |= self.kube.names("secrets") - {*known}
 
     def run(self, rounds: int) -> None:
