@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
+from dwcp_operator.local import control
+from dwcp_operator.local.layout import Layout
 from dwcp_torture.supervisor import let_lie
+from support.pages import until
 from support.replica.ports import free_port
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -66,9 +71,16 @@ class Cluster:
         """Make quickstart-1 lie and become the leader. Requires PBFT and `may_lie`."""
         let_lie(self.root, "quickstart-1", "equivocate")
         self.kill("quickstart-1")
-        self.dwcp("put", "a", "b")  # the member restarts in the meantime
+        self.dwcp("put", "a", "b")
+        until(self._are_all_level, "the liar is back")  # or the others would skip its turn
         self.kill("quickstart-0")
         self.dwcp("put", "a", "b")
+
+    def _are_all_level(self) -> bool:
+        with ThreadPoolExecutor(1) as pool:  # Playwright has an event loop in this thread
+            status = pool.submit(asyncio.run, control.observe(Layout(self.root))).result()
+        indexes = {member.applied_index for member in status.members}
+        return len(indexes) == 1 and all(member.ready for member in status.members)
 
     def lose(self, member: str) -> None:
         """Kill a member and take its disk away."""
