@@ -6,7 +6,12 @@ ARG BASE_IMAGE=docker.io/library/python:3.13-slim
 #   --build-context wheels=DIRECTORY --build-arg PIP_NO_INDEX=1 --build-arg PIP_FIND_LINKS=/wheels
 FROM scratch AS wheels
 
-FROM ${BASE_IMAGE} AS build
+# The official images have no bytecode for the standard library. Every process would compile it.
+FROM ${BASE_IMAGE} AS base
+RUN python3 -m compileall -q -j 2 -x '/(site-packages|tests?)/' \
+    "$(python3 -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"
+
+FROM base AS build
 ARG PIP_NO_INDEX
 ARG PIP_FIND_LINKS
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore
@@ -31,7 +36,7 @@ RUN --mount=type=bind,from=wheels,target=/wheels \
     /opt/dwcp/bin/python -c 'import dwcp_operator.__main__, dwcp_replica.__main__, dwcp.client' && \
     mkdir /empty
 
-FROM ${BASE_IMAGE}
+FROM base
 LABEL org.opencontainers.image.title="dwcp" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.description="Replica, operator and command line of DWCP"

@@ -136,6 +136,17 @@ def test_members_run_with_the_template_and_kubectl_chooses_their_container(
     assert "4711" in output
 
 
+def test_a_member_compiles_no_module_when_it_starts(cluster: Cluster) -> None:
+    """The root file system is read-only, so a module without bytecode costs time at every start."""
+    code = (
+        "import os, sys, dwcp_replica.__main__;"
+        "files = (getattr(module, '__cached__', None) for module in sys.modules.values());"
+        "print([file for file in files if file and not os.path.exists(file)])"
+    )
+    words = ("exec", "changing-0", cluster.where, "--", "python", "-c", code)
+    assert cluster.sandbox.kubectl(*words).strip() == "[]"
+
+
 def test_services_claims_and_gateways_get_labels_and_lose_them(cluster: Cluster) -> None:
     def labeled(*kinds: str) -> str:
         listed = cluster.sandbox.get("services,pvc,pods", "--selector=cost=a", cluster.where)

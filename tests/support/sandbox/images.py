@@ -179,7 +179,7 @@ def _digest(text: str) -> str:
 
 def base_key() -> str:
     """Changes with whatever decides the content of the base image."""
-    return _digest(f"{BASE_SUITE} {BASE_PACKAGES} {BASE_TRIMMED} 1")
+    return _digest(f"{BASE_SUITE} {BASE_PACKAGES} {BASE_TRIMMED} 2")
 
 
 def _debootstrap(archive: Path) -> None:
@@ -204,6 +204,8 @@ def _debootstrap(archive: Path) -> None:
 
 def _trim(root: Path) -> None:
     """Empty what a program does not need, and offer `python`, as the python images do."""
+    for bytecode in list((root / f"usr/lib/python{wheels.PYTHON}").rglob("__pycache__")):
+        shutil.rmtree(bytecode)
     for name in BASE_TRIMMED:
         for path in (root / name).iterdir():
             if path.is_dir() and not path.is_symlink():
