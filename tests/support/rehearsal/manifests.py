@@ -94,6 +94,8 @@ def _pod(programs: Path, secret: str, *command: str) -> Object:
         "command": command,
         "env": [
             {"name": "PYTHONPATH", "value": "/app"},
+            # A real application's image has its bytecode. Here the first Pod writes it.
+            {"name": "PYTHONDONTWRITEBYTECODE", "value": ""},
             {"name": "HOME", "value": "/tmp"},
             {"name": "SHOP_DWCP", "value": "/etc/dwcp"},
             {"name": "VAULT_ADDR", "value": "http://127.0.0.1:8200"},

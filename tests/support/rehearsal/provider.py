@@ -37,6 +37,7 @@ POOL: Final = {"pool": "dwcp"}
 OLD_NODES: Final = ("node-2", "node-3", "node-4")
 NEW_NODES: Final = ("node-5", "node-6", "node-7")
 VOLUMES: Final = 8
+POD_USER: Final = "65532"
 IMAGE: Final = "localhost/dwcp:installed"
 NEXT_IMAGE: Final = "localhost/dwcp:next"
 """The same code under another name. tests/release/test_upgrade.py mixes two versions."""
@@ -93,6 +94,7 @@ class Provider:
             if wheel.name.lower().startswith(SHOP_LIBRARIES):
                 with zipfile.ZipFile(wheel) as archive:
                     archive.extractall(self.programs)
+        run(["chown", "-R", POD_USER, self.programs])  # so that Python can keep its bytecode
 
     def add_node(self, name: str) -> None:
         self.sandbox.start_node(name)
