@@ -57,7 +57,7 @@ ADVICE: Final = {
         "Read in pages, or split the transaction. See the [budget](../concepts/store.md#limits)."
     ),
     failures.ANSWER_TOO_LARGE: "Read in pages, or leave out `prev_kv`. The limit is 8 MiB.",
-    failures.EXECUTED_TOO_LARGE: "Don't repeat it. Let your machine answer with at most 8 MiB.",
+    failures.COMMAND_ANSWER_TOO_LARGE: "Let your machine answer with at most 8 MiB.",
     failures.INTERNAL: "Don't repeat it. See the [alert](../how-to/alerts.md#dwcpinternalerror).",
     failures.KEY_TOO_LONG: "Shorten the key, for example by hashing a part of it.",
     failures.ACCOUNTS_TOO_LARGE: "Delete users, roles or permissions that you don't need.",

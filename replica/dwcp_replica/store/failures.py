@@ -57,9 +57,9 @@ ANSWER_TOO_LARGE: Final = Failure(
     "the answer is larger than the limit: use limit, keys_only or a narrower range, leave out "
     "prev_kv, or split the transaction",
 )
-EXECUTED_TOO_LARGE: Final = Failure(
+COMMAND_ANSWER_TOO_LARGE: Final = Failure(
     Code.RESOURCE_EXHAUSTED,
-    "the command was executed, but its answer is larger than the limit: ask the machine for less",
+    "the command's answer is larger than the limit, so it was undone: ask the machine for less",
 )
 
 

@@ -132,8 +132,9 @@ class _StoredRecords(public.Records):
 class MachineRunner:
     """Connects a user's machine to the replicated state. Code is imported only for a command."""
 
-    def __init__(self, records: BulkRecords) -> None:
+    def __init__(self, records: BulkRecords, answer_bytes_max: int) -> None:
         self.records = UndoRecords(records)
+        self._answer_bytes_max = answer_bytes_max
 
     def latest(self) -> tuple[MachineSetting | None, bytes]:
         """The machine that executed the last command, and the hash of all results so far."""
@@ -189,5 +190,8 @@ class MachineRunner:
                 assert code != Code.OK, "a refusal cannot have the code OK"
                 return Failure(code, str(error)[:REFUSAL_CHARACTERS_MAX]), []
             raise
+        if len(answer) > self._answer_bytes_max:
+            self.records.undo()  # a client may repeat whatever was refused
+            return failures.COMMAND_ANSWER_TOO_LARGE, []
         self.records.keep()
         return answer, stored.written()

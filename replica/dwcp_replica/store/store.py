@@ -167,7 +167,8 @@ class Store:
         self.in_entry = False
         """True while entry `applied_index` is being executed."""
         self.storage = records
-        self.machine, self._results = MachineRunner(self.storage), results or ResultMarks()
+        self.machine = MachineRunner(self.storage, self._limits.answer_bytes)
+        self._results = results or ResultMarks()
         self._load()
 
     @property
@@ -642,8 +643,6 @@ class Store:
         if isinstance(answer, Failure):
             return answer, len(answer.message.encode())
         self._keys.meter.charge(WRITE_UNITS, written_bytes=len(answer))
-        if len(answer) > self._limits.answer_bytes:
-            return failures.EXECUTED_TOO_LARGE, 0
         return CommandResult(answer), len(answer)
 
     def _refuse(

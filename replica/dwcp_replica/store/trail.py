@@ -26,7 +26,6 @@ from dwcp.wire.codes import Code
 from dwcp.wire.operations import reads_only
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
-from dwcp_replica.store.failures import EXECUTED_TOO_LARGE
 from dwcp_replica.store.kv.mvcc import PUT_DONE, Mvcc
 from dwcp_replica.store.kv.operations import OPERATIONS
 from dwcp_replica.store.layout import OK, TRAIL, TrailChange, decoder, encode, number
@@ -121,8 +120,7 @@ class Trail:
                 continue
             fields: dict[str, Any] = {"operation": one.__struct_config__.tag, **audit(one, result)}
             change = TrailChange(self._keys.revision, **fields)
-            # By identity, because a machine's refusal can have the same code and text.
-            if type(result) is wire.Failure and result is not EXECUTED_TOO_LARGE:
+            if type(result) is wire.Failure:
                 # Only the code, because a machine's message may quote its command.
                 change.outcome = Code(result.code).name.lower()
             elif type(result) is wire.TxnResponse and not result.succeeded:

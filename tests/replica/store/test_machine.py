@@ -59,17 +59,14 @@ def test_without_a_machine_a_command_is_refused_and_nothing_is_written(tmp_path:
     assert not list(tmp_path.iterdir())
 
 
-def test_an_answer_that_does_not_fit_says_that_it_was_executed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(Bank, "apply", lambda *_: bytes(9 * 1024 * 1024))
+def test_a_command_whose_answer_does_not_fit_is_undone(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The client raises `Refused`, which promises that it is safe to repeat the command."""
     log = Log(BANK_1)
-    (executed,) = log.run(Command(b"a"))
-    assert "was executed" in executed.message
-    # A refusal may quote its command, so a client can choose the same words.
-    monkeypatch.setattr(Bank, "apply", lambda *_: refuse(executed.message, executed.code))
-    assert log.run(Command(b"b")) == (executed,)
-    assert [row.outcome for _, row in log.store.trail.rows()] == ["ok", "resource_exhausted"]
+    with monkeypatch.context() as patch:
+        patch.setattr(Bank, "apply", lambda *given: APPLY(*given) * 9 * 1024**2)
+        assert log.run(Command(b"5")) == (failures.COMMAND_ANSWER_TOO_LARGE,)
+    assert log.run(Command(b"1")) == (CommandResult(b"1"),)
+    assert [row.outcome for _, row in log.store.trail.rows()] == ["resource_exhausted", "ok"]
 
 
 def refuse(*arguments: Any) -> None:
