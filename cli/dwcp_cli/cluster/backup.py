@@ -30,7 +30,7 @@ from dwcp_cli.common.exit_codes import (
     print_error,
 )
 from dwcp_cli.common.options import EXISTING_FILE, NEW_DIR, Duration, data_option, timeout_option
-from dwcp_cli.common.output import RESULT, row_text, say, show, warn
+from dwcp_cli.common.output import RESULT, output_format, row_text, say, show, warn
 from dwcp_cli.common.progress import progress
 from dwcp_cli.servers.gateway import HostPort
 from dwcp_operator.admin.directory import load_genesis
@@ -240,6 +240,8 @@ def verify(
         problems = verify_all(source, encryption.read_key(key_file), genesis, max_age_s, _show)
     if problems:
         fail(EXIT_REFUSED, "\nError: ".join(problems))
+    if output_format() == "table":
+        say("Valid: every backup above can be restored.")
 
 
 @backup.command()
