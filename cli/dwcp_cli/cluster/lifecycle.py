@@ -297,7 +297,7 @@ def _announce(data_dir: Path, update: Update) -> None:
     for change in update.changes:
         say(f"Change: {cell_text(change)}")
     if update.kept:
-        say(f"Kept, because a command has changed it: {', '.join(update.kept)}")
+        say(f"Keeping what other commands have changed: {', '.join(update.kept)}")
     last = read_status(Layout(data_dir.absolute()))
     quota_bytes = update.cluster.spec.quota_bytes
     if last is not None and last.store is not None and last.store.overflows(quota_bytes):

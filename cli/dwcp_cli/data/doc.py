@@ -411,7 +411,8 @@ def _json(text: str) -> Any:
     try:
         return json.loads(text)
     except ValueError as error:
-        raise click.UsageError(f"{text!r} is not JSON ({error}): quote strings") from None
+        advice = """a shell removes one pair of quotes, so write a string as '"text"'"""
+        raise click.UsageError(f"{text!r} is not JSON ({error}): {advice}") from None
 
 
 def _number(text: str) -> int:

@@ -35,7 +35,7 @@ def test_applying_the_manifest_again_keeps_an_added_client(shared: Local, tmp_pa
     shared.here("admin client add", "kept", "--read", "kept/", "--write", "kept/")
     shared.here("admin client export", "kept", str(tmp_path))
     applied = shared.here("up", "-f", str(shared.root.with_name("applied.yaml")))
-    assert "Kept, because a command has changed it: " in applied
+    assert "Keeping what other commands have changed: " in applied
     assert "Change: " not in applied
     Local(tmp_path).here("put", "kept/title", "after")
     shared.here("admin client revoke", "kept")
