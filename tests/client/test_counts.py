@@ -314,6 +314,17 @@ def test_a_confirmed_record_is_used_until_honest_members_name_a_later_one() -> N
     assert not confirmations.usable
 
 
+def test_a_false_epoch_counts_only_as_long_as_its_connection() -> None:
+    confirmations = Confirmations(History(CHANGES["grown"]).checker)
+    for member, epoch in enumerate((99, 0, 0)):
+        confirmations.named_epoch(member, epoch)
+    confirmations.named_epoch(0, 0)
+    assert not confirmations.usable, "an overtaken notice changes nothing"
+    confirmations.disconnected(0)
+    confirmations.named_epoch(0, 0)
+    assert confirmations.usable == {0, 1, 2}
+
+
 def test_a_client_that_was_cut_off_has_its_record_confirmed_again() -> None:
     confirmations = Confirmations(History(CHANGES["grown"]).checker)
     for step in (partial(confirmations.named_epoch, epoch=0), confirmations.disconnected):

@@ -96,8 +96,10 @@ class Confirmations:
 
     def named_epoch(self, member: int, epoch: int) -> None:
         """A connected member has named the newest epoch that it knows."""
-        # A notice with a large record can be overtaken by a later one.
-        self._epochs[member] = max(epoch, self._epochs.get(member, 0))
+        # A notice with a large record can be overtaken by a later one, but only on one connection.
+        # A new connection starts afresh, so a repaired member is not held to its old lie.
+        before = self._epochs.get(member, 0) if member in self._connected else 0
+        self._epochs[member] = max(epoch, before)
         self._connected.add(member)
 
     def disconnected(self, member: int) -> None:
