@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -80,13 +80,17 @@ class DocumentView(Struct, frozen=True, rename="camel"):
 
 
 class SpliceEdit(Struct, frozen=True, tag="splice"):
-    """Replace `remove` characters from position `at` on, as counted in `version`."""
+    """Replace `remove` characters from position `at` on, as counted in `version`.
+
+    A window repeats an edit whose outcome is unknown. One with the same `id` is applied only once.
+    """
 
     path: Path
     version: int
     at: Annotated[int, Meta(ge=0)]
     remove: Annotated[int, Meta(ge=0)]
     insert: str
+    id: Annotated[str, Meta(max_length=64)] = ""
 
 
 class AssignEdit(Struct, frozen=True, tag="assign"):
@@ -269,6 +273,8 @@ class OpenDocument:
         self._first = self._version
         """The first version since the document's elements were last numbered."""
         self._texts: OrderedDict[int, dict[Path, _Seen]] = OrderedDict()
+        self._applied: deque[str] = deque(maxlen=VERSIONS_MAX)
+        """The ids of the latest edits. An older edit's version is forgotten, so it is refused."""
 
     async def versions(self, reader: Backend) -> AsyncIterator[bytes]:
         """JSON of the current version, and of each later one that the reader may see."""
@@ -282,10 +288,13 @@ class OpenDocument:
             self.windows -= 1
 
     async def edit(self, edit: SpliceEdit | AssignEdit | MakeEdit | RemoveEdit) -> int:
-        """Apply an edit, and return its version once d+1 members have stored it."""
+        """Apply an edit, and return a version that has it, once d+1 members have stored it."""
+        edit_id = edit.id if isinstance(edit, SpliceEdit) else ""
         try:
-            with self.doc.edit() as transaction:
-                self._apply(transaction, edit)
+            if not edit_id or edit_id not in self._applied:
+                with self.doc.edit() as transaction:
+                    self._apply(transaction, edit)
+                self._applied.append(edit_id)
         except OperationRefused as refused:
             raise errors.Refused(Code.PERMISSION_DENIED, str(refused)) from None
         except (BadEdit, BadValue) as error:

@@ -63,6 +63,18 @@ async def test_a_keystroke_that_crosses_a_compaction_lands_where_it_was_typed() 
         splice(version, 0, 0, "x")
 
 
+async def test_a_keystroke_that_is_repeated_after_a_timeout_is_applied_once() -> None:
+    members = Members()
+    client = Client.connect(members.genesis, members.client)
+    doc = Doc(offline_synchronizer(client), "notes")
+    window = OpenDocument(Backend(client, 1), doc, b"documents/notes")
+    version = window.record_version()
+    for edit_id in ("mine", "mine", "another window's"):
+        with pytest.raises(errors.NotEnoughReplies):
+            await window.edit(SpliceEdit(("body",), version, 0, 0, "a", edit_id))
+    assert doc.view() == {"body": "aa"}
+
+
 @pytest.mark.slow
 async def test_documents_are_dropped_at_the_limit_and_no_edit_is_lost(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members, members.client(0) as client, asyncio.timeout(120):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from playwright.sync_api import Browser, BrowserContext, Page, expect
+from playwright.sync_api import Browser, BrowserContext, Page, Route, expect
 
 from dwcp.sync import SyncClient
 from support.console.cluster import Cluster, running, start_gateway
@@ -208,6 +208,25 @@ def test_two_windows_edit_one_document(
     theirs.fill("Move on Friday \N{ROCKET}, after the backup.")
     expect(mine).to_have_value("Move on Friday \N{ROCKET}, after the backup.")
     axe(page)
+
+
+def test_a_keystroke_whose_answer_is_lost_is_applied_once(
+    page: Page, console: str, cluster: Cluster
+) -> None:
+    def lose_answer(route: Route) -> None:
+        route.fetch()
+        route.abort()
+
+    cluster.dwcp("doc edit", "lossy", "--append", "body=a")
+    page.goto(f"{console}#/documents?name=lossy")
+    text = page.get_by_role("textbox", name="body", exact=True)
+    expect(text).to_have_value("a")
+    page.route("**/api/document", lose_answer, times=1)
+    with page.expect_response(lambda answer: answer.url.endswith("/api/document")):
+        text.fill("ab")
+        text.press_sequentially("c", delay=500)
+    expect(page.get_by_text("Saved", exact=True)).to_be_visible()
+    assert '"abc"' in cluster.dwcp("doc get", "lossy")
 
 
 def test_a_conflict_shows_all_values_until_one_is_chosen(

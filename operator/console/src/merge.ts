@@ -59,7 +59,7 @@ export function follow(from: string, to: string): (position: number) => number {
 
 /** `theirs`, with what changed between `base` and `mine`. */
 export function merge(base: string, theirs: string, mine: string): string {
-  if (mine === base) return theirs;
+  if (mine === base || mine === theirs) return theirs;
   if (theirs === base) return mine;
   const change = spliceOf(base, mine);
   const place = follow(base, theirs);

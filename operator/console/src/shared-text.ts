@@ -4,12 +4,13 @@
 // version that comes back, and is sent next.
 
 import { useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
+import { Problem } from "./api";
 import { follow, inCharacters, merge, type Splice, spliceOf } from "./merge";
 
 const PAUSE_MS = 120;
 const RETRY_MS = 2000;
 
-export type Send = (version: number, splice: Splice) => Promise<number>;
+export type Send = (version: number, splice: Splice & { id: string }) => Promise<number>;
 
 interface Version {
   version: number;
@@ -52,11 +53,25 @@ export function useSharedText(latest: Version, send: Send) {
     window.clearTimeout(state.timer);
     if (state.sent === null && state.mine !== state.base.text) state.timer = window.setTimeout(push, pauseMs);
   };
+  // Only a refusal shows that a change was not applied. After any other error, the same change is
+  // repeated, and the server knows it by its id.
+  const deliver = async (version: number, splice: Splice) => {
+    const id = crypto.getRandomValues(new Uint32Array(3)).join("-");
+    for (;;) {
+      try {
+        return await send(version, { ...splice, id });
+      } catch (error) {
+        if (error instanceof Problem && error.status >= 400 && error.status < 500) throw error;
+        setProblem((error as Error).message);
+        await new Promise((resume) => window.setTimeout(resume, RETRY_MS));
+      }
+    }
+  };
   const push = async () => {
     const { base, mine } = state;
     state.sent = mine;
     try {
-      state.done = await send(base.version, inCharacters(base.text, spliceOf(base.text, mine)));
+      state.done = await deliver(base.version, inCharacters(base.text, spliceOf(base.text, mine)));
       setProblem(null);
       take();
     } catch (error) {
