@@ -105,7 +105,9 @@ def delete(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...])
 
     async def run(client: Client) -> None:
         client.doc(name)  # so that the offline copy is deleted too
-        if not await client.delete_document(name, timeout_ms=int(timeout_s * 1000)):
+        with exit_on(EXIT_LOCAL, errors.Indeterminate, errors.BrokenAnswer):
+            has_existed = await client.delete_document(name, timeout_ms=int(timeout_s * 1000))
+        if not has_existed:
             raise LookupError(f"there is no document {name!r}. See `dwcp doc list`.")
         show({"status": "deleted"}, "deleted")
 
@@ -176,13 +178,15 @@ def edit(
             with suppress(errors.TimedOut, errors.NotEnoughReplies):
                 await document.synced(int(min(timeout_s, SYNC_S_MAX) * 1000))
         keys = list(document.document.state.root.children) if clear else []
-        for at in range(0, len(keys), CLEARED_AT_ONCE):
+        # An invalid step must not leave the document cleared, so both are in one operation.
+        if steps and len(keys) > CLEARED_AT_ONCE:
+            fail(EXIT_REFUSED, f"{name!r} has too many keys for one edit: run --clear alone first")
+        for at in range(0, len(keys) or 1, CLEARED_AT_ONCE):
             with document.edit() as transaction:
                 for key in keys[at : at + CLEARED_AT_ONCE]:
                     transaction.remove(key)
-        with document.edit() as transaction:
-            for one in steps:
-                one(transaction)
+                for one in steps:
+                    one(transaction)
         await _until_safe(document, 0 if offline else timeout_s)
 
     _with_client(data_dir, timeout_s, via, run)
@@ -339,7 +343,7 @@ async def _until_safe(document: Doc, timeout_s: float) -> None:
     try:
         if timeout_s:
             await document.safe(int(timeout_s * 1000))
-    except errors.NotEnoughReplies as error:
+    except errors.Indeterminate as error:
         show({"status": "local"}, "local")
         fail(EXIT_LOCAL, error if _documents_dir() else f"{error}. {MAY_BE_SAVED}")
     show({"status": document.status}, document.status)
