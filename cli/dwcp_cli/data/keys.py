@@ -263,7 +263,7 @@ def with_client(
         fail(EXIT_NO_CLUSTER, error)
     except errors.TimedOut as error:
         fail(EXIT_NO_ANSWER, error)
-    except (errors.Indeterminate, errors.BrokenAnswer) as error:
+    except (errors.Indeterminate, errors.BrokenAnswer, errors.ClientFailed) as error:
         fail(EXIT_INDETERMINATE, error)
     except errors.DWCPError as error:
         is_full = "database space exceeded" in str(error)
@@ -314,9 +314,14 @@ def print_result(
 ) -> None:
     """Print the header and `fields` as JSON or YAML. For people, print `text` and `pairs`."""
     head = {"cluster_id": header.cluster_id.hex(), "revision": header.revision}
-    show({"header": head, **fields}, text)
-    if output_format() == "table":
-        print_pairs(pairs)
+    try:
+        show({"header": head, **fields}, text)
+        if output_format() == "table":
+            print_pairs(pairs)
+    except BrokenPipeError:
+        raise
+    except OSError as error:  # the usual exit code would say that the request was refused
+        fail(EXIT_INDETERMINATE, f"the request was executed, but printing failed: {error.strerror}")
 
 
 def in_json(kv: KeyValue) -> dict[str, Any]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import subprocess
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -23,6 +25,15 @@ def test_old_revisions_can_be_read_until_they_are_compacted(shared: Local) -> No
     assert shared.here("compact", str(new)) == f"compacted revision {new}\n"
     assert f"has the revisions {new} to" in shared.refused("get", "rev", "--rev", str(old))
     assert "future" in shared.refused("compact", str(new + 10**6))
+
+
+@pytest.mark.linux
+def test_a_write_whose_result_cannot_be_printed_is_not_reported_as_refused(shared: Local) -> None:
+    command = [*shared.command, "put", "--data", shared.root, "unprinted", "1"]
+    with Path("/dev/full").open("w") as full:
+        done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, timeout=90, check=False)
+    assert done.returncode not in (0, 1)
+    assert b"was executed" in done.stderr
 
 
 def test_json_shows_leases_and_their_keys(shared: Local) -> None:
