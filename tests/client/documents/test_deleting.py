@@ -14,6 +14,7 @@ import pytest
 from dwcp import Client, DocumentDeleted
 from dwcp.directory import GENESIS_FILE
 from dwcp.documents._sync import synchronizer
+from dwcp.documents.errors import DocumentFileFull
 from dwcp.driver import driver_of
 from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp_operator.backups.sources import Sources
@@ -54,6 +55,18 @@ async def test_creating_and_deleting_reaches_no_limit(
         await until(
             lambda: all(is_empty(one.member) for one in here.documents().values()), what="space"
         )
+
+
+async def test_a_full_local_disk_does_not_hide_that_a_document_was_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise DocumentFileFull("no disk space")
+
+    async with cluster(tmp_path / "members") as here, here.client(0, tmp_path / "copy") as ann:
+        await write(ann, "notes", "text")
+        monkeypatch.setattr(synchronizer_of(ann.doc("notes"))._file, "replace", fail)
+        assert await ann.delete_document("notes")
 
 
 @pytest.mark.slow

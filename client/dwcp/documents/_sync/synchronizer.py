@@ -28,7 +28,7 @@ from dwcp.crdt.replication.exchanges import Exchanges
 from dwcp.crdt.resign import resign
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents._sync.log_route import LogRoute
-from dwcp.documents.errors import log_failure
+from dwcp.documents.errors import DocumentFileFull, log_failure
 from dwcp.documents.fetch_image import ImageFetcher
 from dwcp.documents.file import DocumentFile
 from dwcp.documents.strategies import choose
@@ -360,7 +360,11 @@ class Synchronizer:
             names.discard(name)
         for member in self._connections:
             self._send(member, encode_gossip(Close(name)))
-        self._rewrite(name, gone)
+        try:
+            self._rewrite(name, gone)
+        except DocumentFileFull as error:  # raising it would say that nothing was deleted
+            _log.warning("%r was deleted, but its local copy remains: %s", name, error)
+            self._changed(name)
 
     def listen(self, name: str) -> asyncio.Event:
         """An event that is set whenever the document's state changes."""
