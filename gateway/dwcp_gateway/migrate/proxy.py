@@ -416,8 +416,10 @@ async def _compact(store: EtcdApi, revision: int) -> pb.ResponseHeader:
     request = pb.CompactionRequest(revision=revision)
     try:
         answer = await _until_answered(lambda store: store.call("KV.Compact", request), store)
-    except errors.Refused:  # it was compacted before
-        return await header_of(store)
+    except errors.Refused as refused:
+        if refused.code != Code.OUT_OF_RANGE:
+            raise MigrationError(f"the new leader cannot be compacted: {refused}") from None
+        return await header_of(store)  # it was compacted before
     header: pb.ResponseHeader = answer.header
     return header
 

@@ -108,6 +108,16 @@ async def test_writes_and_watches_continue_when_the_roles_change(tmp_path: Path)
         await watching.close()
 
 
+async def test_a_store_that_refuses_the_compaction_does_not_lead(tmp_path: Path) -> None:
+    """It would answer the clients' old revisions from its own history."""
+    async with proxied(tmp_path) as (proxy, stores):
+        alarm = pb.AlarmRequest(action="ACTIVATE", alarm="CORRUPT")
+        await stores.dwcp.call("Maintenance.Alarm", alarm)
+        with pytest.raises(MigrationError, match="cannot be compacted"):
+            await proxy.cut_over()
+        assert not proxy.dwcp_leads
+
+
 async def test_old_revisions_look_compacted(tmp_path: Path) -> None:
     async with proxied(tmp_path) as (proxy, _):
         old = await put(proxy, "w/a", "1")
