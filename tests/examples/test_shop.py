@@ -38,7 +38,7 @@ READ_ONLY = 'mount --bind -o ro "$SHOP_DWCP" "$SHOP_DWCP" && ! touch "$SHOP_DWCP
 CELERY_CONFIG = """
 import os
 broker_url, result_backend = "filesystem://", "file://" + os.getcwd()
-folders = dict(data_folder_in="queue", data_folder_out="queue")
+folders = dict(data_folder_in="queue", data_folder_out="sent")
 broker_transport_options = dict(folders, polling_interval=0.1)
 """
 CELERY_BUYER = f"""
@@ -68,7 +68,8 @@ class Service:
             "HOME": str(folder),
         }
         (folder / "celery_config.py").write_text(CELERY_CONFIG)
-        (folder / "queue").mkdir()
+        for name in ("sent", "queue"):
+            (folder / name).mkdir()
 
     @contextmanager
     def running(self) -> Iterator[subprocess.Popen[bytes]]:
@@ -77,12 +78,24 @@ class Service:
         script = f"{READ_ONLY} {line} {LISTEN[self.kind].format(self.port)}"
         command = ["unshare", "--mount", "sh", "-c", script]
         with subprocess.Popen(command, cwd=self.folder, env=self.env, process_group=0) as server:
+            delivering = threading.Thread(target=self._deliver, args=[server])
+            delivering.start()
             try:
                 yield server
             finally:
                 self.closing.set()
                 with suppress(ProcessLookupError):
                     os.killpg(server.pid, signal.SIGKILL)
+                delivering.join()
+
+    def _deliver(self, server: subprocess.Popen[bytes]) -> None:
+        """Celery creates a message's file before it writes it. An empty one would end a worker."""
+        while server.returncode is None:
+            with suppress(subprocess.TimeoutExpired):
+                server.wait(0.02)
+            for message in (self.folder / "sent").iterdir():
+                if message.stat().st_size:
+                    message.rename(self.folder / "queue" / message.name)
 
     def keep_buying(self, name: str) -> None:
         """Repeat each order until it is confirmed. Raises an error if a request hangs."""
