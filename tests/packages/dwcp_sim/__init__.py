@@ -17,5 +17,5 @@ checked. A failure prints a single command that repeats it, and can be reduced t
 | `measurements` | latency, message counts, and the choice of mode and leader |
 | `command` | `dwcp sim` |
 
-docs/design/assurance.md explains what is checked, and has the results.
+docs/design/assurance.md explains what is checked.
 """

@@ -167,7 +167,7 @@ def write_summary(
 ) -> str:
     """Return the page with this campaign's summary. `commit` is the tested version."""
     command = "dwcp sim campaign --sites" if sites else "dwcp sim campaign"
-    words = f"{command} --seconds {seconds:.0f} --write docs/design/assurance.md"
+    words = f"{command} --seconds {seconds:.0f} --write docs/design/test-results.md"
     a_minute = 60 * summary.runs / seconds
     head = (
         f"{summary.runs:,} runs in {seconds:,.0f} s ({a_minute:,.0f} a minute), "

@@ -71,7 +71,7 @@ def test_every_kind_of_message_occurs_in_some_scenario() -> None:
 
 
 def test_the_published_results_cover_every_kind() -> None:
-    page = (Path(__file__).parents[3] / "docs/design/assurance.md").read_text()
+    page = (Path(__file__).parents[3] / "docs/design/test-results.md").read_text()
     listed = set(re.findall(r"^\| a member \| (\w+) \|", page, re.MULTILINE))
     assert listed == KINDS, "run the command above the table of changed messages"
 

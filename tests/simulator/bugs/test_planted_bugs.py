@@ -18,12 +18,12 @@ from dwcp_sim.bugs.planted_bugs import PLANTED
 from dwcp_sim.page import between, marks
 from dwcp_sim.run import simulate
 
-ASSURANCE = Path(__file__).resolve().parents[3] / "docs" / "design" / "assurance.md"
+RESULTS = Path(__file__).resolve().parents[3] / "docs" / "design" / "test-results.md"
 
 
 def recorded_seed(name: str) -> int:
     """The seed that exposed a bug in the last recorded search."""
-    row = re.search(rf"\| {re.escape(name)} \| yes \| (\d+) \|", ASSURANCE.read_text())
+    row = re.search(rf"\| {re.escape(name)} \| yes \| (\d+) \|", RESULTS.read_text())
     return 1 if row is None else int(row[1])
 
 
@@ -125,6 +125,6 @@ def test_a_page_without_marks_says_which_to_add() -> None:
 
 @pytest.mark.lint
 def test_the_page_lists_every_planted_bug() -> None:
-    table = between(ASSURANCE.read_text(), "planted")
+    table = between(RESULTS.read_text(), "planted")
     missing = [name for name in PLANTED if f"| {name} | yes |" not in table]
-    assert not missing, "regenerate it: dwcp sim planted --write docs/design/assurance.md"
+    assert not missing, "regenerate it: dwcp sim planted --write docs/design/test-results.md"

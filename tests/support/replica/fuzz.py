@@ -1,6 +1,6 @@
 """Mutates many frames of every kind, and writes the results to a documentation page.
 
-PYTHONPATH=tests python -m support.replica.fuzz --frames 100000 --write docs/design/assurance.md
+PYTHONPATH=tests python -m support.replica.fuzz --frames 100000 --write docs/design/test-results.md
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def table(tallies: dict[str, Tally], seed: int, seconds: float, at: str) -> str:
         f"{kinds} kinds of messages, {frames:,} changed copies of each: no crash, and no state was "
         f"changed ({seconds:.0f} s on one core, seed {seed}, at commit {at}; "
         f"`PYTHONPATH=tests python -m support.replica.fuzz --frames {frames} "
-        "--write docs/design/assurance.md`)."
+        "--write docs/design/test-results.md`)."
     )
     names = " | ".join(OUTCOMES)
     lines = [head, "", f"| from | kind | {names} |", f"|---|---|{'---|' * len(OUTCOMES)}"]

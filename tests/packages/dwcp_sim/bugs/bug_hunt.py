@@ -220,7 +220,7 @@ def write_table(page: str, results: Sequence[HuntResult], commit: str, *, add: b
     head = (
         f"{caught_count} of {len(rows)} bugs were caught, in {total_s:.0f} s on one core; the last "
         f"run was at commit {commit} "
-        "(`dwcp sim planted --write docs/design/assurance.md`).\n\n"
+        "(`dwcp sim planted --write docs/design/test-results.md`).\n\n"
         "| planted bug | caught | runs | seconds | failure |\n|---|---|---|---|---|\n"
     )
     return rewritten(page, "planted", head + "\n".join(rows.values()))
