@@ -332,7 +332,8 @@ def test_members_outlive_failed_rounds_and_a_failed_supervisor(cluster: Local) -
 
     def fail(status: ClusterStatus) -> None:
         if status.ready_replicas == 4:
-            shown.append(cluster.ok("status"))
+            # This blocks the supervisor's own test request, so the exit code can be 1.
+            shown.append(cluster.dwcp("status").stdout)
             if failure := failures.pop():
                 raise failure
 
@@ -342,7 +343,7 @@ def test_members_outlive_failed_rounds_and_a_failed_supervisor(cluster: Local) -
     cluster.wait("no supervisor", lambda: not alive(first))
     with pytest.raises(Fatal):
         asyncio.run(Supervisor(layout, emit=lines.append, on_status=fail).run())
-    assert sum("a round failed" in line for line in lines) == 2, lines
+    assert sum("a round failed" in line for line in lines) == 2, "\n".join(lines)
     assert ["ValueError" in message for message in shown] == [False, True, True, False]
     assert cluster.condition("Progressing")["reason"] == "NotSupervised"
     cluster.here("put", "still", "writing")
