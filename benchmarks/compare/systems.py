@@ -182,15 +182,17 @@ class Dwcp(Cluster):
 
 
 class Etcd(Cluster):
-    """Three members. The leader is the first of `endpoints`."""
+    """Three members, each with separate ports for gRPC and HTTP, as etcd recommends.
+
+    On a shared port with TLS, gRPC goes through Go's HTTP server, which is much slower.
+    """
 
     def __init__(self, place: Path) -> None:
         super().__init__()
         self._place = place
-        self.endpoints: list[str] = []
 
     async def start(self, *, tls: bool = False) -> System:
-        """Raises AssertionError when they are not ready in time."""
+        """Raises AssertionError when they are not ready in time, or advise other settings."""
         self._place.mkdir(parents=True)
         scheme, authority, secure = "http", None, []
         if tls:
@@ -200,10 +202,12 @@ class Etcd(Cluster):
         program = ensure("etcd") / "server"
         peers = [f"{scheme}://127.0.0.1:{free_port()}" for _ in range(3)]
         clients = [f"{scheme}://127.0.0.1:{free_port()}" for _ in range(3)]
+        http_urls = [f"{scheme}://127.0.0.1:{free_port()}" for _ in range(3)]
+        logs = [self._place / f"m{n}.log" for n in range(3)]
         together = ",".join(f"m{n}={url}" for n, url in enumerate(peers))
         pids = [
             self._start(
-                self._place / f"m{n}.log",
+                logs[n],
                 [
                     program,
                     "--name",
@@ -216,12 +220,14 @@ class Etcd(Cluster):
                     peers[n],
                     "--listen-client-urls",
                     clients[n],
+                    "--listen-client-http-urls",
+                    http_urls[n],
                     "--advertise-client-urls",
                     clients[n],
                     "--initial-cluster",
                     together,
                     "--log-level",
-                    "error",
+                    "warn",  # the level at which etcd gives advice
                     "--quota-backend-bytes",
                     str(8 * 1024**3),
                     *secure,
@@ -229,18 +235,28 @@ class Etcd(Cluster):
             )
             for n in range(3)
         ]
-        for url in clients:
+        for url in http_urls:
             await eventually(f"{url}/health", lambda text: '"health":"true"' in text)
-        self.endpoints = sorted(clients, key=_follows)
+        for log in logs:
+            _check_no_advice(log)
+        leader_http_url = min(http_urls, key=_follows)
+        leader = clients[http_urls.index(leader_http_url)]
         about = "3 members, fsync on; clients ask the leader, which is fastest"
         counters = (
             "etcd_disk_wal_fsync_duration_seconds_count",
             "etcd_disk_backend_commit_duration_seconds_count",
         )
-        metrics, leader = [f"{url}/metrics" for url in clients], self.endpoints[0]
+        metrics = [f"{url}/metrics" for url in http_urls]
         return System(
             "etcd", about, pids, metrics, counters, [leader.partition("://")[2]], authority
         )
+
+
+def _check_no_advice(log: Path) -> None:
+    """Raises AssertionError if etcd's log advises against one of our settings."""
+    for line in log.read_text().splitlines():
+        if "recommended" in line:
+            raise AssertionError(f"etcd advises against our settings. Change them: {line}")
 
 
 def _follows(url: str) -> bool:
