@@ -347,6 +347,9 @@ def _configure(path: Path, peers: str) -> None:
     Empty blocks are disabled, because they would use the processor while another system is
     measured. By default, CometBFT delays each message by 100 ms to batch it, and checks every 100
     ms what a peer lacks. With these defaults, a block took 0.8 s on one host.
+
+    Its guide "Running in production" advises larger packets on a fast network, and no recheck if
+    a block cannot make waiting transactions invalid. The index is off, because no client reads it.
     """
     text = path.read_text()
     for name, value in {
@@ -360,6 +363,9 @@ def _configure(path: Path, peers: str) -> None:
         "flush_throttle_timeout": '"1ms"',
         "send_rate": "104857600",
         "recv_rate": "104857600",
+        "max_packet_msg_payload_size": "10240",
+        "recheck": "false",
+        "indexer": '"null"',
         "size": "50000",
         "cache_size": "100000",
         "max_subscription_clients": "2000",
