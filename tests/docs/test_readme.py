@@ -25,8 +25,15 @@ def test_the_readme_shows_the_columns_of_kubectl_get() -> None:
         assert len(row.split()) == len(columns)
 
 
+def test_the_first_two_commands_are_the_demo_and_the_tests() -> None:
+    first_block = README.read_text().split("```")[1]
+    lines = first_block.splitlines()[1:]
+    commands = [line.partition("#")[0].strip() for line in lines]
+    assert commands[:2] == ["make demo", "make test"]
+
+
 def test_the_first_screen_leads_from_a_clone_to_a_ready_cluster() -> None:
-    screen = README.read_text().splitlines()[:20]
+    screen = README.read_text().splitlines()[:21]
     commands = [" ".join(line.split()[1:3]) for line in screen if line.startswith("$ ")]
     assert commands[:3] == ["make deploy", "kubectl apply", "kubectl wait"]
 
