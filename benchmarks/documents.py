@@ -184,9 +184,12 @@ def pycrdt_state(session: Session) -> bytes:
 
 
 def pycrdt_load_s(state: bytes) -> float:
-    began_s, copy = time.perf_counter(), PycrdtCopy(-1)
-    copy.receive(state)
-    copy.text()
+    began_s = time.perf_counter()
+    # PycrdtCopy has an observer, for which pycrdt would encode the whole update again.
+    document: Any = pycrdt.Doc()
+    text = document.get("text", type=pycrdt.Text)
+    document.apply_update(state)
+    str(text)
     return time.perf_counter() - began_s
 
 
