@@ -1,0 +1,33 @@
+"""The benchmarks refuse to measure an etcd that advises against its own settings."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytestmark = pytest.mark.programs
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+async def test_an_etcd_with_one_port_is_refused(
+    peer: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer("etcd")
+    monkeypatch.syspath_prepend(ROOT / "benchmarks")
+    etcd = import_module("compare.systems").Etcd(tmp_path / "etcd")
+    start = etcd._start  # noqa: SLF001 the benchmark has no option for one port
+
+    def start_with_one_port(log: Path, command: list[str]) -> Any:
+        # The last value of an option wins, so the port for HTTP now serves gRPC too.
+        command[command.index("--listen-client-http-urls")] = "--listen-client-urls"
+        return start(log, command)
+
+    monkeypatch.setattr(etcd, "_start", start_with_one_port)
+    with closing(etcd), pytest.raises(AssertionError, match="single port"):
+        await etcd.start(tls=True)
