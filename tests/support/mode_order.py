@@ -6,7 +6,8 @@ from msgspec.structs import replace
 
 from dwcp.wire.records import EpochRecord, ModePolicy, Protocol, scope_of
 from dwcp.wire.signing import Signer
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_sim.clients.admin import NEVER_MS
 
 
 def mode_order(
@@ -15,13 +16,14 @@ def mode_order(
     admin: Signer,
     modes: ModePolicy,
     protocol: Protocol | None = None,
-) -> AdminSwitch:
+) -> AdminOrder:
     """The signed order for an epoch with these `modes`, by default in their first mode."""
-    order = AdminSwitch(
+    order = AdminOrder(
         record.epoch,
         protocol or modes.protocol,
         record.members,
         bytes(64),
         encoded_settings=replace(record.settings, modes=modes).encoded(),
+        expires_ms=NEVER_MS,
     )
     return replace(order, sig=admin.sign(order.signing_bytes(scope_of(genesis, record))))

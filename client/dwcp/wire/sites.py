@@ -49,7 +49,7 @@ SITES_MAX: Final = 13
 SITE_CLIENTS_MAX: Final = 16
 PREFIXES_MAX: Final = 32
 VALID_MS: Final = 600_000
-"""For how long a site signs an approval or a list."""
+"""For how long a site signs an approval or a list, and the admin an order."""
 NAMESPACE: Final = "sites"
 """The namespace in a genesis that sites create together. Each may really use another."""
 MEMBER_BYTES: Final = 16 * 1024**2

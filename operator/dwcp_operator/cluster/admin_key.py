@@ -20,14 +20,14 @@ from dwcp.wire.records import ClientIdentity, EpochRecord, Member
 from dwcp_operator.cluster.genesis import Genesis, old_keys
 from dwcp_operator.cluster.keys import AdminKeys, Keyring
 from dwcp_operator.cluster.observer import Observer
-from dwcp_operator.cluster.probe import post_to_all
+from dwcp_operator.cluster.orders import post_order
 from dwcp_operator.errors import StoreError
 from dwcp_operator.plan.observation import Volume
 from dwcp_operator.platform import Platform
 from dwcp_operator.resource.cluster import AdminKeyStatus, ForeignChange
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventReason
-from dwcp_runtime.wire.admin_orders import admin_key_order
+from dwcp_runtime.wire.admin_orders import admin_change
 from dwcp_runtime.wire.switch import CLIENTS_MAX
 
 FOREIGN_CHANGES_MAX: Final = 8
@@ -67,8 +67,8 @@ class AdminKey:
                 await self._keyring.create_next_admin()
             # Only a key that was read back is ordered. If it were lost, so would the cluster be.
             if (successor := self._keyring.admin().successor) is not None:
-                order = msgspec.msgpack.encode(admin_key_order(chain, admin, successor))
-                await post_to_all(self._observer.probes(), "/dwcp/v1/orders", order)
+                change = admin_change(chain.genesis, chain.current, admin, successor)
+                await post_order(self._genesis, self._observer, admin_change=change)
 
     def status(self) -> AdminKeyStatus | None:
         """The key in force, and the changes that the operator did not order."""

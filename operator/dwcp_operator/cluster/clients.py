@@ -12,16 +12,14 @@ from __future__ import annotations
 import ssl
 from collections.abc import Iterator, Mapping
 
-import msgspec
-
 from dwcp.client import Client
 from dwcp.errors import BadCluster
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import EpochRecord
+from dwcp.wire.records import ClientIdentity, EpochRecord
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.observer import Observer
-from dwcp_operator.cluster.probe import post_to_all
+from dwcp_operator.cluster.orders import post_order
 from dwcp_operator.cluster.rights import (
     ClientRoster,
     RightsReconciler,
@@ -38,7 +36,6 @@ from dwcp_operator.resource.access import AccessStatus, rotation_annotation
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventReason
 from dwcp_operator.status.phrases import listed
-from dwcp_runtime.wire.admin_orders import settings_order
 
 
 def clients_of(record: EpochRecord) -> dict[str, bytes]:
@@ -170,11 +167,13 @@ class Clients:
         elif settled:
             # A client without an entry has all rights. So its rights are set before the epoch that
             # adds it, or it could do anything in between.
-            protocol = protocol_for(chain.current, settings)
-            admin = self._genesis.admin_key()
-            order = settings_order(chain, wanted, admin, settings, protocol)
-            encoded = msgspec.msgpack.encode(order)
-            await post_to_all(self._observer.probes(), "/dwcp/v1/orders", encoded)
+            await post_order(
+                self._genesis,
+                self._observer,
+                protocol=protocol_for(chain.current, settings),
+                clients=tuple(ClientIdentity(name, key) for name, key in wanted.items()),
+                encoded_settings=settings.encoded(chain.current.version),
+            )
             note = "; ".join([*changes(held, wanted), *others])
             await self._platform.report(EventReason.CLIENTS_ORDERED, f"the next epoch: {note}")
 

@@ -19,7 +19,8 @@ from dwcp_operator.cluster.genesis import Genesis, member_of
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer
-from dwcp_operator.cluster.probe import next_key, post_to_all
+from dwcp_operator.cluster.orders import post_order
+from dwcp_operator.cluster.probe import next_key
 from dwcp_operator.cluster.site import SiteAgent
 from dwcp_operator.errors import ActionError, RefusedError
 from dwcp_operator.plan import steps
@@ -251,7 +252,9 @@ class MemberChanges:
         """
         present = {member.name: member for member in self._chain.current.members}
         members = [present.get(name) or self._new(name) for name in names]
-        await self._post(members, is_learning=is_learning)
+        await post_order(
+            self._genesis, self._observer, members=tuple(members), is_learning=is_learning
+        )
 
     async def change_key(self, name: str) -> None:
         """Have a member create its next key, and order an epoch that uses it.
@@ -266,12 +269,7 @@ class MemberChanges:
             msgspec.structs.replace(member, identity=key) if member.name == name else member
             for member in record.members
         ]
-        await self._post(members)
-
-    async def _post(self, members: list[Member], *, is_learning: bool = False) -> None:
-        admin = self._genesis.admin_key()
-        order = changes.order(self._chain, members, admin, is_learning=is_learning)
-        await post_to_all(self._observer.probes(), "/dwcp/v1/orders", msgspec.msgpack.encode(order))
+        await post_order(self._genesis, self._observer, members=tuple(members))
 
     def _new(self, name: str) -> Member:
         shown = self._observer.identities.get(name)

@@ -21,6 +21,7 @@ from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.polls import Polls
 from dwcp_operator.cluster.probe import NEARBY_S_MAX, Probe, remote_probe
+from dwcp_operator.plan.agreement import cluster_clock_ms, verified_reports
 from dwcp_operator.plan.backoff import restart_delay_ms
 from dwcp_operator.plan.observation import (
     GenesisSeen,
@@ -67,6 +68,8 @@ class Observer:
         self._polls: Polls[Member, _Remote] = Polls(0.1)
         self.problems: dict[str, str] = {}
         """Problems with members whose answers failed verification."""
+        self.clock_ms: int | None = None
+        """The cluster's clock at the last observation. None if no quorum has answered."""
 
     async def close(self) -> None:
         """Stop waiting for late answers."""
@@ -120,7 +123,7 @@ class Observer:
             self._genesis.origin = backup.origin
         if backup.problem:
             self.problems["backup"] = backup.problem
-        return Observed(
+        observed = Observed(
             source=backup.state,
             keys=signed or not self._keyring.missing(tokens=True),
             genesis=self._genesis.held(),
@@ -131,6 +134,9 @@ class Observer:
             retained=tuple(self._platform.state.retained),
             nodes=self._platform.state.nodes,
         )
+        trust = self._platform.state.cluster.spec.trust
+        self.clock_ms = cluster_clock_ms(verified_reports(observed), len(members), trust)
+        return observed
 
     async def _observe_members(self) -> list[MemberObserved]:
         members = [

@@ -43,7 +43,6 @@ from dwcp_operator.cluster.other_sites import OtherSites
 from dwcp_operator.cluster.polls import Polls
 from dwcp_operator.cluster.probe import Probe, remote_probe
 from dwcp_operator.errors import StoreError
-from dwcp_operator.plan.agreement import cluster_clock_ms, verified_reports
 from dwcp_operator.plan.change import next_own_members
 from dwcp_operator.plan.desired_state import rollout
 from dwcp_operator.plan.notices import Heard, Notices
@@ -139,7 +138,7 @@ class SiteAgent:
             return ()
         heard = await self._others.hear(standing)
         await self._check_addresses(standing, observed)
-        clock_ms = cluster_clock_ms(verified_reports(observed), len(observed.members))
+        clock_ms = self._observer.clock_ms
         notices = Notices(standing, heard, time.time_ns() // 10**6, clock_ms, Ed25519Verifier())
         names, is_learning = next_own_members(desired, observed)
         members = await self._members(standing, names)

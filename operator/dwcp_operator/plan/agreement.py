@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from dwcp.wire.quorum import agreed_highest, agreed_values, faulty_max, quorum
+from dwcp.wire.records import Trust
 from dwcp.wire.status import StoreView, agreed_store
 from dwcp_operator.plan.observation import Observed, ObservedMembership, Report
 
@@ -74,10 +75,12 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
     )
 
 
-def cluster_clock_ms(reports: Mapping[str, Report], n: int) -> int | None:
+def cluster_clock_ms(
+    reports: Mapping[str, Report], n: int, trust: Trust = "Byzantine"
+) -> int | None:
     """The cluster's clock, between the readings of two honest members. None without a quorum."""
     readings = (r.clock_ms + r.age_ms for r in reports.values() if r.clock_ms is not None)
-    return _median(readings, quorum(n))
+    return _median(readings, quorum(n, trust))
 
 
 def _median(values: Iterable[int | None], needed: int) -> int | None:

@@ -24,7 +24,7 @@ from dwcp_replica.api.host import Host
 from dwcp_replica.api.problems import RequestError, not_running, read_message
 from dwcp_runtime.http_server import take_turn
 from dwcp_runtime.wire.rekey import KeyRequest, NextKey
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
 
 ORDER_BYTES_MAX: Final = 262_144
 REQUEST_BYTES_MAX: Final = 4096
@@ -33,8 +33,8 @@ REFUSAL_FACTOR: Final = 10
 """A refused order of sites costs its sender this multiple of the time that its check took."""
 
 _decode_request: Callable[[bytes], KeyRequest] = canonical_decoder_of(KeyRequest)
-_decode_order: Callable[[bytes], AdminSwitch | SitesOrder] = canonical_decoder_of(
-    AdminSwitch | SitesOrder
+_decode_order: Callable[[bytes], AdminOrder | SitesOrder] = canonical_decoder_of(
+    AdminOrder | SitesOrder
 )
 
 

@@ -26,7 +26,7 @@ from dwcp_replica.store.records import View
 from dwcp_runtime.wire.backup import ResultMarks, Witness
 from dwcp_runtime.wire.log import Entry
 from dwcp_runtime.wire.rekey import KeyRequest, NextKey
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
 
 STOPPING = "stopping"
 """The readiness of a replica that was asked to stop."""
@@ -240,7 +240,7 @@ class Host(Protocol):
         """Store an invitation durably. Raises RequestError."""
         ...
 
-    def order(self, order: AdminSwitch | SitesOrder) -> tuple[str, str] | None:
+    def order(self, order: AdminOrder | SitesOrder) -> tuple[str, str] | None:
         """Accept an order of the admin or of sites, or return a reason code and a message."""
         ...
 

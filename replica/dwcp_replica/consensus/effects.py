@@ -23,7 +23,7 @@ from dwcp.wire.sites import SitesOrder
 from dwcp_runtime.wire.epochs import Seal, SlotCertificate, SlotChange, SlotProposal, SlotValue
 from dwcp_runtime.wire.log import Entry, Evidence
 from dwcp_runtime.wire.peer import AnyElection, PeerMessage, ViewChange, Vote
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
 
 EVERYONE = -1
 """The address of a message to all other members."""
@@ -538,7 +538,7 @@ class ReadIndex(Struct, frozen=True):
 class Order(Struct, frozen=True):
     """An order of the admin or of sites for the next epoch, not checked yet."""
 
-    switch: AdminSwitch | SitesOrder
+    switch: AdminOrder | SitesOrder
 
 
 class Alarm(Struct, frozen=True):

@@ -82,7 +82,7 @@ from dwcp_runtime.wire.peer import (
     Status,
 )
 from dwcp_runtime.wire.state import StableCheckpoint
-from dwcp_runtime.wire.switch import AdminSwitch, SwitchRequest
+from dwcp_runtime.wire.switch import AdminOrder, SwitchRequest
 
 DRIVERS: Final[dict[str, Callable[[], ProtocolDriver[Any]]]] = {
     "pbft": pbft.driver,
@@ -404,7 +404,7 @@ class Replica:
                 epoch_switch.panic(core)
             case Order(SitesOrder() as order):
                 self._manager.on_sites_order(core, core.me, order)
-            case Order(AdminSwitch() as switch):
+            case Order(AdminOrder() as switch):
                 if not switch.is_learning:
                     epoch_switch.on_order(core, core.me, switch)
                 self._manager.order(core, switch)
@@ -546,7 +546,7 @@ class Replica:
             epoch_switch.on_request(core, sender, message)
             if message.member in core.ending.requests:
                 manager.support_refresh(core, message)
-        elif isinstance(message, AdminSwitch):
+        elif isinstance(message, AdminOrder):
             epoch_switch.on_order(core, sender, message)
             manager.order(core, message)
         elif kind in ACROSS_EPOCHS:

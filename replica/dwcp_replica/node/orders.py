@@ -12,7 +12,7 @@ from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.triggers import admin_order_fault
 from dwcp_runtime.wire.rekey import KeyRequest, request_fault
 from dwcp_runtime.wire.site_rules import order_problem
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
 
 Refusal = tuple[str, str]
 """A reason code and a message."""
@@ -22,6 +22,7 @@ _MESSAGES: Final = {
     "sign it for the current record",
     "switch-signature": "the order does not carry the signature of the cluster's admin key under "
     "the record of epoch {epoch}",
+    "switch-expired": "the order has expired: sign it again with a later `expires_ms`",
     "switch-members": "each member in an order needs a unique name and key",
     "switch-count": "cannot have {n} members: use 4 to 13, or with Crash trust 1, 3 or 5",
     "switch-clients": "an order for clients must list at least one. "
@@ -43,15 +44,15 @@ _KEY_MESSAGES: Final = {
 }
 
 
-def order_fault(records: Sequence[EpochRecord], order: AdminSwitch) -> Refusal | None:
-    """Why an order is refused, or None. `records` lead from the genesis to the current one."""
+def order_fault(records: Sequence[EpochRecord], order: AdminOrder, stamp_ms: int) -> Refusal | None:
+    """Why an order is refused at this agreed time, or None. `records` begin with the genesis."""
     genesis, record = records[0], records[-1]
     if record.has_sites:
         return "switch-signature", "this cluster has sites and no admin key: change its policy"
     # Checked here too, and not only in the engine: an accepted order at once lets its new members
     # connect.
     membership = Membership(record, scope_of(genesis, record), Ed25519Verifier())
-    if (reason := admin_order_fault(membership, order)) is not None:
+    if (reason := admin_order_fault(membership, order, stamp_ms)) is not None:
         values = {"order": order.epoch, "epoch": record.epoch, "n": len(order.members)}
         template = _MESSAGES.get(reason, "the order does not fit epoch {epoch}")
         return reason, template.format(**values)
@@ -64,7 +65,7 @@ def order_fault(records: Sequence[EpochRecord], order: AdminSwitch) -> Refusal |
 def sites_order_fault(
     records: Sequence[EpochRecord], order: SitesOrder, stamp_ms: int
 ) -> Refusal | None:
-    """Like `order_fault`, at this agreed time."""
+    """Like `order_fault`, for an order of sites."""
     problem = order_problem(records[0].hash(), records[-1], order, stamp_ms, Ed25519Verifier())
     return None if problem is None else ("switch-sites", problem)
 

@@ -62,7 +62,7 @@ from dwcp_runtime.waiting import wait_at_most
 from dwcp_runtime.wire.backup import ResultMarks
 from dwcp_runtime.wire.log import Entry
 from dwcp_runtime.wire.rekey import KeyRequest, NextKey
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
 
 _REASONS: Final[dict[type[DataFault], str]] = {
     MissingDirectory: "missing",
@@ -406,7 +406,7 @@ class ReplicaProcess:
         """The proof of the saved state, and a snapshot of it; None if there is no proof yet."""
         return None if self.running is None else self.running.engine.backup()
 
-    def order(self, order: AdminSwitch | SitesOrder) -> tuple[str, str] | None:
+    def order(self, order: AdminOrder | SitesOrder) -> tuple[str, str] | None:
         """Accept an order of the admin or of sites, or return a reason code and a message."""
         if self.running is None:
             return "not-running", f"this replica is not running: {self.readiness() or 'starting'}"

@@ -75,7 +75,7 @@ from dwcp_runtime.waiting import monotonic_ms, wait_at_most
 from dwcp_runtime.wire.gossip import GossipMessage
 from dwcp_runtime.wire.peer import Forward, PeerMessage
 from dwcp_runtime.wire.rekey import KeyRequest, NextKey, sign_next_key
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
 
 if TYPE_CHECKING:
     from dwcp_replica.node.member_spans import MemberSpans
@@ -369,13 +369,13 @@ class RunningReplica:
         scope = scope_of(self.genesis, self.record)
         return sign_next_key(request, scope, self.signer, following)
 
-    def order(self, order: AdminSwitch | SitesOrder) -> Refusal | None:
+    def order(self, order: AdminOrder | SitesOrder) -> Refusal | None:
         """Accept an order of the admin or of sites, or return a reason code and a message."""
         core = self.engine.core
         if isinstance(order, SitesOrder):
             refusal = sites_order_fault(core.chain.records, order, core.clock_ms)
         else:
-            refusal = order_fault(core.chain.records, order)
+            refusal = order_fault(core.chain.records, order, core.clock_ms)
         if refusal is None:
             self.engine.inbox.put(Order(order))
         return refusal

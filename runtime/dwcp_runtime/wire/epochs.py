@@ -28,7 +28,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Count, Hash, Scope, Signature, digest
 from dwcp.wire.sites import SitesOrder
 from dwcp_runtime.wire.log import ElectionRef, Entry, Equivocation, Fork
-from dwcp_runtime.wire.switch import AdminSwitch, SwitchRequest, VersionOffer
+from dwcp_runtime.wire.switch import AdminOrder, SwitchRequest, VersionOffer
 
 # --- triggers ----------------------------------------------------------------------------------
 
@@ -214,7 +214,7 @@ EpochMessage = (
     | SwitchProof
     | SwitchRequest
     | VersionOffer
-    | AdminSwitch
+    | AdminOrder
     | SitesOrder
     | Seal
     | SlotProposal

@@ -55,7 +55,7 @@ class RequestedSwitch(Struct, frozen=True, array_like=True, tag="requested-switc
     requests: Annotated[tuple[SwitchRequest, ...], Meta(max_length=MEMBERS_MAX)]
 
 
-class AdminSwitch(Struct, frozen=True, array_like=True, tag="admin-switch"):
+class AdminOrder(Struct, frozen=True, array_like=True, tag="admin-order"):
     """The admin's order: the protocol and all members of the epoch that follows `epoch`.
 
     It is signed under the record of `epoch`, so it cannot be replayed in a later one.
@@ -73,11 +73,17 @@ class AdminSwitch(Struct, frozen=True, array_like=True, tag="admin-switch"):
     """All future settings, or None to keep them."""
     is_learning: bool = False
     """True if the order only lets its new members fetch data. It can never end the epoch."""
+    expires_ms: Count = 0
+    """The last agreed time at which it counts. A liar could otherwise hold it back for months."""
+
+    def renews(self, other: AdminOrder) -> bool:
+        """True if both orders ask for the same, whenever they expire."""
+        return msgspec.structs.replace(other, expires_ms=self.expires_ms, sig=self.sig) == self
 
     def signing_bytes(self, scope: Scope) -> bytes:
         """The bytes that the admin signs: every field except the signature."""
         unsigned = msgspec.structs.replace(self, sig=bytes(64))
-        return scope.signing_bytes("admin-switch", msgspec.msgpack.encode(unsigned))
+        return scope.signing_bytes("admin-order", msgspec.msgpack.encode(unsigned))
 
 
 class VersionOffer(Struct, frozen=True, array_like=True, tag="version-offer"):
@@ -96,7 +102,7 @@ class VersionOffer(Struct, frozen=True, array_like=True, tag="version-offer"):
 
 
 class TimedSwitch(Struct, frozen=True, array_like=True):
-    """A SWITCH whose signatures expire. It keeps the protocol.
+    """A SWITCH whose signatures expire. Only the admin's can change the protocol.
 
     `stamp_ms` repeats the agreed time of its entry. So the SWITCH stays valid however long the
     epoch takes to end.
@@ -104,6 +110,12 @@ class TimedSwitch(Struct, frozen=True, array_like=True):
 
     protocol: Protocol
     stamp_ms: Count
+
+
+class AdminSwitch(TimedSwitch, frozen=True, array_like=True, tag="admin-switch"):
+    """A change that the admin has ordered."""
+
+    order: AdminOrder
 
 
 class VersionSwitch(TimedSwitch, frozen=True, array_like=True, tag="version-switch"):

@@ -22,7 +22,8 @@ from dwcp.net.tls import pinned
 from dwcp.wire.records import ClientIdentity, scope_of
 from dwcp_operator.admin.directory import load_admin_key, load_genesis
 from dwcp_operator.cluster.probe import Probe, post_to_all
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_sim.clients.admin import NEVER_MS
 from support.cli.local import MANIFEST, Local
 from support.cli.steady import REST_S
 
@@ -136,7 +137,9 @@ def test_a_leaked_admin_key_is_noticed_and_rotated(cluster: Local, tmp_path: Pat
 
     async def add_client() -> None:
         clients = (*genesis.clients, ClientIdentity("spy", key.public_key))
-        order = AdminSwitch(0, genesis.protocol, genesis.members, bytes(64), clients=clients)
+        order = AdminOrder(
+            0, genesis.protocol, genesis.members, bytes(64), clients=clients, expires_ms=NEVER_MS
+        )
         sig = key.sign(order.signing_bytes(scope_of(genesis, genesis)))
         body = msgspec.msgpack.encode(msgspec.structs.replace(order, sig=sig))
         async with http_session() as http:

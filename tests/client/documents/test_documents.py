@@ -16,7 +16,8 @@ from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.documents.strategies import DocumentSettings
 from dwcp.wire.operations import Access
 from dwcp.wire.records import Protocol, scope_of
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_sim.clients.admin import NEVER_MS
 from support.client.documents import cluster, shows, typed
 from support.client.inside import is_sending_to_log, synchronizer_of
 from support.replica.wait import until
@@ -262,7 +263,7 @@ async def test_a_protocol_switch_during_editing_loses_no_edit(
         mine, other = ann.doc("notes"), bob.doc("notes")
         await asyncio.gather(mine.synced(), other.synced())
         genesis, then = here.genesis, "pbft" if first == "raft" else "raft"
-        unsigned = AdminSwitch(0, then, genesis.members, bytes(64))  # type: ignore[arg-type]
+        unsigned = AdminOrder(0, then, genesis.members, bytes(64), expires_ms=NEVER_MS)  # type: ignore[arg-type]
         signed = here.tasks.operator.admin.sign(unsigned.signing_bytes(scope_of(genesis, genesis)))
         order = msgspec.structs.replace(unsigned, sig=signed)
         for number in range(60):

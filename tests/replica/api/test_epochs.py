@@ -10,14 +10,17 @@ import pytest
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.epoch_chain import RecordChain, RecordsPage
 from dwcp.wire.records import EpochRecord, scope_of
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_sim.clients.admin import NEVER_MS
 from support.replica.harness import Tasks
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 def order(genesis: EpochRecord, record: EpochRecord, admin: Ed25519Signer, n: int = 4) -> bytes:
-    unsigned = AdminSwitch(record.epoch, record.protocol, record.members[:n], bytes(64))
+    unsigned = AdminOrder(
+        record.epoch, record.protocol, record.members[:n], bytes(64), expires_ms=NEVER_MS
+    )
     sig = admin.sign(unsigned.signing_bytes(scope_of(genesis, record)))
     return msgspec.msgpack.encode(msgspec.structs.replace(unsigned, sig=sig))
 

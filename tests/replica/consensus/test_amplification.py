@@ -10,7 +10,7 @@ from dwcp_replica.consensus.state.epoch_end import ORDERS_MAX
 from dwcp_replica.consensus.state.peers import ANSWER_BURST_BYTES, ANSWER_BYTES_PER_MS
 from dwcp_runtime.wire.peer import Append, Appended
 from dwcp_runtime.wire.state import FetchState, WantedRange
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
 from support.consensus.conversation import Conversation
 from support.consensus.stateful import Stateful
 
@@ -43,7 +43,7 @@ def test_more_orders_than_members_keep_are_not_forwarded_forever() -> None:
         talk.order([0, 1, absent[0], other])
     for _ in range(4):
         talk.deliver_once()
-    forwarded = sum(isinstance(message, AdminSwitch) for _, _, message in talk.inbox)
+    forwarded = sum(isinstance(message, AdminOrder) for _, _, message in talk.inbox)
     assert forwarded == 0
 
 

@@ -17,10 +17,10 @@ from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_replica.node.config import EXIT_MACHINE
-from dwcp_runtime.wire.admin_orders import signed_order
 from support.replica.backups import from_backup, take
 from support.replica.harness import PATIENT, Http, Operator, Place, Processes, RawClient, Tasks
 from support.replica.membership import catch_up, reach
+from support.replica.orders import lasting_order
 from support.replica.wait import until
 from support.store.machines import BANK_1, BANK_2, Bank
 
@@ -47,7 +47,7 @@ async def update(
 ) -> None:
     record = client.records.current
     settings = replace(record.settings, machine=machine).encoded()
-    order = signed_order(client.records, cluster.operator.admin, encoded_settings=settings)
+    order = lasting_order(client.records, cluster.operator.admin, encoded_settings=settings)
     await cluster.operator.post(places, msgspec.msgpack.encode(order))
     await reach(cluster.http, places, record.epoch + 1)
     await client.follow(cluster.http, places[0])

@@ -20,7 +20,6 @@ from dwcp.wire.records import Member
 from dwcp.wire.watch import LAST, Pull
 from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_replica.consensus.effects import Outbound
-from dwcp_replica.consensus.epochs import manager
 from dwcp_runtime.wire.epochs import EpochReady, FetchHistory
 from support.client.inside import missing_confirmations
 from support.replica.harness import Answer, Http, Place, RawClient, Tasks
@@ -97,21 +96,18 @@ async def test_a_learner_can_still_join_after_an_epoch_that_began_without_it(
 
 
 @pytest.mark.slow
-async def test_a_learner_that_is_no_longer_announced_gets_no_data(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_learner_that_is_no_longer_announced_gets_no_data(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap()
         http, places, operator = cluster.http, cluster.places, cluster.operator
         place, member = await cluster.invite(client.records)
-        order = operator.order(
-            client.records, (member, *client.records.current.members[1:]), is_learning=True
-        )
+        members = (member, *client.records.current.members[1:])
+        order = operator.order(client.records, members, is_learning=True)
         meshes = [cluster.running[one.name].running.mesh for one in places]
-        with monkeypatch.context() as patch:
-            patch.setattr(manager, "VALID_MS", 1000)
-            await operator.post(places, order)
-            await until(lambda: all(m.roster.is_retired(4) for m in meshes), what="its end")
+        soon_ms = cluster.running["test-0"].running.engine.core.clock_ms + 3000
+        brief = operator.order(client.records, members, is_learning=True, expires_ms=soon_ms)
+        await operator.post(places, brief)
+        await until(lambda: all(m.roster.is_retired(4) for m in meshes), what="its end")
         reply = await http.post(places[0], client.put(b"secret"))
         assert all(mesh.roster.is_denied(4, FetchHistory(1)) for mesh in meshes)
         assert (await http.status(place))["appliedIndex"] < reply.index

@@ -21,7 +21,8 @@ from dwcp_operator.backups.catalog import Catalog
 from dwcp_replica.node.config import NodeConfig
 from dwcp_runtime.wire.backup import BackupEntries, parts_of
 from dwcp_runtime.wire.log import decode_batch
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_sim.clients.admin import NEVER_MS
 from support.replica.backups import write
 from support.replica.harness import Place, RawClient, Tasks
 from support.replica.membership import reach
@@ -92,7 +93,9 @@ class History(Tasks):
         """Start an epoch with a new client, which writes from now on."""
         genesis, signer = self.genesis.record, Ed25519Signer.generate()
         clients = (*genesis.clients, ClientIdentity("later", signer.public_key))
-        order = AdminSwitch(0, genesis.protocol, genesis.members, bytes(64), clients=clients)
+        order = AdminOrder(
+            0, genesis.protocol, genesis.members, bytes(64), clients=clients, expires_ms=NEVER_MS
+        )
         sig = self.operator.admin.sign(order.signing_bytes(scope_of(genesis, genesis)))
         signed = msgspec.msgpack.encode(msgspec.structs.replace(order, sig=sig))
         await self.operator.post(self.places, signed)

@@ -26,7 +26,7 @@ from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.backup import FORMAT, BackupEpochs, BackupHead, BackupPart, framed
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch
 from dwcp_sim.world.memory_records import MemoryRecords
 from dwcp_sim.world.process import reraise
 from support.client.members import Members, signer
@@ -79,7 +79,8 @@ class Ledger:
         """Start an epoch whose record has these changes."""
         epoch = self.record.epoch
         if has_entry:
-            self._append((), AdminSwitch(epoch, "pbft", (), bytes(64)))
+            order = AdminOrder(epoch, "pbft", (), bytes(64))
+            self._append((), AdminSwitch("pbft", 0, order))
         last, scope = self.entries[-1].header, scope_of(self._genesis.record, self.record)
         record = successor(self.record, start_index=last.index, start_hash=last.hash(), **changes)
         votes = self._votes(slot_signing_bytes(scope, "slot-commit", epoch, 0, record.hash()))

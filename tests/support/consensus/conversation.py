@@ -80,8 +80,9 @@ from dwcp_runtime.wire.peer import (
     Vote,
     VoteRequest,
 )
-from dwcp_runtime.wire.switch import AdminSwitch, SwitchRequest
+from dwcp_runtime.wire.switch import AdminOrder, SwitchRequest
 from dwcp_runtime.wire.volume import checkpoint_bytes
+from dwcp_sim.clients.admin import NEVER_MS
 from dwcp_sim.measurements.costs import is_heartbeat
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of, member_of
 from support.mode_order import mode_order
@@ -255,14 +256,15 @@ class Conversation:
         members: list[int],
         to: int = 0,
         protocol: Protocol | None = None,
-    ) -> AdminSwitch:
+    ) -> AdminOrder:
         """Give one replica the admin's order that makes these replicas the members."""
         record = self.replicas[to].status().record
-        unsigned = AdminSwitch(
+        unsigned = AdminOrder(
             record.epoch,
             protocol or record.protocol,
             tuple(map(self.member, members)),
             bytes(64),
+            expires_ms=NEVER_MS,
         )
         signed = unsigned.signing_bytes(scope_of(self.genesis, record))
         order = msgspec.structs.replace(unsigned, sig=self.admin.sign(signed))

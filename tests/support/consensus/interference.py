@@ -18,7 +18,6 @@ from dwcp.wire.records import CLUSTER_VERSION, Protocol, scope_of
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.effects import Alarm, FromPeer, MessageRefused, Order, Ready
 from dwcp_replica.consensus.replica import EngineStatus, Replica
-from dwcp_runtime.wire.admin_orders import settings_order
 from dwcp_runtime.wire.epochs import (
     EpochBound,
     History,
@@ -53,7 +52,7 @@ from support.consensus.messages import equivocation, signed_again
 from support.consensus.partly_valid import check_partly_valid, is_partly_valid
 from support.consensus.sites import HONEST, SitesConversation
 from support.replica.mutations import Tally, mutated
-from support.replica.orders import clients_order
+from support.replica.orders import clients_order, settings_order
 
 KINDS = {kind.__name__ for kind in get_args(PeerMessage)}
 RUNS_MAX = 20_000

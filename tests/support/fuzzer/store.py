@@ -251,7 +251,7 @@ class Round:
         order = self.values.of(kind, wide=self.draw.random() < 0.1)
         scope = scope_of(self.genesis, record)
         if isinstance(order, AdminSwitch):
-            order = replace(order, sig=self.members.admin.sign(order.signing_bytes(scope)))
+            order = self.admin_switch(order)
         elif isinstance(order, VersionSwitch) and self.draw.random() < 0.8:
             order = self.version_switch()
         elif isinstance(order, SitesSwitch) and self.draw.random() < 0.8:
@@ -267,7 +267,9 @@ class Round:
             return
         with self.report.measure(kind.__name__, order):
             membership = Membership(record, scope, self.members.verifier)
-            if isinstance(order, AdminSwitch) and order_fault([self.genesis, record], order):
+            if isinstance(order, AdminSwitch) and order_fault(
+                [self.genesis, record], order.order, 0
+            ):
                 return
             if switch_fault(membership, order) is not None:
                 return
@@ -281,6 +283,13 @@ class Round:
         usual = {"members": self.genesis.members, "clients": self.genesis.clients}
         kept = record if following.has_sites else following
         self.store.enter(replace(kept, epoch=following.epoch + 1, **usual))
+
+    def admin_switch(self, drawn: AdminSwitch) -> AdminSwitch:
+        signed = drawn.order.signing_bytes(scope_of(self.genesis, self.store.record))
+        order = replace(drawn.order, sig=self.members.admin.sign(signed))
+        if self.draw.random() < 0.9:
+            return AdminSwitch(order.protocol, 0, order)
+        return replace(drawn, order=order)
 
     def version_switch(self) -> VersionSwitch:
         record, offers = self.store.record, []

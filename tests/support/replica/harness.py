@@ -75,7 +75,8 @@ from dwcp_replica.node.config import Address, NodeConfig
 from dwcp_replica.node.process import ReplicaProcess
 from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.wire.rekey import NextKey, request_key
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_sim.clients.admin import NEVER_MS
 from dwcp_torture.lies import STRATEGIES, HookMaker, lying, lying_process
 from dwcp_torture.links import Links
 from support.replica.ports import free_port
@@ -400,11 +401,17 @@ class Operator:
         protocol: Protocol | None = None,
         *,
         is_learning: bool = False,
+        expires_ms: int = NEVER_MS,
     ) -> bytes:
         """The admin's order for a next epoch with these members, and perhaps another fixed mode."""
         record = records.current
-        unsigned = AdminSwitch(
-            record.epoch, record.protocol, tuple(members), bytes(64), is_learning=is_learning
+        unsigned = AdminOrder(
+            record.epoch,
+            record.protocol,
+            tuple(members),
+            bytes(64),
+            is_learning=is_learning,
+            expires_ms=expires_ms,
         )
         if protocol is not None:
             modes = ModePolicy(

@@ -1,17 +1,41 @@
-"""An order that only tests send. The operator sends the settings along with the clients."""
+"""Orders of the admin that never expire."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import ClientIdentity
+from dwcp.wire.records import ClientIdentity, Protocol, Settings
 from dwcp.wire.signing import Signer
-from dwcp_runtime.wire.admin_orders import signed_order
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.admin_orders import admin_change, signed_order
+from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_sim.clients.admin import NEVER_MS
+
+lasting_order = partial(signed_order, expires_ms=NEVER_MS)
 
 
-def clients_order(chain: RecordChain, clients: Mapping[str, bytes], admin: Signer) -> AdminSwitch:
+def clients_order(
+    chain: RecordChain, clients: Mapping[str, bytes], admin: Signer, **changes: object
+) -> AdminOrder:
     """Sign an order that sets the clients (keys by name)."""
     listed = tuple(ClientIdentity(name, key) for name, key in clients.items())
-    return signed_order(chain, admin, clients=listed)
+    return lasting_order(chain, admin, clients=listed, **changes)
+
+
+def settings_order(
+    chain: RecordChain,
+    clients: Mapping[str, bytes],
+    admin: Signer,
+    settings: Settings,
+    protocol: Protocol,
+) -> AdminOrder:
+    """Sign an order that sets the clients, the settings and the protocol."""
+    encoded = settings.encoded(chain.current.version)
+    return clients_order(chain, clients, admin, protocol=protocol, encoded_settings=encoded)
+
+
+def admin_key_order(chain: RecordChain, admin: Signer, successor: Signer) -> AdminOrder:
+    """Sign an order that replaces the admin key, and changes nothing else."""
+    change = admin_change(chain.genesis, chain.current, admin, successor)
+    return lasting_order(chain, admin, admin_change=change)

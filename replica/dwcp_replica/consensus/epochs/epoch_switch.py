@@ -12,7 +12,7 @@ from dwcp_replica.consensus.epochs import seals, slot
 from dwcp_replica.consensus.rules import evidence, triggers
 from dwcp_runtime.wire.epochs import Panic, Panics, Seal, SwitchProof, Trigger
 from dwcp_runtime.wire.log import Equivocation, Fork
-from dwcp_runtime.wire.switch import AdminSwitch, RequestedSwitch, SwitchRequest
+from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch, RequestedSwitch, SwitchRequest
 
 # --- triggers ------------------------------------------------------------------------------------
 
@@ -172,20 +172,21 @@ def on_request(core: Core, sender: int, message: SwitchRequest) -> None:
     return None
 
 
-def on_order(core: Core, sender: int, message: AdminSwitch) -> None:
+def on_order(core: Core, sender: int, message: AdminOrder) -> None:
     """Store a new order of the admin and forward it, so that the primary receives it."""
-    if message in core.ending.orders or message.epoch < core.record.epoch:
+    if core.ending.has_order(message) or message.epoch < core.record.epoch:
         return
     # The order must carry the admin's signature for this epoch. A liar could otherwise replay an
     # old order, and bring back members that were removed (epochs.md, Switching, step 1).
-    reason = triggers.switch_fault(core.membership, message)
+    switch = AdminSwitch(message.protocol, core.stamp_ms, message)
+    reason = triggers.switch_fault(core.membership, switch)
     if reason is not None:
         core.out.refuse(sender, message, reason)
         return
-    fits = core.ending.add_order(message)
+    is_added = core.ending.add_order(message)
     # A dropped order looks new when it comes back, so members would forward it forever. Once orders
     # are dropped, those from other members wait for the next heartbeat.
-    if sender == core.me or fits:
+    if sender == core.me or is_added:
         core.out.broadcast(message)
 
 

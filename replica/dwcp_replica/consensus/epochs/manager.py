@@ -17,7 +17,7 @@ from dwcp.wire.epoch_chain import CertifiedRecord, RecordsPage, first_page
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.signing import Verifier, digest
-from dwcp.wire.sites import VALID_MS, SitesOrder
+from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.budget import Budget, FutureMessages
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
@@ -38,13 +38,13 @@ from dwcp_replica.consensus.epochs.protocol_choice import ProtocolChoice
 from dwcp_replica.consensus.log.chain import Point
 from dwcp_replica.consensus.rules import evidence, peers
 from dwcp_replica.consensus.rules.triggers import admin_order_fault
-from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS
+from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS, INHERITED_MS
 from dwcp_replica.consensus.transfer import state_source
 from dwcp_runtime.wire.epochs import EpochBound, EpochReady, FetchEpoch, FetchHistory, History
 from dwcp_runtime.wire.log import batch_digest, decode_batch
 from dwcp_runtime.wire.peer import PeerMessage, Status
 from dwcp_runtime.wire.state import FetchCheckpoint, FetchState, StableCheckpoint
-from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch, Switch, SwitchRequest
+from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch, SitesSwitch, Switch, SwitchRequest
 
 FETCH_AGAIN_MS: Final = 500
 READY_AGAIN_BEATS: Final = 10
@@ -464,15 +464,16 @@ class EpochManager:
 
     # --- SWITCH --------------------------------------------------------------------------------
 
-    def order(self, core: Core, order: AdminSwitch) -> None:
+    def order(self, core: Core, order: AdminOrder) -> None:
         """Let the new members of a valid admin order fetch entries and state, as learners.
 
         The operator repeats the order, so only a learner that it has given up runs out of time.
         """
         # Learners may fetch the whole state, so only the admin's signature can admit them.
-        if order in core.ending.orders or admin_order_fault(core.membership, order) is None:
+        is_checked = order in core.ending.orders
+        if is_checked or admin_order_fault(core.membership, order, core.stamp_ms) is None:
             for member in order.members:
-                self.directory.admit(member, core.stamp_ms + VALID_MS)
+                self.directory.admit(member, order.expires_ms)
 
     def on_sites_order(self, core: Core, sender: int, message: SitesOrder) -> None:
         """Keep an order of sites. It belongs to no epoch."""
@@ -483,8 +484,9 @@ class EpochManager:
 
         Backups do this, too. They replace a leader that does not propose it (empty_entries.py).
         """
-        switch = self._wanted(core) if not core.log.switches else None
-        is_due = switch is not None
+        switch = self._wanted(core, core.stamp_ms) if not core.log.switches else None
+        # The leader's clock may be ahead, so it is not blamed for an order that is about to expire.
+        is_due = switch is not None and self._wanted(core, core.stamp_ms + INHERITED_MS) is not None
         if self.site_orders.orders and not core.log.switches:
             possible = self.site_orders.possible(core)
             if orders := [order for order, members in possible if self._caught_up(core, members)]:
@@ -501,13 +503,13 @@ class EpochManager:
             is_far = core.log.last - newest > 2 * core.checkpoints.window
             core.ending.note_checkpoint(is_overdue=is_far and core.checkpoints.stable is None)
 
-    def _wanted(self, core: Core) -> Switch | None:
-        for order in core.ending.orders:
+    def _wanted(self, core: Core, stamp_ms: int) -> Switch | None:
+        for order in core.ending.valid_orders(stamp_ms):
             # The new epoch commits nothing until a quorum of its members has the state. Switching
             # earlier would stop the service for as long as they copy it (Ongaro 2014,
             # section 4.2.1).
             if self._caught_up(core, order.members):
-                return order
+                return AdminSwitch(order.protocol, stamp_ms, order)
         return epoch_switch.requested(core)
 
     def _caught_up(self, core: Core, members: tuple[Member, ...]) -> bool:
@@ -563,7 +565,7 @@ class EpochManager:
         self.protocol_choice.on_tick(core)
         self.versions.on_tick(core)
         self.site_orders.on_tick(core)
-        for order in core.ending.orders:
+        for order in core.ending.valid_orders(core.stamp_ms):
             core.out.broadcast(order)
         mine = core.ending.requests.get(core.me)
         if mine is not None:

@@ -42,7 +42,7 @@ from dwcp_runtime.wire.peer import (
     VoteRequest,
 )
 from dwcp_runtime.wire.state import FetchCheckpoint, StableCheckpoint
-from dwcp_runtime.wire.switch import AdminSwitch, SwitchRequest, VersionOffer
+from dwcp_runtime.wire.switch import AdminOrder, SwitchRequest, VersionOffer
 
 _EPOCHS: Final[dict[type[Any], Callable[[Any], int]]] = {
     **dict.fromkeys(
@@ -59,7 +59,7 @@ _EPOCHS: Final[dict[type[Any], Callable[[Any], int]]] = {
             EpochReady,
             SwitchRequest,
             VersionOffer,
-            AdminSwitch,
+            AdminOrder,
             FetchCheckpoint,
             Append,
             Appended,

@@ -76,12 +76,13 @@ def changed_by(record: EpochRecord, switch: Switch | None) -> EpochRecord:
     # Requests of members can choose nothing but the protocol.
     if not isinstance(switch, AdminSwitch):
         return successor(record)
-    change = switch.admin_change or record.admin_change
+    order = switch.order
+    change = order.admin_change or record.admin_change
     return successor(
         record,
-        members=switch.members,
-        clients=switch.clients or record.clients,
-        encoded_settings=switch.encoded_settings or record.encoded_settings,
+        members=order.members,
+        clients=order.clients or record.clients,
+        encoded_settings=order.encoded_settings or record.encoded_settings,
         admin=record.admin if change is None else change.key,
         admin_change=change,
     )

@@ -18,6 +18,7 @@ from dwcp_runtime.wire import site_rules
 from dwcp_runtime.wire.epochs import Panics, SwitchProof, Trigger
 from dwcp_runtime.wire.log import batch_digest, decode_batch
 from dwcp_runtime.wire.switch import (
+    AdminOrder,
     AdminSwitch,
     RequestedSwitch,
     SitesSwitch,
@@ -41,7 +42,7 @@ def switch_fault(membership: Membership, switch: Switch) -> str | None:
     Returns None if it may be acknowledged, otherwise a word that names the fault.
     """
     if isinstance(switch, AdminSwitch):
-        return "switch-learning" if switch.is_learning else admin_order_fault(membership, switch)
+        return _admin_switch_fault(membership, switch)
     if isinstance(switch, RequestedSwitch):
         return _requests_fault(membership, switch)
     # Nobody has signed the protocol of the other kinds, so the leader must not choose it.
@@ -74,8 +75,16 @@ def is_valid_offer(membership: Membership, offer: VersionOffer) -> bool:
     return is_higher and membership.signed(offer.member, signed, offer.sig)
 
 
-def admin_order_fault(membership: Membership, order: AdminSwitch) -> str | None:
-    """Like `switch_fault`, but also accepts an order that only admits learners."""
+def _admin_switch_fault(membership: Membership, switch: AdminSwitch) -> str | None:
+    if switch.order.is_learning:
+        return "switch-learning"
+    if switch.protocol != switch.order.protocol:
+        return "switch-protocol"
+    return admin_order_fault(membership, switch.order, switch.stamp_ms)
+
+
+def admin_order_fault(membership: Membership, order: AdminOrder, stamp_ms: int) -> str | None:
+    """Check an order at an agreed time. Unlike a SWITCH, it may be one that admits learners."""
     record = membership.record
     # An order is valid for one epoch. Otherwise a liar could replay an old one, and bring back
     # members that were removed (epochs.md, Switching, step 1).
@@ -84,6 +93,9 @@ def admin_order_fault(membership: Membership, order: AdminSwitch) -> str | None:
     signed = order.signing_bytes(membership.scope)
     if not membership.verifier.verify(record.admin, signed, order.sig):
         return "switch-signature"
+    # An epoch can last for months, and the admin may have changed its mind long ago.
+    if order.expires_ms < stamp_ms:
+        return "switch-expired"
     # The admin can make mistakes too. A decided record cannot be taken back, so one that no cluster
     # can run with must be refused before the vote.
     if settings_change_problem(record, order.encoded_settings or record.encoded_settings):
@@ -92,7 +104,7 @@ def admin_order_fault(membership: Membership, order: AdminSwitch) -> str | None:
     return fault or admin_change_fault(membership, order)
 
 
-def admin_change_fault(membership: Membership, order: AdminSwitch) -> str | None:
+def admin_change_fault(membership: Membership, order: AdminOrder) -> str | None:
     """Check the order's new admin key, if it has one. Returns None if it is valid."""
     record, change = membership.record, order.admin_change
     if change is None:
@@ -108,7 +120,7 @@ def admin_change_fault(membership: Membership, order: AdminSwitch) -> str | None
     return None if is_valid_change else "switch-admin"
 
 
-def clients_fault(order: AdminSwitch) -> str | None:
+def clients_fault(order: AdminOrder) -> str | None:
     """Check the clients of a new record. Returns None if they are valid.
 
     A client must not have the key of a member, because the member's signatures have another

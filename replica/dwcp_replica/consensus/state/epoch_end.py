@@ -16,7 +16,7 @@ from dwcp_runtime.wire.epochs import (
     SlotValue,
     SlotVote,
 )
-from dwcp_runtime.wire.switch import AdminSwitch, Switch, SwitchRequest, VersionOffer
+from dwcp_runtime.wire.switch import AdminOrder, Switch, SwitchRequest, VersionOffer
 
 ORDERS_MAX: Final = 4
 """The latest orders of the admin that are kept for one epoch."""
@@ -216,7 +216,7 @@ class EpochEnd:
         self.panics: dict[int, Panic] = {}
         self.requests: dict[int, SwitchRequest] = {}
         self.offers: dict[int, VersionOffer] = {}
-        self.orders: list[AdminSwitch] = []
+        self.orders: list[AdminOrder] = []
         self.switch_wanted: Switch | None = None
         """The SWITCH that this replica should propose now, as the leader."""
         self.switch_since_ms: int | None = None
@@ -247,8 +247,23 @@ class EpochEnd:
         """Count a member's offer of a cluster version. It replaces the member's last one."""
         self.offers[offer.member] = offer
 
-    def add_order(self, order: AdminSwitch) -> bool:
-        """Keep an order of the admin. Returns False if it pushed out the oldest one."""
+    def has_order(self, order: AdminOrder) -> bool:
+        """True if this order is kept, or an equal one that expires later."""
+        return any(
+            kept.renews(order) and kept.expires_ms >= order.expires_ms for kept in self.orders
+        )
+
+    def valid_orders(self, stamp_ms: int) -> list[AdminOrder]:
+        """The orders that have not expired at this agreed time, oldest first."""
+        return [order for order in self.orders if order.expires_ms >= stamp_ms]
+
+    def add_order(self, order: AdminOrder) -> bool:
+        """Keep an order of the admin. Returns False if it took the place of another."""
+        # The operator signs an order again in each round. These copies must not push out others.
+        for place, kept in enumerate(self.orders):
+            if order.renews(kept):
+                self.orders[place] = order
+                return False
         fits = len(self.orders) < ORDERS_MAX
         self.orders = [*self.orders, order][-ORDERS_MAX:]
         return fits

@@ -26,7 +26,7 @@ from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.rules import triggers
 from dwcp_runtime.wire.epochs import SwitchProof
 from dwcp_runtime.wire.peer import Commit
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
 from dwcp_sim.bugs.bug_hunt import Exploration, Patches, SearchSpace, Setting
 from dwcp_sim.bugs.epoch_bugs import DAMAGED_TAIL, JOINING, REFRESHED, acks_after_seal
 from dwcp_sim.explore import invariants
@@ -140,8 +140,8 @@ def old_order(patches: Patches) -> None:
     """An order that the admin signed for one epoch can be replayed to end another."""
     original = triggers.admin_order_fault
 
-    def order_fault(membership: Membership, order: AdminSwitch) -> str | None:
-        reason = original(membership, order)
+    def order_fault(membership: Membership, order: AdminOrder, stamp_ms: int) -> str | None:
+        reason = original(membership, order, stamp_ms)
         return None if reason == "switch-epoch" else reason
 
     patches.set(triggers, "admin_order_fault", order_fault)
@@ -151,9 +151,12 @@ def old_admin_key(patches: Patches) -> None:
     """An admin key that was replaced can still sign orders."""
     original, known = triggers.admin_order_fault, set[bytes]()
 
-    def order_fault(membership: Membership, order: AdminSwitch) -> str | None:
+    def order_fault(membership: Membership, order: AdminOrder, stamp_ms: int) -> str | None:
         known.add(membership.record.admin)
-        reason, signed = original(membership, order), order.signing_bytes(membership.scope)
+        reason, signed = (
+            original(membership, order, stamp_ms),
+            order.signing_bytes(membership.scope),
+        )
         is_signed = any(membership.verifier.verify(key, signed, order.sig) for key in known)
         return None if reason == "switch-signature" and is_signed else reason
 

@@ -12,10 +12,12 @@ import msgspec
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Protocol, scope_of
 from dwcp.wire.signing import Signer
 from dwcp_runtime.wire.admin_orders import admin_change
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
 from dwcp_sim.world.host import Host
 from dwcp_sim.world.network import World
 
+NEVER_MS = 2**62
+"""The expiry of an order in a test that is not about expiry."""
 RETRY_MS: Final = 250
 STRANGER: Final = bytes(range(32))
 """A key that nobody can sign with."""
@@ -139,8 +141,13 @@ class Admin:
         if self._keys.get(record.admin, self._signer) is not self._signer:
             stolen, self._signer = self._signer, self._keys[record.admin]
             clients = (*record.clients, ClientIdentity("thief", STRANGER))
-            theft = AdminSwitch(
-                record.epoch, record.protocol, record.members, bytes(64), clients=clients
+            theft = AdminOrder(
+                record.epoch,
+                record.protocol,
+                record.members,
+                bytes(64),
+                clients=clients,
+                expires_ms=NEVER_MS,
             )
             self._send(record, theft, stolen)
         while self._goals and self._goals[0].reached(record):
@@ -150,7 +157,9 @@ class Admin:
             return
         goal = self._goals[0]
         protocol = goal.protocol or record.protocol
-        unsigned = AdminSwitch(record.epoch, protocol, goal.members(record), bytes(64))
+        unsigned = AdminOrder(
+            record.epoch, protocol, goal.members(record), bytes(64), expires_ms=NEVER_MS
+        )
         if goal.successor is not None:
             change = admin_change(self._genesis, record, self._signer, goal.successor)
             typo = msgspec.structs.replace(change, key=STRANGER)
@@ -161,7 +170,7 @@ class Admin:
         self._send(record, unsigned, self._signer)
         self._world.after(RETRY_MS, self._pursue)
 
-    def _send(self, record: EpochRecord, unsigned: AdminSwitch, signer: Signer) -> None:
+    def _send(self, record: EpochRecord, unsigned: AdminOrder, signer: Signer) -> None:
         signed = unsigned.signing_bytes(scope_of(self._genesis, record))
         order = msgspec.structs.replace(unsigned, sig=signer.sign(signed))
         for host in self._hosts:

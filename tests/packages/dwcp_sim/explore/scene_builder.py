@@ -30,7 +30,8 @@ from dwcp_runtime.wire.epochs import (
 )
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest
 from dwcp_runtime.wire.peer import Commit, PeerMessage, Prepare, PrePrepare, ViewChange
-from dwcp_runtime.wire.switch import AdminSwitch, RequestedSwitch, Switch, SwitchRequest
+from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch, RequestedSwitch, Switch, SwitchRequest
+from dwcp_sim.clients.admin import NEVER_MS
 from dwcp_sim.explore.engines import START_MS, Cause, Engines
 from dwcp_sim.explore.search import SearchCluster, bits, deliver_input
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of
@@ -250,9 +251,9 @@ class SceneBuilder:
 
     def order_of(self, epoch: int) -> AdminSwitch:
         """An order of the admin to end an epoch."""
-        order = AdminSwitch(epoch, "raft", self.genesis.members, bytes(64))
+        order = AdminOrder(epoch, "raft", self.genesis.members, bytes(64), expires_ms=NEVER_MS)
         sig = self.client.sign(order.signing_bytes(self.scope))
-        return msgspec.structs.replace(order, sig=sig)
+        return AdminSwitch("raft", self.now_ms, msgspec.structs.replace(order, sig=sig))
 
     def entry_of(self, me: int, switch: Switch) -> Entry:
         """The first entry of the epoch, signed by a member."""

@@ -25,7 +25,7 @@ from dwcp_runtime.wire.peer import (
     ViewChange,
     Vote,
 )
-from dwcp_runtime.wire.switch import AdminSwitch, SwitchRequest
+from dwcp_runtime.wire.switch import AdminOrder, SwitchRequest
 from dwcp_sim.liars.mutation import mutated
 from dwcp_sim.world.liar import Context, Liar
 from dwcp_sim.world.limits import MESSAGE_BYTES_MAX
@@ -259,7 +259,7 @@ class Censor(Liar):
     def accepts_message(self, _sender: int, message: PeerMessage) -> bool:
         """Ignore forwarded requests of this client, or orders and requests for a switch."""
         if self._ignores_switches:
-            return not isinstance(message, AdminSwitch | SitesOrder | SwitchRequest)
+            return not isinstance(message, AdminOrder | SitesOrder | SwitchRequest)
         if not isinstance(message, Forward):
             return True
         return all(self.accepts_request(envelope) for envelope in message.envelopes)

@@ -18,7 +18,7 @@ from dwcp_replica.consensus.effects import EntryRecord, EpochEntered, Event, Hal
 from dwcp_replica.store.store import Outcome
 from dwcp_runtime.wire.log import decode_batch
 from dwcp_runtime.wire.peer import PeerMessage
-from dwcp_runtime.wire.switch import TimedSwitch, VersionOffer
+from dwcp_runtime.wire.switch import SitesSwitch, VersionOffer, VersionSwitch
 from dwcp_sim.checks.checker import Checker
 from dwcp_sim.scenario import Scenario
 from dwcp_sim.sites.wishes import Wishes
@@ -63,7 +63,9 @@ class SitesChecker(Checker):
             self._switches[header.hash()] = (header.epoch, batch.stamp_ms)
         current = self._records.get(header.epoch)
         switch = batch.switch
-        if current and isinstance(switch, TimedSwitch) and switch.protocol != current.protocol:
+        if not isinstance(switch, SitesSwitch | VersionSwitch):
+            return
+        if current and switch.protocol != current.protocol:
             self._fail(host, "sites: the leader chose the protocol")
 
     def executed(self, host: Host, index: int, hash_: bytes, outcomes: tuple[Outcome, ...]) -> None:

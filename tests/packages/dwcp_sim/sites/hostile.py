@@ -20,12 +20,13 @@ from dwcp_replica.consensus.rules import proposals
 from dwcp_runtime.wire.log import Batch
 from dwcp_runtime.wire.peer import PrePrepare
 from dwcp_runtime.wire.switch import (
-    AdminSwitch,
+    AdminOrder,
     SitesSwitch,
     TimedSwitch,
     VersionOffer,
     VersionSwitch,
 )
+from dwcp_sim.clients.admin import NEVER_MS
 from dwcp_sim.sites.operators import Operators, site_client, site_member
 from dwcp_sim.sites.wishes import Wishes
 from dwcp_sim.world.host import Host
@@ -186,7 +187,9 @@ class HostileSite:
         """Approve the first policy in place of the admin, or use the admin key afterwards."""
         record = self._record
         if record.has_sites:
-            unsigned = AdminSwitch(record.epoch, record.protocol, record.members[::-1], bytes(64))
+            unsigned = AdminOrder(
+                record.epoch, record.protocol, record.members[::-1], bytes(64), expires_ms=NEVER_MS
+            )
             signed = unsigned.signing_bytes(scope_of(self._hosts[0].genesis, record))
             sig = self._operators.admin.sign(signed)
             self._random.choice(self._hosts).order(replace(unsigned, sig=sig))

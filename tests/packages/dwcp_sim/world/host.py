@@ -71,7 +71,7 @@ from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_runtime.wire.log import Entry, decode_batch
 from dwcp_runtime.wire.peer import PeerMessage, decode_message, encode_message, is_proposal
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
 from dwcp_runtime.wire.volume import VOLUME_BYTES_MIN
 from dwcp_sim.world import limits
 from dwcp_sim.world.connection import Connection
@@ -378,7 +378,7 @@ class Host:
         if self.liar is not None:
             self.liar.enter(self.record)
 
-    def order(self, switch: AdminSwitch | SitesOrder) -> None:
+    def order(self, switch: AdminOrder | SitesOrder) -> None:
         """An order of the admin or of sites arrives."""
         if self.liar is None or self.liar.accepts_message(self.me, switch):
             self.feed(Order(switch))

@@ -19,11 +19,12 @@ from dwcp_replica.consensus.effects import Order
 from dwcp_replica.consensus.epochs.directory import ORDERED_MAX
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.triggers import switch_fault
-from dwcp_runtime.wire.admin_orders import admin_change, admin_key_order, order
+from dwcp_runtime.wire.admin_orders import admin_change
 from dwcp_runtime.wire.rekey import request_fault, request_key
-from dwcp_runtime.wire.switch import AdminSwitch
+from dwcp_runtime.wire.switch import AdminOrder
 from dwcp_sim.world.crypto import HashSigner
 from support.consensus.conversation import Conversation
+from support.replica.orders import admin_key_order, lasting_order
 
 replace = msgspec.structs.replace
 NEW, THIEF = HashSigner(digest("the next admin")), HashSigner(digest("a thief"))
@@ -43,7 +44,7 @@ def chain_of(talk: Conversation) -> RecordChain:
     return chain
 
 
-def give(talk: Conversation, given: AdminSwitch) -> None:
+def give(talk: Conversation, given: AdminOrder) -> None:
     talk.feed(0, Order(given))
     talk.wait(1500)
 
@@ -52,14 +53,21 @@ def give(talk: Conversation, given: AdminSwitch) -> None:
 def test_after_a_rotation_only_the_new_admin_key_counts(protocol: Protocol) -> None:
     talk = started(protocol)
     old, first, members = talk.admin, chain_of(talk), talk.genesis.members
-    prepared = [order(first, members, old), admin_key_order(first, old, THIEF)]
+    prepared = [
+        lasting_order(first, old, members=tuple(members)),
+        admin_key_order(first, old, THIEF),
+    ]
     old_anchor = sign_anchor(talk.genesis, talk.genesis, old)
     assert first.anchor_fault(old_anchor) is None
     give(talk, admin_key_order(first, old, NEW))
     chain = chain_of(talk)
     assert (chain.current.admin, chain.current.admin_epoch) == (NEW.public_key, 1)
 
-    for stolen in (*prepared, order(chain, members, old), admin_key_order(chain, old, THIEF)):
+    for stolen in (
+        *prepared,
+        lasting_order(chain, old, members=tuple(members)),
+        admin_key_order(chain, old, THIEF),
+    ):
         give(talk, stolen)
     assert {replica.status().record.epoch for replica in talk.replicas} == {1}
     scope = scope_of(talk.genesis, chain.current)
@@ -68,7 +76,7 @@ def test_after_a_rotation_only_the_new_admin_key_counts(protocol: Protocol) -> N
     for anchor in (old_anchor, sign_anchor(talk.genesis, chain.current, old)):
         assert "replaced in epoch 1" in (chain.anchor_fault(anchor) or "")
 
-    give(talk, order(chain, members, NEW))
+    give(talk, lasting_order(chain, NEW, members=tuple(members)))
     chain = chain_of(talk)
     assert (chain.current.epoch, chain.current.admin_epoch) == (2, 1)
     assert chain.anchor_fault(sign_anchor(talk.genesis, chain.current, NEW)) is None
@@ -126,7 +134,9 @@ def test_a_new_admin_key_must_be_unused_and_signed_by_both_keys() -> None:
         ),
     ]
     for change in (good, *changes):
-        unsigned = replace(order(chain, genesis.members, talk.admin), admin_change=change)
+        unsigned = replace(
+            lasting_order(chain, talk.admin, members=tuple(genesis.members)), admin_change=change
+        )
         signed = replace(unsigned, sig=talk.admin.sign(unsigned.signing_bytes(scope)))
         fault = switch_fault(Membership(genesis, scope, talk.verifier), signed)
         assert fault == (None if change is good else "switch-admin")

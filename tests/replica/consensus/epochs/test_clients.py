@@ -12,11 +12,10 @@ from dwcp.wire.records import ModePolicy, Protocol
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import Order, Submit
 from dwcp_replica.consensus.rules.triggers import switch_fault
-from dwcp_runtime.wire.admin_orders import settings_order, signed_order
 from dwcp_runtime.wire.peer import Forward
 from dwcp_sim.world.crypto import HashSigner
 from support.consensus.conversation import Conversation
-from support.replica.orders import clients_order
+from support.replica.orders import clients_order, lasting_order, settings_order
 
 
 def key(name: str) -> HashSigner:
@@ -130,6 +129,6 @@ def test_an_order_with_an_unknown_setting_is_refused() -> None:
     talk = Conversation()
     chain = RecordChain(talk.genesis, talk.verifier)
     later = msgspec.msgpack.decode(talk.genesis.encoded_settings) | {"unknown": 1}
-    order = signed_order(chain, talk.admin, encoded_settings=msgspec.msgpack.encode(later))
+    order = lasting_order(chain, talk.admin, encoded_settings=msgspec.msgpack.encode(later))
     membership = talk.core(0).membership
     assert switch_fault(membership, order) == "switch-settings"

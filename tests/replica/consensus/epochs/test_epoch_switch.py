@@ -12,7 +12,8 @@ from dwcp_replica.consensus.effects import FromPeer, MessageRefused, Refresh, Se
 from dwcp_runtime.wire.epochs import Panic, Panics, Seal, SlotProposal, SlotVote, SwitchProof
 from dwcp_runtime.wire.log import Batch, Fork, batch_digest
 from dwcp_runtime.wire.peer import PeerMessage, PrePrepare
-from dwcp_runtime.wire.switch import AdminSwitch, RequestedSwitch, SwitchRequest
+from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch, RequestedSwitch, SwitchRequest
+from dwcp_sim.clients.admin import NEVER_MS
 from support.consensus.conversation import WALL_MS, Conversation
 from support.consensus.messages import equivocation, signed_again
 
@@ -334,12 +335,16 @@ def requests(talk: Conversation, members: list[int], epoch: int = 0) -> Requeste
     return RequestedSwitch("pbft", tuple(signed))
 
 
-def order(talk: Conversation, signer: object = None, **changes: object) -> AdminSwitch:
-    unsigned = AdminSwitch(0, "pbft", talk.genesis.members, bytes(64))
+def order(talk: Conversation, signer: object = None, **changes: object) -> AdminOrder:
+    unsigned = AdminOrder(0, "pbft", talk.genesis.members, bytes(64), expires_ms=NEVER_MS)
     unsigned = msgspec.structs.replace(unsigned, **changes)
     signer = signer or talk.admin
     scope = scope_of(talk.genesis, talk.genesis)
     return msgspec.structs.replace(unsigned, sig=signer.sign(unsigned.signing_bytes(scope)))
+
+
+def ordered(talk: Conversation, signer: object = None, **changes: object) -> AdminSwitch:
+    return AdminSwitch("pbft", talk.now_ms, order(talk, signer, **changes))
 
 
 def proposal(talk: Conversation, batch: Batch) -> PrePrepare:
@@ -357,16 +362,19 @@ def proposal(talk: Conversation, batch: Batch) -> PrePrepare:
 
 BAD_SWITCHES: dict[str, Callable[[Conversation], object]] = {
     "switch-requests": lambda t: requests(t, [1]),
-    "switch-epoch": lambda t: order(t, epoch=1),
-    "switch-signature": lambda t: order(t, t.client),
-    "switch-count": lambda t: order(t, members=t.genesis.members[:3]),
-    "switch-members": lambda t: order(t, members=(t.genesis.members[0],) * 4),
+    "switch-epoch": lambda t: ordered(t, epoch=1),
+    "switch-signature": lambda t: ordered(t, t.client),
+    "switch-expired": lambda t: ordered(t, expires_ms=t.now_ms - 1),
+    "switch-protocol": lambda t: ordered(t, protocol="raft"),
+    "switch-count": lambda t: ordered(t, members=t.genesis.members[:3]),
+    "switch-members": lambda t: ordered(t, members=(t.genesis.members[0],) * 4),
 }
 
 
 @pytest.mark.parametrize("reason", BAD_SWITCHES)
 def test_an_invalid_switch_in_a_proposal_is_refused(reason: str) -> None:
     talk = served()
+    talk.wait(100)
     batch = Batch(talk.now_ms, (), BAD_SWITCHES[reason](talk))  # type: ignore[arg-type]
     ready = talk.replicas[1].step(FromPeer(0, proposal(talk, batch)))
     reasons = [e.reason for e in ready.events if isinstance(e, MessageRefused)]
@@ -374,12 +382,50 @@ def test_an_invalid_switch_in_a_proposal_is_refused(reason: str) -> None:
     assert not ready.persist
 
 
+@pytest.mark.parametrize(("withheld_ms", "epoch"), [(500, 1), (1500, 0)])
+def test_a_withheld_order_counts_only_until_it_expires(withheld_ms: int, epoch: int) -> None:
+    talk = served()
+    withheld = order(talk, expires_ms=talk.core(0).stamp_ms + 1000)
+    talk.wait(withheld_ms)
+    for member in (0, 1, 2):
+        talk.receive(member, 3, withheld)
+    talk.wait(300)
+    assert epochs(talk) == [epoch] * 4
+
+
+def test_a_leader_cannot_backdate_an_expired_order() -> None:
+    talk = served()
+    talk.wait(500)
+    switch = AdminSwitch("pbft", 100, order(talk, expires_ms=100))
+    ready = talk.replicas[1].step(FromPeer(0, proposal(talk, Batch(talk.now_ms, (), switch))))
+    assert not ready.persist
+
+
+@pytest.mark.parametrize(("left_ms", "is_blamed"), [(10_000, False), (600_000, True)])
+def test_a_leader_is_not_blamed_for_an_order_that_is_about_to_expire(
+    left_ms: int, *, is_blamed: bool
+) -> None:
+    talk = served()
+    talk.wait(500)
+    talk.receive(1, 3, order(talk, expires_ms=talk.now_ms + left_ms))
+    assert (talk.core(1).ending.switch_since_ms is not None) == is_blamed
+
+
+def test_renewals_of_one_order_do_not_push_out_another() -> None:
+    talk = served()
+    first = order(talk, protocol="raft")
+    renewals = [order(talk, expires_ms=600_000 + number) for number in range(10)]
+    for message in (first, *renewals, *reversed(renewals)):
+        talk.receive(1, 3, message)
+    assert talk.core(1).ending.orders == [first, renewals[-1]]
+
+
 def test_a_padded_switch_is_refused() -> None:
     """Every SEAL includes it, and a quorum of SEALs must fit in one frame."""
     talk = served()
     stamp_ms = talk.now_ms
-    honest = proposal(talk, Batch(stamp_ms, (), order(talk)))
-    padded = proposal(talk, [stamp_ms, (), order(talk), 0, bytes(3_000_000)])  # type: ignore[arg-type]
+    honest = proposal(talk, Batch(stamp_ms, (), ordered(talk)))
+    padded = proposal(talk, [stamp_ms, (), ordered(talk), 0, bytes(3_000_000)])  # type: ignore[arg-type]
     for message, reasons in ((padded, ["body"]), (honest, [])):
         ready = talk.replicas[1].step(FromPeer(0, message))
         assert [e.reason for e in ready.events if isinstance(e, MessageRefused)] == reasons
@@ -405,7 +451,7 @@ def test_a_primary_that_withholds_a_switch_is_replaced(what: str) -> None:
             talk.receive(member, 3 if member != 3 else 2, message)
     for _ in range(60):
         for source, target, message in talk.step():
-            if target != 0 or not isinstance(message, AdminSwitch | SwitchRequest):
+            if target != 0 or not isinstance(message, AdminOrder | SwitchRequest):
                 talk.receive(target, source, message)
         talk.now_ms += 50
         for member in SAME:

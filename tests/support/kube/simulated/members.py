@@ -38,7 +38,7 @@ from dwcp.wire.records import (
 from dwcp.wire.status import StatusView
 from dwcp_operator.kube.objects.secrets import data_of
 from dwcp_runtime.wire.epochs import VoteSig
-from dwcp_runtime.wire.switch import AdminSwitch, Switch
+from dwcp_runtime.wire.switch import AdminOrder
 from support.kube.apiserver import Object
 from support.kube.simulated.platform import Kubernetes
 
@@ -70,8 +70,8 @@ class Members:
         """The operator survives any exception in a request, so the test must ask for them."""
         self._running: dict[str, Disk] = {}
         self._announced: set[bytes] = set()
-        self._order: AdminSwitch | None = None
-        self._proposed: AdminSwitch | None = None
+        self._order: AdminOrder | None = None
+        self._proposed: AdminOrder | None = None
 
     @property
     def current(self) -> list[Disk]:
@@ -105,7 +105,7 @@ class Members:
         for name, pod in pods.items():
             self._kube.set_condition("pods", pod, "Ready", holds=name in ready)
 
-    def _decide(self, order: AdminSwitch) -> None:
+    def _decide(self, order: AdminOrder) -> None:
         assert self.chain is not None
         before = self.chain.current
         changes = {
@@ -170,7 +170,7 @@ class Members:
             case "GET epochs" if chain:
                 answer = RecordsPage(chain.after(int(value), 256))
             case "POST orders" if chain:
-                order = msgspec.msgpack.decode(data, type=Switch)
+                order = msgspec.msgpack.decode(data, type=AdminOrder)
                 if order.epoch != chain.current.epoch:
                     return 409, b"the order is for another epoch", {}
                 self._announced |= {member.identity for member in order.members}
@@ -203,6 +203,7 @@ class Members:
     def _status(self, chain: RecordChain, disk: Disk, nonce: bytes) -> Answer:
         voters, index = self.voters, 1000 * disk.has_data
         status = StatusView(
+            clock_ms=0,
             name=disk.name,
             id=chain.current.member_named(disk.name),
             mode="Datacenter" if chain.current.protocol == "raft" else "Internet",

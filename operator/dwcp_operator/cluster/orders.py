@@ -1,0 +1,26 @@
+"""Signs orders with the admin key, and sends them to the members."""
+
+from __future__ import annotations
+
+import msgspec
+
+from dwcp.wire.sites import VALID_MS
+from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.observer import Observer
+from dwcp_operator.cluster.probe import post_to_all
+from dwcp_operator.errors import ActionError
+from dwcp_runtime.wire.admin_orders import signed_order
+
+
+async def post_order(genesis: Genesis, observer: Observer, **changes: object) -> None:
+    """Order an epoch that differs from the current one in these fields of AdminOrder.
+
+    Raises ActionError, and MemberError if no member accepts the order.
+    """
+    assert genesis.chain is not None, "there is a genesis"
+    admin = genesis.admin_key()
+    # With a single member's clock, a liar could get an order that never expires.
+    if observer.clock_ms is None:
+        raise ActionError("the order waits until a quorum of the members answers")
+    order = signed_order(genesis.chain, admin, expires_ms=observer.clock_ms + VALID_MS, **changes)
+    await post_to_all(observer.probes(), "/dwcp/v1/orders", msgspec.msgpack.encode(order))
