@@ -3964,19 +3964,58 @@ spec:
                 pattern: ^[0-9]{1,6}(ms|s)$
                 maxLength: 8
               clients:
-                description: 'Names of the clients that may connect. Each gets a key of its own. The first
-                  name cannot change. Default: ["default"].'
+                description: 'The clients that may connect, and their rights. Each gets a key of its own.
+                  A client that is given no rights has none. The first name cannot change. Default: [{"name":
+                  "default", "read": [""], "write": [""], "admin": true}].'
                 type: array
                 default:
-                - default
-                maxItems: 16
+                - name: default
+                  read:
+                  - ''
+                  write:
+                  - ''
+                  admin: true
+                maxItems: 64
                 minItems: 1
                 items:
-                  type: string
-                  pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
-                  maxLength: 63
-                  minLength: 1
-                x-kubernetes-list-type: set
+                  description: A client and its rights. It may do only what is listed here.
+                  type: object
+                  required:
+                  - name
+                  properties:
+                    name:
+                      description: The client's name. Its leases, and its identity for a state machine,
+                        belong to this name.
+                      type: string
+                      pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                      maxLength: 63
+                      minLength: 1
+                    read:
+                      description: Prefixes of the keys that the client may read. "" means all keys.
+                      type: array
+                      default: []
+                      maxItems: 64
+                      items:
+                        type: string
+                        maxLength: 512
+                    write:
+                      description: Prefixes of the keys that the client may write. This does not include
+                        reading. Commands to a state machine need the right to write machine/.
+                      type: array
+                      default: []
+                      maxItems: 64
+                      items:
+                        type: string
+                        maxLength: 512
+                    admin:
+                      description: 'The client may compact, defragment, handle alarms, move the leader,
+                        and manage the gateways'' users and the settings of documents. With spec.policy,
+                        no client may. Default: false.'
+                      type: boolean
+                      default: false
+                x-kubernetes-list-type: map
+                x-kubernetes-list-map-keys:
+                - name
               documents:
                 description: Settings of shared documents. If absent, the settings that administrators
                   made through a client are kept.
@@ -4081,48 +4120,6 @@ spec:
                     type: integer
                     maximum: 1048576
                     minimum: 1
-              access:
-                description: What each client may do. A client without an entry may do everything. If
-                  the field is absent, the rights that administrators set through a client are kept.
-                type: array
-                maxItems: 16
-                items:
-                  description: What one client may do. A client without an entry may do everything.
-                  type: object
-                  required:
-                  - client
-                  properties:
-                    client:
-                      description: The client's name in spec.clients.
-                      type: string
-                      pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
-                      maxLength: 63
-                      minLength: 1
-                    admin:
-                      description: 'The client may compact, handle alarms, and change the rights of clients.
-                        Default: false.'
-                      type: boolean
-                      default: false
-                    read:
-                      description: Prefixes of the keys that the client may read. "" means all keys.
-                      type: array
-                      default: []
-                      maxItems: 64
-                      items:
-                        type: string
-                        maxLength: 512
-                    write:
-                      description: Prefixes of the keys that the client may write. This does not include
-                        reading.
-                      type: array
-                      default: []
-                      maxItems: 64
-                      items:
-                        type: string
-                        maxLength: 512
-                x-kubernetes-list-type: map
-                x-kubernetes-list-map-keys:
-                - client
               tls:
                 description: 'The certificate that the members show to clients. Absent: each member shows
                   its own, which clients verify against the epoch records.'
@@ -4215,7 +4212,7 @@ spec:
                           keys.
                         type: array
                         default: []
-                        maxItems: 16
+                        maxItems: 64
                         items:
                           type: string
                           pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
@@ -6554,23 +6551,24 @@ spec:
             - rule: '!has(self.bootstrap) || has(self.bootstrap.backup.file) || has(self.bootstrap.backup.time)'
               message: spec.bootstrap.backup must have file, time or both
               reason: FieldValueInvalid
-            - rule: '!has(self.access) || self.access.all(a, a.client in self.clients)'
-              message: 'spec.access names a client that is not in spec.clients: add it there, or use another
-                one'
-              fieldPath: .access
+            - rule: self.clients.map(c, c.read.map(p, size(bytes(p))).sum()).sum() + self.clients.map(c,
+                c.write.map(p, size(bytes(p))).sum()).sum() <= 65536
+              message: 'spec.clients has more than 64 KiB of prefixes: use fewer or shorter ones'
               reason: FieldValueInvalid
-            - rule: '!has(self.access) || has(self.policy) || self.clients.exists(c, !self.access.exists(a,
-                a.client == c && !a.admin))'
-              message: 'spec.access leaves no client with administrator rights: remove one client''s entry,
-                or set admin: true'
-              fieldPath: .access
+            - rule: '!has(self.site) || size(self.clients) <= 16'
+              message: 'spec.clients is too long for a site: list at most 16 clients'
               reason: FieldValueInvalid
-            - rule: '!has(self.gateway) || !has(self.gateway.client) || self.gateway.client in self.clients'
+            - rule: '!has(self.documents) || has(self.policy) || self.clients.exists(c, c.admin)'
+              message: 'spec.documents needs a client that may apply it: give a client in spec.clients
+                admin: true'
+              reason: FieldValueInvalid
+            - rule: '!has(self.gateway) || !has(self.gateway.client) || self.clients.exists(c, c.name
+                == self.gateway.client)'
               message: 'spec.gateway names a client that is not in spec.clients: add it there, or use
                 another one'
               reason: FieldValueInvalid
             - rule: '!has(self.gateway) || !has(self.gateway.users) || !has(self.gateway.users.clients)
-                || self.gateway.users.clients.all(c, c in self.clients)'
+                || self.gateway.users.clients.all(n, self.clients.exists(c, c.name == n))'
               message: 'spec.gateway.users names a client that is not in spec.clients: add it there, or
                 use another one'
               reason: FieldValueInvalid
@@ -6590,11 +6588,10 @@ spec:
             - rule: '!has(self.gateway) || !has(self.gateway.tls.issuer) || has(self.gateway.tls.secretName)'
               message: 'spec.gateway.tls has an issuer but no secretName: name the Secret for the certificate'
               reason: FieldValueInvalid
-            - rule: '!has(self.gateway) || !self.gateway.anonymous || has(self.gateway.client) && has(self.access)
-                && self.access.exists(a, a.client == self.gateway.client && !a.admin && (!has(a.write)
-                || size(a.write) == 0))'
+            - rule: '!has(self.gateway) || !self.gateway.anonymous || has(self.gateway.client) && self.clients.exists(a,
+                a.name == self.gateway.client && !a.admin && (!has(a.write) || size(a.write) == 0))'
               message: 'spec.gateway allows anonymous users, but its client may write: set spec.gateway.client
-                to a client whose entry in spec.access has neither write nor admin'
+                to a client whose entry in spec.clients has neither write nor admin'
               reason: FieldValueInvalid
             - rule: has(self.site) || !has(self.policy)
               message: 'spec.policy needs spec.site: add its name and address'
@@ -6915,26 +6912,26 @@ spec:
                           description: What changed.
                           type: string
                           maxLength: 300
-              access:
-                description: What clients may do according to the members, if spec.access is set.
+              clients:
+                description: The clients and their rights, as the members have certified them. A site
+                  shows its own.
                 type: array
                 items:
-                  description: One client's rights, as stored in the cluster.
+                  description: A client of the current epoch.
                   type: object
                   required:
-                  - client
+                  - name
                   - rights
                   properties:
-                    client:
+                    name:
                       description: The client's name.
                       type: string
                     rights:
-                      description: The client's rights in words, such as "everything" or "read and write
-                        web/*".
+                      description: What it may do, such as "do everything" or "read the prefix 'web/'".
                       type: string
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
-                - client
+                - name
               gateway:
                 description: The gateways.
                 type: object
@@ -7122,7 +7119,7 @@ spec:
             that was refused can be undone
           reason: FieldValueForbidden
         - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
-            || self.spec.clients[0] == oldSelf.spec.clients[0]'
+            || self.spec.clients[0].name == oldSelf.spec.clients[0].name'
           message: 'the first name in spec.clients cannot be changed, since programs use this client by
             default: add and remove others after it'
           reason: FieldValueForbidden

@@ -17,6 +17,7 @@ import yaml
 from pydantic import BaseModel
 
 from dwcp.wire.quorum import SIZES, size_problem
+from dwcp.wire.sites import SITE_CLIENTS_MAX
 from dwcp_operator.resource import access, backup_store, backups, rules, sites, store
 from dwcp_operator.resource import cluster as resources
 from dwcp_operator.resource.backups import DWCPBackup
@@ -63,7 +64,7 @@ _LIST_KEYS: Final = {
     "members": "name",
     "volumes": "member",
     "zones": "name",
-    "access": "client",
+    "clients": "name",
 }
 _DROPPED: Final = frozenset({"title", "additionalProperties", "examples"})
 
@@ -255,7 +256,7 @@ def _with_list_key(name: str, node: Schema) -> Schema:
 
 
 def _rule(rule: str, message: str, field: str = "", reason: str = "FieldValueInvalid") -> Schema:
-    """A validation in CEL; `field` is the path below the rule's place, such as .access."""
+    """A validation in CEL; `field` is the path below the rule's place, such as .clients."""
     where = {"fieldPath": field} if field else {}
     return {"rule": rule, "message": message, **where, "reason": reason}
 
@@ -283,7 +284,7 @@ def _rules_once_founded() -> Iterator[tuple[str, str]]:
     at_least = "quantity(self.spec.storage.size).compareTo(quantity(oldSelf.{})) >= 0".format
     is_undone = f"has(oldSelf.status.storageSize) && {at_least('status.storageSize')}"
     yield f"{at_least('spec.storage.size')} || {is_undone}", rules.SHRINKS
-    yield "self.spec.clients[0] == oldSelf.spec.clients[0]", rules.FIRST_CLIENT
+    yield "self.spec.clients[0].name == oldSelf.spec.clients[0].name", rules.FIRST_CLIENT
     yield f"!has(oldSelf.spec.site) || {_unchanged(('spec', 'site', 'name'))}", rules.SITE_NAME
     for fixed in rules.FIXED:
         yield _unchanged(("spec", *fixed.path)), fixed.sentence()
@@ -345,21 +346,27 @@ def _bootstrap_rules() -> Iterator[Schema]:
 
 
 def _access_rules() -> Iterator[Schema]:
-    known = "!has(self.access) || self.access.all(a, a.client in self.clients)"
-    yield _rule(known, f"spec.access {access.NO_CLIENT}", ".access")
+    size_of = "self.clients.map(c, c.{}.map(p, size(bytes(p))).sum()).sum()".format
     yield _rule(
-        "!has(self.access) || has(self.policy) || "
-        "self.clients.exists(c, !self.access.exists(a, a.client == c && !a.admin))",
-        f"spec.access {access.NO_ADMIN}",
-        ".access",
+        f"{size_of('read')} + {size_of('write')} <= {access.PREFIXES_BYTES_MAX}",
+        f"spec.clients {access.TOO_LARGE}",
     )
     yield _rule(
-        "!has(self.gateway) || !has(self.gateway.client) || self.gateway.client in self.clients",
+        f"!has(self.site) || size(self.clients) <= {SITE_CLIENTS_MAX}",
+        f"spec.clients {sites.TOO_MANY_CLIENTS}",
+    )
+    yield _rule(
+        "!has(self.documents) || has(self.policy) || self.clients.exists(c, c.admin)",
+        f"spec.documents {access.NO_ADMIN}",
+    )
+    yield _rule(
+        "!has(self.gateway) || !has(self.gateway.client) || "
+        "self.clients.exists(c, c.name == self.gateway.client)",
         f"spec.gateway {access.NO_CLIENT}",
     )
     yield _rule(
         "!has(self.gateway) || !has(self.gateway.users) || !has(self.gateway.users.clients) || "
-        "self.gateway.users.clients.all(c, c in self.clients)",
+        "self.gateway.users.clients.all(n, self.clients.exists(c, c.name == n))",
         f"spec.gateway.users {access.NO_CLIENT}",
     )
     for part in ("gateway", "site"):
@@ -375,7 +382,7 @@ def _access_rules() -> Iterator[Schema]:
         yield _rule(rule, f"spec.{field} {access.ISSUER_INCOMPLETE}")
     yield _rule(
         "!has(self.gateway) || !self.gateway.anonymous || has(self.gateway.client) && "
-        "has(self.access) && self.access.exists(a, a.client == self.gateway.client && "
+        "self.clients.exists(a, a.name == self.gateway.client && "
         "!a.admin && (!has(a.write) || size(a.write) == 0))",
         f"spec.gateway {access.NO_READER}",
     )

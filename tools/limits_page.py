@@ -14,6 +14,9 @@ from dwcp.limits import Limit, channel, transfer
 from dwcp.wire import accounts, envelope, operations
 from dwcp.wire.documents import gossip, strategies
 from dwcp.wire.documents import operations as edits
+from dwcp.wire.rights import (
+    CLIENT_PREFIXES_MAX,
+)
 from dwcp_console import documents as console_documents
 from dwcp_gateway import backend, json_mapping, watch_quota
 from dwcp_gateway.auth import rights, tokens
@@ -22,13 +25,13 @@ from dwcp_gateway.limits import GatewayLimits
 from dwcp_gateway.services import messages
 from dwcp_operator.kube import platform
 from dwcp_operator.kube.console import site
+from dwcp_operator.resource.access import PREFIXES_BYTES_MAX
 from dwcp_replica.api import connection_limit
 from dwcp_replica.consensus.log import request_pool, shares
 from dwcp_replica.documents import quotas
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients import pending_pulls, read_queue
 from dwcp_replica.store import admission_rules, sessions
-from dwcp_replica.store.kv import access
 from dwcp_replica.store.kv import frontiers as frontier_table
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_runtime import listener, refusals
@@ -154,7 +157,8 @@ ROWS: Final = (
     ),
     Row(
         "rights",
-        f"{operations.MAX_GRANTS:,} for each client, {_size(access.ENTRIES_BYTES_MAX)} for all. "
+        f"{CLIENT_PREFIXES_MAX} prefixes to read and as many to write for each client, "
+        f"{_size(PREFIXES_BYTES_MAX)} for all. "
         f"{_size(accounts.ACCOUNTS_BYTES_MAX)} of users and roles",
         "administrators who grant single keys",
         "The change is refused",

@@ -40,8 +40,7 @@ TOPICS: Final = {
         "document_settings set_document_settings DocumentSettings StrategyRule"
     ),
     "Administration": (
-        "access set_access Access Grant compact store_status StatusResult command EpochRecord "
-        "SignedGenesis"
+        "rights ClientRights compact store_status StatusResult command EpochRecord SignedGenesis"
     ),
     "Your own state machine": (
         "machine.Machine machine.Records machine.Moment machine.CommandRefusedError"

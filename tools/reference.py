@@ -40,7 +40,7 @@ ADVICE: Final = {
     failures.TOO_MANY_OPERATIONS: "Split the transaction.",
     failures.DUPLICATE_KEY: "Change each key only once in a transaction.",
     failures.PERMISSION_DENIED: (
-        "Check the client's rights in `spec.access`, or the roles of the gateway's user. The "
+        "Check the client's rights in `spec.clients`, or the roles of the gateway's user. The "
         "[leases](../concepts/store.md#leases) of others are refused, too. The Python client "
         "and the command line add which right the request needs."
     ),
@@ -61,7 +61,6 @@ ADVICE: Final = {
     failures.INTERNAL: "Don't repeat it. See the [alert](../how-to/alerts.md#dwcpinternalerror).",
     failures.KEY_TOO_LONG: "Shorten the key, for example by hashing a part of it.",
     failures.ACCOUNTS_TOO_LARGE: "Delete users, roles or permissions that you don't need.",
-    failures.ACCESS_TOO_LARGE: "Use fewer and wider grants.",
     failures.NO_MACHINE: "Use keys instead of commands, or name your machine in `spec.machine`.",
     failures.TOO_MANY_SESSIONS: "Share one client among tasks, or raise the quota.",
     failures.ACCOUNTS_CHANGED: "Try again.",

@@ -70,17 +70,16 @@ if TYPE_CHECKING:  # `as` tells type checkers that a name is public
     from dwcp.wire.codes import Code as Code
     from dwcp.wire.documents.strategies import DocumentSettings as DocumentSettings
     from dwcp.wire.documents.strategies import StrategyRule as StrategyRule
-    from dwcp.wire.operations import Access as Access
     from dwcp.wire.operations import Compare as Compare
     from dwcp.wire.operations import DeleteRangeRequest as DeleteRangeRequest
     from dwcp.wire.operations import Failure as Failure
-    from dwcp.wire.operations import Grant as Grant
     from dwcp.wire.operations import KeyValue as KeyValue
     from dwcp.wire.operations import PutRequest as PutRequest
     from dwcp.wire.operations import RangeRequest as RangeRequest
     from dwcp.wire.operations import TxnRequest as TxnRequest
     from dwcp.wire.records import EpochRecord as EpochRecord
     from dwcp.wire.records import SignedGenesis as SignedGenesis
+    from dwcp.wire.rights import ClientRights as ClientRights
     from dwcp.wire.watch import WatchEvent as WatchEvent
 
 _NAMES = {
@@ -107,7 +106,8 @@ _NAMES = {
     "dwcp.watch": "Watch",
     "dwcp.wire.codes": "Code",
     "dwcp.wire.documents.strategies": "DocumentSettings StrategyRule",
-    "dwcp.wire.operations": "Access Compare DeleteRangeRequest Failure Grant KeyValue PutRequest "
+    "dwcp.wire.rights": "ClientRights",
+    "dwcp.wire.operations": "Compare DeleteRangeRequest Failure KeyValue PutRequest "
     "RangeRequest TxnRequest",
     "dwcp.wire.records": "EpochRecord SignedGenesis",
     "dwcp.wire.watch": "WatchEvent",

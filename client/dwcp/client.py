@@ -25,6 +25,11 @@ from dwcp.watch import Watch
 from dwcp.wire.documents.names import DocumentListRequest, DocumentNames
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.records import EpochRecord, SignedGenesis
+from dwcp.wire.rights import (
+    NO_RIGHTS,
+    ClientRights,
+)
+from dwcp.wire.sites import rights_in
 from dwcp.wire.watch import Filter
 
 if TYPE_CHECKING:  # imported on first use: most programs have no documents
@@ -486,6 +491,26 @@ class Client(Calls):
     def genesis(self) -> EpochRecord:
         """The cluster's first epoch record."""
         return self._driver.genesis
+
+    async def rights(self, *, timeout_ms: int | None = None) -> ClientRights:
+        """Get this client's rights. To change them, edit `spec.clients` in the manifest.
+
+        Args:
+            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
+
+        Returns:
+            The current `ClientRights`. With sites, they include the limits of the policy.
+
+        Raises:
+            DWCPError: If there is no valid answer in time, or the client is not running.
+
+        Example:
+            >>> await client.rights()
+            ClientRights(read=('',), write=('',), admin=True)
+        """
+        # The answer counts only under the members' current record, so afterwards we have that one.
+        await self.store_status(timeout_ms=timeout_ms)
+        return rights_in(self.record).get(self.public_key, NO_RIGHTS)
 
     @property
     def record(self) -> EpochRecord:

@@ -20,10 +20,13 @@ from dwcp.wire.operations import (
     TxnRequest,
     reads_only,
 )
+from dwcp.wire.rights import (
+    ClientRights,
+)
 
 _T = TypeVar("_T")
 _TEXTS: Final = frozenset({"key", "value", "range_end"})
-_PARTS: Final = frozenset({"compare", "success", "failure", "grants"})
+_PARTS: Final = frozenset({"compare", "success", "failure"})
 _SORT_KEYS: Final[dict[str, Callable[[KeyValue], Any]]] = {
     "KEY": lambda kv: kv.key,
     "VERSION": lambda kv: kv.version,
@@ -80,6 +83,15 @@ def intervals_used(operation: Operation) -> Iterator[tuple[bytes, bytes, bool]]:
             yield operation.key, range_end, False
     elif hasattr(operation, "document"):
         yield document_key(operation.document), b"", not reads_only(operation)
+
+
+def grants_of(rights: ClientRights) -> list[Grant]:
+    """A client's prefixes as intervals, like the permissions of etcd's roles."""
+    grants = []
+    for prefix in sorted({*rights.read, *rights.write}):
+        key, range_end = key_range(None, b"", prefix)
+        grants.append(Grant(key, range_end, prefix in rights.read, prefix in rights.write))
+    return grants
 
 
 class KeyRights:
@@ -162,7 +174,7 @@ def key_range(
 
 
 def with_bytes(message: _T, depth: int = 0) -> _T:
-    """Encode the keys and values that are strings, in one of etcd's requests or in an Access."""
+    """Encode the keys and values that are strings, in one of etcd's requests."""
     if not isinstance(message, Struct) or depth > MAX_TXN_DEPTH:  # the session refuses these
         return message
     changes: dict[str, Any] = {}

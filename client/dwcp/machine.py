@@ -22,12 +22,13 @@ class Moment:
     Attributes:
         index: The index of the log entry. It starts at 1 again after a restore.
         stamp_ms: The agreed time: for how long the cluster has run. It never goes back.
-        client: The public key that signed the command.
+        client: The name of the client that sent the command. It stays the same after a new key
+            and after a restore. With sites, it is `NAME.SITE`.
     """
 
     index: int = 1
     stamp_ms: int = 0
-    client: bytes = bytes(32)
+    client: str = "default"
 
 
 class CommandRefusedError(Exception):

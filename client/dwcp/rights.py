@@ -9,8 +9,10 @@ from dwcp import errors
 from dwcp.keys import intervals_used, prefix_end
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
+    Command,
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
+    LeaseLeasesRequest,
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
     Operation,
@@ -18,6 +20,12 @@ from dwcp.wire.operations import (
     TxnRequest,
 )
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.rights import (
+    ALL_RIGHTS,
+    MACHINE_KEY,
+    ClientRights,
+    exceeds,
+)
 
 DENIED: Final = "etcdserver: permission denied"
 RIGHTS_SHOWN_MAX: Final = 5
@@ -40,12 +48,34 @@ def refusal(
 
 def denied(right: str, record: EpochRecord | None) -> errors.Refused:
     """The error for a missing right, such as "to read all keys"."""
-    advice = "Ask an administrator to change its rights in `spec.access`, or use another client"
+    advice = "Ask an administrator to change its rights in `spec.clients`, or use another client"
     if record and record.has_sites:
-        advice = "Both `spec.policy.prefixes` and its site's `spec.access` must allow that"
+        advice = "Both `spec.policy.prefixes` and its site's `spec.clients` must allow that"
     return errors.Refused(
         Code.PERMISSION_DENIED, DENIED, f"this client needs the right {right}. {advice}"
     )
+
+
+def rights_text(rights: ClientRights) -> str:
+    """Words that follow "may", such as "read all keys and write the prefix 'web/'"."""
+    if not exceeds(ALL_RIGHTS, rights):
+        return "do everything"
+    phrases = ["administer"] if rights.admin else []
+    if rights.read:
+        phrases.append(f"read {prefixes_text(rights.read)}")
+    if rights.write:
+        phrases.append(f"write {prefixes_text(rights.write)}")
+    return " and ".join(phrases) or "do nothing"
+
+
+def prefixes_text(prefixes: tuple[str, ...]) -> str:
+    """Prefixes in words, such as "the prefixes 'jobs/', 'web/'"."""
+    if not prefixes:
+        return "nothing"
+    if "" in prefixes:
+        return "all keys"
+    noun = "prefix" if len(prefixes) == 1 else "prefixes"
+    return f"the {noun} {', '.join(map(repr, prefixes))}"
 
 
 def _quoted(key: bytes) -> str:
@@ -66,6 +96,8 @@ def keys_text(key: bytes, range_end: bytes, quoted: Callable[[bytes], str] = _qu
 def _needs(operation: Operation) -> Iterator[str]:
     for key, range_end, write in intervals_used(operation):
         yield f"to {'write' if write else 'read'} {keys_text(key, range_end)}"
+    if isinstance(operation, Command):
+        yield f"to write {_quoted(MACHINE_KEY)}, which allows commands"
     yield from _lease_needs(operation)
 
 
@@ -73,6 +105,8 @@ def _lease_needs(operation: Operation) -> Iterator[str]:
     match operation:
         case LeaseGrantRequest():
             yield "to write at least one key"
+        case LeaseLeasesRequest():
+            yield "to read or write at least one key"
         case LeaseTimeToLiveRequest(id=lease):
             yield f"to read the keys of lease {lease}"
         case (

@@ -338,5 +338,4 @@ class SyncClient(Twin, of=Client):
     set_document_settings = blocking(Client.set_document_settings)
     compact = blocking(Client.compact)
     store_status = blocking(Client.store_status)
-    access = blocking(Client.access)
-    set_access = blocking(Client.set_access)
+    rights = blocking(Client.rights)

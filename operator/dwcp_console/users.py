@@ -6,16 +6,21 @@ of others, and nobody sees a password's hash.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable
 from typing import Final
 
 from msgspec import Struct
 
 from dwcp import errors
+from dwcp.keys import grants_of
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Grant
 from dwcp.wire.records import ClientIdentity
+from dwcp.wire.rights import (
+    ALL_RIGHTS,
+    ClientRights,
+)
+from dwcp.wire.sites import rights_in
 from dwcp_gateway.auth.account_store import read_accounts
 from dwcp_gateway.auth.accounts import ROOT, Accounts
 from dwcp_gateway.backend import Backend
@@ -50,9 +55,9 @@ async def session_of(backend: Backend) -> UserSession:
     """The session of a user. Raises errors.DWCPError."""
     record, key = backend.client.record, backend.client.public_key
     client = next((one.name for one in record.clients if one.key == key), "")
-    access = await backend.client.access(key, timeout_ms=backend.timeout_ms)
-    rights = None if access is None else rights_of(access.grants)
-    admin = access is None or access.admin
+    own = await backend.client.rights(timeout_ms=backend.timeout_ms)
+    rights = _client_rights(own)
+    admin = own.admin
     user = backend.rights.user()
     name = None if backend.rights.client_name else user  # else the page shows the client
     if name is not None and backend.accounts is not None:
@@ -117,7 +122,8 @@ async def users(backend: Backend) -> Users:
     if not (await session_of(backend)).admin:
         raise errors.Refused(Code.PERMISSION_DENIED, ONLY_ADMINS_SEE)
     record, store = backend.client.record, backend.accounts
-    clients = await asyncio.gather(*(_client(backend, one) for one in record.clients))
+    rights = rights_in(record)
+    clients = [_client(client, rights[client.key]) for client in record.clients]
     in_file = store is not None and store.has_file
     if store is not None and in_file:
         accounts, problem = store.current(), ""
@@ -138,11 +144,12 @@ async def users(backend: Backend) -> Users:
     )
 
 
-async def _client(backend: Backend, client: ClientIdentity) -> ClientRow:
-    access = await backend.client.access(client.key, timeout_ms=backend.timeout_ms)
-    if access is None:
-        return ClientRow(client.name, client.key.hex(), admin=True, rights=None)
-    return ClientRow(client.name, client.key.hex(), access.admin, rights_of(access.grants))
+def _client(client: ClientIdentity, rights: ClientRights) -> ClientRow:
+    return ClientRow(client.name, client.key.hex(), rights.admin, _client_rights(rights))
+
+
+def _client_rights(rights: ClientRights) -> tuple[Right, ...] | None:
+    return None if rights == ALL_RIGHTS else rights_of(grants_of(rights))
 
 
 def _roles(accounts: Accounts) -> tuple[RoleRow, ...]:

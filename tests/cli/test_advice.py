@@ -234,7 +234,7 @@ def test_advice_about_a_running_cluster_works(shared: Local) -> None:
     user = User(shared.root)
     assert "leader" in user.follows(user.types("up", 1), "status", "-o", "json")
     assert "Usage" in user.follows(user.types("doc edit notes", 2), "doc edit")
-    user.follows(user.types("admin client add advised", 0), "admin client export")
+    user.follows(user.types("admin client add advised --write advised", 0), "admin client export")
     assert run("put", "advised", "1", "--data", "advised-client").exit_code == 0
     assert "a client's files" in run("restart", "--data", "advised-client").output
     assert "advised" in user.follows(user.types("admin client add advised", 1), "admin client list")

@@ -14,7 +14,6 @@ from dwcp.driver import driver_of
 from dwcp.sync import SyncClient
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
-    Access,
     Compare,
     DeleteRangeRequest,
     PutRequest,
@@ -24,6 +23,7 @@ from dwcp.wire.operations import (
     TxnRequest,
     TxnResponse,
 )
+from dwcp.wire.rights import NO_RIGHTS, ClientRights
 from support.client.loopback import Loopback
 from support.replica.wait import until
 
@@ -135,10 +135,13 @@ async def test_a_revoked_lease_is_reported_as_lost(client: Client) -> None:
 @pytest.mark.slow
 async def test_the_sync_client_has_the_same_calls() -> None:
     async with Loopback(time.time_ns() // 1_000_000) as loopback:
-        await asyncio.to_thread(_use, loopback)
+        await asyncio.to_thread(_use, loopback, asyncio.get_running_loop())
 
 
-def _use(loopback: Loopback) -> None:
+def _use(loopback: Loopback, members_loop: asyncio.AbstractEventLoop) -> None:
+    async def limit_rights() -> None:
+        loopback.set_client("app", rights=ClientRights(admin=True))
+
     with SyncClient.connect(loopback.members.genesis, loopback.members.client) as client:
         with client.lease(10) as lease:
             client.put("a", "1", lease=lease.id)
@@ -153,15 +156,16 @@ def _use(loopback: Loopback) -> None:
         with client.watch("c") as watch:
             client.put("c", "3")
             assert [event.kv.value for event in next(watch).events] == [b"3"]
-        key = loopback.members.client.public_key
-        client.set_access(key, Access(admin=True))
-        assert client.access(key) == Access(admin=True)
+        asyncio.run_coroutine_threadsafe(limit_rights(), members_loop).result()
+        assert client.rights() == ClientRights(admin=True)
         with pytest.raises(errors.Refused, match="permission denied"):
             client.get("c")
 
 
-async def test_permission_denied_names_the_right_that_is_needed(client: Client) -> None:
-    await client.set_access(client.public_key, Access())
+async def test_permission_denied_names_the_right_that_is_needed(
+    loopback: Loopback, client: Client
+) -> None:
+    loopback.set_client("app", rights=NO_RIGHTS)
 
     async def watch() -> None:
         async with client.watch("w") as events:
@@ -176,6 +180,7 @@ async def test_permission_denied_names_the_right_that_is_needed(client: Client) 
             "write the key 'a' and to read 'b' to 'd'",
         ),
         (client.lease_grant(60), "write at least one key"),
+        (client.leases(), "read or write at least one key"),
         (client.compact(1), "administer the cluster (`admin`)"),
         (client.lock("jobs").__aenter__(), "read and write the prefix 'jobs/'"),
         (watch(), "read the key 'w'"),

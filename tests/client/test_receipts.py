@@ -24,7 +24,7 @@ from dwcp.wire.envelope import (
     envelope_signing_bytes,
     reply_signing_bytes,
 )
-from dwcp.wire.epoch_chain import RECENT_MAX, AnchorFile, records_file, sign_anchor
+from dwcp.wire.epoch_chain import RECENT_MAX, AnchorFile, PackedRecords, records_file, sign_anchor
 from dwcp.wire.receipt import FIRST_LINE, ReceiptFile, make_receipt
 from dwcp.wire.records import EpochRecord, SignedGenesis, scope_of
 from dwcp.wire.shared_replies import sign_together
@@ -183,7 +183,8 @@ def test_replies_may_come_from_epochs_that_the_client_has_forgotten_since() -> N
     core.learn([history.replace_member(0)], 100)
     ((_, outcome),) = core.poll(100).outcomes
     assert verified(outcome.receipt, history.genesis).signers == ("chain-0", "chain-1")
-    assert [one.record.epoch for one in decoded(outcome.receipt).records] == [1, RECENT_MAX + 2]
+    records = decoded(outcome.receipt).records.unpacked()
+    assert [certified.record.epoch for certified in records] == [1, RECENT_MAX + 2]
 
 
 def test_a_receipt_grows_only_with_changes_of_the_configuration() -> None:
@@ -230,7 +231,7 @@ def test_signers_must_be_different_members_of_the_last_record() -> None:
 
 def test_a_strangers_request_and_unchecked_records_are_refused() -> None:
     history = History()
-    twice = (history.next(),) * 2
+    twice = PackedRecords.of([history.next()] * 2)
     with pytest.raises(BadReceipt, match="out of order"):
         verified(changed(history.receipt(), records=twice), history.genesis)
     history.client = signer("stranger")

@@ -25,7 +25,7 @@ from dwcp.wire.operations import (
     TxnRequest,
 )
 from dwcp.wire.query import Query, decode_query_body
-from dwcp.wire.reports import NetworkReport
+from dwcp.wire.reports import HandOverRequest, NetworkReport
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
@@ -175,7 +175,7 @@ WRONG: dict[str, tuple[Callable[[Any], Any], type[Exception]]] = {
     "a document without a name": (lambda c: c.doc(""), errors.Refused),
     "a document with a long name": (lambda c: c.doc("n" * 257), errors.Refused),
     "a document with half a character": (lambda c: c.doc("\ud800"), errors.Refused),
-    "a short key": (lambda c: c.access(b"short"), errors.Refused),
+    "a short key": (lambda c: c.execute(HandOverRequest(b"short")), errors.Refused),
     "a member's report": (lambda c: c.execute(NetworkReport(1, 1, 1, 1, 1)), errors.Refused),
     "too deep": (lambda c: c.execute(nested(2000)), errors.Refused),
     "a watch of a huge key": (lambda c: c.watch(bytes(2**21)), errors.TooLarge),

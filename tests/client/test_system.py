@@ -19,6 +19,7 @@ import dwcp
 from dwcp import Ed25519Signer, SyncClient, errors, system
 from dwcp.documents.errors import DocumentFileBusy
 from dwcp.wire.records import CLUSTER_ID_BYTES, ClientIdentity, EpochRecord, Member, Settings
+from dwcp.wire.rights import ALL_RIGHTS
 
 KEY = Ed25519Signer.generate()
 TRY_LOCK = """
@@ -47,7 +48,7 @@ def genesis_at(port: int) -> EpochRecord:
             Member(f"test-{n}", key, key, address, f"https://{address}")
             for n, key in enumerate(keys)
         ),
-        clients=(ClientIdentity("app", KEY.public_key),),
+        clients=(ClientIdentity("app", KEY.public_key, ALL_RIGHTS),),
         admin=Ed25519Signer.generate().public_key,
         encoded_settings=Settings().encoded(),
         start_index=0,

@@ -6,7 +6,7 @@ import operator
 
 import pytest
 
-from dwcp import Access, Client, Compare, Delete, Get, Grant, Key, Put, PutRequest, Txn, TxnRequest
+from dwcp import Client, Compare, Delete, Get, Key, Put, PutRequest, Txn, TxnRequest
 
 OPERATORS = (operator.eq, operator.ne, operator.lt, operator.gt, operator.le, operator.ge)
 
@@ -49,13 +49,11 @@ async def test_a_result_has_the_keys_that_its_branch_read_and_deleted(client: Cl
     assert (result.get("owner"), result.get("jobs/2"), result.deleted) == (result.kvs[0], None, 2)
 
 
-async def test_etcds_requests_and_grants_accept_strings(client: Client) -> None:
+async def test_etcds_requests_accept_strings(client: Client) -> None:
     await client.execute(PutRequest("a", "1"))
     nested = TxnRequest((Compare("a", "VALUE", value="1"),), (PutRequest("b", "2"),))
     assert await client.txn([Compare("a", "VALUE", value="1")], [nested])
     assert [kv.value for kv in await client.get(prefix="")] == [b"1", b"2"]
-    await client.set_access(bytes(32), Access(grants=(Grant("a", "b", read=True),)))
-    assert await client.access(bytes(32)) == Access(grants=(Grant(b"a", b"b", read=True),))
 
 
 def test_a_condition_that_would_mean_something_else_is_refused() -> None:

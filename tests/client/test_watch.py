@@ -16,11 +16,13 @@ from dwcp.keys import prefix_end
 from dwcp.results import WatchResponse
 from dwcp.subscription import EVENTS_WAITING_MAX
 from dwcp.wire.codes import Code
-from dwcp.wire.operations import Access, Compare, Grant, PutRequest
+from dwcp.wire.operations import Compare, PutRequest
+from dwcp.wire.rights import ClientRights
 from dwcp.wire.watch import LAST, Page, WatchEvent, decode_events, encode_events
 from support.client.inside import unread_responses
 from support.client.loopback import Loopback
 from support.client.watching import PATIENCE_S, compacted, shown, take
+from support.client_changes import read_write
 from support.replica.wait import until
 
 
@@ -195,20 +197,18 @@ async def test_a_slow_consumer_pauses_its_watch_but_not_the_client(client: Clien
 
 
 async def test_a_watch_ends_when_its_right_ends(loopback: Loopback, client: Client) -> None:
-    me = loopback.members.client.public_key
-    reads = Access(admin=True, grants=(Grant(b"k", read=True, write=True),))
-    await client.set_access(me, reads)
+    loopback.set_client("app", rights=read_write("k"))
     async with client.watch("k") as watch:
         await client.put("k", "seen")
         assert shown(await take(watch, 1)) == [(2, [("PUT", b"k", b"seen")])]
-        writes = Access(admin=True, grants=(Grant(b"k", write=True),))
-        await client.set_access(me, writes)
+        writes = ClientRights(write=("k",), admin=True)
+        loopback.set_client("app", rights=writes)
         await client.put("k", "unseen")
         with pytest.raises(errors.Refused, match="permission denied") as refused:
             async with asyncio.timeout(PATIENCE_S):
                 await anext(watch)
         assert refused.value.code == Code.PERMISSION_DENIED
-    assert await client.access(me) == writes
+    assert await client.rights() == writes
     with pytest.raises(errors.Refused, match="permission denied"):
         await client.get("k")
 

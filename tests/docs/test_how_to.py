@@ -15,6 +15,7 @@ import pytest
 import yaml
 
 from support.cli.sites import NAMES, agree, free_address, local_sites
+from support.client_specs import with_all_rights
 from support.collector import collecting
 from support.gateway.json_api import b64
 from support.pages import DOCS, Page, steps, stop, until
@@ -182,7 +183,8 @@ def test_the_gateway_guide_works(here: Path, peer: Peer) -> None:
         page.environment["PATH"] = f"{peer('etcd')}:{page.environment['PATH']}"
         with_gateway(page)
         with (here / "cluster.yaml").open("a") as manifest:
-            manifest.write("  clients: [default, web, deploy, reader]\n")
+            clients = with_all_rights("default", "web", "deploy", "reader")
+            manifest.write(f"  clients: {json.dumps(clients)}\n")
         up(page)
         assert "YmFy" in page.run("etcdctl put", "curl")
         page.run("etcdctl user add root", "etcdctl user add ann", typed="secret\nsecret\n")

@@ -83,7 +83,8 @@ def write_project(folder: Path, machine: str) -> None:
     (folder / "cluster.yaml").write_text(
         f"{QUICKSTART.read_text()}  machine: {{name: '{machine}', version: 1}}\n"
         "  documents: {strategies: [{strategy: Manual}]}\n  appendOnly: [log/]\n"
-        "  clients: [default, reader]\n  access: [{client: reader, read: [public/]}]\n"
+        "  clients:\n  - {name: default, read: [''], write: [''], admin: true}\n"
+        "  - {name: reader, read: [public/]}\n"
     )
     (folder / "src").mkdir()
     shutil.copy(EXAMPLES / "ledger.py", folder / "src")

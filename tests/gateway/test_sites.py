@@ -7,6 +7,7 @@ from typing import Any
 
 import aiohttp
 import pytest
+from msgspec.structs import replace
 
 from dwcp import errors
 from dwcp.driver import driver_of
@@ -17,7 +18,7 @@ from support.store.sites import client, with_sites
 
 
 def grow(cluster: Running, **rights: Any) -> None:
-    own = client("paris", key=cluster.client.public_key, **rights)
+    own = replace(client("paris", **rights), key=cluster.client.public_key)
     for node in cluster.loopback.nodes:
         node.store.enter(with_sites(node.store.record, paris=[own]))
 

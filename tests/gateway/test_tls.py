@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from dwcp import errors
 from dwcp.net.http import open_session
-from dwcp.wire.operations import Access, Grant
+from dwcp.wire.rights import NO_RIGHTS, ClientRights
 from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.health import Checked, check_backend
@@ -132,9 +132,8 @@ def test_an_encrypted_key_is_refused_without_a_prompt(tmp_path: Path) -> None:
 async def test_a_gateway_is_ready_even_if_its_client_may_not_read() -> None:
     """A refusal counts as an answer: it shows that enough replicas responded."""
     async with running() as gateway:
-        key = gateway.loopback.members.client.public_key
-        for access in (Access(admin=True, grants=(Grant(b"a", read=True),)), Access()):
-            await gateway.client.set_access(key, access)
+        for rights in (ClientRights(read=("a",), admin=True), NO_RIGHTS):
+            gateway.loopback.set_client("app", rights=rights)
             with pytest.raises(errors.Refused):
                 await gateway.client.get("health")
             assert await check_backend(gateway.backend, serializable=False) == Checked()

@@ -29,6 +29,7 @@ from dwcp_operator.kube import member_state
 from dwcp_operator.plan import departures
 from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.plan.placement import Place
+from support.client_specs import with_all_rights
 from support.kube.apiserver import Object
 from support.kube.simulated.members import ORIGIN
 from support.kube.simulated.platform import CLAIMS, ZONE, is_true
@@ -70,7 +71,7 @@ EDITS: dict[str, Object] = {
     "rollback": {"upgrade": {"rollback": True}},
     "three zones": zones("a", "b", "c"),
     "two zones": zones("b", "c"),
-    "first client": {"clients": ["app"]},
+    "first client": {"clients": with_all_rights("app")},
 }
 FAULTS = ("pod", "process", "volume", "node", "zone", "drain", "node swap", "ConfigMap", "status")
 SINGLE = "set spec.replicas to 3"
@@ -301,7 +302,7 @@ def test_a_mistake_is_named_and_can_be_corrected_before_the_founding(name: str) 
     with closing(World(replicas=5, **mistake)) as world:
         assert world.settle(60)
         assert re.search(cause, world.messages), world.messages
-        assert world.edit(trust="Crash", replicas=3, clients=["app"], **correction)
+        assert world.edit(trust="Crash", replicas=3, clients=with_all_rights("app"), **correction)
         assert not world.settle(120), world.describe()
         assert len(world.kube.names(CLAIMS)) == 3
 

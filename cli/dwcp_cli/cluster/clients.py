@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -12,12 +11,10 @@ import click
 from dwcp_cli.cluster.members import CHANGE_OPTIONS, DATA, local_cluster, make_record
 from dwcp_cli.common.advice import completed
 from dwcp_cli.common.interrupt import uninterrupted
-from dwcp_cli.common.options import timeout_option
 from dwcp_cli.common.output import RESULT, say, show, table
 
 if TYPE_CHECKING:
-    from dwcp.wire.operations import Access, Grant
-    from dwcp.wire.records import ClientIdentity
+    from dwcp.wire.records import EpochRecord
     from dwcp_operator.cluster.changes import ClusterChange
     from dwcp_operator.local.layout import Layout
 
@@ -29,36 +26,35 @@ def client() -> None:
 
 @client.command("list")
 @DATA
-@timeout_option(5.0, "How long to wait for the rights.")
 @RESULT
-def list_(data_dir: Path, timeout_s: float) -> None:
-    """Print the names, rights and public keys of the current clients.
+def list_(data_dir: Path) -> None:
+    """Print the names, rights and public keys of the current clients."""
+    from msgspec.structs import asdict
 
-    The rights come from the members. If they don't answer, the rights are unknown, or null in JSON.
-    """
+    from dwcp.rights import prefixes_text
+    from dwcp.wire.sites import rights_in
     from dwcp_operator.local.control import newest_record
 
     with local_cluster(data_dir) as layout:
-        clients = newest_record(layout).clients
-    rights = asyncio.run(_rights_of(data_dir, clients, timeout_s))
-    rows = [(one.name, rights.get(one.name), one.key.hex()) for one in clients]
-    show(
-        [
-            {"name": name, "key": key, "rights": access and _rights_json(access)}
-            for name, access, key in rows
-        ],
-        table(
-            ("name", "admin", "read", "write", "key"),
-            [(name, *_rights_cells(access), key) for name, access, key in rows],
-        ),
-    )
+        record = newest_record(layout)
+    rights_by_key = rights_in(record)
+    objects = []
+    rows = []
+    for identity in record.clients:
+        rights = rights_by_key[identity.key]
+        key = identity.key.hex()
+        objects.append({"name": identity.name, "key": key, "rights": asdict(rights)})
+        readable = prefixes_text(rights.read)
+        writable = prefixes_text(rights.write)
+        rows.append((identity.name, rights.admin, readable, writable, key))
+    show(objects, table(("name", "admin", "read", "write", "key"), rows))
 
 
 @client.command()
 @click.argument("name")
 @click.option("--read", multiple=True, metavar="PREFIX", help="Keys that it may read; '' for all.")
 @click.option("--write", multiple=True, metavar="PREFIX", help="Keys that it may write.")
-@click.option("--admin", is_flag=True, help="It may compact, raise alarms, and set rights.")
+@click.option("--admin", is_flag=True, help="It may compact, handle alarms, and manage users.")
 @CHANGE_OPTIONS
 def add(
     name: str,
@@ -68,16 +64,23 @@ def add(
     data_dir: Path,
     timeout_s: float,
 ) -> None:
-    """Add a client. Without --read, --write and --admin, it may do everything.
+    """Add a client. Without --read, --write and --admin, it may do nothing.
 
     Repeat --read and --write for more prefixes. --write does not include reading. Locks, elections
-    and conditional updates need both.
+    and conditional updates need both. Commands to a state machine need `--write machine/`.
     """
+    from dwcp.rights import rights_text
+    from dwcp.wire.rights import ClientRights
+    from dwcp.wire.sites import rights_in
     from dwcp_operator.local.changes import AddClient
+    from dwcp_operator.local.control import own_clients
 
-    rights = {"read": list(read), "write": list(write), "admin": admin}
-    wanted = rights if read or write or admin else None
-    _change(data_dir, lambda layout: AddClient(layout, name, wanted), timeout_s)
+    wanted = ClientRights(read, write, admin)
+    record = _change(data_dir, lambda layout: AddClient(layout, name, wanted), timeout_s)
+    with local_cluster(data_dir) as layout:
+        key = own_clients(layout, record)[name]
+    # With sites, the policy may allow less than was asked for.
+    say(f"{name} may {rights_text(rights_in(record)[key])}. To change that, edit spec.clients.")
     say(completed(f"To get its files, run `dwcp admin client export {name} {name}-client`"))
 
 
@@ -103,7 +106,7 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
     with local_cluster(data_dir) as layout:
         gateway, port = find_gateway(layout), running_port(layout)
         _change(data_dir, lambda layout: RotateClientKey(layout, name), timeout_s)
-        if gateway and port and name == read(layout).spec["clients"][0]:  # it uses this key
+        if gateway and port and name == read(layout).spec["clients"][0]["name"]:  # it uses this key
             wait_next_gateway(layout, gateway, port, timeout_s)
 
 
@@ -121,54 +124,11 @@ def export(name: str, directory: Path, data_dir: Path) -> None:
     show({"name": name, "directory": str(directory)}, f"The files of {name} are in {directory}.")
 
 
-async def _rights_of(
-    data_dir: Path, clients: Sequence[ClientIdentity], timeout_s: float
-) -> dict[str, Access]:
-    """The rights by name, or none if the members don't answer. The manifest may not have them."""
-    from dwcp import Access, Client, DWCPError, Grant
-
-    everything = Access(admin=True, grants=(Grant(b"\0", b"\0", read=True, write=True),))
-    try:
-        async with Client.from_directory(
-            data_dir, deadline_ms=int(timeout_s * 1000), short_lived=True
-        ) as reader:
-            entries = await asyncio.gather(*(reader.access(one.key) for one in clients))
-    except DWCPError as error:
-        click.echo(completed(f"warning: the rights are unknown: {error}"), err=True)
-        return {}
-    return {one.name: entry or everything for one, entry in zip(clients, entries, strict=True)}
-
-
-def _grants(access: Access) -> tuple[list[Grant], list[Grant]]:
-    """The grants to read, and those to write."""
-    return [one for one in access.grants if one.read], [one for one in access.grants if one.write]
-
-
-def _rights_cells(access: Access | None) -> tuple[object, ...]:
-    from dwcp.rights import keys_text
-
-    if access is None:
-        return ("unknown",) * 3
-    texts = ([keys_text(one.key, one.range_end) for one in some] for some in _grants(access))
-    return access.admin, *(", ".join(some) or "nothing" for some in texts)
-
-
-def _rights_json(access: Access) -> dict[str, object]:
-    from dwcp.keys import prefix_end
-
-    def keys(grant: Grant) -> dict[str, str]:
-        key, end = (one.decode(errors="backslashreplace") for one in (grant.key, grant.range_end))
-        if grant.range_end == b"\0" and grant.key <= b"\0":
-            return {"prefix": ""}
-        is_prefix = grant.range_end == prefix_end(grant.key)
-        return {"prefix": key} if is_prefix else {"key": key, "range_end": end}
-
-    read, write = ([*map(keys, some)] for some in _grants(access))
-    return {"admin": access.admin, "read": read, "write": write}
-
-
-def _change(data_dir: Path, change: Callable[[Layout], ClusterChange], timeout_s: float) -> None:
+def _change(
+    data_dir: Path, change: Callable[[Layout], ClusterChange], timeout_s: float
+) -> EpochRecord:
     """Make a change, and print the clients of the new epoch."""
     record = make_record(data_dir, change, timeout_s)
     names = [one.name for one in record.clients]
     show({"epoch": record.epoch, "clients": names}, f"epoch {record.epoch}: {', '.join(names)}")
+    return record

@@ -19,9 +19,9 @@ from dwcp.client import Client, client_of
 from dwcp.directory import ClientFiles, read_directory
 from dwcp.keys import prefix_end
 from dwcp.results import DeleteResult, Header, PutResult, TxnResult
-from dwcp.rights import DENIED, keys_text
+from dwcp.rights import DENIED, rights_text
 from dwcp.wire.codes import Code
-from dwcp.wire.operations import Grant, KeyValue
+from dwcp.wire.operations import KeyValue
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import SOURCE, stacked, timeout_option
@@ -34,7 +34,6 @@ EXIT_HELP: Final = (
     "sent; 5 unknown whether it was executed."
 )
 MAY_BE_EXECUTED: Final = "The request may have been executed: read the key before you repeat it."
-GRANTS_SHOWN_MAX: Final = 5
 RECEIPT_RESERVE_BYTES: Final = 64 * 1024
 
 _T = TypeVar("_T")
@@ -278,18 +277,9 @@ async def _details_of(client: Client, error: errors.Refused) -> str:
             store = await client.store_status()
             oldest, newest = max(1, store.status.compact_revision), store.header.revision
             return f". The store has the revisions {oldest} to {newest}"
-        if error.message == DENIED and (access := await client.access(client.public_key)):
-            readable = _grants_text([grant for grant in access.grants if grant.read])
-            writable = _grants_text([grant for grant in access.grants if grant.write])
-            role = "is an admin" if access.admin else "is not an admin"
-            return f". This client {role}, may read {readable}, and may write {writable}"
+        if error.message == DENIED:
+            return f". This client may {rights_text(await client.rights())}"
     return ""
-
-
-def _grants_text(grants: list[Grant]) -> str:
-    shown = [keys_text(grant.key, grant.range_end) for grant in grants[:GRANTS_SHOWN_MAX]]
-    more = ["more"] if len(grants) > GRANTS_SHOWN_MAX else []
-    return " and ".join(shown + more) or "nothing"
 
 
 @contextmanager

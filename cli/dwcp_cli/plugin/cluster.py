@@ -131,7 +131,9 @@ class KubeCluster:
 
     def client_secret(self) -> Object:
         """The Secret of the chosen client, or else the first that the user may read."""
-        first, *others = clients = self.raw["spec"].get("clients", ["default"])
+        entries = self.raw["spec"].get("clients", [{"name": "default"}])
+        clients = [entry["name"] for entry in entries]
+        first, *others = clients
         names = {first: f"{self.name}-client"} | {c: f"{self.name}-client-{c}" for c in others}
         if self._client not in (None, *clients):
             raise KubeError(EXIT_BAD_INPUT, f"--client must be one of {', '.join(clients)}")

@@ -12,7 +12,7 @@ from dwcp._arguments import checked
 from dwcp._client.drivers import Drivers
 from dwcp._session.deadlines import countdown
 from dwcp.driver import Driver
-from dwcp.keys import as_bytes, key_range, with_bytes
+from dwcp.keys import as_bytes, key_range
 from dwcp.lease import Lease
 from dwcp.results import (
     DeleteResult,
@@ -35,11 +35,6 @@ from dwcp.wire.documents.strategies import (
     StrategiesSetRequest,
 )
 from dwcp.wire.operations import (
-    Access,
-    AccessGetRequest,
-    AccessGetResponse,
-    AccessSetRequest,
-    AccessSetResponse,
     Command,
     CommandResult,
     CompactionRequest,
@@ -641,62 +636,6 @@ class Calls:
         """
         header, result = await self._driver.ask(StatusRequest(), StatusResponse, timeout_ms)
         return StatusResult(header, result)
-
-    # --- access ------------------------------------------------------------------------------
-
-    async def access(self, client: bytes, *, timeout_ms: int | None = None) -> Access | None:
-        """Get a client's rights.
-
-        Args:
-            client: That client's public key, 32 bytes.
-            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
-
-        Returns:
-            The `Access` that was set for the key. None means that none was set: a client with
-            this key may do everything.
-
-        Raises:
-            Refused: If `client` does not have 32 bytes.
-            DWCPError: If there is no valid answer in time, or the client is not running.
-
-        Example:
-            >>> key = dwcp.Ed25519Signer.load(".dwcp/client.key")
-            >>> await client.access(key.public_key) is None
-            True
-        """
-        _, result = await self._driver.ask(AccessGetRequest(client), AccessGetResponse, timeout_ms)
-        return result.access
-
-    async def set_access(
-        self, client: bytes, access: Access | None, *, timeout_ms: int | None = None
-    ) -> Header:
-        """Replace a client's rights. The change also applies to its open watches.
-
-        Keep at least one client with the admin right: nobody else can restore it.
-
-        Args:
-            client: That client's public key, 32 bytes. It need not be a client of the cluster yet.
-            access: The new rights. None allows everything.
-            timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
-
-        Returns:
-            The answer's `Header`.
-
-        Raises:
-            Refused: If this client lacks the admin right, `client` does not have 32 bytes, or
-                there are more than 1,024 grants.
-            DWCPError: If there is no valid answer in time, or the client is not running.
-
-        Example:
-            >>> reader = dwcp.Ed25519Signer.generate().public_key
-            >>> grant = dwcp.Grant(b"config/", dwcp.prefix_end("config/"), read=True)
-            >>> await client.set_access(reader, dwcp.Access(grants=(grant,)))
-            >>> (await client.access(reader)).grants == (grant,)
-            True
-        """
-        request = AccessSetRequest(client, with_bytes(access))
-        header, _ = await self._driver.ask(request, AccessSetResponse, timeout_ms)
-        return header
 
     # --- documents ---------------------------------------------------------------------------
 

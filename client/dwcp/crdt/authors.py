@@ -1,6 +1,6 @@
 """Who may write documents: the clients that the epoch record lists. All replicas agree on it.
 
-With sites, the record also says which documents a client may write, and whose client it is.
+The record also says which documents a client may write, and with sites whose client it is.
 """
 
 from __future__ import annotations
@@ -10,12 +10,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from dwcp.wire.records import EpochRecord
-from dwcp.wire.sites import Policy, sites_of
+from dwcp.wire.sites import Policy, rights_in, sites_of
 
 _KEY_PREFIX: Final = "documents/"
-
-_Rights = tuple[tuple[str, ...], ...]
-"""Lists of prefixes. A document's key must match one of each list."""
 
 
 class EpochAuthors:
@@ -25,7 +22,8 @@ class EpochAuthors:
         self._newest = -1
         self._epochs: list[int] = []
         """The epochs in which the clients or their rights changed."""
-        self._clients: list[dict[bytes, _Rights]] = []
+        self._clients: list[dict[bytes, tuple[str, ...]]] = []
+        """For each of these epochs, the prefixes that each key may write."""
         self._sites: dict[bytes, str] = {}
         self.policy: Policy | None = None
         for record in records:
@@ -35,7 +33,7 @@ class EpochAuthors:
         """Add a later record. The epochs that it skips had the clients of the record before."""
         if record.epoch <= self._newest:
             return
-        clients: dict[bytes, _Rights] = {client.key: () for client in record.clients}
+        clients = {key: rights.write for key, rights in rights_in(record).items()}
         if (sites := sites_of(record)) is not None:
             if self.policy is None and sites.approvals:
                 # The founder may have kept all earlier keys, and can sign for their epochs.
@@ -43,9 +41,6 @@ class EpochAuthors:
                 self._sites = {key: founder for earlier in self._clients for key in earlier}
             self._sites.update(sites.owners())
             self.policy = sites.policy
-            for listed in sites.lists:
-                prefixes = self._prefixes(listed.site)
-                clients |= {client.key: (prefixes, client.write) for client in listed.clients}
         if self._clients[-1:] != [clients]:
             self._clients.append(clients)
             self._epochs.append(record.epoch)
@@ -56,8 +51,8 @@ class EpochAuthors:
         position = bisect_right(self._epochs, epoch) - 1
         if position < 0 or epoch > self._newest:
             return None
-        rights = self._clients[position].get(author)
-        return rights is not None and all(map((_KEY_PREFIX + document).startswith, rights))
+        writable = self._clients[position].get(author, ())
+        return (_KEY_PREFIX + document).startswith(writable)
 
     def site_of(self, key: bytes) -> str | None:
         """The site that last listed this member or client. Any thread may call it."""
@@ -65,7 +60,8 @@ class EpochAuthors:
 
     def site_may_write(self, site: str, document: str) -> bool:
         """True if the newest policy lets the site write this document."""
-        return (_KEY_PREFIX + document).startswith(self._prefixes(site))
+        writable = self.policy.writable_by(site) if self.policy else ()
+        return (_KEY_PREFIX + document).startswith(writable)
 
     def vouches(self, member: bytes, author: bytes) -> bool:
         """True if the two keys belong to different sites, so that one of them is honest.
@@ -74,7 +70,3 @@ class EpochAuthors:
         """
         sites = self.site_of(member), self.site_of(author)
         return None not in sites and sites[0] != sites[1]
-
-    def _prefixes(self, site: str) -> tuple[str, ...]:
-        prefixes = self.policy.prefixes if self.policy else ()
-        return tuple(one.prefix for one in prefixes if site in one.write)

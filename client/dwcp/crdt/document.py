@@ -504,7 +504,9 @@ class Document:
         if not allowed:
             advice = f"use a client's key that may write documents/{self.name}"
             if isinstance(authors := self.rules.authors, EpochAuthors) and authors.policy:
-                advice += ". Both `spec.policy.prefixes` and its site's `spec.access` must allow it"
+                advice += (
+                    ". Both `spec.policy.prefixes` and its site's `spec.clients` must allow it"
+                )
             raise OperationRefused("author", f"this key may not write in epoch {epoch}: {advice}")
         newest = max((self.graph.links(number).epoch for number in self.graph.heads), default=0)
         if epoch < newest:

@@ -37,7 +37,7 @@ from dwcp.wire.reports import (
     NetworkReport,
     NetworkReported,
 )
-from dwcp.wire.signing import Count, PublicKey
+from dwcp.wire.signing import Count
 
 Nonce = Annotated[bytes, Meta(min_length=16, max_length=16)]
 Int64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
@@ -47,8 +47,6 @@ PAGE_BYTES: Final = 1024**2
 MAX_PAGE_BYTES: Final = 4 * 1024**2
 MAX_KEY_BYTES: Final = 16 * 1024
 """The maximum length of a key. etcd limits only the size of the request."""
-MAX_GRANTS: Final = 1024
-"""The maximum number of grants for one client."""
 MAX_TXN_OPERATIONS: Final = 128
 """etcd's default limit. It also limits how deeply transactions can nest: see MAX_TXN_DEPTH."""
 MAX_TXN_DEPTH: Final = MAX_TXN_OPERATIONS + 1
@@ -300,29 +298,6 @@ class Grant(Struct, frozen=True, array_like=True):
     write: bool = False
 
 
-class Access(Struct, frozen=True, array_like=True):
-    """The permissions of one client.
-
-    `admin` allows compactions, alarms, hashes, changes of permissions, and the gateways' accounts.
-    """
-
-    admin: bool = False
-    grants: Annotated[tuple[Grant, ...], Meta(max_length=MAX_GRANTS)] = ()
-
-
-class AccessSetRequest(Struct, frozen=True, array_like=True, tag="access_set"):
-    """Set a client's permissions. None allows everything. Requires admin rights."""
-
-    client: PublicKey
-    access: Access | None = None
-
-
-class AccessGetRequest(Struct, frozen=True, array_like=True, tag="access_get"):
-    """Ask for a client's permissions."""
-
-    client: PublicKey
-
-
 _Read = (
     RangeRequest
     | PageRequest
@@ -332,7 +307,6 @@ _Read = (
     | LeaseLeasesRequest
     | StatusRequest
     | HashKVRequest
-    | AccessGetRequest
     | AccountsGetRequest
     | StrategiesGetRequest
     | FrontierGetRequest
@@ -350,7 +324,6 @@ KeyOperation = (
     | LeaseKeepAliveRequest
     | AlarmRequest
     | DefragmentRequest
-    | AccessSetRequest
     | AccountsSetRequest
     | DocumentRequest
     | StrategiesSetRequest
@@ -549,16 +522,6 @@ class DefragmentResponse(Struct, frozen=True, array_like=True, tag="defragment")
     """The answer to a DefragmentRequest. The members may still be working on it."""
 
 
-class AccessSetResponse(Struct, frozen=True, array_like=True, tag="access_set"):
-    """The new permissions apply from the next operation on."""
-
-
-class AccessGetResponse(Struct, frozen=True, array_like=True, tag="access_get"):
-    """The client's permissions. None allows everything."""
-
-    access: Access | None = None
-
-
 class DocumentResponse(Struct, frozen=True, array_like=True, tag="document"):
     """The operations were sent to the members."""
 
@@ -629,8 +592,6 @@ Result = (
     | HashKVResponse
     | AlarmResponse
     | DefragmentResponse
-    | AccessSetResponse
-    | AccessGetResponse
     | AccountsResponse
     | DocumentResponse
     | StrategiesResponse

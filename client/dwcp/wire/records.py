@@ -16,6 +16,10 @@ from msgspec import Meta, Struct
 
 from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.quorum import size_problem
+from dwcp.wire.rights import (
+    NO_RIGHTS,
+    ClientRights,
+)
 from dwcp.wire.signing import (
     ZERO_HASH,
     Count,
@@ -71,10 +75,14 @@ class Member(Struct, frozen=True, array_like=True):
 
 
 class ClientIdentity(Struct, frozen=True, array_like=True):
-    """A client that may sign requests."""
+    """A client: its name, the key that signs its requests, and its rights.
+
+    With sites, the policy limits these rights further: `dwcp.wire.sites.rights_in` has the result.
+    """
 
     name: Annotated[str, Meta(max_length=127, pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")]
     key: PublicKey
+    rights: ClientRights = NO_RIGHTS
 
 
 def protocol_of(mode: str) -> Protocol:

@@ -31,6 +31,11 @@ from dwcp.wire.records import (
     settings_problem,
     start_hash,
 )
+from dwcp.wire.rights import (
+    NO_RIGHTS,
+    ClientRights,
+    intersection,
+)
 from dwcp.wire.signing import (
     ZERO_HASH,
     Count,
@@ -112,6 +117,10 @@ class Policy(Struct, frozen=True, omit_defaults=True):
         """The site with this name, or None."""
         return next((site for site in self.sites if site.name == name), None)
 
+    def writable_by(self, site: str) -> tuple[str, ...]:
+        """The prefixes that the site with this name may write."""
+        return tuple(rule.prefix for rule in self.prefixes if site in rule.write)
+
     @property
     def settings(self) -> Settings:
         """The settings under a checked policy. The quota follows from the prefixes."""
@@ -164,13 +173,12 @@ class SiteMember(Struct, frozen=True, array_like=True):
 
 
 class SiteClient(Struct, frozen=True, array_like=True):
-    """A client, its signature over `client_claim`, and the prefixes to which its site limits it."""
+    """A client, its signature over `client_claim`, and the rights that its site gives it."""
 
     name: Name
     key: PublicKey
     proof: Signature
-    read: Annotated[tuple[str, ...], Meta(max_length=PREFIXES_MAX)] = ("",)
-    write: Annotated[tuple[str, ...], Meta(max_length=PREFIXES_MAX)] = ("",)
+    rights: ClientRights = NO_RIGHTS
 
 
 class SiteList(SiteStatement, frozen=True, kw_only=True, tag="site-list"):
@@ -237,10 +245,14 @@ class Sites(Struct, frozen=True, omit_defaults=True):
 
     def record_fields(self) -> dict[str, Any]:
         """The fields of an epoch record that follow from the sites."""
-        clients = ((client, one.site) for one in self.lists for client in one.clients)
+        clients = tuple(
+            ClientIdentity(f"{client.name}.{listed.site}", client.key, client.rights)
+            for listed in self.lists
+            for client in listed.clients
+        )
         return {
             "members": self.members(),
-            "clients": tuple(ClientIdentity(f"{c.name}.{site}", c.key) for c, site in clients),
+            "clients": clients,
             "admin": NO_ADMIN,
             "encoded_settings": self.policy.settings.encoded(),
             "encoded_sites": msgspec.msgpack.encode(self),
@@ -256,6 +268,24 @@ def sites_of(record: EpochRecord) -> Sites | None:
     # Clients keep working under a later cluster version, which may add fields. Members stop.
     decode = _decode if record.version <= CLUSTER_VERSION else _decode_newer
     return decode(record.encoded_sites) if record.has_sites else None
+
+
+def rights_in(record: EpochRecord) -> dict[bytes, ClientRights]:
+    """What each client may do in this epoch, by its key. Any other key may do nothing.
+
+    A site's client may write only what the policy lets its site write, and never administers.
+    """
+    sites = sites_of(record)
+    if sites is None:
+        return {client.key: client.rights for client in record.clients}
+    # A record that former members have forged can have a client that no site lists.
+    rights = {client.key: NO_RIGHTS for client in record.clients}
+    for listed in sites.lists:
+        writable = sites.policy.writable_by(listed.site)
+        for client in listed.clients:
+            write = intersection(client.rights.write, writable)
+            rights[client.key] = ClientRights(client.rights.read, write)
+    return rights
 
 
 def owner_key(record: EpochRecord, member: bytes) -> bytes:

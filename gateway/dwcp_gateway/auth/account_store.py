@@ -46,7 +46,7 @@ TRIES: Final = 20
 UNKNOWN: Final = "the cluster's users can't be read: check `dwcp status`"
 NOT_ENABLED: Final = "authentication is not enabled"
 NO_ADMIN: Final = (
-    "the gateway's client may not read the cluster's users: give it `admin: true` in spec.access, "
+    "the gateway's client may not read the cluster's users: give it `admin: true` in spec.clients, "
     "or start the gateway with --users. In a cluster of several sites, only --users works"
 )
 DAMAGED: Final = (

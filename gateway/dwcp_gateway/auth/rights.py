@@ -207,8 +207,8 @@ class AccountRights(Rights):
         if not self.client_name:
             return self._limited_user() is None
         self.user()
-        access = await self._client.access(self._client.public_key, timeout_ms=self._timeout_ms)
-        return access is None or access.admin
+        rights = await self._client.rights(timeout_ms=self._timeout_ms)
+        return rights.admin
 
     def permits_now(self, operation: Operation) -> bool:
         """See Rights."""

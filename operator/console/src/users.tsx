@@ -53,7 +53,7 @@ function Table({ label, columns, children }: { label: string; columns: string[];
 function Clients({ all }: { all: Everybody }) {
   return (
     <Panel title="Clients" class="users" aside={<span>{plural(all.clients.length, "client")}</span>}>
-      <p class="hint">A client signs its requests, and the members check its rights. An administrator can also compact, and change all rights.</p>
+      <p class="hint">A client signs its requests, and the members check its rights. An administrator can also compact, and manage the gateways’ users.</p>
       <Table label="Clients" columns={["Name", "Rights", "Public key"]}>
         {all.clients.map((client) => (
           <tr key={client.name}>

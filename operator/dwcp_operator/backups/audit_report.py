@@ -7,7 +7,7 @@ they are complete since the genesis. The trail adds their time and revision, whi
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import pairwise
@@ -15,8 +15,9 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from dwcp.rights import rights_text
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member
-from dwcp.wire.sites import sites_of
+from dwcp.wire.sites import rights_in, sites_of
 from dwcp_operator.backups.audit import Audit
 from dwcp_operator.backups.catalog import time_text
 from dwcp_operator.plan.differences import differences, setting_changes
@@ -73,7 +74,6 @@ def summary(audit: Audit) -> Fields:
 def rows(audit: Audit, wanted: Filter) -> Iterator[Fields]:
     """The wanted rows, oldest first."""
     records = audit.records.records
-    names = {client.key: client.name for record in records for client in record.clients}
     # A rule that the cluster had from the start gets a row too: auditors ask since when it holds.
     no_rule = replace(records[0].settings, append_only=()).encoded()
     steps, revision = deque(pairwise((replace(records[0], encoded_settings=no_rule), *records))), 0
@@ -87,7 +87,7 @@ def rows(audit: Audit, wanted: Filter) -> Iterator[Fields]:
             change = TrailChange(at_revision, operation, detail="; ".join(phrases))
             if phrases and wanted.takes("", change):
                 more = {"epoch": new.epoch, "approvers": tuple(_approvers(old, new))}
-                yield _fields(request, change, names) | more
+                yield _fields(request, change) | more
 
     for request, change in audit.rows():
         while steps and steps[0][1].epoch <= request.epoch:
@@ -96,12 +96,12 @@ def rows(audit: Audit, wanted: Filter) -> Iterator[Fields]:
         if change.operation == "switch":
             switched_ms = {request.epoch + 1: request.wall_ms}
         elif wanted.takes(request.client, change):
-            yield _fields(request, change, names)
+            yield _fields(request, change)
     for step in steps:
         yield from configuration(*step)
 
 
-def _fields(request: Request, change: TrailChange, names: Mapping[bytes, str]) -> Fields:
+def _fields(request: Request, change: TrailChange) -> Fields:
     fields: Fields = {
         "revision": change.revision or None,
         "time": _time(request.wall_ms),
@@ -118,10 +118,8 @@ def _fields(request: Request, change: TrailChange, names: Mapping[bytes, str]) -
         fields |= {"rangeEnd": _text(change.range_end), "count": count}
     if change.lease:
         fields["lease"] = f"{change.lease % 2**64:016x}"
-    if subject := change.subject:
-        is_site = subject.startswith(b"the site ")
-        name = names.get(subject) or (_text(subject) if is_site else subject.hex())
-        fields["owner" if change.operation.startswith("lease") else "for"] = name
+    if change.owner:
+        fields["owner"] = _text(change.owner)
     if change.detail:
         fields["detail"] = change.detail
     return fields
@@ -151,7 +149,7 @@ def _differences(old: EpochRecord, new: EpochRecord) -> dict[str, list[str]]:
         "policy": policy,
         "admin_key": [f"key {new.admin.hex()}"] if old.admin != new.admin and not after else [],
         "members": _changed(old.members, new.members),
-        "clients": _changed(old.clients, new.clients),
+        "clients": _changed(_names_and_keys(old), _names_and_keys(new)),
         "rights": [phrase for phrase in _rights(new) if phrase not in old_rights],
         "settings": list(setting_changes(old.settings, new.settings)),
     }
@@ -166,11 +164,15 @@ def _changed(
     return phrases + [f"without {name}" for name in sorted(before - after)]
 
 
+def _names_and_keys(record: EpochRecord) -> list[ClientIdentity]:
+    """The clients without their rights, so that new rights don't look like a new key."""
+    return [ClientIdentity(client.name, client.key) for client in record.clients]
+
+
 def _rights(record: EpochRecord) -> list[str]:
-    """The prefixes to which sites limit their clients."""
-    lists = sites.lists if (sites := sites_of(record)) else ()
-    clients = ((client, one.site) for one in lists for client in one.clients)
-    return [f"{c.name}.{site} reads {[*c.read]}, writes {[*c.write]}" for c, site in clients]
+    """What each client may do, one phrase each."""
+    rights = rights_in(record)
+    return [f"{client.name} may {rights_text(rights[client.key])}" for client in record.clients]
 
 
 def _approvers(old: EpochRecord, new: EpochRecord) -> list[str]:

@@ -110,7 +110,7 @@ def spec_of(record: EpochRecord) -> ClusterSpec:
         "replicas": max(len(record.members), SIZES[record.trust][0]),  # sites can have three
         "trust": record.trust,
         # The order counts: commands and the gateway use the key of the first client.
-        "clients": [one.name for one in record.clients],
+        "clients": [{"name": client.name, **asdict(client.rights)} for client in record.clients],
         "machine": record.settings.machine and asdict(record.settings.machine),
         "quota": f"{quota_mib}Mi",
         "storage": {"size": f"{max(1024, 4 * quota_mib)}Mi"},

@@ -8,6 +8,7 @@ key is never discarded, because the members may still carry out its order.
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Iterator
 from itertools import pairwise
@@ -16,7 +17,9 @@ from typing import Final
 import msgspec
 
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import ClientIdentity, EpochRecord, Member
+from dwcp.wire.records import CLIENTS_MAX, ClientIdentity, EpochRecord, Member
+from dwcp.wire.rights import ClientRights
+from dwcp.wire.sites import VALID_MS
 from dwcp_operator.cluster.genesis import Genesis, old_keys
 from dwcp_operator.cluster.keys import AdminKeys, Keyring
 from dwcp_operator.cluster.observer import Observer
@@ -33,6 +36,9 @@ from dwcp_runtime.wire.switch import CLIENTS_MAX
 FOREIGN_CHANGES_MAX: Final = 8
 HOW_TO: Final = "docs/how-to/members.md#if-the-admin-key-has-leaked"
 
+_Own = bytes | ClientIdentity | tuple[str, ClientRights] | str
+"""An admin key, a client's key, a client's rights, or the name of a joining member."""
+
 
 class AdminKey:
     """The admin key of one cluster."""
@@ -42,8 +48,10 @@ class AdminKey:
         self._keyring = Keyring(platform)
         self._genesis = genesis
         self._observer = observer
-        self._own: deque[bytes | ClientIdentity | str] = deque(maxlen=4 * CLIENTS_MAX)
+        self._own: deque[_Own] = deque(maxlen=4 * CLIENTS_MAX)
         """Our recent admin keys, clients and joining members. An order can outlast its cause."""
+        self._first_seen: tuple[int, float] | None = None
+        """The first epoch that this process saw, and when, by the monotonic clock."""
 
     def pending(self) -> tuple[str, ...]:
         """A phrase for the status while a rotation is wanted and possible."""
@@ -76,6 +84,7 @@ class AdminKey:
         known = None if before is None else before.admin_key
         if chain is None:
             return known if self._genesis.is_admin else None
+        self._first_seen = self._first_seen or (chain.current.epoch, time.monotonic())
         members = None if before is None else before.membership
         self._remember_own(keys, () if members is None else members.joining)
         record, foreign = chain.current, [] if known is None else [*known.foreign_changes]
@@ -102,12 +111,26 @@ class AdminKey:
         if has_keys and new.admin != old.admin and new.admin not in self._own:
             yield "another admin key"
         for client in new.clients:
-            if client not in old.clients and client not in self._own:
+            if not self._is_own_client(client, old):
                 yield f"client {client.name}"
         for member in new.members:
             is_joining = self._is_own_learner(member.name, old.epoch)
             if not (member in old.members or is_joining or _is_rekeyed(member, old, due)):
                 yield f"member {member.name}"
+
+    def _is_own_client(self, client: ClientIdentity, old: EpochRecord) -> bool:
+        """True if the record before had this client, or the operator may have ordered it."""
+        # The key needs its own check: a wanted client keeps a key that has replaced ours.
+        had_key = any((known.name, known.key) == (client.name, client.key) for known in old.clients)
+        if not had_key and ClientIdentity(client.name, client.key) not in self._own:
+            return False
+        if client in old.clients or (client.name, client.rights) in self._own:
+            return True
+        # The operator before this one may have ordered the rights of an earlier manifest.
+        assert self._first_seen is not None, "set with the first status"
+        first_epoch, since_s = self._first_seen
+        has_expired = time.monotonic() - since_s > VALID_MS / 1000
+        return old.epoch <= first_epoch and not has_expired
 
     def _is_own_learner(self, name: str, epoch: int) -> bool:
         """The status may have dropped a learner while its order was under way. Its volume stays."""
@@ -118,9 +141,12 @@ class AdminKey:
 
     def _remember_own(self, keys: AdminKeys | None, joining: tuple[str, ...]) -> None:
         signers = () if keys is None else (keys.key, keys.successor)
-        own: set[bytes | ClientIdentity | str] = {*joining}
+        own: set[_Own] = {*joining}
         own |= {signer.public_key for signer in signers if signer is not None}
-        own |= {ClientIdentity(n, key.public_key) for n, key in self._keyring.clients().items()}
+        for name, signer in self._keyring.clients().items():
+            own.add(ClientIdentity(name, signer.public_key))
+        for name, client in self._genesis.wanted_clients().items():
+            own.add((name, client.rights))
         self._own.extend(own.difference(self._own))
 
     def _is_requested(self, keys: AdminKeys | None) -> bool:

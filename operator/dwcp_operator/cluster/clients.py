@@ -2,69 +2,40 @@
 
 All members must change their clients and settings at the same log entry, so each change is an
 order signed with the admin key, and begins a new epoch. A revoked key is never used again: a client
-whose name comes back gets a new key.
+whose name comes back gets a new key. No client takes part in a change, so none can delay it.
 
-    key created --> rights set --> an epoch names the client --> its user gets the files
+    key created --> an epoch lists the name, key and rights --> its user gets the files
 """
 
 from __future__ import annotations
 
 import ssl
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
+from textwrap import shorten
+from typing import Final
 
 from dwcp.client import Client
 from dwcp.errors import BadCluster
+from dwcp.rights import rights_text
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import ClientIdentity, EpochRecord
+from dwcp.wire.records import ClientIdentity
+from dwcp.wire.sites import rights_in
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.orders import post_order
-from dwcp_operator.cluster.rights import (
-    ClientRoster,
-    RightsReconciler,
-    administrator,
-    describe_rights,
-    wanted_rights,
-)
 from dwcp_operator.errors import ActionError
+from dwcp_operator.plan.clients import client_changes
 from dwcp_operator.plan.desired_state import rollout
 from dwcp_operator.plan.differences import setting_changes
 from dwcp_operator.plan.settings import protocol_for, settings_of
 from dwcp_operator.platform import Platform
-from dwcp_operator.resource.access import AccessStatus, rotation_annotation
+from dwcp_operator.resource.access import ClientStatus, rotation_annotation
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventReason
 from dwcp_operator.status.phrases import listed
 
-
-def clients_of(record: EpochRecord) -> dict[str, bytes]:
-    """An epoch's clients: public keys by name."""
-    return {client.name: client.key for client in record.clients}
-
-
-def is_revoked(chain: RecordChain, key: bytes) -> bool:
-    """True for a key that belonged to a client in an earlier epoch, but no longer does."""
-    known = any(record.has_client(key) for record in chain.records)
-    return known and not chain.current.has_client(key)
-
-
-def roster_of(record: EpochRecord, wanted: Mapping[str, bytes]) -> ClientRoster:
-    """The current and future clients. `wanted` maps names to public keys."""
-    now = clients_of(record)
-    keys = {**now, **wanted}
-    return ClientRoster(keys, frozenset(name for name, key in now.items() if keys[name] == key))
-
-
-def changes(before: Mapping[str, bytes], after: Mapping[str, bytes]) -> Iterator[str]:
-    """What differs between two epochs' clients, a sentence each."""
-    for name in sorted({*before, *after}):
-        if name not in after:
-            yield f"client {name} is revoked"
-        elif name not in before:
-            yield f"client {name} is added"
-        elif before[name] != after[name]:
-            yield f"client {name} has a new key, and the old one is revoked"
+RIGHTS_LENGTH_MAX: Final = 1024
 
 
 def _replacement(lost: bytes) -> str:
@@ -80,7 +51,6 @@ class Clients:
         self._keyring = Keyring(platform)
         self._genesis = genesis
         self._observer = observer
-        self._rights = RightsReconciler()
         self._removed: set[str] = set()
 
     async def round(self, *, votes: bool) -> bool:
@@ -97,11 +67,10 @@ class Clients:
             changed = await self._genesis.publish()
         except ActionError as error:
             failure = error  # it must not keep a client from being revoked
-        if self._genesis.is_admin:
-            await self._set_rights(votes=votes)
-            await self.order(settled=votes and self._are_rights_set())
-        elif self._keys() == self._genesis.own_clients(self._chain.current):
-            await self._remove_former()  # a site's list changes its clients: see site.py
+        if votes and self._genesis.is_admin:  # a site's list changes its clients: see site.py
+            await self.order()
+        if self._genesis.wanted_clients() == self._genesis.own_clients(self._chain.current):
+            await self._remove_former()
         if failure is not None:
             raise failure
         return changed
@@ -111,25 +80,23 @@ class Clients:
         for name, public_key in self._lost().items():
             await self._keyring.restore_client(name, public_key)
         cluster, lost = self._platform.state.cluster, self._lost()
-        self._removed -= {*cluster.spec.clients}
-        for name in cluster.spec.clients:
-            secret = self._keyring.client_secret(name)
-            asked = cluster.metadata.annotations.get(secret.name.annotation)
+        self._removed -= {*cluster.spec.client_names}
+        for name in cluster.spec.client_names:
+            asked = cluster.metadata.annotations.get(rotation_annotation(name))
             if name in lost and asked != _replacement(lost[name]):
                 continue  # a new key would cut off the applications that still have the old one
-            if not self._has_usable_key(name) or asked not in (None, secret.request):
+            if not self._genesis.usable_key(name) or self._keyring.is_rotating(name):
                 await self._keyring.replace_client(name)
-
-    def _has_usable_key(self, name: str) -> bool:
-        """A client may have been revoked because its key leaked, so that key never returns."""
-        key = self._keyring.client_secret(name).valid_key()
-        return key is not None and not is_revoked(self._chain, key.public_key)
 
     def _lost(self) -> dict[str, bytes]:
         """The public keys of wanted clients for which the platform has no usable key."""
-        wanted = self._platform.state.cluster.spec.clients
+        wanted = self._platform.state.cluster.spec.client_names
         named = self._genesis.own_clients(self._chain.current)
-        return {n: named[n] for n in wanted if n in named and not self._has_usable_key(n)}
+        return {
+            name: named[name].key
+            for name in wanted
+            if name in named and not self._genesis.usable_key(name)
+        }
 
     def concerns(self) -> Iterator[Concern]:
         """The clients whose keys are lost."""
@@ -152,89 +119,86 @@ class Clients:
                 f"annotation {' '.join(asked)}",
             )
 
-    async def order(self, *, settled: bool) -> None:
-        """Order an epoch that matches the resource. `settled` means that rights are already set.
+    async def order(self) -> None:
+        """Order an epoch with the resource's clients and settings, unless the current one has them.
 
-        Raises ActionError, such as when no member accepts the order.
+        Raises ActionError, and MemberError if no member accepts the order.
         """
-        chain, spec = self._chain, self._platform.state.cluster.spec
-        held, present = clients_of(chain.current), chain.current.settings
-        stable = rollout(self._platform.state.cluster, self._platform.state.status).stable
-        settings = settings_of(spec, chain.current, self._observer.replicas(), stable)
-        wanted, others = self._keys(), list(setting_changes(present, settings))
-        if wanted == held and not others:
-            await self._remove_former()
-        elif settled:
-            # A client without an entry has all rights. So its rights are set before the epoch that
-            # adds it, or it could do anything in between.
-            await post_order(
-                self._genesis,
-                self._observer,
-                protocol=protocol_for(chain.current, settings),
-                clients=tuple(ClientIdentity(name, key) for name, key in wanted.items()),
-                encoded_settings=settings.encoded(chain.current.version),
-            )
-            note = "; ".join([*changes(held, wanted), *others])
-            await self._platform.report(EventReason.CLIENTS_ORDERED, f"the next epoch: {note}")
+        record = self._chain.current
+        state = self._platform.state
+        stable = rollout(state.cluster, state.status).stable
+        settings = settings_of(state.cluster.spec, record, self._observer.replicas(), stable)
+        clients = self._genesis.wanted_clients()
+        changes = [
+            *client_changes(self._genesis.own_clients(record), clients),
+            *setting_changes(record.settings, settings),
+        ]
+        if not changes:
+            return
+        await post_order(
+            self._genesis,
+            self._observer,
+            protocol=protocol_for(record, settings),
+            clients=tuple(clients.values()),
+            encoded_settings=settings.encoded(record.version),
+        )
+        note = f"the next epoch: {'; '.join(changes)}"
+        await self._platform.report(EventReason.CLIENTS_ORDERED, note)
 
     async def _remove_former(self) -> None:
         """Remove the keys of revoked clients, once for each client."""
         former = {name for one in self._chain.records for name in self._genesis.own_clients(one)}
-        for name in sorted(former - {*self._platform.state.cluster.spec.clients} - self._removed):
+        for name in sorted(
+            former - {*self._platform.state.cluster.spec.client_names} - self._removed
+        ):
             await self._keyring.remove_client(name)
             self._removed.add(name)
 
-    # --- rights ----------------------------------------------------------------------------------
-
-    async def _set_rights(self, *, votes: bool) -> None:
-        """Read the rights from the log if a check is due, and apply the differences."""
-        spec = self._platform.state.cluster.spec
-        if spec.access is None or spec.policy is not None or not (votes and self._genesis.is_admin):
-            return
-        wanted = wanted_rights(spec.clients, spec.access)
-        roster = roster_of(self._chain.current, self._keys())
-        if not self._rights.is_due(wanted, roster):
-            return
-        for step in await self._rights.apply(wanted, roster, self.connect):
-            note = f"client {step.client} may now: {describe_rights(step.access)}"
-            await self._platform.report(EventReason.ACCESS_CHANGED, note)
-
-    def _are_rights_set(self) -> bool:
-        """Whether new clients already have the rights that the resource gives them."""
-        spec = self._platform.state.cluster.spec
-        return spec.access is None or self._rights.has_applied(
-            wanted_rights(spec.clients, spec.access)
-        )
+    # --- status ----------------------------------------------------------------------------------
 
     def pending(self) -> tuple[str, ...]:
-        """The client settings that are not applied yet, one phrase each."""
-        spec, chain = self._platform.state.cluster.spec, self._genesis.chain
-        if chain is None or not self._genesis.published or not self._genesis.is_admin:
+        """The clients whose name, key or rights are not yet as in the resource, one phrase each."""
+        standing = self._genesis.standing
+        is_outside = standing is not None and not (standing.is_admin or standing.listed)
+        if self._genesis.chain is None or not self._genesis.published or is_outside:
             return ()
-        differing = {*clients_of(chain.current)} ^ {*spec.clients}
-        phrases = [f"client {name}" for name in sorted(differing)]
-        if (
-            spec.access is not None
-            and spec.policy is None
-            and self._rights.is_outdated(wanted_rights(spec.clients, spec.access))
-        ):
-            phrases.append("rights of clients")
-        return tuple(phrases)
+        spec = self._platform.state.cluster.spec
+        current = self._genesis.own_clients(self._chain.current)
+        names = current.keys() - set(spec.client_names)
+        for wanted in spec.clients:
+            client = current.get(wanted.name)
+            if client is None or client.rights != wanted.rights or self._awaits_new_key(client):
+                names.add(wanted.name)
+        return tuple(f"client {name}" for name in sorted(names))
 
-    def status(self) -> tuple[AccessStatus, ...]:
-        """The clients' rights as last read from the log, or else from the stored status."""
-        before = self._platform.state.status
-        if self._platform.state.cluster.spec.access is None or not self._genesis.is_admin:
-            return ()
-        if self._rights.status is not None:
-            return self._rights.status
-        return () if before is None else before.access
+    def _awaits_new_key(self, client: ClientIdentity) -> bool:
+        key = self._genesis.usable_key(client.name)
+        if key is None:
+            return False  # `concerns` reports a lost key
+        return key != client.key or self._keyring.is_rotating(client.name)
+
+    def status(self) -> tuple[ClientStatus, ...]:
+        """The clients in the newest record, or in the stored status until we have that record."""
+        known = self._genesis.membership()
+        if known is None or not known.is_current:
+            before = self._platform.state.status
+            return () if before is None else before.clients
+        rights = rights_in(self._chain.current)
+        return tuple(
+            ClientStatus(
+                name=name, rights=shorten(rights_text(rights[client.key]), RIGHTS_LENGTH_MAX)
+            )
+            for name, client in self._genesis.own_clients(self._chain.current).items()
+        )
 
     # --- connections -----------------------------------------------------------------------------
 
     def connect_administrator(self) -> Client:
         """A client with administrator rights. Raises BadCluster."""
-        return self.connect(administrator(self._platform.state.cluster.spec))
+        for client in self._platform.state.cluster.spec.clients:
+            if client.admin:
+                return self.connect(client.name)
+        raise BadCluster("no client in spec.clients has admin: true")
 
     def connect(self, name: str) -> Client:
         """Create a client of the cluster. The caller starts and closes it.
@@ -259,12 +223,6 @@ class Clients:
             raise BadCluster(f"ca.crt for the members' certificates is damaged: {error}") from None
         records = tuple(self._chain.shortest())
         return Client.connect(self._genesis.signed, key, authority=authority, records=records)
-
-    def _keys(self) -> dict[str, bytes]:
-        """The public keys that the clients are to have. A lost key stays in force."""
-        keys = {name: key.public_key for name, key in self._keyring.clients().items()}
-        keys |= self._lost()
-        return {n: keys[n] for n in self._platform.state.cluster.spec.clients if n in keys}
 
     @property
     def _chain(self) -> RecordChain:

@@ -34,6 +34,7 @@ from dwcp.wire.records import (
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_operator.cluster.keys import Keyring, site_public_key
 from dwcp_operator.errors import ActionError, StoreError
+from dwcp_operator.plan.clients import next_client
 from dwcp_operator.plan.observation import GenesisHeld, ObservedMembership
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.platform import Platform
@@ -105,12 +106,34 @@ class Genesis:
         """False for a member of another site."""
         return (standing := self.standing) is None or standing.owns(member)
 
-    def own_clients(self, record: EpochRecord) -> dict[str, bytes]:
-        """The public keys of this operator's clients in a record, by their names in the spec."""
+    def own_clients(self, record: EpochRecord) -> dict[str, ClientIdentity]:
+        """This operator's clients in a record, with their names as in the spec."""
         standing = self.standing
         if standing is None or (standing := replace(standing, record=record)).is_admin:
-            return {client.name: client.key for client in record.clients}
-        return {one.name: one.key for one in standing.listed.clients} if standing.listed else {}
+            return {client.name: client for client in record.clients}
+        listed = standing.listed.clients if standing.listed else ()
+        return {
+            client.name: ClientIdentity(client.name, client.key, client.rights) for client in listed
+        }
+
+    def wanted_clients(self) -> dict[str, ClientIdentity]:
+        """Like `own_clients`, for the record that the manifest and the stored keys lead to."""
+        current = self.own_clients(self.chain.current) if self.chain else {}
+        clients = {}
+        for wanted in self._platform.state.cluster.spec.clients:
+            name = wanted.name
+            is_rotating = self._keyring.is_rotating(name)
+            key = self.usable_key(name)
+            if client := next_client(wanted, current.get(name), key, is_rotating=is_rotating):
+                clients[name] = client
+        return clients
+
+    def usable_key(self, client: str) -> bytes | None:
+        """A client's stored public key. None if it is lost, or was revoked and may have leaked."""
+        signer = self._keyring.client_secret(client).valid_key()
+        if signer is None or (self.chain and is_revoked(self.chain, signer.public_key)):
+            return None
+        return signer.public_key
 
     def held(self) -> GenesisHeld | None:
         """The state of the genesis, for the planner."""
@@ -199,7 +222,7 @@ class Genesis:
         await self._store(signed, RecordChain(record, Ed25519Verifier()))
 
     def _record(self, identities: Mapping[str, Identity], admin: bytes) -> EpochRecord:
-        cluster, keys = self._platform.state.cluster, self._keyring.clients()
+        cluster = self._platform.state.cluster
         spec, cluster_id = cluster.spec, bytes.fromhex(self._platform.state.cluster_id)
         members = (member_of(identities[name], self._platform) for name in cluster.member_names)
         version = min(CLUSTER_VERSION, *(one.cluster_version for one in identities.values()))
@@ -211,7 +234,7 @@ class Genesis:
             protocol=spec.settings.modes.protocol,
             trust=spec.trust,
             members=tuple(members),
-            clients=tuple(ClientIdentity(c, keys[c].public_key) for c in spec.clients),
+            clients=tuple(self.wanted_clients().values()),
             admin=admin,
             encoded_settings=spec.settings.encoded(version),
             start_index=0,
@@ -269,7 +292,7 @@ class Genesis:
         files = {GENESIS_FILE: msgspec.msgpack.encode(self.signed)}
         if self.chain.certified:
             files[EPOCHS_FILE] = records_file(self.chain.shortest())
-        named = self.own_clients(self.chain.current)
+        named = {name: client.key for name, client in self.own_clients(self.chain.current).items()}
         keys = self._keyring.clients()
         clients = [name for name, key in keys.items() if named.get(name) == key.public_key]
         changed = await self._platform.publish(files, clients)
@@ -301,6 +324,13 @@ class Genesis:
         if any(not m.name.startswith(f"{metadata.name}-") for m in record.members):
             return "its members are different"
         return None
+
+
+def is_revoked(chain: RecordChain, key: bytes) -> bool:
+    """True for a key that belonged to a client in an earlier epoch, but no longer does."""
+    if chain.current.has_client(key):
+        return False
+    return any(record.has_client(key) for record in chain.records)
 
 
 def member_of(shown: Identity, platform: Platform) -> Member:

@@ -65,13 +65,13 @@ class Keyring:
         names = [] if state.cluster.spec.site else [ADMIN]
         names += [SecretId("token", member) for member in state.members if tokens]
         absent = [secret for secret in map(get, names) if secret.problem]
-        clients = map(self.client_secret, state.cluster.spec.clients)
+        clients = map(self.client_secret, state.cluster.spec.client_names)
         return absent + [secret for secret in clients if secret.valid_key() is None]
 
     async def create_missing(self) -> None:
         """Create the missing keys and tokens. Raises StoreError if a genesis names a lost key."""
         state, missing = self._platform.state, self.missing(tokens=False)
-        clients = state.cluster.spec.clients
+        clients = state.cluster.spec.client_names
         published = [name for name in clients if self._copy(name).valid_key()]
         was_founded = published or state.is_adopted or (state.status and state.status.membership)
         for secret in missing if was_founded else ():
@@ -134,8 +134,14 @@ class Keyring:
 
     def clients(self) -> dict[str, Ed25519Signer]:
         """The keys of the resource's clients, except for those that are missing or damaged."""
-        names = self._platform.state.cluster.spec.clients
+        names = self._platform.state.cluster.spec.client_names
         return {name: key for name in names if (key := self.client_secret(name).valid_key())}
+
+    def is_rotating(self, client: str) -> bool:
+        """True if an annotation asks for a newer key than the stored one."""
+        secret = self.client_secret(client)
+        asked = self._platform.state.cluster.metadata.annotations.get(secret.name.annotation)
+        return asked not in (None, secret.request)
 
     async def replace_client(self, client: str) -> None:
         """Give a client a new key, which answers the present value of its rotation annotation."""

@@ -123,7 +123,9 @@ class Reconciler:
             self._executor.clients.connect_administrator, partial(_log.info, "agreed: %s")
         )
         self._check = RequestCheck(
-            lambda: platform.state.cluster.spec.clients, self._executor.clients.connect, check_s
+            lambda: platform.state.cluster.spec.client_names,
+            self._executor.clients.connect,
+            check_s,
         )
         self._first_policy: Polls[Policy, None] = Polls(math.inf, 0)
         self._certificates: dict[tuple[str, ...], Validity] = {}
@@ -257,7 +259,9 @@ class Reconciler:
 
     async def _warn_of_read_only(self, policy: Policy) -> None:
         with suppress(BadCluster):  # the status reports a missing key
-            client = self._executor.clients.connect(self._platform.state.cluster.spec.clients[0])
+            client = self._executor.clients.connect(
+                self._platform.state.cluster.spec.client_names[0]
+            )
             if warning := await read_only_warning(client, policy):
                 await self._platform.report(EventReason.READ_ONLY_DATA, warning, kind="Warning")
 
@@ -460,7 +464,7 @@ class Reconciler:
         update = {
             "upgrade": upgrade_status(state.cluster, target, seen),
             "membership": self._membership(before, seen),
-            "access": self._executor.clients.status(),
+            "clients": self._executor.clients.status(),
             "storage_size": state.storage_size,
             "gateway": state.gateway,
             "retained_volumes": newest_names([*state.retained.values()]),

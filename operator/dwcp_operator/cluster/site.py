@@ -35,7 +35,6 @@ from dwcp.wire.sites import (
     sites_of,
 )
 from dwcp.wire.status import plain
-from dwcp_operator.cluster.clients import is_revoked
 from dwcp_operator.cluster.genesis import Genesis, member_of
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.observer import Observer
@@ -221,15 +220,14 @@ class SiteAgent:
         return tuple(known[name] for name in names) if known.keys() >= {*names} else ()
 
     def _clients(self, standing: Standing) -> Iterator[SiteClient]:
-        spec, chain = self._platform.state.cluster.spec, self._genesis.chain
-        known = {one.name: one for one in standing.listed.clients} if standing.listed else {}
-        for name, key in self._keyring.clients().items():  # a lost key stays in force
-            if chain is None or not is_revoked(chain, key.public_key):
-                proof = key.sign(client_claim(standing.name, name))
-                known[name] = SiteClient(name, key.public_key, proof)
-        rights = {entry.client: (entry.read, entry.write) for entry in spec.access or ()}
-        for name in filter(known.__contains__, spec.clients):
-            yield SiteClient(name, known[name].key, known[name].proof, *rights.get(name, ()))
+        """The wanted clients with their proofs. One whose key is lost keeps its listed proof."""
+        listed = standing.listed.clients if standing.listed else ()
+        proofs = {(client.name, client.key): client.proof for client in listed}
+        for name, signer in self._keyring.clients().items():
+            proofs[name, signer.public_key] = signer.sign(client_claim(standing.name, name))
+        for name, client in self._genesis.wanted_clients().items():
+            if proof := proofs.get((name, client.key)):
+                yield SiteClient(name, client.key, proof, client.rights)
 
     def _list(self, notices: Notices, policy: Policy, content: ListContent) -> SiteList | None:
         standing, expires_ms = notices.standing, 0

@@ -45,7 +45,7 @@ from dwcp_operator.status.sites import site_status
 CHECK_EVERY_S: Final = 10.0
 """How long a request that got through counts. Each one opens a session and adds log entries."""
 _UNKNOWN_CONDITIONS: Final = ("Progressing", "ZonesSpread", "NodesSpread")
-_UNKNOWN_FIELDS: Final = ("observedGeneration", "selector", "replicas", "access")
+_UNKNOWN_FIELDS: Final = ("observedGeneration", "selector", "replicas", "clients")
 
 
 class ClientView:

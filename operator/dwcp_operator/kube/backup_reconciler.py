@@ -222,7 +222,7 @@ class BackupReconciler:
             subject = subject_of(cluster)
         except UnreadableError as error:
             return f"DWCPCluster {wanted.spec.cluster} cannot be read: {error}"
-        client = subject.client_secret(subject.cluster.spec.clients[0])
+        client = subject.client_secret(subject.cluster.spec.client_names[0])
         genesis = (cluster.get("status") or {}).get("genesisHash")
         published = await self._writer.api.get(SECRET, self._namespace, client)
         if published is None or genesis is None:

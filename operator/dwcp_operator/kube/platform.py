@@ -500,7 +500,7 @@ class KubePlatform:
             self._remember(self._current.without_object(held))
 
     def _published_files(self) -> Mapping[str, bytes]:
-        return self.secret(SecretId("published", self._subject.cluster.spec.clients[0])).files
+        return self.secret(SecretId("published", self._subject.cluster.spec.client_names[0])).files
 
     async def _patch(self, existing: Object, patch: Object) -> None:
         self._remember(self._current.with_object(await self._writer.merge(existing, patch)))

@@ -86,7 +86,9 @@ async def identify(
     if subject.cluster_id == own.cluster_id and status.get("genesisHash"):
         return own
     # Secrets are not listed, but this one has a known name, and may be restored before the claims.
-    secret = await api.get(SECRET, own.namespace, own.client_secret(own.cluster.spec.clients[0]))
+    secret = await api.get(
+        SECRET, own.namespace, own.client_secret(own.cluster.spec.client_names[0])
+    )
     if secret is not None and label(secret, CLUSTER_LABEL) == own.name:
         objects = [*objects, secret]
     # Objects with another controller are about to be deleted, as spec.storage.reclaim asked.
@@ -146,7 +148,7 @@ async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Re
         return replace(retained, obstacle=problem)
     last = records[-1]
     obstacle = _difference(old, last)
-    first_key = old.client_key_secret(old.cluster.spec.clients[0])
+    first_key = old.client_key_secret(old.cluster.spec.client_names[0])
     for name in (first_key, *([old.site_secret] if last.has_sites else [])):
         if not obstacle and await api.get(SECRET, old.namespace, name) is None:
             obstacle = f"the Secret {name} is missing"
@@ -194,8 +196,8 @@ def _difference(old: Subject, record: EpochRecord) -> str:
         return f"it belongs to the namespace {record.namespace}"
     if record.trust != spec.trust:
         return f"its spec.trust was {record.trust}"
-    if all(client.name != spec.clients[0] for client in record.clients):
-        return f"it has no client {spec.clients[0]}, which is the first of spec.clients"
+    if all(client.name != spec.client_names[0] for client in record.clients):
+        return f"it has no client {spec.client_names[0]}, which is the first of spec.clients"
     return ""
 
 

@@ -44,7 +44,6 @@ from dwcp_operator.resource.access import Tls
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.resource.manifest import first_problem
 from dwcp_operator.resource.rules import amount
-from dwcp_operator.resource.sites import UNDER_POLICY
 from dwcp_operator.status.concerns import Concern
 
 Key = tuple[str, str]
@@ -148,7 +147,7 @@ def subject_of(raw: Mapping[str, Any], refusal: str | None = None) -> Subject:
     status, uid = raw.get("status") or {}, raw["metadata"]["uid"]
     known, cluster_id = status.get("membership") or {}, retained.id_in(status)
     try:
-        cluster = DWCPCluster.model_validate(plain, context=refusal and UNDER_POLICY)
+        cluster = DWCPCluster.model_validate(plain)
     except ValidationError as error:
         if "policy" not in plain["spec"] or "version" not in status.get("policy", {}):
             raise UnreadableError(first_problem(error)) from None
@@ -253,7 +252,7 @@ def _wanted_by_name(subject: Subject) -> list[tuple[Kind, str]]:
     """Secrets and ConfigMaps are read by name: the operator may not list them."""
     wanted = [(SECRET, subject.admin_secret)]
     wanted += [(SECRET, subject.site_secret)] if subject.cluster.spec.site else []
-    for client in subject.cluster.spec.clients:
+    for client in subject.cluster.spec.client_names:
         wanted += [
             (SECRET, subject.client_secret(client)),
             (SECRET, subject.client_key_secret(client)),

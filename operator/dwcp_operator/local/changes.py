@@ -6,17 +6,18 @@ are here, because they are done when the directory's files work. Functions raise
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from msgspec.structs import asdict
 from pydantic import ValidationError
 
-from dwcp.client import Client
-from dwcp.errors import DWCPError
 from dwcp.identity import Ed25519Signer
+from dwcp.wire.rights import (
+    ClientRights,
+)
 from dwcp_operator.cluster.changes import (
     ChangeError,
     ClusterChange,
@@ -41,6 +42,7 @@ from dwcp_operator.local.processes import find_outdated, find_supervisor
 from dwcp_operator.local.status_file import read_status
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import ROTATE_ADMIN_KEY_ANNOTATION, DWCPCluster
+from dwcp_operator.resource.rules import FIRST_CLIENT
 
 
 def read(layout: Layout) -> Resource:
@@ -142,7 +144,7 @@ class RotateClientKey(ClusterChange):
     def check(self, now: Resource) -> None:
         """The client must exist."""
         super().check(now)
-        control.check_client(self.name, now.spec["clients"])
+        control.check_client(self.name, _client_names(now))
 
     def patch(self, _now: Resource) -> Tree:
         """Ask for a new key."""
@@ -150,48 +152,37 @@ class RotateClientKey(ClusterChange):
 
     def is_done(self, _before: Resource, now: Resource) -> bool:
         """True when the members accept the new key. Raises KeyFileError."""
-        control.check_client(self.name, now.spec["clients"])
+        control.check_client(self.name, _client_names(now))
         if _lacks_key(self.layout, now, rotation_annotation(self.name)):
             return False
-        file = self.layout.client_key(now.spec["clients"].index(self.name), self.name)
+        file = self.layout.client_key(_client_names(now).index(self.name), self.name)
         return control.newest_record(self.layout).has_client(Ed25519Signer.load(file).public_key)
 
 
 @dataclass(frozen=True)
 class AddClient(ClusterChange):
-    """Add a client with these rights, as in spec.access, or with all rights if None."""
+    """Add a client with these rights."""
 
     layout: Layout
     name: str
-    rights: Mapping[str, object] | None
+    rights: ClientRights
 
     def check(self, now: Resource) -> None:
-        """The name must be free, and other clients must keep their limits."""
+        """The name must be free."""
         super().check(now)
-        if self.name in now.spec["clients"]:
+        if self.name in _client_names(now):
             raise ChangeError(f"{self.name} is a client already: see `dwcp admin client list`")
         if self.name in control.own_clients(self.layout):  # its old key would stay valid
             raise ChangeError(f"{self.name} is still being revoked: try again in a moment")
-        # Once spec.access exists, every client that it does not name gets all rights. That would
-        # silently lift the limits that were set through the API.
-        needs_check = self.rights is not None and "access" not in now.spec
-        needs_check = needs_check and not control.newest_record(self.layout).has_sites
-        if needs_check and (limited := asyncio.run(_limited_clients(self.layout))):
-            raise ChangeError(
-                f"the rights of {', '.join(limited)} were not set in the manifest, and would be "
-                "lost: write them into spec.access first"
-            )
 
     def patch(self, now: Resource) -> Tree:
-        """Add it to spec.clients and spec.access."""
-        spec = {"clients": [*now.spec["clients"], self.name]}
-        if self.rights is not None:
-            spec["access"] = [*now.spec.get("access", ()), {"client": self.name, **self.rights}]
-        return {"spec": spec}
+        """Add it to spec.clients."""
+        entry = {"name": self.name, **asdict(self.rights)}
+        return {"spec": {"clients": [*now.spec["clients"], entry]}}
 
     def is_done(self, _before: Resource, now: Resource) -> bool:
         """True when an epoch names it."""
-        control.check_client(self.name, now.spec["clients"])
+        control.check_client(self.name, _client_names(now))
         return self.name in control.own_clients(self.layout)
 
 
@@ -203,16 +194,16 @@ class RevokeClient(ClusterChange):
     name: str
 
     def check(self, now: Resource) -> None:
-        """The client must exist."""
+        """The client must exist, and must not be the first."""
         super().check(now)
-        control.check_client(self.name, now.spec["clients"])
+        control.check_client(self.name, _client_names(now))
+        if self.name == _client_names(now)[0]:
+            raise ChangeError(FIRST_CLIENT)
 
     def patch(self, now: Resource) -> Tree:
-        """Remove it from spec.clients and spec.access."""
-        spec = {"clients": [name for name in now.spec["clients"] if name != self.name]}
-        if "access" in now.spec:
-            spec["access"] = [one for one in now.spec["access"] if one["client"] != self.name]
-        return {"spec": spec}
+        """Remove it from spec.clients."""
+        others = [entry for entry in now.spec["clients"] if entry["name"] != self.name]
+        return {"spec": {"clients": others}}
 
     def is_done(self, _before: Resource, _now: Resource) -> bool:
         """True as soon as the current epoch lacks it, whatever else is pending."""
@@ -224,10 +215,5 @@ def _lacks_key(layout: Layout, now: Resource, request: str) -> bool:
     return open_layout(layout.root)[1].key_requests.get(request) != now.annotations[request]
 
 
-async def _limited_clients(layout: Layout) -> list[str]:
-    keys = control.own_clients(layout)
-    try:
-        async with Client.from_directory(layout.root) as client:
-            return [name for name, key in keys.items() if await client.access(key) is not None]
-    except DWCPError as error:
-        raise ChangeError(f"the current rights of clients cannot be read: {error}") from None
+def _client_names(resource: Resource) -> list[str]:
+    return [entry["name"] for entry in resource.spec["clients"]]

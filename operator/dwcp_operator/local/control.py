@@ -124,9 +124,9 @@ def newest_record(layout: Layout) -> EpochRecord:
     return directory.records[-1].record if directory.records else directory.genesis.record
 
 
-def own_clients(layout: Layout) -> dict[str, bytes]:
+def own_clients(layout: Layout, record: EpochRecord | None = None) -> dict[str, bytes]:
     """The public keys of this directory's current clients, by their names in the manifest."""
-    record = newest_record(layout)
+    record = record or newest_record(layout)
     site = open_layout(layout.root)[2].spec.site if record.has_sites else None
     end = f".{site.name}" if site else ""
     return {c.name.removesuffix(end): c.key for c in record.clients if c.name.endswith(end)}
@@ -152,7 +152,7 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
 
     Raises RefusedChangeError, OSError.
     """
-    names = open_layout(layout.root)[2].spec.clients
+    names = open_layout(layout.root)[2].spec.client_names
     check_client(name, [one for one in own_clients(layout) if one in names])
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     if any((directory / file).exists() for file in (CLIENT_KEY_FILE, GENESIS_FILE)):
@@ -209,7 +209,11 @@ class _Start:
         now = time.monotonic()
         if self._stragglers_until is None:
             self._stragglers_until = min(now + STRAGGLERS_S, self.deadline - 1.0)
-        return not _not_ready(status) or now >= self._stragglers_until
+        # The manifest may have revoked a client while the cluster was stopped.
+        is_changing = any(
+            condition.reason == WaitReason.SETTINGS for condition in status.conditions
+        )
+        return not (_not_ready(status) or is_changing) or now >= self._stragglers_until
 
     def progress(self) -> str:
         """Describe which members the start is waiting for, and how much time is left."""

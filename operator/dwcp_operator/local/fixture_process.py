@@ -28,7 +28,7 @@ from dwcp_operator.resource.cluster import API_VERSION, KIND, ClusterStatus, DWC
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_replica.__main__ import main as run_member
 
-FIELDS: Final = ("access", "appendOnly", "clients", "compaction", "documents", "machine", "quota")
+FIELDS: Final = ("appendOnly", "clients", "compaction", "documents", "machine", "quota")
 """What is taken from the manifest. Other fields could name real sites or backups."""
 START_S_MAX: Final = 60.0
 

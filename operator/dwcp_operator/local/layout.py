@@ -369,7 +369,6 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
             f"the manifest does not fit what commands have changed ({error.errors()[0]['msg']}): "
             f"compare it with {layout.manifest}"
         ) from None
-    _refuse_lifted_limits(before.spec, wanted.spec, spec)
     named = _without_applied(wanted)
     new = _merged_annotations(applied.get("annotations", {}), old, named)
     cluster = _with(wanted, spec, {**new, APPLIED_ANNOTATION: _as_applied(wanted)})
@@ -399,16 +398,6 @@ def _merged_annotations(
     if PAUSED_ANNOTATION in applied and PAUSED_ANNOTATION not in named:
         merged.pop(PAUSED_ANNOTATION, None)
     return merged
-
-
-def _refuse_lifted_limits(before: ClusterSpec, file: ClusterSpec, after: ClusterSpec) -> None:
-    """Without spec.access, only the members know a client's limits. With it, they are replaced."""
-    unnamed = [name for name in after.clients if name not in file.clients]
-    if before.access is None and after.access is not None and unnamed:
-        raise RefusedChangeError(
-            f"the new spec.access would give all rights to {', '.join(unnamed)}, which a command "
-            "has added: name each in spec.clients, and write its limits into spec.access"
-        )
 
 
 def replace_manifest(layout: Layout, wanted: DWCPCluster) -> int:

@@ -11,6 +11,9 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
+from dwcp.rights import rights_text
+from dwcp_operator.resource.access import ClientSpec
+
 Tree = dict[str, Any]
 
 
@@ -19,9 +22,8 @@ def merged(applied: Tree, current: Tree, wanted: Tree) -> Tree:
     spec = _merged(_keyed(applied), _keyed(current), _keyed(wanted))
     clients = spec["clients"]
     # The first name has a meaning, so the file's order counts.
-    spec["clients"] = [n for n in dict.fromkeys([*wanted["clients"], *clients]) if n in clients]
-    if "access" in spec:
-        spec["access"] = [entry[0] for name, entry in spec["access"].items() if name in clients]
+    names = dict.fromkeys([*_keyed(wanted)["clients"], *clients])
+    spec["clients"] = [clients[name].manifest() for name in names if name in clients]
     return spec
 
 
@@ -38,38 +40,32 @@ def _merged(applied: Tree, current: Tree, wanted: Tree) -> Tree:
 
 def _keyed(spec: Tree) -> Tree:
     """The spec with clients and their rights by name. Each client's rights stay in one piece."""
-    keyed = spec | {"clients": dict.fromkeys(spec["clients"], True)}
-    if "access" in spec:
-        keyed["access"] = {entry["client"]: [entry] for entry in spec["access"]}
-    return keyed
+    clients = {entry["name"]: ClientSpec.model_validate(entry) for entry in spec["clients"]}
+    return spec | {"clients": clients}
 
 
 def describe_changes(before: Tree, after: Tree) -> list[str]:
     """The differences between two specs, one line each."""
-    added = [name for name in after["clients"] if name not in before["clients"]]
-    revoked = [name for name in before["clients"] if name not in after["clients"]]
-    lines = [f"client {name} is added" for name in added]
-    lines += [f"client {name} is revoked, and its key is deleted" for name in revoked]
-    lines += _changed_rights(_keyed(before), _keyed(after))
+    lines = list(_changed_clients(_keyed(before)["clients"], _keyed(after)["clients"]))
     for path, old, new in _differences("spec", before, after):
         if path in ("spec.policy.sites", "spec.policy.prefixes"):
             lines += [f"{path}: - {_shown(item)}" for item in old or () if item not in new]
             lines += [f"{path}: + {_shown(item)}" for item in new if item not in (old or ())]
-        elif path not in ("spec.clients", "spec.access"):
+        elif path != "spec.clients":
             lines.append(f"{path}: {_shown(old)} -> {_shown(new)}")
     return lines
 
 
-def _changed_rights(before: Tree, after: Tree) -> Iterator[str]:
-    if "access" not in after:
-        if "access" in before:
-            yield "spec.access is removed: all rights stay"
-        return
-    for name in after["clients"]:
-        if name not in before["clients"]:
-            yield f"rights of {name}: {_rights(after, name)}"
-        elif _rights(before, name) != _rights(after, name):
-            yield f"rights of {name}: {_rights(before, name)} -> {_rights(after, name)}"
+def _changed_clients(before: dict[str, ClientSpec], after: dict[str, ClientSpec]) -> Iterator[str]:
+    for name, client in after.items():
+        rights = rights_text(client.rights)
+        if name not in before:
+            yield f"client {name} is added, and may {rights}"
+        elif client.rights != before[name].rights:
+            yield f"rights of {name}: {rights_text(before[name].rights)} -> {rights}"
+    for name in before:
+        if name not in after:
+            yield f"client {name} is revoked, and its key is deleted"
 
 
 def differing_fields(one: Tree, other: Tree) -> list[str]:
@@ -84,14 +80,6 @@ def _differences(path: str, old: Any, new: Any) -> Iterator[tuple[str, Any, Any]
             yield from _differences(f"{path}.{key}", (old or {}).get(key), new.get(key))
     elif old != new:
         yield path, old, new
-
-
-def _rights(spec: Tree, name: str) -> str:
-    if "access" not in spec:
-        return "as set through the API"
-    if (entry := spec["access"].get(name)) is None:
-        return "everything"
-    return _shown({key: value for key, value in entry[0].items() if value and key != "client"})
 
 
 def _shown(value: object) -> str:

@@ -370,7 +370,7 @@ class LocalPlatform:
     # --- secrets ---------------------------------------------------------------------------------
 
     def _paths(self, name: SecretId) -> dict[str, Path]:
-        layout, is_first = self._layout, name.owner == self._cluster.spec.clients[0]
+        layout, is_first = self._layout, name.owner == self._cluster.spec.client_names[0]
         match name.kind:
             case "admin":  # in this order, a reader cannot miss a key that is being promoted
                 return {NEXT_ADMIN_FILE: layout.next_admin_key, name.file: layout.admin_key}

@@ -7,6 +7,10 @@ from typing import Annotated, Final, Self
 
 from pydantic import Field, model_validator
 
+from dwcp.wire.rights import (
+    CLIENT_PREFIXES_MAX,
+    ClientRights,
+)
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.fields import (
     DURATION,
@@ -23,25 +27,25 @@ from dwcp_operator.resource.pods import Resources
 from dwcp_operator.resource.services import GatewayService
 from dwcp_operator.resource.template import PodOverrides
 
-CLIENTS_MAX: Final = 16
-PREFIXES_MAX: Final = 64
+CLIENTS_MAX: Final = 64
+PREFIXES_BYTES_MAX: Final = 64 * 1024
+"""The prefixes of all clients together. Each epoch record contains them."""
 PREFIX_LENGTH_MAX: Final = 512
 GATEWAY_REPLICAS_MAX: Final = 32
 
-NO_ADMIN: Final = (
-    "leaves no client with administrator rights: remove one client's entry, or set admin: true"
-)
+NO_ADMIN: Final = "needs a client that may apply it: give a client in spec.clients admin: true"
+TOO_LARGE: Final = "has more than 64 KiB of prefixes: use fewer or shorter ones"
 NO_CLIENT: Final = "names a client that is not in spec.clients: add it there, or use another one"
 DUPLICATE_CLIENT: Final = "names a client twice: use one entry for each client"
 NO_READER: Final = (
     "allows anonymous users, but its client may write: set spec.gateway.client to a client whose "
-    "entry in spec.access has neither write nor admin"
+    "entry in spec.clients has neither write nor admin"
 )
 
 ISSUER_INCOMPLETE: Final = "has an issuer but no secretName: name the Secret for the certificate"
 
 Prefix = Annotated[str, Field(max_length=PREFIX_LENGTH_MAX)]
-Prefixes = Annotated[tuple[Prefix, ...], Field(strict=False, max_length=PREFIXES_MAX)]
+Prefixes = Annotated[tuple[Prefix, ...], Field(strict=False, max_length=CLIENT_PREFIXES_MAX)]
 
 
 class Issuer(Model):
@@ -71,17 +75,36 @@ class Tls(Model):
         return self
 
 
-class ClientAccess(Model):
-    """What one client may do. A client without an entry may do everything."""
+class ClientSpec(Model):
+    """A client and its rights. It may do only what is listed here."""
 
-    client: Label
-    """The client's name in spec.clients."""
-    admin: bool = False
-    """The client may compact, handle alarms, and change the rights of clients."""
+    name: Label
+    """The client's name. Its leases, and its identity for a state machine, belong to this name."""
     read: Prefixes = ()
     """Prefixes of the keys that the client may read. "" means all keys."""
     write: Prefixes = ()
-    """Prefixes of the keys that the client may write. This does not include reading."""
+    """Prefixes of the keys that the client may write. This does not include reading. Commands
+    to a state machine need the right to write machine/."""
+    admin: bool = False
+    """The client may compact, defragment, handle alarms, move the leader, and manage the gateways'
+    users and the settings of documents. With spec.policy, no client may."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _is_more_than_a_name(cls, value: object) -> object:
+        if isinstance(value, str):
+            refuse(f"is only a name: write {{name: {value}, read: [PREFIX], write: [PREFIX]}}")
+        return value
+
+    @property
+    def rights(self) -> ClientRights:
+        """The rights for the epoch record. They are sorted, so that another order is no change."""
+        read = tuple(sorted(set(self.read)))
+        write = tuple(sorted(set(self.write)))
+        return ClientRights(read, write, self.admin)
+
+
+DEFAULT_CLIENT: Final = ClientSpec(name="default", read=("",), write=("",), admin=True)
 
 
 class GatewayUsers(Model):
@@ -131,29 +154,25 @@ class Gateway(Model):
     """A partial Pod that is merged over the gateways' Pods. Their container is named gateway."""
 
 
-def access_problem(clients: Sequence[str], access: Sequence[ClientAccess] | None) -> str | None:
-    """Why spec.access is invalid, or None."""
-    entries = {entry.client: entry for entry in access or ()}
-    if len(entries) < len(access or ()):
+def clients_problem(clients: Sequence[ClientSpec]) -> str | None:
+    """Why spec.clients is invalid, or None."""
+    if len({client.name for client in clients}) < len(clients):
         return DUPLICATE_CLIENT
-    if not entries.keys() <= set(clients):
-        return NO_CLIENT
-    if all(name in entries and not entries[name].admin for name in clients):
-        return NO_ADMIN
-    return None
+    prefixes = [prefix for client in clients for prefix in (*client.read, *client.write)]
+    size_bytes = sum(len(prefix.encode()) for prefix in prefixes)
+    return TOO_LARGE if size_bytes > PREFIXES_BYTES_MAX else None
 
 
-def gateway_problem(
-    clients: Sequence[str], access: Sequence[ClientAccess] | None, gateway: Gateway | None
-) -> str | None:
+def gateway_problem(clients: Sequence[ClientSpec], gateway: Gateway | None) -> str | None:
     """Why spec.gateway is invalid, beginning with the field, or None."""
     if gateway is None:
         return None
-    if gateway.client is not None and gateway.client not in clients:
+    by_name = {client.name: client for client in clients}
+    if gateway.client is not None and gateway.client not in by_name:
         return f".gateway {NO_CLIENT}"
-    if gateway.users is not None and not set(gateway.users.clients) <= set(clients):
+    if gateway.users is not None and not set(gateway.users.clients) <= by_name.keys():
         return f".gateway.users {NO_CLIENT}"
-    entry = next((e for e in access or () if e.client == gateway.client), None)
+    entry = by_name.get(gateway.client or "")
     if gateway.anonymous and (entry is None or entry.admin or entry.write):
         return f".gateway {NO_READER}"
     return None
@@ -164,13 +183,13 @@ def rotation_annotation(client: str) -> str:
     return f"rotate-client.dwcp.dev/{client}"
 
 
-class AccessStatus(Model):
-    """One client's rights, as stored in the cluster."""
+class ClientStatus(Model):
+    """A client of the current epoch."""
 
-    client: str
+    name: str
     """The client's name."""
     rights: str
-    """The client's rights in words, such as "everything" or "read and write web/*"."""
+    """What it may do, such as "do everything" or "read the prefix 'web/'"."""
 
 
 class CertificateStatus(Model):

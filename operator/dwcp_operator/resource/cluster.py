@@ -22,17 +22,19 @@ from pydantic.json_schema import SkipJsonSchema
 
 from dwcp.wire.quorum import size_problem
 from dwcp.wire.records import DEFAULTS, Settings
-from dwcp.wire.sites import PREFIXES_MAX
+from dwcp.wire.sites import SITE_CLIENTS_MAX
 from dwcp_operator.resource import rules, sites
 from dwcp_operator.resource.access import (
+    CLIENTS_MAX,
+    DEFAULT_CLIENT,
     NO_ADMIN,
-    AccessStatus,
     CertificateStatus,
-    ClientAccess,
+    ClientSpec,
+    ClientStatus,
     Gateway,
     GatewayStatus,
     Tls,
-    access_problem,
+    clients_problem,
     gateway_problem,
 )
 from dwcp_operator.resource.backup_store import FILE_OR_TIME, INSTANT_PATTERN, BackupStore
@@ -44,7 +46,6 @@ from dwcp_operator.resource.fields import (
     Model,
     Size,
     Time,
-    Unique,
     checked,
     refuse,
 )
@@ -265,18 +266,13 @@ class ClusterSpec(Model):
     """How long a request may take before members replace the leader: 100ms to 60s. Members wait at
     least five round trips to a quorum, and up to four times the timeout if they are overloaded."""
     clients: Annotated[
-        tuple[Label, ...],
-        Field(strict=False, min_length=1, max_length=16),
-        Unique,
-    ] = ("default",)
-    """Names of the clients that may connect. Each gets a key of its own. The first name cannot
-    change."""
+        tuple[ClientSpec, ...], Field(strict=False, min_length=1, max_length=CLIENTS_MAX)
+    ] = (DEFAULT_CLIENT,)
+    """The clients that may connect, and their rights. Each gets a key of its own. A client that is
+    given no rights has none. The first name cannot change."""
     documents: Documents | None = None
     """Settings of shared documents. If absent, the settings that administrators made through a
     client are kept."""
-    access: Annotated[tuple[ClientAccess, ...], Field(strict=False, max_length=16)] | None = None
-    """What each client may do. A client without an entry may do everything. If the field is absent,
-    the rights that administrators set through a client are kept."""
     tls: Tls | None = None
     """The certificate that the members show to clients. Absent: each member shows its own, which
     clients verify against the epoch records."""
@@ -292,6 +288,11 @@ class ClusterSpec(Model):
     """This site, in a cluster of several sites. Absent: this operator runs all members."""
     policy: SharedPolicy | None = None
     """What the sites agree on. A site approves a policy by applying it."""
+
+    @property
+    def client_names(self) -> tuple[str, ...]:
+        """The names of the clients. Programs use the first by default."""
+        return tuple(client.name for client in self.clients)
 
     @property
     def replace_after_ms(self) -> int:
@@ -331,12 +332,13 @@ class ClusterSpec(Model):
         return self
 
     @model_validator(mode="after")
-    def _has_valid_access(self, info: ValidationInfo) -> Self:
-        problem = access_problem(self.clients, self.access)
-        has_policy = self.policy is not None or info.context == sites.UNDER_POLICY
-        if problem is not None and not (problem == NO_ADMIN and has_policy):
-            refuse(f".access {problem}")
-        refuse(gateway_problem(self.clients, self.access, self.gateway))
+    def _has_valid_clients(self) -> Self:
+        if problem := clients_problem(self.clients):
+            refuse(f".clients {problem}")
+        has_admin = any(client.admin for client in self.clients)
+        if self.documents is not None and self.policy is None and not has_admin:
+            refuse(f".documents {NO_ADMIN}")
+        refuse(gateway_problem(self.clients, self.gateway))
         return self
 
     @model_validator(mode="after")
@@ -346,16 +348,17 @@ class ClusterSpec(Model):
             return self
         if self.trust != "Byzantine" or self.replicas >= SLOTS or (self.tls or Tls()).secret_name:
             refuse(sites.UNFIT)
-        if any(max(len(e.read), len(e.write)) > PREFIXES_MAX for e in self.access or ()):
-            refuse(f".access has too many prefixes for a site: use at most {PREFIXES_MAX}")
+        if len(self.clients) > SITE_CLIENTS_MAX:
+            refuse(f".clients {sites.TOO_MANY_CLIENTS}")
         if self.policy is None:
             return self
         given, defaults = self.manifest(), ClusterSpec().manifest()
         for field in _SHARED:
             if given.get(field) != defaults.get(field):
                 refuse(f".{field} {sites.NOT_ALONE}")
-        if any(entry.admin for entry in self.access or ()):
-            refuse(".access has an administrator, and a cluster of sites has none: remove admin")
+        # Kubernetes fills in the default client. It may do everything that its site may do.
+        if any(client.admin and client != DEFAULT_CLIENT for client in self.clients):
+            refuse(".clients has an administrator, and a cluster of sites has none: remove admin")
         if (needed_bytes := self.policy.encoded().quota_bytes) > self.quota_bytes:
             size = f"{VOLUME_PER_QUOTA * -(-needed_bytes // MIB)}Mi"
             refuse(f".storage.size is too small for the policy: use {size}, plus spec.logRetention")
@@ -540,8 +543,8 @@ class ClusterStatus(Model):
     """The members, and those that are being added."""
     admin_key: AdminKeyStatus | None = None
     """The admin key."""
-    access: Annotated[tuple[AccessStatus, ...], Field(strict=False)] = ()
-    """What clients may do according to the members, if spec.access is set."""
+    clients: Annotated[tuple[ClientStatus, ...], Field(strict=False)] = ()
+    """The clients and their rights, as the members have certified them. A site shows its own."""
     gateway: GatewayStatus | None = None
     """The gateways."""
     certificates: Annotated[tuple[CertificateStatus, ...], Field(strict=False)] = ()

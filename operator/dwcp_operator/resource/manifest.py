@@ -263,6 +263,10 @@ def _value(value: object) -> str:
 
 
 def _unknown_field(location: Location) -> str:
+    if location == ("spec", "access"):
+        return (
+            "spec.access is not a field: write each client's rights beside its name in spec.clients"
+        )
     parent = _model_at(location[:-1])
     known = [field.alias or name for name, field in parent.model_fields.items()]
     near = difflib.get_close_matches(str(location[-1]), known, n=1, cutoff=0.5)

@@ -223,6 +223,11 @@ def _value_at(tree: object, path: tuple[str, ...]) -> object:
     return tree
 
 
+def _first_client(spec: Mapping[str, object]) -> object:
+    clients = spec.get("clients")
+    return clients[0]["name"] if isinstance(clients, list) else None
+
+
 def forbidden_changes(old: Mapping[str, object], new: Mapping[str, object]) -> tuple[str, ...]:
     """An error message for each forbidden difference between two specs.
 
@@ -237,8 +242,7 @@ def forbidden_changes(old: Mapping[str, object], new: Mapping[str, object]) -> t
     before, after = (size_bytes(str(_value_at(s, ("storage", "size")))) or 0 for s in (old, new))
     if after < before:
         sentences.append(SHRINKS)
-    clients, later = (_value_at(spec, ("clients",)) for spec in (old, new))
-    if isinstance(clients, list) and isinstance(later, list) and clients[:1] != later[:1]:
+    if _first_client(old) != _first_client(new):
         sentences.append(FIRST_CLIENT)
     if _value_at(old, ("site", "name")) not in (None, _value_at(new, ("site", "name"))):
         sentences.append(SITE_NAME)

@@ -12,6 +12,7 @@ from pydantic import Field, model_validator
 
 from dwcp.wire import sites as wire
 from dwcp.wire.records import DEFAULTS, Origin, Settings
+from dwcp.wire.sites import SITE_CLIENTS_MAX
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.fields import DURATION, EMPTY, Label, Model, Size, cel, checked, refuse
 from dwcp_operator.resource.modes import Modes
@@ -30,8 +31,7 @@ NAMES_LENGTH_MAX: Final = 56
 NAMES_TOO_LONG: Final = (
     f"metadata.name and spec.site.name are too long: use {NAMES_LENGTH_MAX} characters for both"
 )
-UNDER_POLICY: Final = "under a policy"
-"""The validation context for a spec whose policy was left out."""
+TOO_MANY_CLIENTS: Final = f"is too long for a site: list at most {SITE_CLIENTS_MAX} clients"
 _BAD_ADDRESS: Final = (
     f"is not a host and the first of {2 * SLOTS} ports, such as paris.example:7000"
 )

@@ -37,7 +37,6 @@ class EventReason(StrEnum):
     MONITORING_ABSENT = "MonitoringAbsent"
     CERT_MANAGER_ABSENT = "CertManagerAbsent"
     GENESIS_CREATED = "GenesisCreated"
-    ACCESS_CHANGED = "AccessChanged"
     CLIENTS_ORDERED = "ClientsOrdered"
     GATEWAY_MADE = "GatewayMade"
     GATEWAY_REMOVED = "GatewayRemoved"

@@ -25,7 +25,7 @@ _MESSAGES: Final = {
     "switch-expired": "the order has expired: sign it again with a later `expires_ms`",
     "switch-members": "each member in an order needs a unique name and key",
     "switch-count": "cannot have {n} members: use 4 to 13, or with Crash trust 1, 3 or 5",
-    "switch-clients": "an order for clients must list at least one. "
+    "switch-clients": "an order for clients must list at least one, in at most 96 KiB. "
     "Each needs a unique name and key, and must not use a member's key",
     "switch-admin": "a new admin key must be unused, and both the current key and the new one "
     "must sign the change for the epoch after {epoch}",

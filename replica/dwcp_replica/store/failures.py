@@ -44,9 +44,6 @@ KEY_TOO_LONG: Final = Failure(
 ACCOUNTS_TOO_LARGE: Final = Failure(
     Code.RESOURCE_EXHAUSTED, "users and roles would take more than 1 MiB"
 )
-ACCESS_TOO_LARGE: Final = Failure(
-    Code.RESOURCE_EXHAUSTED, "the permissions of all clients would take more than 4 MiB"
-)
 ACCOUNTS_CHANGED: Final = Failure(Code.ABORTED, "users or roles were changed at the same time")
 NO_MACHINE: Final = Failure(
     Code.UNIMPLEMENTED,

@@ -10,8 +10,6 @@
     15  01, owner                    the number of leases that a client or a site owns
     15  02                           a Voter for each member that has voted on leases
     16  lease id, key                (nothing): a key attached to a lease
-    17  client key                   Access: a client's permissions
-    17  32 zeros, client name        Access: those that a restore has left to this name
     18  (nothing)                    settings for documents
     19  (nothing)                    Registry: how many documents there are and were
     19  a document's name            its Frontier: up to which its operations are deleted
@@ -56,7 +54,6 @@ VOTERS: Final = b"\x15\x02"
 ATTACHED: Final = b"\x16"
 OUTLIVED: Final = ATTACHED
 """This record, without a lease and a key, exists once any key has outlived its lease."""
-ACCESS: Final = b"\x17"
 STRATEGIES: Final = b"\x18"
 FRONTIER: Final = b"\x19"
 VOTES: Final = b"\x1a"
@@ -152,7 +149,7 @@ class TrailChange(Struct, array_like=True, gc=False):
     - `revision`: that of the key's change, or else the newest one at that time.
     - `range_end`: the row is about an interval. If it is OK, `count` keys in it were deleted.
     - `lease`: the lease that was granted or has ended, or that the key has after a put.
-    - `subject`: the owner of an ended lease, or the key of a client whose rights were set.
+    - `owner`: the client or site whose lease has ended.
     - `outcome`: OK, NO_CHANGE, "comparison_failed", or the name of a gRPC code.
     - `user`: for whom the client claims to have acted.
     """
@@ -163,7 +160,7 @@ class TrailChange(Struct, array_like=True, gc=False):
     lease: int = 0
     range_end: bytes = b""
     count: int = 1
-    subject: bytes = b""
+    owner: bytes = b""
     outcome: str = OK
     detail: str = ""
     user: bytes = b""

@@ -148,8 +148,6 @@ class MachineRunner:
 
         The machine shares the quota of `keys`. After an exception, nothing has changed.
         """
-        if not keys.access.may_command(moment.client):
-            return failures.PERMISSION_DENIED
         kind, records = load_machine(setting), self.records
         (latest, results), before_bytes = self.latest(), records.size_bytes
         migrated = _StoredRecords(records)

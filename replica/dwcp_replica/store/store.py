@@ -638,7 +638,9 @@ class Store:
     def _command(self, payload: bytes, client: bytes) -> tuple[Result, int]:
         if self._machine_setting is None:
             return failures.NO_MACHINE, 0
-        moment = Moment(self.applied_index, self.stamp_ms, client)
+        if not self._keys.access.may_command(client):
+            return failures.PERMISSION_DENIED, 0
+        moment = Moment(self.applied_index, self.stamp_ms, self._keys.access.of(client).name)
         answer = self.machine.apply(self._machine_setting, payload, moment, self._keys)
         if isinstance(answer, Failure):
             return answer, len(answer.message.encode())

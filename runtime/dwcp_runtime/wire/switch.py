@@ -24,6 +24,8 @@ from dwcp.wire.sites import SitesOrder
 MEMBERS_MAX = 1024
 CLIENTS_MAX = 256
 """Each record lists all clients, and many records must fit into one answer."""
+CLIENTS_BYTES_MAX = 96 * 1024
+"""The encoded clients with their rights. Each SEAL repeats the order, and many share a frame."""
 
 
 class SwitchRequest(Struct, frozen=True, array_like=True, tag="switch-request"):

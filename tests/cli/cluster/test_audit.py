@@ -12,9 +12,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from dwcp.wire.epoch_chain import CertifiedRecord, PackedRecords
 from dwcp.wire.operations import (
-    Access,
-    AccessSetRequest,
     DeleteRangeRequest,
     LeaseGrantRequest,
     LeaseRevokeRequest,
@@ -22,11 +21,18 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.records import Settings
 from dwcp.wire.reports import LeaseVote
+from dwcp.wire.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
 from dwcp.wire.sites import Approval, SiteClient, SiteMember, Sites
 from dwcp_cli import DWCP
 from dwcp_console.maintenance import LAST_BACKUP_FILE
 from dwcp_operator.backups import download
-from dwcp_runtime.wire.backup import BackupEnd, BackupEntries, BackupPart, BackupRecords, framed
+from dwcp_runtime.wire.backup import (
+    BackupEnd,
+    BackupEntries,
+    BackupPart,
+    BackupRecords,
+    framed,
+)
 from support.backups.history import History
 from support.backups.ledger import Ledger, audit, audited, save
 from support.client.members import signer
@@ -44,6 +50,10 @@ def columns(rows: list[dict[str, Any]], *names: str) -> list[tuple[Any, ...]]:
     return [tuple(row.get(name) for name in names) for row in rows[1:]]
 
 
+def with_records(head: BackupPart, *records: CertifiedRecord) -> BackupPart:
+    return replace(head, records=PackedRecords.of(records))
+
+
 def story() -> tuple[Ledger, list[list[BackupPart]]]:
     """A history, and its chain: a checkpoint and two incremental backups."""
     ledger = Ledger()
@@ -55,7 +65,12 @@ def story() -> tuple[Ledger, list[list[BackupPart]]]:
     ledger.switch(encoded_settings=Settings().encoded())
     ledger.write(DeleteRangeRequest(b"a/", b"a0"), client="bob")
     ledger.replace_members(1)
-    ledger.write(AccessSetRequest(signer("bob").public_key, Access()))
+    clients = tuple(
+        replace(client, rights=NO_RIGHTS) if client.name == "bob" else client
+        for client in ledger.record.clients
+    )
+    ledger.switch(clients=clients)
+    ledger.write(put(b"c/1"), client="bob")
     return ledger, [*files, ledger.after(5)]
 
 
@@ -72,9 +87,10 @@ def test_each_kind_of_backup_tells_the_same_story(tmp_path: Path) -> None:
         (4, None, "settings", None, "ok", "without append-only 'a/'"),
         (5, "bob", "delete", "a/1", "ok", None),
         (5, None, "members", None, "ok", "with new-0; without test-0"),
-        (5, "ann", "access_set", None, "ok", "no rights"),
+        (5, None, "rights", None, "ok", "bob may do nothing"),
+        (5, "bob", "put", "c/1", "permission_denied", None),
     ]
-    assert (rows[1]["user"], rows[6]["owner"], rows[-1]["for"]) == ("eve", "ann", "bob")
+    assert (rows[1]["user"], rows[6]["owner"]) == ("eve", "ann")
     assert (rows[7]["time"], rows[7]["approvers"]) == ("2026-01-01T00:00:06.000Z", ["the admin"])
     assert rows[0]["changes"] == [{"after": 0, "upTo": 5}]
     assert audited(tmp_path, *ledger.directory(tmp_path))[0]["warnings"] == []
@@ -129,7 +145,8 @@ def test_changes_of_sites_name_their_approvers(tmp_path: Path) -> None:
     ledger, policy = Ledger(), policy_of(NAMES)
     members = zip(NAMES, ledger.record.members, strict=True)
     first, *rest = (list_of(policy, site, SiteMember(one, bytes(64))) for site, one in members)
-    limited = replace(first, clients=(replace(first.clients[0], write=("k/",)), *first.clients[1:]))
+    reader = replace(first.clients[0], rights=ClientRights(read=("k/",)))
+    limited = replace(first, clients=(reader, *first.clients[1:]))
     signed = {"policy": bytes(32), "current": bytes(32), "expires_ms": 0}
     approvals = tuple(Approval(site=site, **signed) for site in NAMES[:3])
     for sites in (
@@ -137,17 +154,19 @@ def test_changes_of_sites_name_their_approvers(tmp_path: Path) -> None:
         Sites(policy, (limited, *rest), approvals[:1]),
         Sites(replace(policy_of(NAMES[:3]), version=2), (limited, *rest[:2]), approvals),
     ):
-        ledger.switch(encoded_sites=msgspec.msgpack.encode(sites))
+        clients = sites.record_fields()["clients"]
+        ledger.switch(encoded_sites=msgspec.msgpack.encode(sites), clients=clients)
     ledger.write(put(b"k"))
     rows = audited(save(tmp_path / "log", ledger.log()), *GENESIS)
-    assert columns(rows, "operation", "approvers")[:4] == [
+    assert columns(rows, "operation", "approvers")[:5] == [
         ("policy", ["the admin"]),
+        ("clients", ["the admin"]),
         ("rights", ["the admin"]),
         ("rights", ["paris"]),
         ("policy", ["ohio", "paris", "tokyo"]),
     ]
-    assert rows[3]["detail"] == "c0.paris reads [''], writes ['k/']"
-    assert rows[4]["detail"].startswith("version 2; without perth")
+    assert rows[4]["detail"] == "c0.paris may read the prefix 'k/'"
+    assert rows[5]["detail"].startswith("version 2; without perth")
 
 
 def test_a_gap_is_named_until_a_chain_closes_it(tmp_path: Path) -> None:
@@ -171,7 +190,10 @@ def test_a_gap_is_named_until_a_chain_closes_it(tmp_path: Path) -> None:
 
 def test_a_site_that_hides_a_delete_with_a_flood_is_the_only_suspect(tmp_path: Path) -> None:
     ledger = Ledger()
-    ann, bob = ([SiteClient(name, signer(name).public_key, bytes(64))] for name in ("ann", "bob"))
+    ann, bob = (
+        [SiteClient(name, signer(name).public_key, bytes(64), ALL_RIGHTS)]
+        for name in ("ann", "bob")
+    )
     record = with_sites(ledger.record, names=("paris", "ohio"), paris=ann, ohio=bob)
     settings = Settings(quota_bytes=4 * 2**20).encoded()
     ledger.switch(encoded_sites=record.encoded_sites, encoded_settings=settings)
@@ -214,16 +236,17 @@ def test_a_bad_backup_is_refused_with_a_reason(tmp_path: Path) -> None:
 
     blamed = tuple((key, value.replace(b"ann", b"bob")) for key, value in state.pairs)
     other = tuple(replace(one, body=one.body.replace(b"a/", b"c/")) for one in entries.entries)
+    records = epochs.records.unpacked()
     cases = {
         "not the one that was certified": [[head, BackupRecords(blamed, state.bounds), *rest]],
         "not what its header says": last(epochs, BackupEntries(other), end),
         "does not follow": [full, third],
         "cut short": [full, second, third[:-1]],
         "entry 7 is final": last(epochs, BackupEntries(entries.entries[:2]), end),
-        "entry 9 is final": last(epochs, entries, BackupEnd(by_one(end.certificate))),
+        "entry 10 is final": last(epochs, entries, BackupEnd(by_one(end.certificate))),
         "no quorum": [[replace(head, checkpoint=by_one(head.checkpoint)), state, *rest]],
-        "fewer than a quorum": [[replace(head, records=(by_one(epochs.records[0]),)), *full[1:]]],
-        "after 0 that is missing": [[replace(head, records=epochs.records[2:]), *full[1:]]],
+        "fewer than a quorum": [[with_records(head, by_one(records[0])), *full[1:]]],
+        "after 0 that is missing": [[with_records(head, *records[2:]), *full[1:]]],
     }
     good = save(tmp_path / "good", ledger.log())
     for number, (reason, files) in enumerate(cases.items()):
@@ -278,7 +301,8 @@ def test_former_members_cannot_give_the_true_log_other_settings(tmp_path: Path) 
     forged.switch(encoded_settings=Settings(append_only=("k",)).encoded())  # the delete would fail
     head, *rest = true.log()
     file = save(
-        tmp_path / "log", [replace(head, records=(*forged.certified, *head.records[2:])), *rest]
+        tmp_path / "log",
+        [with_records(head, *forged.certified, *head.records.unpacked()[2:]), *rest],
     )
     assert "records are not valid" in audit(file, *GENESIS, code=1).stderr
 
@@ -297,9 +321,7 @@ def test_former_members_cannot_give_the_true_log_another_trust(tmp_path: Path) -
     true.write(put(b"later"))
     head, *rest = true.log()
     del true.certified[:2]  # a client keeps only those that it needs
-    file = save(
-        tmp_path / "log", [replace(head, records=(*forged.certified, *true.certified)), *rest]
-    )
+    file = save(tmp_path / "log", [with_records(head, *forged.certified, *true.certified), *rest])
     assert "records are not valid" in audit(file, *true.directory(tmp_path), code=1).stderr
 
 
@@ -362,4 +384,5 @@ async def test_a_running_cluster_agrees_with_its_backups_although_members_lie(
         assert "admin.key" in (await asyncio.to_thread(audit, "--data", tmp_path, code=3)).stderr
     assert audited(tmp_path, *cluster.options) == rows
     assert (rows[3]["revision"], rows.pop(3)["detail"]) == (3, "with later")
+    assert rows.pop(3)["detail"] == "later may do everything"
     assert columns(rows, "revision", "key") == [(n + 2, f"k{n:03d}") for n in range(15)]

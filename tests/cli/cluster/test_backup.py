@@ -17,11 +17,11 @@ from urllib.request import urlopen
 import pytest
 import yaml
 from click.testing import CliRunner
+from msgspec.structs import asdict
 
-from dwcp import Client, SyncClient, errors
-from dwcp.identity import Ed25519Signer
+from dwcp import Client, ClientRights, SyncClient, errors
 from dwcp.wire.documents.strategies import DocumentSettings
-from dwcp.wire.operations import MAX_KEY_BYTES, Access, Grant
+from dwcp.wire.operations import MAX_KEY_BYTES
 from dwcp_cli import group
 from dwcp_console.actions import Action
 from dwcp_operator.backups.encryption import write_key
@@ -32,7 +32,9 @@ from support.replica.ports import free_port
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
 
 SETTINGS = DocumentSettings(author_bytes=123_456)
-RIGHTS = Access(admin=True, grants=(Grant(b"a", b"z", read=True, write=True),))
+PREFIXES = ("after", "documents/", "k")
+RIGHTS = ClientRights(PREFIXES, PREFIXES, admin=True)
+CLIENTS = [{"name": "default", **asdict(RIGHTS)}]
 LONG_KEYS = [end.rjust(MAX_KEY_BYTES, "k") for end in "ab"]
 _MAIN = "from dwcp_cli import main; main()"
 
@@ -68,7 +70,7 @@ def pids(data: Path) -> dict[str, int]:
 @pytest.mark.slow
 def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
     old, new, third = tmp_path / "old", tmp_path / "new", tmp_path / "third"
-    file = manifest(tmp_path / "first.yaml", logRetention="128Mi")
+    file = manifest(tmp_path / "first.yaml", logRetention="128Mi", clients=CLIENTS)
     try:
         dwcp("up", "--detach", "-f", file, "--data", old)
         dwcp("put", "--data", old, "key7", "value7")
@@ -87,7 +89,8 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         assert "which is a quorum" in output
         dwcp("down", "--data", old)
 
-        file, port = manifest(tmp_path / "second.yaml"), free_port()
+        file = manifest(tmp_path / "second.yaml", clients=CLIENTS)
+        port = free_port()
         restore = ("backup", "restore", backup, "-f", file, "--gateway", port, "--to")
         assert "not to 0000" in dwcp(*restore, new, "--genesis", "0" * 64, code=1)
         assert not new.exists()
@@ -125,13 +128,11 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
                 dwcp("down", "--data", data)
 
 
-async def _settings(data: Path, *, change: bool = False) -> tuple[DocumentSettings, Access | None]:
-    key = Ed25519Signer.load(data / "client.key").public_key
+async def _settings(data: Path, *, change: bool = False) -> tuple[DocumentSettings, ClientRights]:
     async with Client.from_directory(data) as client:
         if change:
             await client.set_document_settings(SETTINGS)
-            await client.set_access(key, RIGHTS)
-        return await client.document_settings(), await client.access(key)
+        return await client.document_settings(), await client.rights()
 
 
 def _lose_two(data: Path) -> None:

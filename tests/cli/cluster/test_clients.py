@@ -55,15 +55,15 @@ def test_a_client_is_added_gets_a_new_key_and_is_revoked(shared: Local, tmp_path
         ["web", "no", "nothing", "the", "prefix", "'web/'"],
     ]
     assert [one["rights"] for one in json.loads(client("list", "-o", "json"))] == [
-        {"admin": True, "read": [{"prefix": ""}], "write": [{"prefix": ""}]},
-        {"admin": False, "read": [], "write": [{"prefix": "web/"}]},
+        {"admin": True, "read": [""], "write": [""]},
+        {"admin": False, "read": [], "write": ["web/"]},
     ]
     first, second = tmp_path / "first", tmp_path / "second"
     client("export", "web", str(first))
     assert write(first, "web/a") == "written"
     assert "permission denied" in write(first, "other")
     refused = CliRunner().invoke(dwcp, ["get", "web/a", "--data", str(first)])
-    assert "not an admin, may read nothing, and may write the prefix 'web/'" in refused.stderr
+    assert "This client may write the prefix 'web/'" in refused.stderr
 
     client("rotate-key", "web")
     client("export", "web", str(second))
@@ -73,7 +73,12 @@ def test_a_client_is_added_gets_a_new_key_and_is_revoked(shared: Local, tmp_path
 
     assert f"epoch {epoch + 3}: default\n" in client("revoke", "web")
     assert f"is not a client of cluster quickstart in epoch {epoch + 3}" in write(second, "web/a")
-    client("add", "web")
+    assert "web may do nothing" in client("add", "web")
+    third = tmp_path / "third"
+    client("export", "web", str(third))
+    assert "permission denied" in write(third, "web/a")
+    refused = CliRunner().invoke(dwcp, ["get", "web/a", "--data", str(third)])
+    assert "This client may do nothing" in refused.stderr
     assert "is not a client" in write(second, "web/a"), "its name came back with another key"
     assert "web" in client("list")
     shared.wait("the status shows it", lambda: shared.status()["epoch"] == epoch + 4)

@@ -20,6 +20,7 @@ from dwcp import Client
 from dwcp.net.http import http_session
 from dwcp.net.tls import pinned
 from dwcp.wire.records import ClientIdentity, scope_of
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_operator.admin.directory import load_admin_key, load_genesis
 from dwcp_operator.cluster.probe import Probe, post_to_all
 from dwcp_runtime.wire.switch import AdminOrder
@@ -136,7 +137,7 @@ def test_a_leaked_admin_key_is_noticed_and_rotated(cluster: Local, tmp_path: Pat
     genesis, key = load_genesis(stolen).record, load_admin_key(stolen)
 
     async def add_client() -> None:
-        clients = (*genesis.clients, ClientIdentity("spy", key.public_key))
+        clients = (*genesis.clients, ClientIdentity("spy", key.public_key, ALL_RIGHTS))
         order = AdminOrder(
             0, genesis.protocol, genesis.members, bytes(64), clients=clients, expires_ms=NEVER_MS
         )

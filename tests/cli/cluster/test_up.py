@@ -113,7 +113,7 @@ def test_down_and_up_again_keeps_the_data(shared: Local, tmp_path: Path) -> None
         assert "nothing runs" in shared.here("down")
         assert {m["role"] for m in shared.status()["members"]} == {"stopped"}
         assert "dwcp up" in shared.refused("restart")
-        assert "default  unknown" in shared.here("admin client list", "--timeout", "100ms")
+        assert "all keys" in shared.here("admin client list"), "it needs no running member"
     finally:
         assert "Available" in shared.ok("up", "--detach")
     assert (shared.root / "genesis.msgpack").read_bytes() == genesis

@@ -20,11 +20,12 @@ from dwcp.keys import prefix_end
 from dwcp.results import WatchResponse
 from dwcp.subscription import EVENTS_WAITING_MAX
 from dwcp.wire.codes import Code
-from dwcp.wire.operations import Access, Grant, KeyValue, PutRequest
+from dwcp.wire.operations import KeyValue, PutRequest
 from dwcp.wire.watch import Page, WatchEvent
 from support.client.inside import unread_responses, watches_of
 from support.client.loopback import Loopback
 from support.client.watching import Watching, shown, take
+from support.client_changes import read_write
 from support.replica.wait import until
 
 
@@ -152,10 +153,8 @@ async def test_watches_stay_on_their_own_streams_if_the_common_range_is_forbidde
 ) -> None:
     watches_of(client).streams.streams_max = 2
 
-    me = loopback.members.client.public_key
     keys = [b"a", b"c", b"e", b"g"]
-    grants = tuple(Grant(key, read=True, write=True) for key in keys)
-    await client.set_access(me, Access(admin=True, grants=grants))
+    loopback.set_client("app", rights=read_write(*map(bytes.decode, keys)))
     async with AsyncExitStack() as stack:
         watches = [await stack.enter_async_context(client.watch(key)) for key in keys]
         for watch, key in zip(watches, keys, strict=True):

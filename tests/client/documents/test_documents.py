@@ -14,8 +14,8 @@ from dwcp import errors
 from dwcp.documents._sync import log_route
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.documents.strategies import DocumentSettings
-from dwcp.wire.operations import Access
 from dwcp.wire.records import Protocol, scope_of
+from dwcp.wire.rights import NO_RIGHTS
 from dwcp_runtime.wire.switch import AdminOrder
 from dwcp_sim.clients.admin import NEVER_MS
 from support.client.documents import cluster, shows, typed
@@ -151,7 +151,7 @@ async def test_a_stream_of_events_ends_when_its_client_may_no_longer_read(tmp_pa
         url = f"{place.url}/dwcp/v1/docs/events/n"
         async with here.tasks.http.session.get(url, headers=say) as events:
             assert events.status == 200
-            await ann.set_access(bob.public_key, Access())
+            await here.tasks.set_client("client-1", rights=NO_RIGHTS)
             member = here.documents()[1]
             await until(lambda: not member.allows(bob.public_key, "n", write=False), what="it")
             typed(ann.doc("n"), "secret")

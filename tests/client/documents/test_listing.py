@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dwcp import errors
-from dwcp.wire.operations import Access, Grant
+from dwcp.wire.rights import ClientRights
 from support.client.documents import cluster, typed
 from support.replica.wait import until
 
@@ -21,9 +21,7 @@ async def test_members_list_what_the_client_may_read(tmp_path: Path) -> None:
         for name in names:
             typed(ann.doc(name), "text")
         await ann.doc("only opened").synced()
-        await ann.set_access(
-            bob.public_key, Access(grants=(Grant(b"documents/a/", b"documents/a0", read=True),))
-        )
+        await here.tasks.set_client("client-1", rights=ClientRights(read=("documents/a/",)))
         for one in members.values():
             await until(lambda m=one: all(n in m.member.store for n in names), what="documents")
             await until(lambda m=one: not m.allows(bob.public_key, "b", write=False), what="rights")
@@ -45,8 +43,7 @@ async def test_members_list_what_the_client_may_read(tmp_path: Path) -> None:
         with pytest.raises(errors.Refused, match=">= 1"):
             await ann.list_documents(limit=0)
 
-        everything = Access(grants=(Grant(b"documents/", b"documents0", read=True),))
-        await ann.set_access(bob.public_key, everything)
+        await here.tasks.set_client("client-1", rights=ClientRights(read=("documents/",)))
         for one in members.values():
             await until(lambda m=one: m.allows(bob.public_key, "b", write=False), what="rights")
         await bob.doc("b").synced()

@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from dwcp import Access, Client, Delete, Put, errors
+from dwcp import Client, Delete, Put, errors
+from dwcp.wire.rights import ClientRights
 from support.client.loopback import Loopback
 from support.replica.wait import until
 
@@ -68,10 +69,12 @@ async def test_a_mirror_whose_watch_is_silent_becomes_stale_and_recovers(
         assert mirror.get("c/a") == b"1"
 
 
-async def test_a_mirror_ends_when_its_client_may_no_longer_read(client: Client) -> None:
+async def test_a_mirror_ends_when_its_client_may_no_longer_read(
+    loopback: Loopback, client: Client
+) -> None:
     async with client.mirror("") as mirror:
         waiting = asyncio.create_task(mirror.wait_for_change(mirror.snapshot().revision))
-        await client.set_access(client.public_key, Access(admin=True))
+        loopback.set_client("app", rights=ClientRights(admin=True))
         with pytest.raises(errors.Refused, match="permission denied"):
             await waiting
         with pytest.raises(errors.Refused, match="permission denied"):

@@ -12,7 +12,6 @@ from dwcp import errors
 from dwcp.wire.accounts import AccountsSetRequest
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
-    Access,
     AlarmRequest,
     CompactionRequest,
     DeleteRangeRequest,
@@ -23,12 +22,13 @@ from dwcp.wire.operations import (
     TxnRequest,
 )
 from dwcp.wire.query import may_be_old
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_cli.group import dwcp as command
 from dwcp_gateway.auth.accounts import Accounts, User
 from dwcp_gateway.limits import GatewayLimits
 from dwcp_replica.store.store import Store
 from dwcp_sim.world.memory_records import MemoryRecords
-from support.client.members import signer
+from support.client_changes import read_write
 from support.gateway.guarded import cluster
 from support.gateway.json_api import b64
 from support.replica.wait import until
@@ -121,8 +121,7 @@ async def test_no_delete_compaction_or_alarm_disables_authentication(tmp_path: P
 
 async def test_a_gateway_that_may_not_read_the_users_refuses(tmp_path: Path) -> None:
     async with cluster(tmp_path) as members:
-        all_keys = Access(grants=(Grant(b"", b"\0", read=True, write=True),))
-        await members.admin.set_access(signer("web").public_key, all_keys)
+        members.loopback.set_client("web", rights=read_write(""))
         gateway, limited = await members.gateway(), await members.gateway(client="web")
         await limited.ok("kv/put", key=KEY)
         assert (
@@ -134,8 +133,7 @@ async def test_a_gateway_that_may_not_read_the_users_refuses(tmp_path: Path) -> 
         assert "admin: true" in (await limited.call("kv/range", root, key=KEY))["message"]
         async with limited.http.get("/health") as answer:
             assert answer.status == 503
-        admin = Access(admin=True, grants=all_keys.grants)
-        await members.admin.set_access(signer("web").public_key, admin)
+        members.loopback.set_client("web", rights=ALL_RIGHTS)
         await limited.ok("kv/range", await limited.log_in("root"), key=KEY)
 
 

@@ -9,7 +9,7 @@ from subprocess import PIPE
 
 import pytest
 
-from support.client.members import signer
+from dwcp.wire.rights import ALL_RIGHTS
 from support.gateway.guarded import cluster
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
@@ -20,7 +20,7 @@ async def test_watches_and_leases_continue_on_a_gateway_that_refuses_the_token(
 ) -> None:
     program = peer("clientv3") / "clientv3"
     async with cluster(tmp_path) as members:
-        await members.admin.set_access(signer("web").public_key, None)
+        members.loopback.set_client("web", rights=ALL_RIGHTS)
         first, second = await members.gateway(), await members.gateway(client="web")
         await first.enable()
         go = await asyncio.create_subprocess_exec(

@@ -87,7 +87,7 @@ CALLS: dict[str, Callable[[Backend], Awaitable[object]]] = {
     "leases": lambda b: b.client.leases(),
     "lease_time_to_live": lambda b: b.client.lease_time_to_live(7),
     "store_status": lambda b: b.client.store_status(),
-    "access": lambda b: b.client.access(b.client.public_key),
+    "rights": lambda b: b.client.rights(),
     "list_documents": lambda b: b.client.list_documents(),
     "document_settings": lambda b: b.client.document_settings(),
 }

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from dwcp.wire.epoch_chain import read_records
-from dwcp_operator.cluster.clients import clients_of
 from dwcp_operator.kube.objects.secrets import EPOCHS, data_of
+from support.client_specs import default_and_web, with_all_rights
 from support.kube import reliability
 from support.kube.load import Load
 from support.kube.product import ROOT, Cluster, client_pod
@@ -44,22 +44,21 @@ def test_the_leader_of_three_is_killed_and_nothing_is_lost(cluster: Cluster) -> 
 
 
 def test_clients_are_added_rekeyed_and_revoked(cluster: Cluster, image: str) -> None:
-    rights = {"client": "web", "read": ["web/"], "write": ["web/"]}
-    cluster.patch(clients=["default", "web"], access=[rights])
+    cluster.patch(clients=default_and_web(read=["web/"], write=["web/"]))
     keys = wait_clients(cluster, lambda keys: set(keys) == {"default", "web"})
     start_web(cluster, image)
     assert put_as_web(cluster, "web/a") == "OK"
     assert "permission denied" in put_as_web(cluster, "other")
 
-    cluster.patch(access=[{**rights, "write": []}])
-    cluster.sandbox.wait_until(lambda: rights_are(cluster, "read web/*"), 30)
+    cluster.patch(clients=default_and_web(read=["web/"]))
+    cluster.sandbox.wait_until(lambda: rights_are(cluster, "read the prefix 'web/'"), 30)
     assert "permission denied" in put_as_web(cluster, "web/a")
 
     cluster.annotate("rotate-client.dwcp.dev/default=once")
     later = wait_clients(cluster, lambda now: now["default"] != keys["default"])
     assert later["web"] == keys["web"]
 
-    cluster.patch(clients=["default"], access=None)
+    cluster.patch(clients=with_all_rights("default"))
     wait_clients(cluster, lambda now: set(now) == {"default"})
     assert "is not a client" in put_as_web(cluster, "web/a")
     cluster.sandbox.kubectl("delete", "pod", f"{cluster.name}-app", cluster.where)
@@ -75,7 +74,8 @@ def wait_clients(cluster: Cluster, are_so: Callable[[Keys], bool]) -> Keys:
         secret = cluster.sandbox.get("secret", f"{cluster.name}-client", cluster.where)
         records = data_of(secret).get(EPOCHS)
         clients.clear()
-        clients.update(clients_of(read_records(records)[-1].record) if records else {})
+        listed = read_records(records)[-1].record.clients if records else ()
+        clients.update({client.name: client.key for client in listed})
         if not clients or not are_so(clients):
             return f"an epoch with such clients, not {sorted(clients)}"
         # the first client's Secret may show the epoch before or after the other Secrets do
@@ -89,7 +89,7 @@ def wait_clients(cluster: Cluster, are_so: Callable[[Keys], bool]) -> Keys:
 
 
 def rights_are(cluster: Cluster, rights: str) -> str:
-    held = {one["client"]: one["rights"] for one in cluster.status().get("access", [])}
+    held = {client["name"]: client["rights"] for client in cluster.status().get("clients", [])}
     return "" if held.get("web") == rights else f"{rights}, not {held}"
 
 

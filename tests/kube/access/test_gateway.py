@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from dwcp_gateway.auth.passwords import hash_password
+from support.client_specs import default_and_web
 from support.kube.outside import Outsider, gateway_field
 from support.kube.product import Cluster, Make, client_pod
 from support.sandbox.cluster import Sandbox
@@ -53,8 +54,7 @@ except OSError:
 def cluster(make: Make, image: str) -> Cluster:
     cluster = make(
         "guarded",
-        clients=["default", "web"],
-        access=[{"client": "web", "read": ["web/"], "write": ["web/"]}],
+        clients=default_and_web(read=["web/"], write=["web/"]),
         gateway={"client": "web"},
     )
     cluster.wait_ready()
@@ -99,8 +99,11 @@ def test_members_speak_tls_and_a_client_pins_their_certificates(cluster: Cluster
 def test_users_of_the_gateway_have_the_rights_of_its_client(cluster: Cluster) -> None:
     def missing() -> str:
         status = cluster.status()
-        rights = {one["client"]: one["rights"] for one in status.get("access", [])}
-        if rights != {"default": "everything", "web": "read and write web/*"}:
+        rights = {client["name"]: client["rights"] for client in status.get("clients", [])}
+        if rights != {
+            "default": "do everything",
+            "web": "read the prefix 'web/' and write the prefix 'web/'",
+        }:
             return f"rights applied: {rights}"
         gateway = status.get("gateway", {})
         return "" if gateway.get("ready") == 2 else f"two gateways: {gateway}"
@@ -189,7 +192,7 @@ def test_document_strategies_of_the_resource_are_applied(cluster: Cluster) -> No
 
 
 def test_rights_and_gateways_are_removed_with_the_spec(cluster: Cluster, sandbox: Sandbox) -> None:
-    cluster.patch(access=[{"client": "web", "read": ["web/"]}])
+    cluster.patch(clients=default_and_web(read=["web/"]))
 
     def still() -> str:
         answer = user(cluster, "web/b", "2")  # succeeds until the change is applied
@@ -216,8 +219,15 @@ def test_rights_and_gateways_are_removed_with_the_spec(cluster: Cluster, sandbox
     ("spec", "sentence"),
     [
         ({"gateway": {"anonymous": True}}, "allows anonymous users, but its client may write"),
-        ({"access": [{"client": "nobody"}]}, "names a client that is not in spec.clients"),
-        ({"access": [{"client": "default"}]}, "leaves no client with administrator rights"),
+        (
+            {
+                "clients": default_and_web(write=["a"]),
+                "gateway": {"anonymous": True, "client": "web"},
+            },
+            "its client may write",
+        ),
+        ({"access": [{"client": "default"}]}, "spec.access: field not declared"),
+        ({"clients": [{"name": "a"}], "documents": {}}, "needs a client that may apply it"),
         ({"gateway": {"service": {"certificateNames": ["a:1"]}}}, "certificateNames"),
         (
             {"gateway": {"service": {"type": "NodePort", "loadBalancerSourceRanges": ["::/0"]}}},

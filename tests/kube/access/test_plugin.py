@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from dwcp_operator.kube.certificate_authority import authority
+from support.client_specs import with_all_rights
 from support.kube import backups, web_console
 from support.kube.plugin import User
 from support.kube.product import Cluster, Make
@@ -25,7 +26,7 @@ pytestmark = [pytest.mark.kube, pytest.mark.timeout(400)]
 
 @pytest.fixture(scope="module")
 def cluster(make: Make) -> Cluster:
-    demo = make("demo", clients=["default", "web"], upgrade={"settleTime": "0s"})
+    demo = make("demo", clients=with_all_rights("default", "web"), upgrade={"settleTime": "0s"})
     demo.wait_available(120)
     demo.wait_all_ready()
     return demo

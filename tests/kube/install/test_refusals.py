@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, Phase, given, settings
 
 from dwcp_operator.errors import UnreadableError
 from dwcp_operator.kube.snapshot import subject_of
+from support.client_specs import with_all_rights
 from support.kube.backups import take
 from support.kube.product import Make
 from support.kube.resource_generator import specs
@@ -95,6 +96,7 @@ def test_changes_are_refused_with_their_reason(make: Make, sandbox: Sandbox) -> 
         "--patch",
         '[{"op":"replace","path":"/spec/trust","value":"Crash"}]',
     )
+    assert "the first name in" in refuse(*patch, '{"spec":{"clients":[{"name":"other"}]}}')
     assert "volumes cannot shrink" in refuse(*patch, '{"spec":{"storage":{"size":"500Mi"}}}')
     assert "cannot be changed" in refuse(*patch, '{"spec":{"trust":"Crash"}}')
     assert "secretName cannot be changed" in refuse(*patch, '{"spec":{"tls":{"secretName":"a"}}}')
@@ -103,7 +105,7 @@ def test_changes_are_refused_with_their_reason(make: Make, sandbox: Sandbox) -> 
 
 def test_every_mistake_can_be_corrected_before_the_founding(make: Make, sandbox: Sandbox) -> None:
     storage = {"storageClassName": "typo", "size": "9Gi"}
-    cluster = make("typos", replicas=7, storage=storage, clients=["typo"])
+    cluster = make("typos", replicas=7, storage=storage, clients=with_all_rights("typo"))
     cluster.wait_condition("Degraded", "VolumeUnbound")
     cluster.patch(trust="Crash", replicas=3, storage=None, clients=None)
     cluster.wait_all_ready()

@@ -11,6 +11,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from dwcp.wire.records import ClientIdentity, ModePolicy
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_cli import group
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.local_restore import BACKUP_FILE, prepare_restore, spec_of
@@ -28,13 +29,18 @@ def test_the_spec_follows_the_record(trust: str, count: int, quota_mib: int) -> 
     )
     spec = spec_of(record)
     assert (spec.trust, spec.replicas, spec.quota_bytes) == (trust, count, quota_mib << 20)
-    assert set(spec.clients) == {client.name for client in record.clients}
+    assert {client.name: client.rights for client in spec.clients} == {
+        client.name: client.rights for client in record.clients
+    }
     assert trust == "Crash" or spec.mode == "Internet"
 
 
 def test_the_first_client_stays_the_first() -> None:
-    clients = ClientIdentity("ops", bytes(32)), ClientIdentity("default", b"k" * 32)
-    assert spec_of(replace(GENESIS, clients=clients)).clients == ("ops", "default")
+    clients = (
+        ClientIdentity("ops", bytes(32), ALL_RIGHTS),
+        ClientIdentity("default", b"k" * 32, ALL_RIGHTS),
+    )
+    assert spec_of(replace(GENESIS, clients=clients)).client_names == ("ops", "default")
 
 
 def fail_to_restore(tmp_path: Path, message: str) -> None:

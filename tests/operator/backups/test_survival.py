@@ -24,14 +24,17 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
 from dwcp.wire.documents.strategies import DocumentSettings, StrategyRule
 from dwcp.wire.epoch_chain import records_file
-from dwcp.wire.operations import Access, AlarmRequest, Grant
+from dwcp.wire.operations import AlarmRequest
+from dwcp.wire.records import EpochRecord, SignedGenesis
+from dwcp.wire.rights import ClientRights
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.store.layout import FROM_KEY
 from support.backups.history import rows, run
 from support.client.documents import typed
-from support.replica.harness import QUICK, Place, RawClient, Tasks
+from support.client_changes import with_client
+from support.replica.harness import QUICK, Operator, Place, RawClient, Tasks
 from support.replica.membership import catch_up, reach
 from support.replica.wait import until
 from support.store.machines import TALLY
@@ -52,7 +55,6 @@ KINDS = {
     0x14: (CHANGED, "leases"),
     0x15: (CHANGED, "renewals and owners of leases"),
     0x16: (KEPT, "the keys of leases"),
-    0x17: (CHANGED, "clients' rights"),
     0x18: (KEPT, "document settings"),
     0x19: (CHANGED, "frontiers of documents"),
     0x1A: (DROPPED, "votes for frontiers"),
@@ -62,7 +64,7 @@ KINDS = {
     0x1E: (DROPPED, "the audit trail"),
     0x1F: (KEPT, "users and roles"),
 }
-RIGHTS = Access(grants=(Grant(b"documents/", b"documents0", read=True, write=True),))
+RIGHTS = ClientRights(read=("documents/",), write=("documents/",))
 SETTINGS = DocumentSettings((StrategyRule("notes", "Name", (), "MultiValue"),), 1, 10**6)
 OLD_TEXT = "0123456789"
 
@@ -84,13 +86,19 @@ class WithRetention(Place):
         return replace(super().config(), log_retention_bytes=10**8)
 
 
+class LimitingOperator(Operator):
+    def sign(self, record: EpochRecord) -> SignedGenesis:
+        clients = with_client(record, "client-1", rights=RIGHTS).clients
+        return super().sign(msgspec.structs.replace(record, clients=clients))
+
+
 class World(Tasks):
     """Four members, an administrator, and a client with few rights. All keys are new."""
 
     def __init__(self, root: Path, backup: Path | None = None, genesis: str = "") -> None:
         super().__init__(root / "members")
         self.root, self.limited = root, Ed25519Signer.generate()
-        self.operator.clients.append(self.limited)
+        self.operator = LimitingOperator(self.http, [self.client, self.limited])
         self.operator.admin.save(root / "admin.key")
         source = None if backup is None else str(backup)
         self.places = [
@@ -169,7 +177,6 @@ async def fill(world: World) -> Expected:
         member.documents.frontier_voter.check_every_s = 0.2
     async with world.connect() as client:
         await client.set_document_settings(SETTINGS)
-        await client.set_access(world.limited.public_key, RIGHTS)
         await client.execute(AccountsSetRequest(1, enabled=True, data=b"users and roles"))
         await client.command(b"word")
         lease = (await client.lease_grant(3600)).id
@@ -200,7 +207,7 @@ async def check(world: World, expected: Expected) -> None:
         lifetime = await client.lease_time_to_live(expected.lease, keys=True)
         assert (lifetime.granted_ttl_s, tuple(lifetime.keys)) == (3600, (b"leased",))
         await client.lease_keep_alive(expected.lease)
-        assert await client.access(world.limited.public_key) == RIGHTS
+        assert await limited.rights() == RIGHTS
         with pytest.raises(errors.Refused, match="permission denied"):
             await limited.get("key")
         assert await client.document_settings() == SETTINGS

@@ -14,6 +14,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.net.member_client import MemberError
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.records import ClientIdentity, EpochRecord
+from dwcp.wire.rights import ALL_RIGHTS, ClientRights
 from dwcp_operator.cluster.admin_key import FOREIGN_CHANGES_MAX, AdminKey
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.observer import Observer
@@ -48,7 +49,9 @@ class Stage:
         self.platform = platform_of(self._api)
         genesis = await refreshed(self.platform)
         genesis.chain = self.chain
-        return AdminKey(self.platform, genesis, Observer(self.platform, genesis, self._http))
+        observer = Observer(self.platform, genesis, self._http)
+        observer.clock_ms = 0
+        return AdminKey(self.platform, genesis, observer)
 
     def ask(self, value: str) -> None:
         cluster = self.server.objects["dwcpclusters", "shop", "demo"]
@@ -66,6 +69,10 @@ class Stage:
         following = replace(self.record, epoch=self.record.epoch + 1, **changes)
         self.chain.add(CertifiedRecord(following, 0, ()))
 
+    def change_last_client(self, **changes: Any) -> None:
+        *others, last = self.record.clients
+        self.begin_epoch(clients=(*others, replace(last, **changes)))
+
     def hand_over(self, successor: Ed25519Signer) -> None:
         change = admin_change(self.chain.genesis, self.record, successor, successor)
         self.begin_epoch(admin=successor.public_key, admin_change=change)
@@ -74,9 +81,12 @@ class Stage:
         with pytest.raises(MemberError, match="no member accepts the order"):
             await (await self.operator()).round(votes=True)
 
-    async def concerns(self, joining: tuple[str, ...] = ()) -> dict[str, str]:
-        """Write the status, and return what it warns of."""
-        admin = await self.operator()
+    async def concerns(
+        self, joining: tuple[str, ...] = (), running: AdminKey | None = None
+    ) -> dict[str, str]:
+        """Let a new or a running operator write the status, and return what it warns of."""
+        admin = running or await self.operator()
+        await self.platform.read()
         self.status = admin.status()
         names = tuple(member.name for member in self.record.members)
         members = MembershipStatus(epoch=self.record.epoch, names=names, joining=joining)
@@ -131,13 +141,15 @@ async def test_the_status_warns_of_a_thiefs_orders_until_the_key_is_rotated() ->
         assert await stage.concerns() == {}
 
         clients = stage.record.clients
-        stage.begin_epoch(clients=(*clients, ClientIdentity("spy", bytes(32))))
+        stage.begin_epoch(clients=(*clients, ClientIdentity("spy", bytes(32), ALL_RIGHTS)))
         stage.begin_epoch(clients=clients, members=(replace(first, name="demo-9"), *others))
         for _ in range(2):
             warning = (await stage.concerns())["AdminKeyMisused"]
             assert "client spy in epoch 2; member demo-9 in epoch 3" in warning
         for number in range(FOREIGN_CHANGES_MAX):
-            stage.begin_epoch(clients=(*clients, ClientIdentity(f"spy-{number}", bytes(32))))
+            stage.begin_epoch(
+                clients=(*clients, ClientIdentity(f"spy-{number}", bytes(32), ALL_RIGHTS))
+            )
 
         stage.ask("1")
         await stage.order()
@@ -145,6 +157,37 @@ async def test_the_status_warns_of_a_thiefs_orders_until_the_key_is_rotated() ->
         assert await stage.concerns() == {}
         assert stage.status is not None
         assert len(stage.status.foreign_changes) == FOREIGN_CHANGES_MAX
+
+
+async def test_the_status_warns_of_rights_that_no_operator_can_have_ordered() -> None:
+    async with staged() as stage:
+        stage.change_last_client(rights=ClientRights(read=("before the restart/",)))
+        running = await stage.operator()
+        assert await stage.concerns(running=running) == {}
+        stage.change_last_client(rights=ClientRights(read=("under way at the restart/",)))
+        assert await stage.concerns(running=running) == {}
+        stage.change_last_client(rights=ALL_RIGHTS)
+        assert await stage.concerns(running=running) == {}, "the manifest has these"
+        stage.change_last_client(rights=ClientRights(read=("thief/",)))
+        warnings = await stage.concerns(running=running)
+        assert "client batch in epoch 4" in warnings["AdminKeyMisused"]
+
+
+async def test_a_restart_of_the_operator_does_not_hide_a_thiefs_client_key() -> None:
+    async with staged() as stage:
+        stage.change_last_client(key=b"t" * 32)
+        assert "client batch in epoch 1" in (await stage.concerns())["AdminKeyMisused"]
+
+
+async def test_new_rights_for_a_client_whose_key_is_lost_are_not_foreign() -> None:
+    async with staged() as stage:
+        stage.change_last_client(rights=ClientRights())
+        del stage.server.objects["secrets", "shop", f"demo-{UID[:8]}-key-batch"]
+        running = await stage.operator()
+        await stage.concerns(running=running)
+        stage.begin_epoch()
+        stage.change_last_client(rights=ALL_RIGHTS)
+        assert await stage.concerns(running=running) == {}
 
 
 async def test_the_status_says_so_if_a_thief_rotates_first() -> None:

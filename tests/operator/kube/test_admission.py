@@ -20,6 +20,7 @@ from dwcp_operator.kube.process.options import from_environment
 from dwcp_operator.kube.snapshot import subject_of
 from dwcp_operator.resource import rules, template_schema
 from dwcp_operator.resource.backups import DWCPBackup
+from support.client_specs import with_all_rights
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import reconciler
 from support.kube.rounds import condition, rounds, status_of
@@ -200,7 +201,7 @@ def test_an_empty_restriction_allows_nothing(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_our_volumes_paths_and_secrets_are_all_reserved() -> None:
     owner = subject(
-        clients=["default", "web"],
+        clients=with_all_rights("default", "web"),
         tls={"secretName": "users-own"},
         gateway={"users": {"secretName": "users-own", "clients": ["web"]}},
         bootstrap={"backup": {**SOURCE, "keySecretName": "users-own"}},

@@ -7,6 +7,7 @@ from typing import Any
 import aiohttp
 
 from dwcp_operator.kube.causes import cause_of
+from support.client_specs import with_all_rights
 from support.kube.apiserver import Object, now, serving
 from support.kube.genesis_setup import published, reconciler
 from support.kube.rounds import condition, rounds
@@ -93,7 +94,7 @@ async def test_a_pod_waits_for_its_volume_and_then_the_status_says_why_there_is_
 async def test_the_status_names_the_cause_of_a_gateway() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         await published(server, api)
-        server.put("dwcpclusters", resource(clients=["app", "batch"], gateway={}))
+        server.put("dwcpclusters", resource(clients=with_all_rights("app", "batch"), gateway={}))
         for name in ("demo-gateway-a-b", "demo-gateway-a-c"):
             metadata = {**OLD, "name": name, "labels": {"dwcp.dev/gateway": "demo"}}
             server.put("pods", {"metadata": metadata, "status": container(lastState=KILLED)})

@@ -10,6 +10,7 @@ import pytest
 from dwcp_operator.cluster.reconciler import IDLE_S
 from dwcp_operator.kube.objects.storage import BLANK
 from dwcp_operator.kube.process.elector import LeaseLostError
+from support.client_specs import with_all_rights
 from support.kube.apiserver import ApiServer, now, serving
 from support.kube.genesis_setup import published, reconciler
 from support.kube.rounds import condition, lease_lost_after, rounds, status_of
@@ -357,7 +358,7 @@ async def test_a_new_member_may_take_the_node_of_the_one_that_it_replaces() -> N
         for name in platform.state.cluster.member_names:
             await platform.ensure_volume(name)
         asked = {"dwcp.dev/remove-members": "demo-1"}
-        change(server, asked, clients=["app", "batch"])
+        change(server, asked, clients=with_all_rights("app", "batch"))
         await rounds(reconciler(api, http), 6)
         *_, rule = server.objects["pods", "shop", "demo-4"]["spec"]["topologySpreadConstraints"]
         (ignored,) = rule["labelSelector"]["matchExpressions"]

@@ -13,6 +13,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.net.member_client import MemberError
 from dwcp.wire.epoch_chain import CertifiedRecord, read_records, successor
 from dwcp.wire.records import ClientIdentity
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_operator.cluster.clients import Clients
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.keys import Keyring
@@ -24,6 +25,7 @@ from dwcp_operator.kube.platform import EPOCHS_BYTES_MAX, EPOCHS_WARNING_BYTES, 
 from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.status.conditions import situation
+from support.client_specs import with_all_rights
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import platform_of, published
 from support.kube.subjects import UID, resource
@@ -42,12 +44,13 @@ class Stage:
 
     async def begin(self) -> None:
         self.genesis, self.platform = await published(self.server, self._api)
-        observer = Observer(self.platform, self.genesis, self._http)
-        self.clients = Clients(self.platform, self.genesis, observer)
+        self.observer = Observer(self.platform, self.genesis, self._http)
+        self.observer.clock_ms = 0
+        self.clients = Clients(self.platform, self.genesis, self.observer)
 
     async def ask_for(self, *clients: str, **annotations: str) -> None:
         """Write the resource, and run a reconcile round up to sending the order."""
-        wanted = resource(clients=list(clients))
+        wanted = resource(clients=with_all_rights(*clients))
         asked = {rotation_annotation(name): value for name, value in annotations.items()}
         wanted["metadata"]["annotations"] = asked
         self.server.put("dwcpclusters", wanted)
@@ -64,7 +67,8 @@ class Stage:
         assert self.genesis.chain is not None
         record = self.genesis.chain.current
         clients = tuple(
-            ClientIdentity(name, self.key(name)) for name in Keyring(self.platform).clients()
+            ClientIdentity(client.name, self.key(client.name), client.rights)
+            for client in self.platform.state.cluster.spec.clients
         )
         following = msgspec.structs.replace(record, epoch=record.epoch + 1, clients=clients)
         self.genesis.chain.add(CertifiedRecord(following, 0, ()))
@@ -89,13 +93,33 @@ async def test_a_client_has_its_secret_when_an_epoch_names_its_key() -> None:
         await stage.ask_for("app", "batch", "web")
         assert stage.key("web") == key
         with pytest.raises(MemberError, match="no member accepts the order"):
-            await stage.clients.order(settled=True)
-        await stage.clients.order(settled=False)  # its permissions must be set first
+            await stage.clients.round(votes=True)
+        await stage.clients.round(votes=False)
+        stage.observer.clock_ms = None
+        with pytest.raises(ActionError, match="waits until a quorum"):
+            await stage.clients.round(votes=True)
 
         stage.begin_epoch()
         await stage.ask_for("app", "batch", "web")
         assert stage.key_in("demo-client-web") == key
-        await stage.clients.order(settled=True)
+        await stage.clients.round(votes=True)
+
+
+async def test_new_rights_and_new_keys_are_pending_until_an_epoch_has_them() -> None:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        stage = Stage(server, api, http)
+        await stage.begin()
+        wanted = resource(clients=[*with_all_rights("app"), {"name": "batch"}])
+        wanted["metadata"]["annotations"] = {rotation_annotation("app"): "1"}
+        server.put("dwcpclusters", wanted)
+        await stage.platform.read()
+        assert stage.clients.pending() == ("client app", "client batch")
+        await stage.clients.create_keys()
+        assert stage.clients.pending() == ("client app", "client batch")
+        assert [client.rights for client in stage.clients.status()] == ["do everything"] * 2
+        stage.begin_epoch()
+        assert stage.clients.pending() == ()
+        assert stage.clients.status()[1].rights == "do nothing"
 
 
 async def test_records_that_do_not_fit_into_a_secret_are_reported() -> None:
@@ -112,13 +136,19 @@ async def test_records_that_do_not_fit_into_a_secret_are_reported() -> None:
 
         seen = situation(Desired("demo", ("demo-0",)), Observed(), ())
         assert "ManyChanges" not in {one.reason for one in stage.platform.concerns(seen)}
-        many = (ClientIdentity("other", os.urandom(32)) for _ in range(EPOCHS_WARNING_BYTES // 32))
+        many = (
+            ClientIdentity("other", os.urandom(32), ALL_RIGHTS)
+            for _ in range(EPOCHS_WARNING_BYTES // 34)  # a key and its place, compressed
+        )
         chain.add(CertifiedRecord(successor(chain.current, clients=tuple(many)), 0, ()))
         await stage.genesis.publish()
         await stage.platform.read()
         assert "ManyChanges" in {one.reason for one in stage.platform.concerns(seen)}
 
-        many = (ClientIdentity("other", os.urandom(32)) for _ in range(EPOCHS_BYTES_MAX // 32))
+        many = (
+            ClientIdentity("other", os.urandom(32), ALL_RIGHTS)
+            for _ in range(EPOCHS_BYTES_MAX // 32)
+        )
         chain.add(CertifiedRecord(successor(chain.current, clients=tuple(many)), 0, ()))
         with pytest.raises(ActionError, match="does not fit into the clients' Secrets"):
             await stage.clients.round(votes=False)
@@ -134,7 +164,7 @@ async def test_a_revoked_client_loses_its_secrets_and_its_name_gets_another_key(
             await stage.ask_for("app")
             stage.begin_epoch()
             assert "demo-client-batch" in server.names("secrets")
-            await stage.clients.order(settled=True)
+            await stage.clients.round(votes=True)
             names = server.names("secrets")
             assert not names & {"demo-client-batch", f"demo-{UID[:8]}-key-batch"}
             assert {"demo-client", f"demo-{UID[:8]}-key-app"} <= names
@@ -172,7 +202,7 @@ async def test_an_annotation_gives_the_first_client_and_any_other_a_new_key_each
 
 async def test_a_key_created_after_the_annotation_is_not_rotated_again() -> None:
     async with serving() as (server, api):
-        wanted = resource(clients=["app"])
+        wanted = resource(clients=with_all_rights("app"))
         wanted["metadata"]["annotations"] = {rotation_annotation("app"): "1"}
         server.put("dwcpclusters", wanted)
         platform = platform_of(api)
@@ -186,7 +216,7 @@ async def test_a_client_added_before_the_genesis_gets_a_key() -> None:
     async with serving() as (server, api):
         platform = platform_of(api)
         for clients in (["app"], ["app", "web"]):
-            server.put("dwcpclusters", resource(clients=clients))
+            server.put("dwcpclusters", resource(clients=with_all_rights(*clients)))
             await platform.read()
             assert Keyring(platform).missing(tokens=True)
             await Keyring(platform).create_missing()

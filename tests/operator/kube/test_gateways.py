@@ -21,6 +21,7 @@ from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.snapshot import KubeSnapshot, read
 from dwcp_operator.kube.writer import Writer
 from dwcp_operator.resource.secret_ids import SecretId
+from support.client_specs import with_all_rights
 from support.kube.apiserver import ApiServer, serving
 from support.kube.subjects import resource, subject
 
@@ -54,7 +55,7 @@ class Stage:
 
     def change(self, **spec: Any) -> None:
         self.server.put("dwcpclusters", resource(**spec))
-        for client in spec.get("clients", ["default"]):
+        for client in subject(**spec).cluster.spec.client_names:
             self.server.put(
                 "secrets", secrets.named(subject(**spec), SecretId("published", client), KEY)
             )
@@ -167,7 +168,9 @@ async def test_a_foreign_deployment_is_left_alone() -> None:
 async def test_gateways_restart_when_one_of_their_keys_changes(client: str, restarts: bool) -> None:
     """This needs no annotation: the operator also replaces a key that somebody has revoked."""
     users = {"secretName": "people", "clients": ["web"]}
-    async with stage(clients=["default", "web", "job"], gateway={"users": users}) as cluster:
+    async with stage(
+        clients=with_all_rights("default", "web", "job"), gateway={"users": users}
+    ) as cluster:
         templates = []
         for files in (KEY, KEY | {secrets.EPOCHS: b"later"}, {"client.key": b"22" * 32}):
             cluster.server.put(
@@ -181,7 +184,9 @@ async def test_gateways_restart_when_one_of_their_keys_changes(client: str, rest
 
 
 async def test_gateways_never_mount_another_clusters_secret_with_the_name_of_ours() -> None:
-    async with stage(clients=["default", "client"], gateway={"client": "client"}) as cluster:
+    async with stage(
+        clients=with_all_rights("default", "client"), gateway={"client": "client"}
+    ) as cluster:
         theirs = cluster.server.objects["secrets", "shop", "demo-client-client"]
         theirs["metadata"]["ownerReferences"][0]["uid"] = "that of the cluster demo-client"
         await cluster.round()
@@ -202,11 +207,11 @@ async def test_gateways_are_not_ready_before_they_use_a_new_client() -> None:
         deployment = cluster.server.objects["deployments", "shop", "demo-gateway"]
         deployment["status"] = {"observedGeneration": 1, **counts}
         assert not cluster.gateways.is_waiting(await cluster.snapshot())
-        moved = resource(clients=["default", "new"], gateway={"client": "new"})
+        moved = resource(clients=with_all_rights("default", "new"), gateway={"client": "new"})
         cluster.server.put("dwcpclusters", moved)
         await cluster.round()
         assert cluster.gateways.is_waiting(await cluster.snapshot())
-        cluster.change(clients=["default", "new"], gateway={"client": "new"})
+        cluster.change(clients=with_all_rights("default", "new"), gateway={"client": "new"})
         assert cluster.gateways.is_waiting(await cluster.snapshot())
 
 

@@ -24,6 +24,7 @@ from dwcp_operator.kube.objects.genesis import genesis_map
 from dwcp_operator.kube.writer import TakenError
 from dwcp_operator.plan.desired_state import rollout
 from dwcp_operator.resource.cluster import ClusterStatus, KeyRotationStatus, MembershipStatus
+from support.client_specs import with_all_rights
 from support.kube.apiserver import ApiServer, serving
 from support.kube.genesis_setup import (
     IDENTITIES,
@@ -42,7 +43,7 @@ from support.kube.subjects import resource, subject
 async def test_the_genesis_has_the_settings_of_the_resource() -> None:
     async with serving() as (server, api):
         spec = {"requestTimeout": "700ms"}
-        server.put("dwcpclusters", resource(clients=["app"], tls={}, **spec))
+        server.put("dwcpclusters", resource(clients=with_all_rights("app"), tls={}, **spec))
         platform = platform_of(api)
         await platform.read()
         await Keyring(platform).create_missing()

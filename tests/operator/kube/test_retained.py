@@ -180,7 +180,7 @@ async def test_the_backup_in_an_old_manifest_is_not_restored_again(shop: Namespa
     ("spec", "gone", "why"),
     [
         ({"trust": "Crash", "replicas": 3}, None, "its spec.trust was Byzantine"),
-        ({"clients": ["other"]}, None, "it has no client other"),
+        ({"clients": [{"name": "other"}]}, None, "it has no client other"),
         (
             {},
             ("secrets", f"demo-{TAG}-key-default"),

@@ -26,7 +26,8 @@ def test_a_healthy_status_is_short_and_the_same_for_the_next_operator(world: Wor
     before = world.status | {"lastSeen": ""}
     text = yaml.safe_dump(before)
     # Real members also report the size of the store, which takes four more lines.
-    assert len(text.splitlines()) <= 68, text
+    assert len(text.splitlines()) <= 70, text
+    assert before["clients"] == [{"name": "default", "rights": "do everything"}]
     assert kinds(world) == {"Ready", "Available", "Degraded"}
     mark = len(world.kube.writes)
     world.restart_operator()

@@ -78,7 +78,7 @@ def test_an_allowed_change_increments_the_generation(tmp_path: Path) -> None:
     ("wanted", "sentence"),
     [
         (manifest("{trust: Crash, replicas: 3}"), "part of the cluster's genesis"),
-        (manifest("{clients: [a]}"), "the first name in spec.clients cannot be changed"),
+        (manifest("{clients: [{name: a}]}"), "the first name in spec.clients cannot be changed"),
         (manifest(name="other"), "metadata.name=demo, and the manifest says other"),
         (manifest(namespace="other"), "metadata.namespace=default, and the manifest says other"),
     ],
@@ -98,7 +98,7 @@ def test_a_refused_change_changes_nothing(
 
 def test_fixed_fields_can_be_corrected_before_the_founding(tmp_path: Path) -> None:
     make(tmp_path, manifest("{storage: {size: 9Gi}}"))
-    corrected = manifest("{trust: Crash, replicas: 3, clients: [app]}")
+    corrected = manifest("{trust: Crash, replicas: 3, clients: [{name: app}]}")
     with pytest.raises(RefusedChangeError, match="run `dwcp down"):
         apply(Layout(tmp_path), corrected)  # a running supervisor may be founding it just now
     make(tmp_path, corrected)
@@ -163,7 +163,8 @@ def test_an_interrupted_first_start_can_be_repeated(tmp_path: Path) -> None:
     assert open_layout(tmp_path / "d")[1].name == "demo"
 
 
-WEB = "clients: [default, web], access: [{client: web, read: [web/]}]"
+DEFAULT = "{name: default, read: [''], write: [''], admin: true}"
+WEB = f"clients: [{DEFAULT}, {{name: web, read: [web/]}}]"
 
 
 def changed_by_commands(root: Path, applied: str, now: str) -> Layout:
@@ -178,29 +179,29 @@ def test_an_unchanged_manifest_keeps_what_commands_have_changed(tmp_path: Path) 
     before = open_layout(tmp_path)[2]
     make(tmp_path, before)  # `dwcp up` without a file
     update = preview(layout, manifest("{replicas: 4}"))
-    assert (update.changes, update.kept) == ([], ["spec.replicas", "spec.clients", "spec.access"])
+    assert (update.changes, update.kept) == ([], ["spec.replicas", "spec.clients"])
     assert apply(layout, manifest("{replicas: 4}")) == before.metadata.generation
     assert open_layout(tmp_path)[2] == before
 
 
 def test_a_client_that_a_command_revoked_does_not_come_back(tmp_path: Path) -> None:
-    layout = changed_by_commands(tmp_path, f"{{{WEB}}}", "{access: []}")
+    layout = changed_by_commands(tmp_path, f"{{{WEB}}}", "{}")
     apply(layout, manifest(f"{{mode: Internet, {WEB}}}"))
-    assert open_layout(tmp_path)[2].spec == manifest("{mode: Internet, access: []}").spec
+    assert open_layout(tmp_path)[2].spec == manifest("{mode: Internet}").spec
 
 
 def test_a_manifest_removes_only_the_clients_that_it_had_named(tmp_path: Path) -> None:
-    with_old = WEB.replace("default, ", "default, old, ")
-    layout = changed_by_commands(tmp_path, "{clients: [default, old]}", f"{{{with_old}}}")
-    update = preview(layout, manifest("{clients: [default, new], replicas: 7}"))
+    with_old = WEB.replace(DEFAULT, f"{DEFAULT}, {{name: old}}")
+    applied = f"{{clients: [{DEFAULT}, {{name: old}}]}}"
+    layout = changed_by_commands(tmp_path, applied, f"{{{with_old}}}")
+    update = preview(layout, manifest(f"{{clients: [{DEFAULT}, {{name: new}}], replicas: 7}}"))
     assert update.changes == [
-        "client new is added",
+        "client new is added, and may do nothing",
         "client old is revoked, and its key is deleted",
-        "rights of new: everything",
         "spec.replicas: 4 -> 7",
     ]
-    assert update.cluster.spec.clients == ("default", "new", "web")
-    assert update.cluster.spec.access == manifest(f"{{{WEB}}}").spec.access
+    assert update.cluster.spec.client_names == ("default", "new", "web")
+    assert update.cluster.spec.clients[-1] == manifest(f"{{{WEB}}}").spec.clients[-1]
 
 
 def test_the_defaults_of_a_new_gateway_section_are_no_changes(tmp_path: Path) -> None:
@@ -212,31 +213,19 @@ def test_the_defaults_of_a_new_gateway_section_are_no_changes(tmp_path: Path) ->
     assert preview(layout, manifest()).changes == [f"{field}: 5s -> absent"]
 
 
-def test_a_client_that_would_get_all_rights_is_announced(tmp_path: Path) -> None:
+def test_a_change_of_rights_is_announced(tmp_path: Path) -> None:
     make(tmp_path, manifest(f"{{{WEB}}}"))
-    [line] = preview(Layout(tmp_path), manifest("{clients: [default, web], access: []}")).changes
-    assert line.startswith("rights of web: ")
-    assert line.endswith(" -> everything")
-
-
-def test_the_first_spec_access_announces_that_it_lifts_limits(tmp_path: Path) -> None:
-    make(tmp_path, manifest("{clients: [default, app]}"))
-    wanted = manifest(f"{{{WEB.replace('default, ', 'default, app, ')}}}")
+    wanted = manifest(f"{{clients: [{{name: default}}, {DEFAULT.replace('default', 'web')}]}}")
     assert preview(Layout(tmp_path), wanted).changes == [
-        "client web is added",
-        "rights of default: as set through the API -> everything",
-        "rights of app: as set through the API -> everything",
-        'rights of web: {"read": ["web/"]}',
+        "rights of default: do everything -> do nothing",
+        "rights of web: read the prefix 'web/' -> do everything",
     ]
 
 
-def test_a_client_that_the_manifest_does_not_name_never_loses_its_limits(tmp_path: Path) -> None:
-    layout = changed_by_commands(tmp_path, "{access: []}", f"{{{WEB}}}")
-    assert preview(layout, manifest()).changes == ["spec.access is removed: all rights stay"]
-    apply(layout, manifest())
-    with pytest.raises(RefusedChangeError, match="all rights to web"):
-        apply(layout, manifest("{access: []}"))
-    apply(layout, manifest(f"{{{WEB}}}"))
+def test_the_rights_in_a_manifest_replace_those_from_a_command_as_a_whole(tmp_path: Path) -> None:
+    layout = changed_by_commands(tmp_path, "{}", f"{{{WEB}}}")
+    wanted = manifest(f"{{clients: [{DEFAULT}, {{name: web, write: [jobs/]}}]}}")
+    assert preview(layout, wanted).cluster.spec == wanted.spec
 
 
 def annotated(cluster: DWCPCluster, annotations: dict[str, str]) -> DWCPCluster:

@@ -30,7 +30,7 @@ TEXT = (
     "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata: {name: demo%s}\n"
     "spec: {clients: [%s], requestTimeout: 700ms}\n"
 )
-MANIFEST = load_manifest(TEXT % ("", "app, batch"))
+MANIFEST = load_manifest(TEXT % ("", "{name: app}, {name: batch}"))
 
 
 @pytest.fixture
@@ -242,7 +242,10 @@ async def test_only_the_last_former_members_keep_their_directories(layout: Layou
 async def test_a_rotated_client_key_records_its_annotation(layout: Layout) -> None:
     await created(layout)
     name = rotation_annotation("batch")
-    apply(layout, load_manifest(TEXT % (f", annotations: {{{name}: a}}", "app, batch")))
+    apply(
+        layout,
+        load_manifest(TEXT % (f", annotations: {{{name}: a}}", "{name: app}, {name: batch}")),
+    )
     platform = await platform_of(layout)
     before = Keyring(platform).client_secret("batch")
     assert before.request is None
@@ -272,7 +275,7 @@ async def test_a_promotion_that_cannot_be_written_keeps_both_admin_keys(
 
 
 async def test_the_quota_follows_from_the_size_of_the_storage(tmp_path: Path) -> None:
-    text = (TEXT % ("", "app")).replace("requestTimeout: 700ms", "storage: {size: 4Gi}")
+    text = (TEXT % ("", "{name: app}")).replace("requestTimeout: 700ms", "storage: {size: 4Gi}")
     layout, lock = prepare(tmp_path / "d", load_manifest(text))
     lock.release()
     signed = (await created(layout)).signed
@@ -282,7 +285,7 @@ async def test_the_quota_follows_from_the_size_of_the_storage(tmp_path: Path) ->
 
 async def test_fields_for_kubernetes_restart_no_local_member(tmp_path: Path) -> None:
     fields = "image: other, podTemplate: {spec: {hostname: x}}, requestTimeout"
-    text = (TEXT % ("", "app")).replace("requestTimeout", fields)
+    text = (TEXT % ("", "{name: app}")).replace("requestTimeout", fields)
     layout, lock = prepare(tmp_path / "d", load_manifest(text))
     lock.release()
     template = (await platform_of(layout)).state.cluster.template

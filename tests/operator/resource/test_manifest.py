@@ -1,11 +1,13 @@
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
 
 from dwcp_operator.resource import access, store
 from dwcp_operator.resource.manifest import MANIFEST_BYTES_MAX, ManifestError, load_manifest
+from support.client_specs import AT_THE_LIMITS, BEYOND_THE_LIMITS
 
 HEAD = "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata:\n  name: demo\n"
 
@@ -63,8 +65,11 @@ SPEC_PROBLEMS = {
     "clients: default": "spec.clients=default is not a list: "
     "write one item per line, each with a hyphen",
     "clients: []": "spec.clients is too short: give at least 1",
-    "clients: [a, a]": "spec.clients names something twice: name each once",
-    "clients: [App]": "spec.clients[0]=App is not a DNS label: "
+    "clients: [{name: a}, {name: a, admin: true}]": f"spec.clients {access.DUPLICATE_CLIENT}",
+    "clients: [web]": "spec.clients[0]=web is only a name: "
+    "write {name: web, read: [PREFIX], write: [PREFIX]}",
+    "clients: [{read: [a]}]": "spec.clients[0].name is missing: write it",
+    "clients: [{name: App}]": "spec.clients[0].name=App is not a DNS label: "
     "use lower-case letters, digits and hyphens, such as default",
     "replica: 4": "spec.replica is not a field: did you mean replicas?",
     "zzz: 4": "spec.zzz is not a field: the fields here are trust, replicas, mode, modes, "
@@ -72,11 +77,12 @@ SPEC_PROBLEMS = {
     "appendOnly, image, machine, resources, placement, podTemplate, "
     "jobPodTemplate, service, upgrade, monitoring, tracing, "
     "replaceAfter, hibernate, "
-    "requestTimeout, clients, documents, access, tls, gateway, "
+    "requestTimeout, clients, documents, tls, gateway, "
     "logRetention, bootstrap, site, policy",
-    "access: [{client: nobody}]": f"spec.access {access.NO_CLIENT}",
-    "access: [{client: default, read: [a]}]": f"spec.access {access.NO_ADMIN}",
-    "access: [{client: default}, {client: default}]": f"spec.access {access.DUPLICATE_CLIENT}",
+    "access: [{client: default}]": "spec.access is not a field: "
+    "write each client's rights beside its name in spec.clients",
+    "clients: [{name: a}]\n  documents: {}": f"spec.documents {access.NO_ADMIN}",
+    "gateway: {client: nobody}": f"spec.gateway {access.NO_CLIENT}",
     "gateway: {anonymous: true}": f"spec.gateway {access.NO_READER}",
     "gateway: {users: {secretName: people, clients: [nobody]}}": f"spec.gateway.users "
     f"{access.NO_CLIENT}",
@@ -197,7 +203,7 @@ def test_an_empty_spec_gets_defaults_and_member_names(tmp_path: Path) -> None:
         "replaceAfter": "1800s",
         "hibernate": False,
         "requestTimeout": "2s",
-        "clients": ["default"],
+        "clients": [{"name": "default", "read": [""], "write": [""], "admin": True}],
     }
 
 
@@ -222,4 +228,15 @@ def test_the_example_with_gateways_is_valid() -> None:
 def test_an_unknown_field_in_a_list_is_compared_with_the_fields_of_its_entries() -> None:
     head = "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata: {name: demo}\n"
     with pytest.raises(ManifestError, match="did you mean read"):
-        load_manifest(head + "spec: {access: [{client: default, reed: [a]}]}\n")
+        load_manifest(head + "spec: {clients: [{name: default, reed: [a]}]}\n")
+
+
+@pytest.mark.parametrize("case", AT_THE_LIMITS)
+def test_clients_at_the_limits_are_accepted(case: str) -> None:
+    load_manifest(f"{HEAD}spec: {json.dumps(AT_THE_LIMITS[case])}")
+
+
+@pytest.mark.parametrize("sentence", BEYOND_THE_LIMITS)
+def test_clients_beyond_the_limits_are_refused(sentence: str) -> None:
+    with pytest.raises(ManifestError, match=sentence):
+        load_manifest(f"{HEAD}spec: {json.dumps(BEYOND_THE_LIMITS[sentence])}")

@@ -4,6 +4,7 @@ import pytest
 
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.cluster import ClusterSpec
+from support.client_specs import with_all_rights
 
 CHANGES = {
     "tls": ({"secretName": "mine"}, "running clients would refuse"),
@@ -77,11 +78,11 @@ def test_a_fixed_field_cannot_be_added_or_removed() -> None:
 
 
 def test_all_clients_but_the_first_may_change() -> None:
-    old = ClusterSpec(clients=("app", "web")).manifest()
+    old = ClusterSpec.model_validate({"clients": [{"name": "app"}, {"name": "web"}]}).manifest()
     for clients in (["app"], ["app", "batch"], ["app", "web", "batch"]):
-        assert rules.forbidden_changes(old, {**old, "clients": clients}) == ()
+        assert rules.forbidden_changes(old, {**old, "clients": with_all_rights(*clients)}) == ()
     for clients in (["web"], ["web", "app"]):
-        (sentence,) = rules.forbidden_changes(old, {**old, "clients": clients})
+        (sentence,) = rules.forbidden_changes(old, {**old, "clients": with_all_rights(*clients)})
         assert sentence == rules.FIRST_CLIENT
 
 

@@ -11,6 +11,7 @@ import yaml
 
 from dwcp_operator.resource.cluster import ClusterStatus, MemberStatus, UpgradeStatus
 from dwcp_operator.resource.pods import PodTemplate
+from support.client_specs import AT_THE_LIMITS, BEYOND_THE_LIMITS
 from support.gateway.apiserver import Api, serving
 from support.gateway.etcd import etcd_server
 from support.kube.product import ROOT
@@ -32,7 +33,7 @@ POLICY = {
 PROBLEMS: list[tuple[dict[str, Any], str | None]] = [
     ({}, None),
     ({"trust": "Crash", "replicas": 3}, None),
-    ({"upgrade": {"rollback": True}, "gateway": {}, "access": [], "modes": {}}, None),
+    ({"upgrade": {"rollback": True}, "gateway": {}, "clients": [{"name": "a"}], "modes": {}}, None),
     ({"site": SITE, "policy": POLICY}, None),
     ({"replaceAfter": "0s", "requestTimeout": "60s"}, None),
     ({"replicas": 3}, "spec.replicas"),
@@ -40,6 +41,10 @@ PROBLEMS: list[tuple[dict[str, Any], str | None]] = [
     ({"replaceAfter": "5s"}, "use 30s or more"),
     ({"upgrade": {"stepDeadline": "9s"}}, "use 10s to 3600s"),
     ({"quota": "257Mi"}, "does not fit the volume"),
+    ({"clients": ["default"]}, "must be of type object"),
+    ({"clients": [{"name": "a"}, {"name": "a", "admin": True}]}, "Duplicate value"),
+    *((spec, None) for spec in AT_THE_LIMITS.values()),
+    *((spec, sentence) for sentence, spec in BEYOND_THE_LIMITS.items()),
 ]
 
 
@@ -62,7 +67,7 @@ async def test_the_api_server_adds_little_to_the_quickstart(tmp_path: Path) -> N
 
         await api.call("POST", CLUSTERS, QUICKSTART)
         raw = await api.call("GET", path)
-        assert len(yaml.safe_dump(raw["spec"]).splitlines()) == 8
+        assert len(yaml.safe_dump(raw["spec"]).splitlines()) == 13
         assert raw["status"] == {"observedGeneration": -1}, "kstatus must not take it for ready"
         scale = await api.call("GET", f"{path}/scale")
         await api.call("PUT", f"{path}/scale", scale | {"spec": {"replicas": 7}})

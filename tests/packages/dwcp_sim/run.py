@@ -17,6 +17,7 @@ from dwcp.wire.records import (
     Settings,
     start_hash,
 )
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import Alarm, FromPeer, HandOver
@@ -174,7 +175,9 @@ class Simulation:
         self, cluster_id: bytes, signers: list[Signer], clients: list[Signer]
     ) -> EpochRecord:
         members = [member_of(me, signer.public_key) for me, signer in enumerate(signers)]
-        known = [ClientIdentity(f"client-{i}", s.public_key) for i, s in enumerate(clients)]
+        known = [
+            ClientIdentity(f"client-{i}", s.public_key, ALL_RIGHTS) for i, s in enumerate(clients)
+        ]
         return EpochRecord(
             cluster_id=cluster_id,
             cluster="sim",

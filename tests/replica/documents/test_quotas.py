@@ -44,7 +44,7 @@ def limited(author_bytes: int) -> KeyStore:
     """A state with this quota per author."""
     keys = KeyStore(MemoryRecords())
     settings = DocumentSettings(author_bytes=author_bytes)
-    keys.execute(StrategiesSetRequest(settings), 1000, bytes(32))
+    keys.execute(StrategiesSetRequest(settings), 1000)
     return keys
 
 

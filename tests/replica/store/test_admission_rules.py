@@ -8,6 +8,7 @@ from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.operations import LeaseKeepAliveRequest, Operation, PutRequest
 from dwcp.wire.records import ClientIdentity
 from dwcp.wire.reports import NetworkReport
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_replica.consensus.log.request_pool import PENDING_MAX, RequestPool
 from dwcp_replica.store.admission_rules import SPARE_PLACES, AdmissionRules, Verdict
 from dwcp_replica.store.refusals import Refusal
@@ -20,7 +21,7 @@ KEYS = [bytes([100 + number]) * 32 for number in range(9)]
 
 def fill(pool: RequestPool, key: bytes, operation: Operation) -> int:
     """Send requests until the member is busy. Returns how many it took."""
-    clients = tuple(ClientIdentity(f"c{key[0]}", key) for key in KEYS)
+    clients = tuple(ClientIdentity(f"c{key[0]}", key, ALL_RIGHTS) for key in KEYS)
     rules = AdmissionRules(
         Store(msgspec.structs.replace(GENESIS, clients=clients), records=MemoryRecords()),
         pool.has_room,

@@ -11,18 +11,14 @@ from typing import Any
 import msgspec
 import pytest
 
+from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_results
 from dwcp.wire.operations import (
     MAX_KEY_BYTES,
-    Access,
-    AccessGetRequest,
-    AccessGetResponse,
-    AccessSetRequest,
     Compare,
     Deferred,
     DeleteRangeRequest,
     Failure,
-    Grant,
     OpenSession,
     Operation,
     PageRequest,
@@ -34,6 +30,7 @@ from dwcp.wire.operations import (
     TxnRequest,
     TxnResponse,
 )
+from dwcp.wire.rights import CLIENT_PREFIXES_MAX, ClientRights
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store import failures
@@ -46,7 +43,7 @@ from dwcp_sim.world.memory_records import MemoryRecords
 from support.consensus.conversation import Conversation
 from support.store.driver import ALICE, BOB, GENESIS, Driver, results_of
 from support.store.driver import envelope as signed
-from support.store.key_store import check
+from support.store.key_store import USER, check, enter_clients
 
 KEYS = 20_000
 READS = 1024
@@ -91,11 +88,11 @@ def filled(count: int, value: bytes = b"", limits: KeyLimits | None = None) -> K
 def test_settings_count_towards_the_size_of_an_answer() -> None:
     driver = Driver()
     session = driver.open()
-    large = Access(grants=(Grant(b"x" * 1_000_000),))
-    driver.one(signed(session, 1, AccessSetRequest(bytes(32), large)))
-    outcome = driver.one(signed(session, 2, *[AccessGetRequest(bytes(32))] * 64))
+    large = b"x" * 1_000_000
+    driver.one(signed(session, 1, AccountsSetRequest(1, enabled=True, data=large)))
+    outcome = driver.one(signed(session, 2, *[AccountsGetRequest()] * 64))
     assert len(outcome.results) < ANSWER_BYTES
-    assert results_of(outcome)[0] == AccessGetResponse(large)
+    assert results_of(outcome)[0].data == large
 
 
 @pytest.mark.parametrize("value", [b"", bytes(20_000)], ids=["small", "large"])
@@ -311,11 +308,13 @@ def test_records_that_were_deleted_since_the_last_commit_are_skipped_at_once(
 
 
 def test_checking_many_grants_counts_towards_the_budget() -> None:
-    store = KeyStore(MemoryRecords(), SMALL)
-    grants = tuple(Grant(b"%04d" % number, read=True) for number in range(1024))
-    store.execute(AccessSetRequest(BOB.public_key, Access(grants=grants)), ANSWER_BYTES)
-    unused = TxnRequest(failure=(RangeRequest(b"1023"),) * 100)
-    assert store.execute(unused, ANSWER_BYTES, BOB.public_key)[0] == failures.OVER_BUDGET
+    store = KeyStore(MemoryRecords(), KeyLimits(operation_budget=400))
+    unused = TxnRequest(failure=(RangeRequest(b"0000"),) * 100)
+    enter_clients(store, ClientRights(read=("0000",)))
+    assert store.execute(unused, ANSWER_BYTES, USER)[0].succeeded
+    prefixes = tuple(f"{number:04}" for number in range(2 * CLIENT_PREFIXES_MAX))
+    enter_clients(store, ClientRights(read=prefixes[::2], write=prefixes[1::2]))
+    assert store.execute(unused, ANSWER_BYTES, USER)[0] == failures.OVER_BUDGET
 
 
 def test_a_client_that_has_used_up_its_share_of_an_entry_gets_only_cheap_operations() -> None:

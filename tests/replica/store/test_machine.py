@@ -15,15 +15,18 @@ from dwcp.wire.codes import Code
 from dwcp.wire.envelope import decode_body
 from dwcp.wire.operations import Command, CommandResult, Failure, PutRequest, PutResponse
 from dwcp.wire.records import MachineSetting, Settings, settings_change_problem
+from dwcp.wire.rights import ClientRights
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.machine import load_machine
 from dwcp_replica.store.store import Store
 from dwcp_sim.world.memory_records import MemoryRecords
+from support.client_changes import with_client, without_client
 from support.store.driver import GENESIS
 from support.store.failing import Log
-from support.store.machines import BANK_1, BANK_2, TALLY, Bank, with_machine
+from support.store.machines import BANK_1, BANK_2, TALLY, WHO_AM_I, Bank, with_machine
+from support.store.sites import SitesStore, key_of
 
 APPLY = Bank.apply
 
@@ -196,3 +199,22 @@ def test_a_failed_command_follows_the_quorum_and_not_the_marks(tmp_path: Path) -
     assert not log.replayed(reopened(tmp_path)).failed.state.pending, "it was never answered"
     log.report(0, 1, 2)
     assert log.replayed(reopened(tmp_path)).digest() == log.store.digest(), "overruled"
+
+
+@pytest.mark.parametrize("was_removed", [False, True], ids=["rotated", "created again"])
+def test_a_machine_knows_a_client_by_its_name(*, was_removed: bool) -> None:
+    log = SitesStore(machine=WHO_AM_I)
+    store = log.store
+    rights = ClientRights(write=("machine/",))
+    for key in ("first key", "second key"):
+        if was_removed:
+            store.enter(without_client(store.record, "web"))
+        store.enter(with_client(store.record, "web", key=key_of(key), rights=rights))
+        assert log.run(key, Command(b"")) == CommandResult(b"web")
+
+
+def test_a_command_needs_the_right_to_write_the_machines_key() -> None:
+    log = Log(BANK_1)
+    others = ClientRights(read=("",), write=("machine/a", "web/"), admin=True)
+    log.store.enter(with_client(log.store.record, "alice", rights=others))
+    assert log.run(Command(b"5")) == (failures.PERMISSION_DENIED,)

@@ -10,8 +10,6 @@ import pytest
 
 from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.operations import (
-    Access,
-    AccessSetRequest,
     EnvelopeFailure,
     Failure,
     PutRequest,
@@ -27,6 +25,7 @@ from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.log import Batch
 from dwcp_sim.world.memory_records import MemoryRecords
+from support.client_changes import read_write, with_client
 from support.store.driver import ALICE, BOB, NOW_MS
 from support.store.member_log import AUTO, GBPS, MemberLog, genesis_of, unsigned_envelope
 
@@ -239,7 +238,7 @@ def test_the_digest_does_not_depend_on_the_epoch_that_is_known_between_entries()
 def test_only_an_administrator_asks_for_a_leader_and_only_once_in_a_while() -> None:
     log = MemberLog(4)
     first, second = (HandOverRequest(member.identity) for member in log.genesis.members[:2])
-    log.client(AccessSetRequest(BOB.public_key, Access()))
+    log.store.enter(with_client(log.genesis, "bob", rights=read_write("")))
     assert log.client(first, BOB.public_key) == failures.PERMISSION_DENIED
     assert "bad leader transferee" in repr(log.client(HandOverRequest(BOB.public_key)))
     assert log.store.modes.state.wanted_leader is None

@@ -12,8 +12,6 @@ import pytest
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Envelope, decode_results
 from dwcp.wire.operations import (
-    Access,
-    AccessSetRequest,
     CloseSession,
     Command,
     CompactionRequest,
@@ -43,7 +41,6 @@ from support.store.failing import Log, fail_to_put, of_member
 from support.store.machines import TALLY
 
 EVERYTHING = RangeRequest(b"\0", b"\0")
-LOCK_OUT = AccessSetRequest(ALICE.public_key, Access())
 WHOLE = EnvelopeFailure(Code.INTERNAL, failures.INTERNAL.message)
 
 
@@ -92,7 +89,6 @@ def test_an_exception_undoes_one_operation_and_the_others_go_on(bug: pytest.Monk
         TxnRequest(success=(PutRequest(b"new"), DeleteRangeRequest(b"k1"), EVERYTHING)),
         LeaseGrantRequest(2),
         LeaseRevokeRequest(7),
-        LOCK_OUT,
         Command(b"other"),
     ],
     ids=lambda operation: type(operation).__name__,
@@ -121,7 +117,6 @@ def test_wherever_an_operation_fails_it_is_as_if_it_was_skipped(
 STEPS: dict[str, tuple[type, str, Callable[[Log], Envelope]]] = {
     "open": (Sessions, "open", lambda _log: open_envelope(2, signer=BOB)),
     "record": (Sessions, "record", lambda log: log.signed(PutRequest(b"bad"), Command(b"a"))),
-    "rights": (Sessions, "record", lambda log: log.signed(LOCK_OUT, EVERYTHING)),
     "close": (Sessions, "record", lambda log: log.signed(PutRequest(b"bad"), CloseSession())),
     "member": (ModeTable, "take", lambda _log: of_member(0, NetworkReport(NOW_MS, 1, 1, 1, 1))),
 }

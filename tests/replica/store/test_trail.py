@@ -11,13 +11,15 @@ from dwcp.wire.accounts import AccountsSetRequest
 from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
 from dwcp.wire.envelope import EnvelopeBody
 from dwcp.wire.reports import LeaseVote
+from dwcp.wire.rights import NO_RIGHTS
 from dwcp_replica.store.layout import TRAIL, TrailChange
 from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Store
 from dwcp_replica.store.trail import ATTEMPTS, BLOCK_BYTES, CHANGES
 from dwcp_runtime.wire.log import Batch
 from dwcp_runtime.wire.volume import trail_bytes
-from support.store.driver import ALICE, BOB, NOW_MS, seal
+from support.client_changes import with_client
+from support.store.driver import ALICE, NOW_MS, seal
 from support.store.failing import Log, fail_to_put, of_member
 from support.store.machines import TALLY
 from support.store.sites import SITES, SitesStore
@@ -78,7 +80,7 @@ def test_keys_that_go_with_a_lease_name_its_site_also_after_an_eviction() -> Non
     log.change(names=SITES[:3]).run("paris", op.LeaseKeepAliveRequest(1), op.LeaseRevokeRequest(2))
     vote = LeaseVote(1, 1, 9000, expired=((1, 1), (3, 3)), halfway=())
     log.apply(of_member(0, vote), of_member(1, vote))
-    rows = table(log.restarted(), "revision site operation key lease subject")
+    rows = table(log.restarted(), "revision site operation key lease owner")
     assert rows[2:4] + rows[6:] == [
         (2, "perth", "lease_grant", b"", 2, b""),
         (3, "perth", "put", b"shared/2", 2, b""),
@@ -94,8 +96,6 @@ def test_administration_is_recorded_without_secrets() -> None:
         op.PutRequest(b"k", b"secret"),
         op.Command(b"secret"),
         AccountsSetRequest(1, enabled=True, data=b"secret", summary="added user ann"),
-        op.AccessSetRequest(BOB.public_key, op.Access(grants=(op.Grant(b"a", b"b", read=True),))),
-        op.AccessSetRequest(BOB.public_key, op.Access(grants=(op.Grant(b"", b"\0", read=True),))),
         op.CompactionRequest(2),
         *[DocumentCreateRequest("d")] * 2,
         *[DocumentDeleteRequest("d")] * 2,
@@ -105,8 +105,6 @@ def test_administration_is_recorded_without_secrets() -> None:
     assert table(log.store, "operation key outcome detail")[1:] == [
         ("command", b"", "ok", ""),
         ("accounts_set", b"", "ok", "authentication on; added user ann"),
-        ("access_set", b"", "ok", "read 'a' to 'b'"),
-        ("access_set", b"", "ok", "read '' to the end"),
         ("compaction", b"", "ok", "below revision 2"),
         ("document_create", b"documents/d", "ok", ""),
         ("document_create", b"documents/d", "no_change", ""),
@@ -141,7 +139,8 @@ def test_what_is_undone_or_deferred_is_no_change(monkeypatch: pytest.MonkeyPatch
 
 def test_refused_requests_push_out_no_change_and_take_no_quota() -> None:
     log = SmallStore(quota_bytes=4 * MIB)
-    log.run(op.PutRequest(b"k"), op.AccessSetRequest(ALICE.public_key, op.Access()))
+    log.run(op.PutRequest(b"k"))
+    log.store.enter(with_client(log.genesis, "alice", rights=NO_RIGHTS))
     size_bytes = log.quota.size_bytes
     for _ in range(5):
         log.run(*[op.PutRequest(bytes(10_000))] * 100)

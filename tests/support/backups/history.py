@@ -16,6 +16,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import decode_body
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import ClientIdentity, scope_of
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_cli.cluster.backup import backup
 from dwcp_operator.backups.catalog import Catalog
 from dwcp_replica.node.config import NodeConfig
@@ -92,7 +93,7 @@ class History(Tasks):
     async def change_client(self) -> None:
         """Start an epoch with a new client, which writes from now on."""
         genesis, signer = self.genesis.record, Ed25519Signer.generate()
-        clients = (*genesis.clients, ClientIdentity("later", signer.public_key))
+        clients = (*genesis.clients, ClientIdentity("later", signer.public_key, ALL_RIGHTS))
         order = AdminOrder(
             0, genesis.protocol, genesis.members, bytes(64), clients=clients, expires_ms=NEVER_MS
         )

@@ -25,6 +25,7 @@ from dwcp.net.http import Connector
 from dwcp.net.member_client import MemberClient, MemberError
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.operations import PutRequest
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.sites import (
     Approval,
     Policy,
@@ -77,7 +78,8 @@ class Attacker:
         """A valid order, which gives all KEYS new names."""
         named = ((f"c{next(self._count)}", key) for key in KEYS)
         clients = tuple(
-            SiteClient(n, k.public_key, k.sign(client_claim(HOSTILE, n))) for n, k in named
+            SiteClient(n, k.public_key, k.sign(client_claim(HOSTILE, n)), ALL_RIGHTS)
+            for n, k in named
         )
         return SitesOrder(self.sites.policy, (), (self.listed(clients=clients),))
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from dwcp.wire.chain import VoteSig
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, slot_signing_bytes, successor
 from dwcp.wire.records import ClientIdentity, Settings, scope_of
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.signing import digest
 from dwcp_sim.world.crypto import HashSigner, HashVerifier, genesis_of, member_of
 
@@ -53,7 +54,7 @@ class Epochs:
 
     def add_client(self) -> CertifiedRecord:
         """Start an epoch with one more client."""
-        client = ClientIdentity(f"client-{len(self._signers)}", self._key().public_key)
+        client = ClientIdentity(f"client-{len(self._signers)}", self._key().public_key, ALL_RIGHTS)
         return self.next(clients=(*self.record.clients, client))
 
     def chain(self, certified: Iterable[CertifiedRecord] = ()) -> RecordChain:

@@ -7,21 +7,24 @@ shared list. Consensus is tested separately, with complete replicas.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import msgspec
 from aiohttp import web
 
 from dwcp.wire.envelope import Envelope, Rejected, Reply, decode_body, signed_refusal
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.operations import Failure
 from dwcp.wire.query import Query, decode_query_body
 from dwcp.wire.reports import DiskReport
+from dwcp.wire.rights import ClientRights
 from dwcp.wire.watch import Page, Pull
 from dwcp_replica.api.connect import ConnectHandler
+from dwcp_replica.api.epochs import EpochsHandler
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.consensus.log.shares import KeyOwners, shares_of
@@ -35,6 +38,7 @@ from dwcp_replica.store.store import Outcome, Store
 from dwcp_runtime.wire.log import Batch
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.client.members import Members, server_tls
+from support.client_changes import with_client
 from support.replica.ports import free_port
 
 
@@ -78,8 +82,15 @@ class LoopbackMember:
     def shares(self) -> KeyOwners:
         return shares_of(self.genesis)
 
+    @property
+    def epoch(self) -> int:
+        return self.cluster.members.record.epoch
+
+    def certified(self) -> list[CertifiedRecord]:
+        return self.cluster.members.certified
+
     def is_client(self, key: bytes) -> bool:
-        return self.genesis.has_client(key)
+        return self.store.record.has_client(key)
 
     def service(self) -> Self:
         return self
@@ -107,6 +118,7 @@ class LoopbackMember:
     async def listen(self) -> None:
         app = web.Application()
         app.router.add_get("/dwcp/v1/connect", self.handler.get)
+        app.router.add_get("/dwcp/v1/epochs", EpochsHandler(self).get)
         self.runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
         await self.runner.setup()
         site = web.TCPSite(self.runner, "127.0.0.1", self.port, ssl_context=self.tls)
@@ -159,12 +171,14 @@ class LoopbackMember:
         self.pulls.leave(answer)
 
     def denied(self, request: bytes, failure: Failure) -> Rejected:
-        unsigned = Rejected(request, "permission", failure.message, 0, self.me, bytes(64))
+        unsigned = Rejected(request, "permission", failure.message, self.epoch, self.me, bytes(64))
         members = self.cluster.members
         return signed_refusal(unsigned, members.scope, members.signers[self.me], bytes(64))
 
     def page(self, request: bytes, seen: PulledEvents, events: bytes) -> Page:
-        page = Page(request, seen.upto, events, seen.compact_revision, 0, self.me, bytes(64))
+        page = Page(
+            request, seen.upto, events, seen.compact_revision, self.epoch, self.me, bytes(64)
+        )
         self.cluster.compactions_reported += bool(seen.compact_revision)
         if self.alter_page is not None:
             page = self.alter_page(page)
@@ -187,7 +201,7 @@ class LoopbackMember:
             outcome.index,
             outcome.revision,
             outcome.results,
-            0,
+            self.epoch,
             1,
             self.me,
             bytes(64),
@@ -205,13 +219,14 @@ class Loopback:
         stamp_ms: int,
         *,
         others: tuple[str, ...] = (),
+        rights: Mapping[str, ClientRights] | None = None,
         host: str = "127.0.0.1",
         store_limits: StoreLimits | None = None,
     ) -> None:
         self._store_limits = store_limits
         self.host = host
         self.limits = NodeLimits()
-        self.members = Members(others=others)
+        self.members = Members(others=others, rights=rights or {})
         self.stamp_ms = stamp_ms
         self.log: list[Batch] = []
         self.compactions_reported = 0
@@ -231,6 +246,15 @@ class Loopback:
     async def __aexit__(self, *error: object) -> None:
         for node in self.nodes:
             await node.stop()
+
+    def set_client(self, name: str, **changes: Any) -> None:
+        """Begin an epoch in which a client has this `key` or these `rights`."""
+        record = with_client(self.members.record, name, **changes)
+        self.members.enter(record)
+        for node in self.nodes:
+            node.store.enter(record)
+            node.replies.announce(record.epoch, self.members.certified[-1])
+            node.pulls.catch_up()
 
     def write_directory(self, directory: Path) -> None:
         """Write the files that `Client.from_directory` and the commands need."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
@@ -12,6 +13,7 @@ import msgspec
 
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.chain import VoteSig
 from dwcp.wire.envelope import (
     BusyReply,
     Envelope,
@@ -20,6 +22,7 @@ from dwcp.wire.envelope import (
     reply_signing_bytes,
     signed_refusal,
 )
+from dwcp.wire.epoch_chain import CertifiedRecord, slot_signing_bytes
 from dwcp.wire.operations import PutResponse, Result
 from dwcp.wire.query import Query, QueryReply, query_reply_signing_bytes
 from dwcp.wire.records import (
@@ -32,6 +35,7 @@ from dwcp.wire.records import (
     scope_of,
     start_hash,
 )
+from dwcp.wire.rights import ALL_RIGHTS, ClientRights
 from dwcp.wire.shared_replies import SALT_BYTES, SharedReply, sign_together
 from dwcp.wire.signing import digest
 from dwcp.wire.watch import Page, page_signing_bytes
@@ -69,6 +73,8 @@ class Members:
     urls: list[str] = field(default_factory=list)
     others: tuple[str, ...] = ()
     certificates: tuple[bytes, ...] = ()
+    rights: Mapping[str, ClientRights] = field(default_factory=dict)
+    """Those of `others` that may not do everything."""
 
     def __post_init__(self) -> None:
         self.signers = [signer(f"member-{i}") for i in range(self.n)]
@@ -77,6 +83,17 @@ class Members:
         self.verifier = Ed25519Verifier()
         self.genesis = self._record()
         self.scope = scope_of(self.genesis, self.genesis)
+        self.record = self.genesis
+        self.certified: list[CertifiedRecord] = []
+
+    def enter(self, record: EpochRecord) -> None:
+        """Certify the next epoch's record, and sign under it from now on."""
+        signed = slot_signing_bytes(self.scope, "slot-commit", self.record.epoch, 0, record.hash())
+        voters = self.signers[: self.n - self.f]
+        votes = tuple(VoteSig(number, key.sign(signed)) for number, key in enumerate(voters))
+        self.certified.append(CertifiedRecord(record, 0, votes))
+        self.record = record
+        self.scope = scope_of(self.genesis, record)
 
     @property
     def f(self) -> int:
@@ -113,11 +130,13 @@ class Members:
         return sign_together(self.scope, self.signers[reply.member], [other, reply], salts)[1]
 
     def busy(self, member: int, envelope: Envelope, wait_ms: int) -> BusyReply:
-        unsigned = BusyReply(envelope.digest(), wait_ms, 0, member, bytes(64))
+        unsigned = BusyReply(envelope.digest(), wait_ms, self.record.epoch, member, bytes(64))
         return signed_refusal(unsigned, self.scope, self.signers[member], envelope.sig)
 
     def rejected(self, member: int, envelope: Envelope, reason: str, message: str) -> Rejected:
-        unsigned = Rejected(envelope.digest(), reason, message, 0, member, bytes(64))
+        unsigned = Rejected(
+            envelope.digest(), reason, message, self.record.epoch, member, bytes(64)
+        )
         return signed_refusal(unsigned, self.scope, self.signers[member], envelope.sig)
 
     def sign_page(self, page: Page) -> Page:
@@ -136,7 +155,9 @@ class Members:
         age_s: int = 0,
         signed_by: int | None = None,
     ) -> QueryReply:
-        reply = QueryReply(query.digest(), index, revision, content, 0, 1, member, bytes(64), age_s)
+        reply = QueryReply(
+            query.digest(), index, revision, content, self.record.epoch, 1, member, bytes(64), age_s
+        )
         key = self.signers[member if signed_by is None else signed_by]
         sig = key.sign(query_reply_signing_bytes(self.scope, reply))
         return msgspec.structs.replace(reply, sig=sig)
@@ -163,8 +184,11 @@ class Members:
                 for i, (s, url) in enumerate(zip(self.signers, urls, strict=True))
             ),
             clients=(
-                ClientIdentity("app", self.client.public_key),
-                *(ClientIdentity(name, signer(name).public_key) for name in self.others),
+                ClientIdentity("app", self.client.public_key, ALL_RIGHTS),
+                *(
+                    ClientIdentity(name, signer(name).public_key, self.rights.get(name, ALL_RIGHTS))
+                    for name in self.others
+                ),
             ),
             admin=self.admin.public_key,
             encoded_settings=Settings().encoded(),

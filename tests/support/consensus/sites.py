@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dwcp.wire.records import NO_ADMIN, AdminChange, EpochRecord, Member, ModePolicy
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.signing import ZERO_HASH, digest
 from dwcp.wire.sites import (
     VALID_MS,
@@ -71,7 +72,9 @@ class SitesConversation(Conversation):
 
     def site_client(self, site: str, name: str, signer: HashSigner | None = None) -> SiteClient:
         signer = signer or self.key(f"{name}.{site}")
-        return SiteClient(name, signer.public_key, signer.sign(client_claim(site, name)))
+        return SiteClient(
+            name, signer.public_key, signer.sign(client_claim(site, name)), ALL_RIGHTS
+        )
 
     def listed(
         self, policy: Policy, site: str, replica: int, by: str = "", **fields: Any

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from dwcp.crdt import Document, Operation, Rules
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.records import EpochRecord, Settings
+from dwcp.wire.rights import ALL_RIGHTS, ClientRights
 from dwcp.wire.signing import ZERO_HASH
 from dwcp.wire.sites import (
     Approval,
@@ -52,8 +53,10 @@ def with_sites(
             expires_ms=0,
             members=(SiteMember(member, bytes(64)),),
             clients=(
-                SiteClient(client, key(name, client).public_key, bytes(64)),
-                SiteClient("guest", key(name, "guest").public_key, bytes(64), write=()),
+                SiteClient(client, key(name, client).public_key, bytes(64), ALL_RIGHTS),
+                SiteClient(
+                    "guest", key(name, "guest").public_key, bytes(64), ClientRights(read=("",))
+                ),
             ),
         )
         for name, member in zip(names, record.members, strict=False)

@@ -33,6 +33,7 @@ from dwcp.wire.operations import reads_only
 from dwcp.wire.query import Query, QueryBody
 from dwcp.wire.records import NO_ADMIN, AdminChange, scope_of
 from dwcp.wire.reports import DiskReport, FailureReport
+from dwcp.wire.rights import ALL_RIGHTS, CLIENT_PREFIXES_MAX, NO_RIGHTS, ClientRights
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.consensus.epochs.records import next_record
 from dwcp_replica.consensus.log.certificates import Membership
@@ -56,6 +57,7 @@ from dwcp_runtime.wire.switch import (
     VersionSwitch,
 )
 from support.client.members import Members, signer
+from support.client_changes import read_write
 from support.fuzzer.report import Report, always, brief
 from support.fuzzer.values import WIDTHS, Values, dealt
 from support.store.trail import TrailCheck
@@ -65,6 +67,13 @@ ORDERS: Final = get_args(Switch)
 FREQUENT: Final = (wire.PutRequest, wire.RangeRequest, wire.TxnRequest) * 5
 KEYS: Final = (b"a", b"a", b"a/1", b"a000001", b"b", b"b\0", b"c", b"\0", b"\xff")
 ENDS: Final = (b"\0", b"\0", b"b", b"a0", b"c", b"\xff\xff")
+LIMITED: Final = (
+    NO_RIGHTS,
+    read_write(""),
+    read_write("a", "documents/"),
+    read_write("b", *(f"a{number:04}" for number in range(CLIENT_PREFIXES_MAX - 1))),
+    ClientRights(read=("a/", "b"), write=("a0", "c"), admin=True),
+)
 REVISIONS: Final = tuple(
     f"{name}revision"
     for name in (
@@ -97,7 +106,8 @@ def run(report: Report, draw: Random, *, large: bool, kind: type[Round] | None =
 class Round:
     def __init__(self, report: Report, draw: Random, records: LmdbRecords, *, large: bool) -> None:
         self.report, self.draw, self.large = report, draw, large
-        self.members = Members(others=("limited", "other"))
+        rights = {"limited": draw.choice(LIMITED), "other": draw.choice((ALL_RIGHTS, *LIMITED))}
+        self.members = Members(others=tuple(rights), rights=rights)
         genesis = self.members.genesis
         modes = replace(genesis.settings.modes, detect=True, dwell_ms=0, cooldown_ms=0)
         self.genesis = replace(
@@ -149,7 +159,7 @@ class Round:
             "sequence": (self.store.applied_index,),
             "first": (1,),
             "ttl": (1, 5, 60, 3600),
-            "client": (*self.clients[1:], "app", "limited"),
+            "client": ("app", "limited"),
             "member": [member.identity for member in self.genesis.members],
             "members": (self.genesis.members, *self.genesis.members),
             "clients": (self.genesis.clients, *self.genesis.clients),
@@ -314,7 +324,7 @@ class Round:
             )
             proof = self.members.signers[number].sign(sites.SiteMember(member, b"").claim())
             client = sites.SiteClient(
-                "app", key.public_key, key.sign(sites.client_claim(name, "app"))
+                "app", key.public_key, key.sign(sites.client_claim(name, "app")), ALL_RIGHTS
             )
             listed = sites.SiteList(
                 site=name, members=(sites.SiteMember(member, proof),), clients=(client,), **common

@@ -17,7 +17,6 @@ import msgspec
 from dwcp.client import Client
 from dwcp.net.http import Connector
 from dwcp.wire.codes import Code
-from dwcp.wire.operations import Access, Grant
 from dwcp_console.server import PREFIX, Console
 from dwcp_console.site import GatewayHost
 from dwcp_gateway.auth import passwords
@@ -30,10 +29,12 @@ from dwcp_gateway.port import open_port, url_of
 from dwcp_runtime.certificates import TlsFiles
 from support.client.loopback import Loopback
 from support.client.members import signer
+from support.client_changes import read_write
 from support.gateway.harness import TIMEOUT_MS
 from support.gateway.json_api import b64
 
 WAIT_S = 20
+RIGHTS = {"web": read_write("web/"), "deploy": read_write("ci/")}
 
 
 def user_file() -> str:
@@ -153,12 +154,9 @@ async def no_status() -> Mapping[str, Any]:
 @asynccontextmanager
 async def cluster(directory: Path, limits: GatewayLimits | None = None) -> AsyncIterator[Cluster]:
     async with (
-        Loopback(time.time_ns() // 1_000_000, others=("web", "deploy")) as loopback,
+        Loopback(time.time_ns() // 1_000_000, others=tuple(RIGHTS), rights=RIGHTS) as loopback,
         Client.connect(loopback.members.genesis, loopback.members.client) as admin,
         AsyncExitStack() as stack,
     ):
         write_data_directory(directory, loopback, "")
-        for name, prefix in (("web", b"web"), ("deploy", b"ci")):
-            grants = (Grant(prefix + b"/", prefix + b"0", read=True, write=True),)
-            await admin.set_access(signer(name).public_key, Access(grants=grants))
         yield Cluster(loopback, admin, directory, stack, limits)

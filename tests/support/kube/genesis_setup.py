@@ -28,6 +28,7 @@ from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.platform import KubePlatform, KubeSettings
 from dwcp_operator.kube.writer import Writer
 from dwcp_runtime.wire.epochs import VoteSig
+from support.client_specs import with_all_rights
 from support.kube.apiserver import ApiServer
 from support.kube.subjects import resource
 
@@ -72,7 +73,7 @@ def reconciler(
 
 async def with_keys(server: ApiServer, api: KubeApi) -> tuple[Genesis, KubePlatform]:
     """A cluster with two clients, before its genesis is created."""
-    server.put("dwcpclusters", resource(clients=["app", "batch"]))
+    server.put("dwcpclusters", resource(clients=with_all_rights("app", "batch")))
     platform = platform_of(api)
     await platform.read()
     await Keyring(platform).create_missing()

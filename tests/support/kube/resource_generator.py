@@ -33,8 +33,10 @@ GOOD: dict[str, list[Any]] = {
     "replaceAfter": ["0s", "30s", "1800s"],
     "start": ["02:00", "23:59"],
     "size": ["1Gi", "500M"],
-    "clients": [["app"], ["a", "b"]],
-    "access": [[], [{"client": "nobody"}], [{"client": "default", "admin": True}]],
+    "clients": [
+        [{"name": "app"}],
+        [{"name": "a", "admin": True}, {"name": "b", "read": [""], "write": ["b/"]}],
+    ],
     "gateway": [{}, {"replicas": 1, "tls": {"secretName": "given"}}, {"anonymous": True}],
     "tls": [{}, {"secretName": "given"}],
     "bootstrap": [

@@ -64,10 +64,9 @@ def cluster() -> Object:
         part["resources"]["requests"]["cpu"] = "250m"
     spec["podTemplate"] = spec["gateway"]["podTemplate"] = {"spec": {"nodeSelector": POOL}}
     spec["jobPodTemplate"] = {"spec": {"nodeSelector": HOME}}  # the backups outlive the pool
-    (web,) = spec["access"]
+    _, web = spec["clients"]
     web["read"] = web["write"] = ["/vault/"]
-    spec["clients"] += PREFIXES
-    spec["access"] += [{"client": c, "read": keys, "write": keys} for c, keys in PREFIXES.items()]
+    spec["clients"] += [{"name": c, "read": keys, "write": keys} for c, keys in PREFIXES.items()]
     return resource
 
 

@@ -135,9 +135,10 @@ def _rotate_members_and_admin(customer: Customer) -> None:
 def _rotate_clients(customer: Customer) -> None:
     """Running programs move to a second client. The other keys are replaced in place."""
     spec, busy = customer.spec, ("web", "shop")
-    spec["clients"] += [f"{name}-2" for name in busy]
-    spec["access"] += [
-        a | {"client": f"{a['client']}-2"} for a in spec["access"] if a["client"] in busy
+    spec["clients"] += [
+        client | {"name": f"{client['name']}-2"}
+        for client in spec["clients"]
+        if client["name"] in busy
     ]
     spec["gateway"]["client"] = "web-2"
     customer.apply_cluster()
@@ -148,8 +149,7 @@ def _rotate_clients(customer: Customer) -> None:
         assert counts.get("updatedReplicas") == counts["replicas"], "Ready with old gateways"
     customer.apply(*manifests.shop(customer.provider.programs, "shop-2"))
     customer.wait_for_rollout("shop")
-    spec["clients"] = [name for name in spec["clients"] if name not in busy]
-    spec["access"] = [one for one in spec["access"] if one["client"] not in busy]
+    spec["clients"] = [client for client in spec["clients"] if client["name"] not in busy]
     customer.apply_cluster()
     for name, secret in (("default", "client"), ("batch", "client-batch")):
         annotate = ("annotate", CLUSTER, f"rotate-client.dwcp.dev/{name}=1")

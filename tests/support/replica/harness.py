@@ -69,6 +69,7 @@ from dwcp.wire.records import (
     scope_of,
     start_hash,
 )
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.config import Address, NodeConfig
@@ -79,6 +80,8 @@ from dwcp_runtime.wire.switch import AdminOrder
 from dwcp_sim.clients.admin import NEVER_MS
 from dwcp_torture.lies import STRATEGIES, HookMaker, lying, lying_process
 from dwcp_torture.links import Links
+from support.client_changes import with_client
+from support.replica.orders import lasting_order
 from support.replica.ports import free_port
 from support.replica.wait import until
 
@@ -327,7 +330,8 @@ class Operator:
                 for i, p in zip(identities, places, strict=True)
             ),
             clients=tuple(
-                ClientIdentity(f"client-{n}", key.public_key) for n, key in enumerate(self.clients)
+                ClientIdentity(f"client-{n}", key.public_key, ALL_RIGHTS)
+                for n, key in enumerate(self.clients)
             ),
             admin=self.admin.public_key,
             encoded_settings=msgspec.structs.replace(
@@ -684,6 +688,18 @@ class Tasks:
         self.genesis = await self.operator.bootstrap(self.places, settings)
         await until(self.is_meshed, what="every member connected to every other")
         return await self.open_session()
+
+    async def set_client(self, name: str, **changes: Any) -> None:
+        """Order this `key` or these `rights` for a client, and wait until all members use them."""
+        members = [replica.running for replica in self.running.values()]
+        chain = members[0].engine.core.chain
+        clients = with_client(chain.current, name, **changes).clients
+        order = lasting_order(chain, self.operator.admin, clients=clients)
+        await self.operator.post(self.places, msgspec.msgpack.encode(order))
+        await until(
+            lambda: all(member.store.record.clients == clients for member in members),
+            what="every member has the new clients",
+        )
 
     async def open_session(self) -> RawClient:
         """Return a client with a new session."""

@@ -7,6 +7,7 @@ from functools import partial
 
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import ClientIdentity, Protocol, Settings
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.signing import Signer
 from dwcp_runtime.wire.admin_orders import admin_change, signed_order
 from dwcp_runtime.wire.switch import AdminOrder
@@ -19,7 +20,7 @@ def clients_order(
     chain: RecordChain, clients: Mapping[str, bytes], admin: Signer, **changes: object
 ) -> AdminOrder:
     """Sign an order that sets the clients (keys by name)."""
-    listed = tuple(ClientIdentity(name, key) for name, key in clients.items())
+    listed = tuple(ClientIdentity(name, key, ALL_RIGHTS) for name, key in clients.items())
     return lasting_order(chain, admin, clients=listed, **changes)
 
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.records import EpochRecord, Member
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.sites import (
     SITE_CLIENTS_MAX,
     VALID_MS,
@@ -36,7 +37,9 @@ def policy_of(names: Sequence[str]) -> Policy:
 def list_of(policy: Policy, site: str, member: SiteMember) -> SiteList:
     """Not signed yet."""
     clients = tuple(
-        SiteClient(f"c{number}", key.public_key, key.sign(client_claim(site, f"c{number}")))
+        SiteClient(
+            f"c{number}", key.public_key, key.sign(client_claim(site, f"c{number}")), ALL_RIGHTS
+        )
         for number, key in enumerate(clients_of(site))
     )
     return SiteList(

@@ -10,6 +10,7 @@ import msgspec
 
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Settings, start_hash
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.node.running_replica import RunningReplica
@@ -34,7 +35,7 @@ def _genesis() -> EpochRecord:
             Member(f"m-{n}", signer.public_key, bytes(32), "", "")
             for n, signer in enumerate(SIGNERS)
         ),
-        clients=(ClientIdentity("c", CLIENT.public_key),),
+        clients=(ClientIdentity("c", CLIENT.public_key, ALL_RIGHTS),),
         admin=bytes(32),
         encoded_settings=Settings().encoded(),
         start_index=0,

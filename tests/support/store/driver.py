@@ -8,6 +8,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_results, envelope_signing_bytes
 from dwcp.wire.operations import OpenSession, Operation, Result, SessionOpened
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Settings, start_hash
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_runtime.wire.log import Batch
@@ -35,8 +36,8 @@ def make_genesis() -> EpochRecord:
             for i in range(4)
         ),
         clients=(
-            ClientIdentity("alice", ALICE.public_key),
-            ClientIdentity("bob", BOB.public_key),
+            ClientIdentity("alice", ALICE.public_key, ALL_RIGHTS),
+            ClientIdentity("bob", BOB.public_key, ALL_RIGHTS),
         ),
         admin=bytes(32),
         encoded_settings=Settings().encoded(),

@@ -19,7 +19,7 @@ from dwcp.wire.reports import LeaseVote
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "31949445dbf4b2aa94ad575450bfef01b77253f4505aa87d54ddbf3c73911c74"
+GOLDEN = "2db63e642f105cc05fdb29a074985254acedf66d5a90ba1ceee08815430f5bdb"
 """The digest of the state after `scenario`."""
 
 

@@ -7,8 +7,6 @@ from typing import Any
 from hypothesis import strategies as st
 
 from dwcp.wire.operations import (
-    Access,
-    AccessSetRequest,
     CompactionRequest,
     Compare,
     DeleteRangeRequest,
@@ -21,11 +19,14 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
+from dwcp.wire.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
 from dwcp_replica.store.kv import operations
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.meter import WorkMeter
 from dwcp_sim.world.memory_records import MemoryRecords
+from support.client_changes import with_client
+from support.store.driver import GENESIS
 
 UNLIMITED = 2**62
 START_MS = 1_000_000
@@ -110,9 +111,15 @@ def check(operation: Any) -> Any:
 ADMIN, USER = bytes([1]) * 32, bytes([2]) * 32
 
 
-def store_with(access: Access | None) -> KeyStore:
-    store = KeyStore(MemoryRecords())
-    store.execute(LeaseGrantRequest(60, 5), 1000)
-    store.execute(PutRequest(b"b/leased", lease=5), 1000)
-    store.execute(AccessSetRequest(USER, access), 1000, ADMIN)
+def enter_clients(store: KeyStore, rights: ClientRights = NO_RIGHTS) -> KeyStore:
+    """Begin an epoch in which ADMIN may do everything, and USER has these rights."""
+    record = with_client(GENESIS, "admin", key=ADMIN, rights=ALL_RIGHTS)
+    store.enter(with_client(record, "user", key=USER, rights=rights))
+    return store
+
+
+def store_with(rights: ClientRights) -> KeyStore:
+    store = enter_clients(KeyStore(MemoryRecords()), rights)
+    store.execute(LeaseGrantRequest(60, 5), 1000, ADMIN)
+    store.execute(PutRequest(b"b/leased", lease=5), 1000, ADMIN)
     return store

@@ -40,6 +40,14 @@ class Bank(Machine):
         return b"%d" % total
 
 
+class WhoAmI(Machine):
+    """Answers with the client that sent the command."""
+
+    def apply(self, command: bytes, moment: Moment) -> bytes:
+        return moment.client.encode()
+
+
+WHO_AM_I = MachineSetting(f"{__name__}:WhoAmI", 1)
 TALLY = MachineSetting(f"{__name__}:Tally", 1)
 BANK_1, BANK_2 = (MachineSetting(f"{__name__}:Bank", version) for version in (1, 2))
 

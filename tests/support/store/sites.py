@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.operations import OpenSession
 from dwcp.wire.records import ClientIdentity, EpochRecord
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.signing import ZERO_HASH, digest
 from dwcp.wire.sites import Policy, Prefix, Site, SiteClient, SiteList, Sites
 from dwcp_replica.store.limits import StoreLimits
@@ -30,8 +31,9 @@ def key_of(client: str) -> bytes:
     return digest("client", client.encode())
 
 
-def client(name: str, **fields: Any) -> SiteClient:
-    return replace(SiteClient(name.replace(".", "-"), key_of(name), bytes(64)), **fields)
+def client(name: str, **limits: Any) -> SiteClient:
+    rights = replace(ALL_RIGHTS, **limits)
+    return SiteClient(name.replace(".", "-"), key_of(name), bytes(64), rights)
 
 
 def with_sites(
@@ -62,7 +64,9 @@ class SitesStore(Driver):
 
     def __init__(self, limits: StoreLimits | None = None, machine: Any = None) -> None:
         super().__init__()
-        self.genesis = replace(GENESIS, clients=(ClientIdentity("paris", key_of("paris")),))
+        self.genesis = replace(
+            GENESIS, clients=(ClientIdentity("paris", key_of("paris"), ALL_RIGHTS),)
+        )
         self.records, self._limits = Flaky(), limits
         self.store = Store(self.genesis, limits, records=self.records)
         self._machine = machine

@@ -296,7 +296,7 @@ async def open_site(api_server: str, authority: Path) -> AsyncIterator[KubeSite]
 
 async def _client_files(api: KubeApi, raw: Object) -> dict[str, bytes] | None:
     subject = subject_of(raw)
-    for client in subject.cluster.spec.clients:
+    for client in subject.cluster.spec.client_names:
         try:
             if secret := await api.get(SECRET, subject.namespace, subject.client_secret(client)):
                 return data_of(secret)

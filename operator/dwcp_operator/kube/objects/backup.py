@@ -89,7 +89,7 @@ def permit(attempt: BackupJob, signed: bytes) -> Object:
 def backup_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> Object:
     """The Pod that writes one backup, and describes it in its termination message."""
     spec = attempt.backup.spec
-    client_secret = subject.client_secret(subject.cluster.spec.clients[0])
+    client_secret = subject.client_secret(subject.cluster.spec.client_names[0])
     incremental = spec.incremental if spec.from_volume is None else 0
     arguments = [
         *("backup", "create", "--data", _CLIENT, "--to", _location(spec), "--keep", str(spec.keep)),

@@ -152,7 +152,7 @@ def _data(subject: Subject, wanted: Gateway) -> Object:
 
 def clients(subject: Subject, wanted: Gateway) -> tuple[str, ...]:
     """The clients whose keys the gateways have. Their default client comes first."""
-    own = wanted.client or subject.cluster.spec.clients[0]
+    own = wanted.client or subject.cluster.spec.client_names[0]
     others = () if wanted.users is None else wanted.users.clients
     return (own, *(name for name in others if name != own))
 

@@ -165,7 +165,7 @@ class Subject:
     @property
     def kept(self) -> tuple[tuple[str, str], ...]:
         """The kinds and names of the objects that are reclaimed with the volumes."""
-        keys = (*map(self.client_key_secret, self.cluster.spec.clients), self.site_secret)
+        keys = (*map(self.client_key_secret, self.cluster.spec.client_names), self.site_secret)
         secrets = (self.admin_secret, *keys, self.gateway_secret("ca"))
         return (*(("Secret", name) for name in secrets), ("ConfigMap", self.genesis_map))
 
@@ -191,7 +191,7 @@ class Subject:
 
     def client_secret(self, client: str) -> str:
         """The Secret that a client's Pod mounts, with its key and the complete genesis."""
-        first = client == self.cluster.spec.clients[0]
+        first = client == self.cluster.spec.client_names[0]
         return f"{self.name}-client" if first else f"{self.name}-client-{client}"
 
     @property

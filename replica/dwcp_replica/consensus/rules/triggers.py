@@ -18,6 +18,7 @@ from dwcp_runtime.wire import site_rules
 from dwcp_runtime.wire.epochs import Panics, SwitchProof, Trigger
 from dwcp_runtime.wire.log import batch_digest, decode_batch
 from dwcp_runtime.wire.switch import (
+    CLIENTS_BYTES_MAX,
     AdminOrder,
     AdminSwitch,
     RequestedSwitch,
@@ -128,6 +129,8 @@ def clients_fault(order: AdminOrder) -> str | None:
     """
     if order.clients is None:
         return None
+    if len(msgspec.msgpack.encode(order.clients)) > CLIENTS_BYTES_MAX:
+        return "switch-clients"
     keys = {client.key for client in order.clients}
     names = {client.name for client in order.clients}
     distinct = len(keys) == len(names) == len(order.clients)

@@ -277,8 +277,7 @@ class DocumentThread:
         """See DocumentService."""
         if (keys := self._keys()) is None:
             return None
-        rights = keys.access.of(client)
-        return encode(rights and rights.entry)
+        return encode(keys.access.of(client).rights)
 
     async def submit(self, document: str, operations: Sequence[Operation]) -> list[Receipt]:
         """See DocumentService. Nobody has checked the authors' signatures yet."""

@@ -472,8 +472,7 @@ class Importer:
         self.revision = store.revision
         keys = store.key_store
         keys.frontiers.restart(self._restart_documents())
-        store.enter(record)  # the newest clients, even if their epoch has no entry yet
-        keys.access.keep_by_name()
+        store.enter(record)  # the newest settings, even if their epoch has no entry yet
         keys.disks.clear(keys.keys.head)
         keys.keys.head.jump(max(self._jump(self.revision), self.revision + 1))
         store.digest()  # this also writes everything to the records that was still in memory

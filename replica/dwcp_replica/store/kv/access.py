@@ -1,297 +1,227 @@
-"""Permissions of clients: which keys a client may read and write.
+"""Checks what a client may do. This follows from the epoch record alone.
 
-A client without an entry may do everything. This is the case for all clients of a new cluster. A
-client with an entry may read and write the keys that its grants cover, and do administrative work
-if the entry allows it.
+The record lists each client's name, key and rights. So a key and its rights begin and end at the
+same log entry, and no operation can change them. Any other key has no rights.
 
-Entries are changed by operations in the log. A changed permission therefore applies from the same
-log position on, on every replica.
+A client that renews a lease, revokes it or attaches a key to it decides how long its keys live. As
+in etcd, this needs the right to write all of them now. A lease also belongs to the name of the
+client that granted it: others must be allowed to write every key that the owner may write, unless
+the owner is no longer a client. Gateways with equal rights thus share their leases. In a cluster of
+sites, a lease belongs to a site instead.
 
-The epoch record lists the clients. Any other key has no permissions, even if it has an entry.
-Entries can be created before their client is added.
-
-A restored cluster usually has new keys. A restore therefore also stores each entry under its
-client's name, where it applies until the client's rights are next set.
-
-Whoever renews a lease, revokes it or attaches a key to it decides how long its keys live. As in
-etcd, this needs the permission to write all of them now. A lease also belongs to the client that
-granted it: others must be allowed to write every key that the owner may write, unless the owner is
-no longer a client. Gateways with equal permissions thus share their leases.
-
-A lease expires whatever has become of its owner's permissions. Otherwise the locks of a revoked
-client would be held forever.
-
-In a cluster of sites, no stored entry counts (site_rights.py), and a lease belongs to a site.
+A lease expires whatever has become of its owner's rights. Otherwise the locks of a revoked client
+would be held forever.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from functools import lru_cache
-from itertools import starmap
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Final
 
-from dwcp.keys import KeyRights, intervals_used
+from dwcp.keys import KeyRights, grants_of, intervals_used
 from dwcp.wire import operations as wire
 from dwcp.wire.documents.frontiers import FrontierGetRequest
-from dwcp.wire.operations import Access, Failure, KeyOperation, PutRequest, RangeRequest, TxnRequest
-from dwcp.wire.records import ClientIdentity
-from dwcp.wire.sites import Sites
-from dwcp_replica.store import failures
+from dwcp.wire.operations import KeyOperation, PutRequest, RangeRequest, TxnRequest
+from dwcp.wire.records import EpochRecord
+from dwcp.wire.rights import (
+    ALL_RIGHTS,
+    MACHINE_KEY,
+    NO_RIGHTS,
+    ClientRights,
+    are_within,
+)
+from dwcp.wire.sites import rights_in, sites_of
 from dwcp_replica.store.kv.leases import Leases
-from dwcp_replica.store.layout import ACCESS, FROM_KEY, after, decoder, encode, record_bytes
 from dwcp_replica.store.meter import WorkMeter
-from dwcp_replica.store.sites.site_rights import MACHINE_KEY, SiteRights
-from dwcp_replica.store.undo import UndoRecords
 
-GRANTS_PER_UNIT = 32
+GRANTS_PER_UNIT: Final = 32
 """Comparing a key with this many grants is one unit of work."""
-_GRANT_BYTES = 32
-"""The size of a typical grant, to estimate their number without decoding them."""
-ENTRIES_BYTES_MAX = 4 * 1024**2
-"""The size of all entries. They need a limit of their own, because a full store accepts them."""
-NOTHING = Access()
-"""The permissions of anybody who is not a client."""
-
-_BY_NAME = ACCESS + bytes(32)
-
-_decode = decoder(Access)
+_SITE: Final = b"the site "
+"""Begins the owner of a site's leases. No client's name has a space."""
 
 
-class ClientRights(KeyRights):
-    """The rights of a client that has an entry."""
+class Caller(KeyRights):
+    """A client of the current epoch, prepared for checks."""
 
-    def __init__(self, client: bytes, entry: Access) -> None:
-        super().__init__(entry.grants)
-        self.client, self.entry = client, entry
-        self.check_units = len(entry.grants) // GRANTS_PER_UNIT
+    def __init__(self, name: str, rights: ClientRights, site: str | None = None) -> None:
+        super().__init__(grants_of(rights))
+        self.name = name
+        self.rights = rights
+        self.owner = name.encode() if site is None else _SITE + site.encode()
+        """Who owns the leases that it grants. This outlasts its key."""
+        self.has_all_rights = rights == ALL_RIGHTS
+        self.check_units = len(self.grants) // GRANTS_PER_UNIT
         """The work of checking one interval."""
 
 
-AccessRule = Callable[["AccessTable", ClientRights, Any], bool]
-"""Decides whether a client with an entry may execute an operation, see operations.py."""
+_STRANGER: Final = Caller("", NO_RIGHTS)
+
+AccessRule = Callable[["AccessTable", Caller, Any], bool]
+"""Decides whether a client may execute an operation, see operations.py."""
 
 
 class AccessTable:
-    """The permissions of clients, by public key (32 bytes)."""
+    """The clients of the current epoch, by public key (32 bytes). It stores nothing."""
 
-    def __init__(self, records: UndoRecords, leases: Leases, meter: WorkMeter) -> None:
-        self._records = records
+    def __init__(self, leases: Leases, meter: WorkMeter) -> None:
         self._meter = meter
-        self._latest: tuple[bytes, ClientRights | None] | None = None
-        """The entry that was read last. All operations of an envelope need the same one."""
         self._leases = leases
-        self._sites: SiteRights | None = None
-        self._by_name: dict[bytes, bytes] = {}
-        """The record with the restored rights of each client's name."""
-        self.clients: frozenset[bytes] | None = None
-        """The public keys of the current epoch's clients. None: permissions are not checked."""
+        self._callers: dict[bytes, Caller] = {}
+        self._by_name: dict[bytes, Caller] = {}
+        self._sites: set[bytes] = set()
+        """The sites as owners of leases. Empty if the cluster has a single operator."""
+        self._founder = b""
 
-    def set_clients(
-        self,
-        clients: frozenset[bytes],
-        names: Iterable[ClientIdentity] = (),
-        sites: Sites | None = None,
-    ) -> None:
-        """Set the keys of the epoch's clients. All other keys have no permissions."""
-        self.clients = clients
-        self._sites = None if sites is None else SiteRights(sites)
-        self._by_name = {one.key: _BY_NAME + one.name.encode() for one in names}
-        self._latest = None
-
-    def keep_by_name(self) -> None:
-        """Let the clients of a restored cluster inherit the rights of their names."""
-        for client, key in self._by_name.items():
-            if (data := self._records.get(ACCESS + client)) is not None:
-                self._records.set(key, data)
+    def enter(self, record: EpochRecord) -> None:
+        """Use the clients and rights of this epoch."""
+        rights = rights_in(record)
+        sites = sites_of(record)
+        site_by_key = dict(sites.owners()) if sites else {}
+        self._callers = {
+            client.key: Caller(client.name, rights[client.key], site_by_key.get(client.key))
+            for client in record.clients
+        }
+        self._by_name = {caller.name.encode(): caller for caller in self._callers.values()}
+        self._sites = {_SITE + listed.site.encode() for listed in sites.lists} if sites else set()
+        founder = sites.policy.founder if sites else None
+        self._founder = _SITE + founder.encode() if founder else b""
 
     def knows(self, client: bytes) -> bool:
         """True if the key belongs to a client."""
-        return self.clients is None or client in self.clients
+        return client in self._callers
 
-    def of(self, client: bytes) -> ClientRights | None:
-        """Return the permissions of a key. None allows everything."""
-        if self._latest is None or self._latest[0] != client:
-            # A key without an entry may do everything, so this must not apply to a removed client.
-            entry = self._entry(client) if self.knows(client) else NOTHING
-            self._latest = (client, None if entry is None else ClientRights(client, entry))
-        return self._latest[1]
-
-    def _entry(self, client: bytes) -> Access | None:
-        if self._sites is not None:
-            return self._sites.access.get(client, NOTHING)
-        data = self._records.get(ACCESS + client)
-        if data is None and client in self._by_name:
-            data = self._records.get(self._by_name[client])
-        return None if data is None else _decode(data)
-
-    def forget(self) -> None:
-        """Clear the cached entry, because changes were undone."""
-        self._latest = None
-
-    def set(self, request: wire.AccessSetRequest) -> wire.AccessSetResponse | Failure:
-        """Change a client's entry. After a Failure, the caller must undo the change."""
-        self._latest = None
-        if request.client in self._by_name:
-            self._records.remove(self._by_name[request.client])
-        if request.access is None:
-            self._records.remove(ACCESS + request.client)
-            return wire.AccessSetResponse()
-        self._records.set(ACCESS + request.client, encode(request.access))
-        sizes = list(starmap(record_bytes, self._records.scan(ACCESS, after(ACCESS))))
-        self._meter.charge(len(sizes), sum(sizes))
-        return (
-            failures.ACCESS_TOO_LARGE
-            if sum(sizes) > ENTRIES_BYTES_MAX
-            else wire.AccessSetResponse()
-        )
-
-    def get(self, request: wire.AccessGetRequest) -> wire.AccessGetResponse:
-        """Return a client's entry."""
-        return wire.AccessGetResponse(self._entry(request.client))
+    def of(self, client: bytes) -> Caller:
+        """The client with this key, or one without rights. Any thread may use the result."""
+        return self._callers.get(client, _STRANGER)
 
     def covers(self, client: bytes, key: bytes, range_end: bytes, *, write: bool) -> bool:
         """True if the client may read or write the whole interval. The check is not metered."""
-        rights = self.of(client)
-        return rights is None or rights.covers(key, range_end, write=write)
+        return self.of(client).covers(key, range_end, write=write)
 
     def reader(self, client: bytes) -> Callable[[bytes], bool]:
         """A function that says whether the client may read a key now. Any thread may call it."""
-        rights = self.of(client)
-        return lambda key: rights is None or rights.covers(key, b"", write=False)
+        caller = self.of(client)
+        return lambda key: caller.covers(key, b"", write=False)
 
     def may_administer(self, client: bytes) -> bool:
         """True if the client may do administrative work."""
-        rights = self.of(client)
-        return rights is None or rights.entry.admin
+        return self.of(client).rights.admin
 
     def may_command(self, client: bytes) -> bool:
         """True if the client may send commands to a user's machine."""
-        return self._sites is None or self.allows(client, PutRequest(MACHINE_KEY))
+        return self.covers(client, MACHINE_KEY, b"", write=True)
 
     def document_owner(self, client: bytes) -> tuple[bytes, int]:
         """For whom this client's new documents count, and how many such owners there are."""
-        return (b"", 1) if self._sites is None else (self.lease_owner(client), self._sites.count)
+        return (self.of(client).owner, len(self._sites)) if self._sites else (b"", 1)
 
     def may_list(self, client: bytes, document: str) -> bool:
         """True if the client may see a document's name. The check is metered."""
         self._meter.charge(1)
         return not client or self.allows(client, FrontierGetRequest(document))
 
-    def lease_owner(self, client: bytes) -> bytes:
-        """Who owns the leases that this client grants: the client, or its site."""
-        return client if self._sites is None else self._sites.owners.get(client, client)
-
     def allows(
         self, client: bytes, operation: KeyOperation, rule: AccessRule | None = None
     ) -> bool:
         """True if a rule lets the client execute an operation. The default is `may_use_keys`."""
-        latest = self._latest  # every operation comes here, so this saves a call
-        if (rights := latest[1] if latest and latest[0] == client else self.of(client)) is None:
+        caller = self._callers.get(client)
+        if caller is None:
+            return False
+        if caller.has_all_rights:  # every rule would agree, and this is faster
             return True
-        if rights.check_units:
-            self._meter.charge(rights.check_units)
-        return (rule or AccessTable.may_use_keys)(self, rights, operation)
+        if caller.check_units:
+            self._meter.charge(caller.check_units)
+        return (rule or AccessTable.may_use_keys)(self, caller, operation)
 
     # --- rules -----------------------------------------------------------------------------------
 
-    def may_use_keys(self, rights: ClientRights, one: KeyOperation) -> bool:
+    def may_use_keys(self, caller: Caller, operation: KeyOperation) -> bool:
         """The rule for an operation that names its keys, see `intervals_used`."""
-        if type(one) is PutRequest:
-            if one.lease and not self._may_use(rights, one.lease):
+        if type(operation) is PutRequest:
+            if operation.lease and not self._may_use(caller, operation.lease):
                 return False
-            if not one.prev_kv:  # this case and the next are the usual ones, and faster
-                return rights.covers(one.key, b"", write=True)
-        elif type(one) is RangeRequest:
-            return rights.covers(one.key, one.range_end, write=False)
-        used = list(intervals_used(one))
+            if not operation.prev_kv:  # this case and the next are the usual ones, and faster
+                return caller.covers(operation.key, b"", write=True)
+        elif type(operation) is RangeRequest:
+            return caller.covers(operation.key, operation.range_end, write=False)
+        used = list(intervals_used(operation))
         assert used, "an operation without keys needs another rule"
-        return all(rights.covers(key, end, write=write) for key, end, write in used)
+        return all(caller.covers(key, end, write=write) for key, end, write in used)
 
-    def may_transact(self, rights: ClientRights, txn: TxnRequest) -> bool:
+    def may_transact(self, caller: Caller, txn: TxnRequest) -> bool:
         """As in etcd, both branches are checked before the comparisons choose one."""
-        if units := rights.check_units:
+        if units := caller.check_units:
             self._meter.charge(units * len(txn.compare))
         for comparison in txn.compare:  # it reveals a key's value
-            if not rights.covers(comparison.key, comparison.range_end, write=False):
+            if not caller.covers(comparison.key, comparison.range_end, write=False):
                 return False
-        for one in txn.success + txn.failure:
+        for operation in txn.success + txn.failure:
             if units:
                 self._meter.charge(units)
             if not (
-                self.may_transact(rights, one)
-                if type(one) is TxnRequest
-                else self.may_use_keys(rights, one)
+                self.may_transact(caller, operation)
+                if type(operation) is TxnRequest
+                else self.may_use_keys(caller, operation)
             ):
                 return False
         return True
 
-    def may_grant(self, rights: ClientRights, _: KeyOperation) -> bool:
+    def has_any_right(self, caller: Caller, _: KeyOperation) -> bool:
+        """The rule for what belongs to no key, such as the ids of leases."""
+        return caller.rights != NO_RIGHTS
+
+    def may_grant(self, caller: Caller, _: KeyOperation) -> bool:
         """Only a client that may write some key needs leases."""
-        return any(grant.write for grant in rights.grants)
+        return bool(caller.rights.write)
 
-    def may_renew(self, rights: ClientRights, one: wire.LeaseKeepAliveRequest) -> bool:
+    def may_renew(self, caller: Caller, request: wire.LeaseKeepAliveRequest) -> bool:
         """A renewal decides how long the lease's keys live."""
-        return self.may_grant(rights, one) and self._may_use(rights, one.id)
+        return self.may_grant(caller, request) and self._may_use(caller, request.id)
 
-    def may_revoke(self, rights: ClientRights, one: wire.LeaseRevokeRequest) -> bool:
+    def may_revoke(self, caller: Caller, request: wire.LeaseRevokeRequest) -> bool:
         """A revocation deletes the lease's keys."""
-        if self._sites is None or (lease := self._leases.get(one.id)) is None:
-            return self._may_use(rights, one.id)
-        site = self._sites.site_of(lease.owner)
-        # An evicted site may have left leases that last for years, so others can revoke those.
-        if site not in (None, self.lease_owner(rights.client)) or not self.may_grant(rights, one):
+        if not self.may_grant(caller, request):
             return False
-        return self._covers_keys(rights, one.id, write=True)
+        lease = self._leases.get(request.id)
+        # An evicted site may have left leases that last for years, so others can revoke those.
+        if self._sites and lease is not None and self._site_of(lease.owner) not in self._sites:
+            return self._covers_keys(caller, request.id, write=True)
+        return self._may_use(caller, request.id)
 
-    def may_see_lease(self, rights: ClientRights, one: wire.LeaseTimeToLiveRequest) -> bool:
+    def may_see_lease(self, caller: Caller, request: wire.LeaseTimeToLiveRequest) -> bool:
         """The answer can list the names of the lease's keys."""
-        return not one.keys or self._covers_keys(rights, one.id, write=False)
+        if not self.has_any_right(caller, request):
+            return False
+        return not request.keys or self._covers_keys(caller, request.id, write=False)
 
-    def _may_use(self, rights: ClientRights, id_: int) -> bool:
-        """True if a client with an entry may renew, revoke or attach to a lease, if it exists."""
+    def _may_use(self, caller: Caller, id_: int) -> bool:
+        """True if a client may renew, revoke or attach to a lease, if it exists."""
         lease = self._leases.get(id_)
         return lease is None or (
-            self._stands_for(rights.client, rights.entry, lease.owner)
-            and self._covers_keys(rights, id_, write=True)
+            self._stands_for(caller, lease.owner) and self._covers_keys(caller, id_, write=True)
         )
 
-    def _stands_for(self, client: bytes, entry: Access, owner: bytes) -> bool:
+    def _stands_for(self, caller: Caller, owner: bytes) -> bool:
         """True if a client may act for the owner of a lease."""
-        if owner == client:
+        if self._sites:
+            return self._site_of(owner) == caller.owner
+        owning = self._by_name.get(owner)
+        if owning is None or owning is caller:
             return True
-        if not self.knows(client):
-            return False
-        if self._sites is not None:
-            return self._sites.site_of(owner) == self.lease_owner(client)
-        if not self.knows(owner):  # for example, a gateway's key was replaced
-            return True
-        mine, owners = self._records.get(ACCESS + client), self._records.get(ACCESS + owner)
-        if mine is None:
-            return False
-        if mine != owners:
-            pairs = len(entry.grants) * len(owners or b"") // _GRANT_BYTES
-            self._meter.charge(pairs // GRANTS_PER_UNIT)
-        return _may_write_as_much(mine, owners)
+        # An owner that has lost its rights may still have keys anywhere.
+        written = owning.rights.write or ("",)
+        self._meter.charge(len(written) * len(caller.rights.write) // GRANTS_PER_UNIT)
+        return are_within(written, caller.rights.write)
 
-    def _covers_keys(self, rights: ClientRights, id_: int, *, write: bool) -> bool:
+    def _site_of(self, owner: bytes) -> bytes:
+        """The site that has a lease. One from before the first policy belongs to the founder."""
+        return owner if owner.startswith(_SITE) else self._founder
+
+    def _covers_keys(self, caller: Caller, id_: int, *, write: bool) -> bool:
         """Looks at one key for each grant, so that a large lease is as cheap as a small one."""
         start: bytes | None = b""
         while start is not None and (keys := self._leases.attached(id_, 1, start)):
-            self._meter.charge(rights.check_units)
-            if (start := rights.first_denied(keys[0], write=write)) == keys[0]:
+            self._meter.charge(caller.check_units)
+            if (start := caller.first_denied(keys[0], write=write)) == keys[0]:
                 return False
         return True
-
-
-@lru_cache(maxsize=64)
-def _may_write_as_much(mine: bytes, owners: bytes | None) -> bool:
-    """True if one encoded entry may write every key that the owner's may.
-
-    This is cached, because it compares each pair of grants.
-    """
-    rights = KeyRights(_decode(mine).grants)
-    grants = () if owners is None else _decode(owners).grants
-    # An owner that has lost its permissions may still have keys anywhere.
-    written = [(g.key, g.range_end) for g in grants if g.write] or [(b"\0", FROM_KEY)]
-    return all(rights.covers(key, end, write=True) for key, end in written)

@@ -318,7 +318,9 @@ class Leases:
         self._records.remove(LEASE + signed(id_))
         self._count(lease.owner, -1)
         for change in self._keys.changed[earlier:]:
-            change.operation, change.lease, change.subject = cause, id_, lease.owner
+            change.operation = cause
+            change.lease = id_
+            change.owner = lease.owner
         return len(keys)
 
     def _is_taken(self, id_: int) -> bool:

@@ -6,7 +6,7 @@ dwcp.wire.operations, which also says which of them only read, because clients n
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, get_args
@@ -20,21 +20,20 @@ from dwcp.wire.operations import Failure, Result
 from dwcp.wire.query import results_hash
 from dwcp.wire.reports import HandOverRequest
 from dwcp_replica.store.kv import browse, txn
-from dwcp_replica.store.kv.access import AccessRule, AccessTable, ClientRights
+from dwcp_replica.store.kv.access import AccessRule, AccessTable, Caller
 from dwcp_replica.store.kv.frontiers import documents_max
 from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_replica.store.kv.tables import Tables
 from dwcp_replica.store.layout import NO_CHANGE, OK, TrailChange, clamped, encode
 from dwcp_replica.store.meter import WorkMeter
 
-DETAIL_LENGTH_MAX: Final = 1024
 _LEASE_ID_BYTES: Final = 9
 
 _by_keys = AccessTable.may_use_keys
 
 
-def _admins(_table: AccessTable, rights: ClientRights, _operation: object) -> bool:
-    return rights.entry.admin
+def _admins(_table: AccessTable, caller: Caller, _operation: object) -> bool:
+    return caller.rights.admin
 
 
 def _anyone(*_: object) -> bool:
@@ -156,21 +155,6 @@ def _audit_accounts(one: accounts.AccountsSetRequest, _: Result) -> dict[str, An
     return {"detail": f"authentication {state}; {one.summary}".rstrip("; ")}
 
 
-def _audit_access(one: wire.AccessSetRequest, _: Result) -> dict[str, Any]:
-    text = "all rights" if one.access is None else ", ".join(_rights(one.access)) or "no rights"
-    rest = "..." if len(text) > DETAIL_LENGTH_MAX else ""
-    return {"subject": one.client, "detail": text[:DETAIL_LENGTH_MAX] + rest}
-
-
-def _rights(access: wire.Access) -> Iterator[str]:
-    if access.admin:
-        yield "admin"
-    for grant in access.grants:
-        end = "the end" if grant.range_end == b"\0" else repr(grant.range_end)[1:]
-        keys = repr(grant.key)[1:] + f" to {end}" * bool(grant.range_end)
-        yield "read " * grant.read + "write " * grant.write + keys
-
-
 # --- the table ------------------------------------------------------------------------------------
 
 OPERATIONS: Final[dict[type, OperationRules]] = {
@@ -217,7 +201,7 @@ OPERATIONS: Final[dict[type, OperationRules]] = {
     ),
     # leases
     wire.LeaseGrantRequest: OperationRules(
-        lambda s, one, _, client: s.leases.grant(one, s.access.lease_owner(client)),
+        lambda s, one, _, client: s.leases.grant(one, s.access.of(client).owner),
         AccessTable.may_grant,
         adds_data=True,
         audit=lambda one, result: {"lease": one.id if type(result) is Failure else result.id},
@@ -240,7 +224,7 @@ OPERATIONS: Final[dict[type, OperationRules]] = {
     ),
     wire.LeaseLeasesRequest: OperationRules(
         lambda s, *_: s.leases.list(),
-        _anyone,
+        AccessTable.has_any_right,
         answer_bytes=lambda _, result: len(result.leases) * _LEASE_ID_BYTES,
     ),
     # maintenance
@@ -256,13 +240,7 @@ OPERATIONS: Final[dict[type, OperationRules]] = {
         despite_corrupt=True,
         audit=lambda one, _: {"detail": f"{one.action.lower()} {one.alarm}"},
     ),
-    # rights
-    wire.AccessSetRequest: OperationRules(
-        lambda s, one, *_: s.access.set(one), audit=_audit_access
-    ),
-    wire.AccessGetRequest: OperationRules(
-        lambda s, one, *_: s.access.get(one), _anyone, returns_settings=True
-    ),
+    # the gateways' users
     accounts.AccountsSetRequest: OperationRules(
         lambda s, one, *_: s.accounts.set(one), audit=_audit_accounts
     ),

@@ -24,6 +24,7 @@ from typing import Final
 from msgspec import structs
 
 from dwcp.wire.operations import Failure
+from dwcp.wire.rights import MACHINE_KEY
 from dwcp.wire.sites import Sites
 from dwcp.wire.status import StoreView
 from dwcp_replica.store import failures
@@ -31,7 +32,6 @@ from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.meter import UNLIMITED
 from dwcp_replica.store.sites.site_quota import SiteQuota
-from dwcp_replica.store.sites.site_rights import MACHINE_KEY
 from dwcp_replica.store.undo import UndoRecords
 
 FULL_SIXTEENTHS: Final = 15

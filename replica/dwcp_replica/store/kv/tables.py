@@ -1,4 +1,4 @@
-"""The state that operations work on: keys, leases, permissions, documents' names and alarms.
+"""The state that operations work on: keys, leases, documents' names and alarms.
 
 It is kept in any records. Compactions and large deletes are spread over many log entries, so no
 single entry takes long. Their progress is part of the replicated state.
@@ -52,7 +52,7 @@ class Tables:
         self.leases = Leases(self.keys, limits.leases)
         self.transactions = Transactions(self.keys)
         self.meter = self.keys.meter
-        self.access = AccessTable(self.records, self.leases, self.meter)
+        self.access = AccessTable(self.leases, self.meter)
         self.accounts = AccountTable(self.records)
         self.strategies = StrategyTable(self.records)
         self.frontiers = FrontierTable(self.records)
@@ -67,7 +67,7 @@ class Tables:
         sites = sites_of(record)
         self.leases.enter(record)
         self.set_settings(record.settings, sites)
-        self.access.set_clients(frozenset(one.key for one in record.clients), record.clients, sites)
+        self.access.enter(record)
 
     def set_settings(self, settings: Settings, sites: Sites | None = None) -> None:
         """Use an epoch's quota, compactions and append-only prefixes. This changes no state."""
@@ -94,8 +94,6 @@ class Tables:
         restored = self.records.undo()
         self.keys.undone(head, restored)
         del self._documents[documents:]
-        if restored:
-            self.access.forget()
 
     def note_document(self, operation: DocumentChange) -> None:
         """Keep an operation for `take_documents`."""

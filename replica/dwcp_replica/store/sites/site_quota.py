@@ -12,11 +12,11 @@ from __future__ import annotations
 from typing import Final
 
 from dwcp.wire.operations import Deferred, Failure
+from dwcp.wire.rights import MACHINE_KEY
 from dwcp.wire.sites import Sites
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.sites.prefix_usage import Usage
-from dwcp_replica.store.sites.site_rights import MACHINE_KEY
 
 WINDOW_MS: Final = 5000
 

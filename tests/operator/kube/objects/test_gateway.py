@@ -8,12 +8,12 @@ from dwcp_operator.kube.objects import gateway as build
 from dwcp_operator.kube.objects.names import CLUSTER_LABEL, Object
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.resource.access import Gateway
+from support.client_specs import with_all_rights
 from support.kube.subjects import subject
 
 SETTINGS = PodSettings("dwcp:1")
 READER = {
-    "clients": ["app", "reader"],
-    "access": [{"client": "reader", "read": [""]}],
+    "clients": [*with_all_rights("app"), {"name": "reader", "read": [""]}],
     "gateway": {"client": "reader", "anonymous": True},
 }
 
@@ -55,12 +55,15 @@ def test_a_gateway_mounts_the_client_that_the_resource_names() -> None:
 
     assert mounted(gateway={}) == ["demo-client", "demo-gateway-tls"]
     given = {"client": "b", "tls": {"secretName": "mine"}}
-    assert mounted(clients=["a", "b"], gateway=given) == ["demo-client-b", "mine"]
+    assert mounted(clients=with_all_rights("a", "b"), gateway=given) == ["demo-client-b", "mine"]
 
 
 def test_a_gateway_with_users_mounts_the_keys_of_their_clients() -> None:
     users = {"secretName": "people", "clients": ["a", "c"]}
-    spec: dict[str, Any] = {"clients": ["a", "b", "c"], "gateway": {"client": "a", "users": users}}
+    spec: dict[str, Any] = {
+        "clients": with_all_rights("a", "b", "c"),
+        "gateway": {"client": "a", "users": users},
+    }
     volumes = {v["name"]: v for v in deployment_of(**spec)["spec"]["template"]["spec"]["volumes"]}
     own, other = volumes["data"]["projected"]["sources"]
     assert own == {"secret": {"name": "demo-client"}}

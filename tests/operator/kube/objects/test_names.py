@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from dwcp_operator.kube.objects.names import CLUSTER_LABEL
+from support.client_specs import with_all_rights
 from support.kube.subjects import UID, adopting, subject
 
 
@@ -49,6 +50,6 @@ def test_kept_objects_have_no_owner_and_others_have_a_controller() -> None:
 
 
 def test_the_first_clients_secret_has_the_short_name() -> None:
-    cluster = subject(clients=["app", "batch"])
+    cluster = subject(clients=with_all_rights("app", "batch"))
     assert cluster.client_secret("app") == "demo-client"
     assert cluster.client_secret("batch") == "demo-client-batch"

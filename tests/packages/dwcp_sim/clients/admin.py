@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Protocol, scope_of
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.signing import Signer
 from dwcp_runtime.wire.admin_orders import admin_change
 from dwcp_runtime.wire.switch import AdminOrder
@@ -140,7 +141,7 @@ class Admin:
         record = self.newest()
         if self._keys.get(record.admin, self._signer) is not self._signer:
             stolen, self._signer = self._signer, self._keys[record.admin]
-            clients = (*record.clients, ClientIdentity("thief", STRANGER))
+            clients = (*record.clients, ClientIdentity("thief", STRANGER, ALL_RIGHTS))
             theft = AdminOrder(
                 record.epoch,
                 record.protocol,

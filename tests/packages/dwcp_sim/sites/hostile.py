@@ -14,6 +14,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from dwcp.wire.records import CLUSTER_VERSION, EpochRecord, scope_of
+from dwcp.wire.rights import ClientRights
 from dwcp.wire.signing import ZERO_HASH, Signer
 from dwcp.wire.sites import Approval, Policy, SiteList, SiteMember, SitesOrder, sites_of
 from dwcp_replica.consensus.rules import proposals
@@ -247,7 +248,8 @@ class HostileSite:
         self._swap(member, clients=(site_client(self._name, signer),))
 
     def _inflate(self) -> None:
-        client = replace(site_client(self._name, self._key()), read=("k" * 5000,))
+        rights = ClientRights(read=("k" * 5000,))
+        client = replace(site_client(self._name, self._key()), rights=rights)
         self._send(self._own(clients=(client,)))
 
     def _replace_member(self) -> None:

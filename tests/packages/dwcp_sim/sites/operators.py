@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import NO_ADMIN, AdminChange, EpochRecord, Member, ModePolicy, Settings
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.signing import ZERO_HASH, Signer
 from dwcp.wire.sites import (
     VALID_MS,
@@ -46,7 +47,7 @@ def site_member(site: str, number: int, signer: Signer, **fields: Any) -> SiteMe
 def site_client(site: str, signer: Signer) -> SiteClient:
     """A client that has signed its name."""
     name = signer.public_key.hex()[:8]
-    return SiteClient(name, signer.public_key, signer.sign(client_claim(site, name)))
+    return SiteClient(name, signer.public_key, signer.sign(client_claim(site, name)), ALL_RIGHTS)
 
 
 @dataclass(slots=True)

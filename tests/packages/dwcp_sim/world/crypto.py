@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member, Protocol, Settings, start_hash
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.signing import Signer, Verifier, digest
 
 
@@ -90,7 +91,7 @@ def genesis_of(
         protocol=protocol,
         trust="Byzantine",
         members=tuple(member_of(me, one.public_key, cluster) for me, one in enumerate(signers)),
-        clients=(ClientIdentity("client", client),),
+        clients=(ClientIdentity("client", client, ALL_RIGHTS),),
         admin=client,
         encoded_settings=settings.encoded(),
         start_index=0,

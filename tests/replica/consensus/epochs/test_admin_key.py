@@ -21,7 +21,7 @@ from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.triggers import switch_fault
 from dwcp_runtime.wire.admin_orders import admin_change
 from dwcp_runtime.wire.rekey import request_fault, request_key
-from dwcp_runtime.wire.switch import AdminOrder
+from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch
 from dwcp_sim.world.crypto import HashSigner
 from support.consensus.conversation import Conversation
 from support.replica.orders import admin_key_order, lasting_order
@@ -85,10 +85,13 @@ def test_after_a_rotation_only_the_new_admin_key_counts(protocol: Protocol) -> N
 def test_a_member_cannot_carry_out_a_change_that_was_only_announced() -> None:
     talk = started()
     genesis, new = talk.genesis, talk.member(talk.join())
-    announced = order(chain_of(talk), (*genesis.members[:3], new), talk.admin, is_learning=True)
+    announced = lasting_order(
+        chain_of(talk), talk.admin, members=(*genesis.members[:3], new), is_learning=True
+    )
     membership = Membership(genesis, scope_of(genesis, genesis), talk.verifier)
-    assert switch_fault(membership, announced) == "switch-learning"
-    assert switch_fault(membership, replace(announced, is_learning=False)) == "switch-signature"
+    assert switch_fault(membership, AdminSwitch("pbft", 0, announced)) == "switch-learning"
+    altered = AdminSwitch("pbft", 0, replace(announced, is_learning=False))
+    assert switch_fault(membership, altered) == "switch-signature"
     give(talk, announced)
     assert new in talk.replicas[0].peers
     assert chain_of(talk).current.epoch == 0
@@ -105,12 +108,22 @@ def test_members_can_join_after_a_thiefs_orders_have_named_a_thousand() -> None:
     new = talk.member(talk.join())
 
     def is_admitted(admin: HashSigner) -> bool:
-        talk.feed(0, Order(order(chain_of(talk), (*members[:3], new), admin, is_learning=True)))
+        talk.feed(
+            0,
+            Order(
+                lasting_order(chain_of(talk), admin, members=(*members[:3], new), is_learning=True)
+            ),
+        )
         return new in talk.replicas[0].peers
 
     for first in range(0, ORDERED_MAX, 8):
         talk.feed(
-            0, Order(order(chain, strangers[first : first + 8], talk.admin, is_learning=True))
+            0,
+            Order(
+                lasting_order(
+                    chain, talk.admin, members=tuple(strangers[first : first + 8]), is_learning=True
+                )
+            ),
         )
     assert not is_admitted(talk.admin)
     talk.feed(1, Order(admin_key_order(chain, talk.admin, NEW)))
@@ -138,7 +151,9 @@ def test_a_new_admin_key_must_be_unused_and_signed_by_both_keys() -> None:
             lasting_order(chain, talk.admin, members=tuple(genesis.members)), admin_change=change
         )
         signed = replace(unsigned, sig=talk.admin.sign(unsigned.signing_bytes(scope)))
-        fault = switch_fault(Membership(genesis, scope, talk.verifier), signed)
+        fault = switch_fault(
+            Membership(genesis, scope, talk.verifier), AdminSwitch("pbft", 0, signed)
+        )
         assert fault == (None if change is good else "switch-admin")
 
 

@@ -8,18 +8,25 @@ import msgspec
 import pytest
 
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import ModePolicy, Protocol
+from dwcp.wire.records import CLIENTS_BYTES_MAX, ModePolicy, Protocol
+from dwcp.wire.rights import ClientRights
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import Order, Submit
 from dwcp_replica.consensus.rules.triggers import switch_fault
 from dwcp_runtime.wire.peer import Forward
+from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch
 from dwcp_sim.world.crypto import HashSigner
+from support.client_changes import with_client
 from support.consensus.conversation import Conversation
 from support.replica.orders import clients_order, lasting_order, settings_order
 
 
 def key(name: str) -> HashSigner:
     return HashSigner(digest("a client", name.encode()))
+
+
+def fault_of(talk: Conversation, order: AdminOrder) -> str | None:
+    return switch_fault(talk.core(0).membership, AdminSwitch(order.protocol, 0, order))
 
 
 def ordered(talk: Conversation, clients: Mapping[str, bytes]) -> None:
@@ -94,14 +101,26 @@ def test_an_order_without_clients_or_with_shared_keys_is_refused() -> None:
     talk = Conversation()
     chain, one, other = RecordChain(talk.genesis, talk.verifier), key("1"), key("2")
     member = talk.genesis.members[0].identity
-    membership = talk.core(0).membership
     good = clients_order(chain, {"a": one.public_key, "b": other.public_key}, talk.admin)
-    assert switch_fault(membership, good) is None
+    assert fault_of(talk, good) is None
     for clients in ({}, {"a": one.public_key, "b": one.public_key}, {"a": member}):
         order = clients_order(chain, clients, talk.admin)
-        assert switch_fault(membership, order) == "switch-clients"
+        assert fault_of(talk, order) == "switch-clients"
     forged = clients_order(chain, {"a": one.public_key}, one)
-    assert switch_fault(membership, forged) == "switch-signature"
+    assert fault_of(talk, forged) == "switch-signature"
+
+
+@pytest.mark.parametrize(("spare_bytes", "fault"), [(200, None), (0, "switch-clients")])
+def test_the_clients_of_an_order_have_a_size_limit(spare_bytes: int, fault: str | None) -> None:
+    talk = Conversation()
+    rights = ClientRights(read=("x" * (CLIENTS_BYTES_MAX - spare_bytes),))
+    clients = with_client(talk.genesis, "web", key=key("web").public_key, rights=rights).clients
+    order = lasting_order(RecordChain(talk.genesis, talk.verifier), talk.admin, clients=clients)
+    assert fault_of(talk, order) == fault
+    talk.feed(0, Order(order))
+    talk.wait(1500)
+    expected = talk.genesis.clients if fault else clients
+    assert all(replica.status().record.clients == expected for replica in talk.replicas)
 
 
 def test_settings_and_protocol_change_for_all_members_at_once() -> None:
@@ -130,5 +149,4 @@ def test_an_order_with_an_unknown_setting_is_refused() -> None:
     chain = RecordChain(talk.genesis, talk.verifier)
     later = msgspec.msgpack.decode(talk.genesis.encoded_settings) | {"unknown": 1}
     order = lasting_order(chain, talk.admin, encoded_settings=msgspec.msgpack.encode(later))
-    membership = talk.core(0).membership
-    assert switch_fault(membership, order) == "switch-settings"
+    assert fault_of(talk, order) == "switch-settings"

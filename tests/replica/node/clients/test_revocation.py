@@ -13,7 +13,9 @@ from dwcp.identity import Ed25519Signer
 from dwcp.wire.envelope import Rejected
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.rights import ClientRights
 from dwcp_replica.api.documents import _FrameSource, _PermissionsChangedError
+from dwcp_replica.limits import NodeLimits
 from support.replica.harness import Http, Place, RawClient, Tasks
 from support.replica.membership import reach
 from support.replica.orders import clients_order
@@ -94,6 +96,28 @@ async def test_a_revoked_client_can_neither_write_nor_read(tmp_path: Path) -> No
         await reach(http, places, 1)
         answer = await http.post(places[0], raw.put(b"k", b"3"))
         assert isinstance(answer, Rejected)
+
+
+async def test_open_watches_end_when_an_order_takes_their_right(tmp_path: Path) -> None:
+    async with Tasks(tmp_path, limits=NodeLimits(progress_s=0.5)) as cluster:
+        raw = await cluster.bootstrap()
+        async with (
+            connect(cluster, raw, cluster.client) as client,
+            client.watch("busy") as busy,
+            client.watch("quiet") as quiet,
+            client.watch("kept") as kept,
+        ):
+            await client.put("busy", "seen")
+            assert (await anext(busy)).events[0].kv.value == b"seen"
+            fewer = ClientRights(read=("kept",), write=("",))
+            await cluster.set_client("client-0", rights=fewer)
+            assert await client.rights() == fewer
+            await client.put("busy", "secret")
+            for watch in (busy, quiet):
+                with pytest.raises(errors.Refused, match="permission denied"):
+                    await watch.poll(DEADLINE_MS)
+            await client.put("kept", "seen")
+            assert (await anext(kept)).events[0].kv.value == b"seen"
 
 
 async def test_a_connection_for_documents_ends_if_its_rights_change_or_are_unknown(

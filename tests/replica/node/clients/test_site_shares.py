@@ -14,6 +14,7 @@ from dwcp.wire.epoch_chain import CertifiedRecord, first_page
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.query import Query
 from dwcp.wire.records import ClientIdentity
+from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.consensus.log.request_pool import PENDING_MAX, RequestPool
@@ -56,7 +57,9 @@ def test_a_client_that_becomes_a_member_cannot_make_the_leader_propose_an_invali
     pool.enter_epoch(RECORD)
     assert all(pool.add(request(HOSTILE[0], number), 0) for number in (0, 1))
     member = replace(RECORD.members[3], identity=HOSTILE[0])
-    pool.enter_epoch(replace(RECORD, members=(member,), clients=(ClientIdentity("c", HONEST),)))
+    pool.enter_epoch(
+        replace(RECORD, members=(member,), clients=(ClientIdentity("c", HONEST, ALL_RIGHTS),))
+    )
     assert all(pool.add(request(HOSTILE[0], number), 0) for number in (2, 3))
     assert len(pool.take(2**20, 100)) == 1
 

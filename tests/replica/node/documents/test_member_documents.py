@@ -37,6 +37,7 @@ from dwcp.wire.documents.gossip import (
     encode_gossip,
 )
 from dwcp.wire.documents.operations import Receipt
+from dwcp.wire.rights import ALL_RIGHTS, ClientRights
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents.gossip import CLIENTS
 from dwcp_replica.limits import NodeLimits
@@ -44,7 +45,8 @@ from dwcp_replica.net import throttle
 from dwcp_replica.node.documents.member_documents import MemberDocuments
 from dwcp_runtime.wire.gossip import Receipts, decode_frame
 from support.client.inside import offline_synchronizer
-from support.client.members import Members
+from support.client.members import Members, signer
+from support.client_changes import with_client
 from support.replica.mutations import mutated
 from support.replica.wait import until
 
@@ -76,7 +78,7 @@ FROM_CLIENTS = {
     "SyncMessage": FULL,
     "ImageRequest": ImageRequest("notes", HASHES[0], 0),
 }
-VOTERS = Voters(0, MEMBERS.scope, [signer.public_key for signer in MEMBERS.signers])
+VOTERS = Voters(0, MEMBERS.scope, [key.public_key for key in MEMBERS.signers])
 FROM_REPLICAS = {
     "SyncMessage": FULL,
     "Processed": Processed(70_000),
@@ -289,3 +291,24 @@ async def test_replaying_the_log_does_not_delete_a_later_document(tmp_path: Path
         member.follow_all({}, 1)
         assert await member.submit("notes", OPERATIONS) == []
         assert "notes" not in member.store
+
+
+@pytest.mark.parametrize(("prefix", "is_valid"), [("documents/no", True), ("documents/x", False)])
+async def test_an_edit_that_a_member_passes_on_needs_its_authors_right(
+    tmp_path: Path, prefix: str, *, is_valid: bool
+) -> None:
+    """The author and a lying member both skip the check."""
+    web = signer("web")
+    pretended = with_client(MEMBERS.genesis, "web", key=web.public_key, rights=ALL_RIGHTS)
+    rules = Rules(MEMBERS.genesis.hash(), MEMBERS.verifier, EpochAuthors([pretended]))
+    document = Document("notes", rules, 1)
+    with document.edit(web, 1) as edit:
+        edit.set("title", "mine")
+    message = msgspec.structs.replace(generate(document, SyncState()), operations=(edit.operation,))
+    rights = ClientRights(read=("",), write=(prefix,), admin=True)
+    record = with_client(MEMBERS.genesis, "web", key=web.public_key, rights=rights)
+    async with member_at(tmp_path) as member:
+        member.enter(record, 0, MEMBERS.signers[0])
+        member.connect(1, RecordingSink())
+        member.take(1, message, 1000)
+        assert member.store.find("notes").has(edit.operation) == is_valid

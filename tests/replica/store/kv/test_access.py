@@ -1,23 +1,31 @@
-"""Roles on key ranges: from a given log position, all access that is not granted is refused."""
+"""Rights on prefixes: from a given log position, all access that is not granted is refused."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 
+from dwcp.wire import operations as op
+from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
 from dwcp.wire.codes import Code
+from dwcp.wire.documents.frontiers import FrontierGetRequest
+from dwcp.wire.documents.names import (
+    DocumentCreateRequest,
+    DocumentDeleteRequest,
+    DocumentListRequest,
+)
+from dwcp.wire.documents.strategies import (
+    DocumentSettings,
+    StrategiesGetRequest,
+    StrategiesSetRequest,
+)
 from dwcp.wire.operations import (
-    Access,
-    AccessGetRequest,
-    AccessGetResponse,
-    AccessSetRequest,
     AlarmRequest,
     CompactionRequest,
     Compare,
     DeleteRangeRequest,
     Failure,
-    Grant,
     HashKVRequest,
     HistoryRequest,
     LeaseGrantRequest,
@@ -31,17 +39,23 @@ from dwcp.wire.operations import (
     StatusRequest,
     TxnRequest,
 )
+from dwcp.wire.reports import HandOverRequest
+from dwcp.wire.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
+from dwcp_replica.store.failures import PERMISSION_DENIED
+from support.client_changes import read_write, with_client, without_client
 from support.store.driver import BOB, Driver, envelope, results_of
-from support.store.key_store import ADMIN, USER, store_with
+from support.store.key_store import ADMIN, USER, enter_clients, store_with
+from support.store.machines import TALLY, with_machine
+from support.store.member_log import MemberLog
 
-READER = Access(grants=(Grant(b"a/", b"a0", read=True),))
-WRITER = Access(grants=(Grant(b"a/", b"a0", write=True),))
-BOTH = Access(grants=(Grant(b"a/", b"a0", read=True, write=True), Grant(b"z", b"\0", read=True)))
-TOUCHING = Access(grants=(Grant(b"b", b"c", read=True), Grant(b"a", b"b", read=True, write=True)))
+READER = ClientRights(read=("a/",))
+WRITER = ClientRights(write=("a/",))
+BOTH = ClientRights(read=("a/", "z"), write=("a/",))
+TOUCHING = ClientRights(read=("b", "a"), write=("a",))
 ABSENT = Compare(b"a/k", "CREATE", "EQUAL")
 
 
-CASES: list[tuple[Access, Any, bool]] = [
+CASES: list[tuple[ClientRights, Any, bool]] = [
     (READER, RangeRequest(b"a/k"), True),
     (READER, RangeRequest(b"a/", b"a0"), True),
     (READER, RangeRequest(b"a/", b"a1"), False),
@@ -64,10 +78,10 @@ CASES: list[tuple[Access, Any, bool]] = [
     (READER, PageRequest(b"a/", b"c", hash_only=True), False),
     (WRITER, ListRequest(b"a/"), False),
     (WRITER, HistoryRequest(b"a/k"), False),
-    (Access(admin=True), ListRequest(b""), False),
+    (ClientRights(admin=True), ListRequest(b""), False),
     (READER, StatusRequest(), True),
     (READER, CompactionRequest(1), False),
-    (READER, AccessSetRequest(USER, None), False),
+    (READER, op.LeaseLeasesRequest(), True),
     (WRITER, PutRequest(b"a/k"), True),
     (WRITER, PutRequest(b"a/k", prev_kv=True), False),
     (WRITER, PutRequest(b"b"), False),
@@ -80,7 +94,10 @@ CASES: list[tuple[Access, Any, bool]] = [
     (WRITER, LeaseTimeToLiveRequest(5), True),
     (WRITER, LeaseTimeToLiveRequest(5, keys=True), False),
     (BOTH, PutRequest(b"a/k", prev_kv=True), True),
-    (BOTH, RangeRequest(b"zz", b"\0"), True),
+    (BOTH, RangeRequest(b"zz", b"{"), True),
+    (BOTH, RangeRequest(b"zz", b"\0"), False),
+    (read_write(""), RangeRequest(b"zz", b"\0"), True),
+    (read_write(""), CompactionRequest(1), False),
     (BOTH, RangeRequest(b"a/", b"zz"), False),
     (TOUCHING, RangeRequest(b"a", b"c"), True),
     (TOUCHING, RangeRequest(b"a", b"c\0"), False),
@@ -88,18 +105,17 @@ CASES: list[tuple[Access, Any, bool]] = [
     (TOUCHING, DeleteRangeRequest(b"a", b"c"), False),
     (BOTH, AlarmRequest(), False),
     (BOTH, HashKVRequest(), False),
-    (Access(admin=True), CompactionRequest(1), True),
-    (Access(admin=True), RangeRequest(b"a"), False),
-    (Access(), RangeRequest(b"a"), False),
-    (Access(), AccessGetRequest(USER), True),
+    (ClientRights(admin=True), CompactionRequest(1), True),
+    (ClientRights(admin=True), RangeRequest(b"a"), False),
+    (NO_RIGHTS, RangeRequest(b"a"), False),
 ]
 
 
-@pytest.mark.parametrize(("access", "operation", "allowed"), CASES)
-def test_a_client_may_do_only_what_its_grants_allow(
-    access: Access, operation: Any, *, allowed: bool
+@pytest.mark.parametrize(("rights", "operation", "allowed"), CASES)
+def test_a_client_may_do_only_what_its_rights_allow(
+    rights: ClientRights, operation: Any, *, allowed: bool
 ) -> None:
-    store = store_with(access)
+    store = store_with(rights)
     revision = store.revision
     result, _ = store.execute(operation, 10_000, USER)
     denied = isinstance(result, Failure) and result.code == Code.PERMISSION_DENIED
@@ -109,32 +125,24 @@ def test_a_client_may_do_only_what_its_grants_allow(
         assert not isinstance(store.execute(operation, 10_000, ADMIN)[0], Failure)
 
 
-def test_a_permission_changes_at_one_position_in_the_log() -> None:
-    """Within one entry, requests before the change succeed and those after it are refused."""
+def test_rights_change_with_the_epoch_also_for_an_open_session() -> None:
     driver = Driver()
-    alice, bob = driver.open(), driver.open(BOB)
+    store = driver.store
+    bob = driver.open(BOB)
     put = PutRequest(b"k", b"bob")
-    before, change, after = driver.apply(
-        envelope(bob, 1, put, signer=BOB),
-        envelope(alice, 1, AccessSetRequest(BOB.public_key, Access())),
-        envelope(bob, 2, put, AccessGetRequest(BOB.public_key), signer=BOB),
-    )
-    assert not any(isinstance(result, Failure) for result in results_of(before))
-    assert not any(isinstance(result, Failure) for result in results_of(change))
-    refused, shown = results_of(after)
-    assert refused == Failure(Code.PERMISSION_DENIED, "etcdserver: permission denied")
-    assert shown == AccessGetResponse(Access())
+    before = driver.one(envelope(bob, 1, put, signer=BOB))
+    assert results_of(before) == (op.PutResponse(),)
+    store.enter(with_client(store.record, "bob", rights=NO_RIGHTS))
+    after = driver.one(envelope(bob, 2, put, signer=BOB))
+    assert results_of(after) == (Failure(Code.PERMISSION_DENIED, "etcdserver: permission denied"),)
     assert after.revision == before.revision
-    driver.one(envelope(alice, 2, AccessSetRequest(BOB.public_key, None)))
-    (again,) = results_of(driver.one(envelope(bob, 3, put, signer=BOB)))
-    assert not isinstance(again, Failure)
+    store.enter(with_client(store.record, "bob", rights=ALL_RIGHTS))
+    assert results_of(driver.one(envelope(bob, 3, put, signer=BOB))) == (op.PutResponse(),)
 
 
 def test_reads_that_skip_the_log_need_permissions_too() -> None:
-    driver = Driver()
-    alice = driver.open()
-    driver.one(envelope(alice, 1, AccessSetRequest(BOB.public_key, READER)))
-    store = driver.store
+    store = Driver().store
+    store.enter(with_client(store.record, "bob", rights=READER))
     _, own = store.read(BOB.public_key, (RangeRequest(b"a/k"),))
     _, others = store.read(BOB.public_key, (RangeRequest(b"b"),))
     assert b"permission denied" not in own
@@ -144,5 +152,66 @@ def test_reads_that_skip_the_log_need_permissions_too() -> None:
 def test_a_changed_permission_applies_to_the_next_operation() -> None:
     store, put = store_with(WRITER), PutRequest(b"a/k")
     assert not isinstance(store.execute(put, 1000, USER)[0], Failure)
-    store.execute(AccessSetRequest(USER, READER), 1000)
+    enter_clients(store, READER)
     assert isinstance(store.execute(put, 1000, USER)[0], Failure)
+
+
+NEEDS_A_RIGHT = (
+    PutRequest(b"k"),
+    RangeRequest(b"k"),
+    DeleteRangeRequest(b"k"),
+    TxnRequest((ABSENT,)),
+    PageRequest(b"k", b"l"),
+    ListRequest(b""),
+    HistoryRequest(b"k"),
+    LeaseGrantRequest(60),
+    LeaseKeepAliveRequest(5),
+    LeaseRevokeRequest(5),
+    LeaseTimeToLiveRequest(5),
+    op.LeaseLeasesRequest(),
+    HashKVRequest(),
+    op.DefragmentRequest(),
+    CompactionRequest(1),
+    AlarmRequest(),
+    AccountsSetRequest(2, enabled=False, data=b""),
+    op.DocumentRequest("notes", ()),
+    DocumentCreateRequest("new"),
+    DocumentDeleteRequest("notes"),
+    FrontierGetRequest("notes"),
+    StrategiesSetRequest(DocumentSettings()),
+    op.Command(b"word"),
+    HandOverRequest(bytes([1]) * 32),
+)
+OPEN_TO_ALL = (StatusRequest, StrategiesGetRequest, op.OpenSession, op.CloseSession)
+FILTERED = (AccountsGetRequest, DocumentListRequest)
+
+
+def log_in_which_bob_has_no_rights() -> MemberLog:
+    """Lease 5 is his from earlier. It has no keys, so no key's rights protect it."""
+    log = MemberLog()
+    log.client(LeaseGrantRequest(60, 5), BOB.public_key)
+    log.client(DocumentCreateRequest("notes"))
+    log.client(AccountsSetRequest(1, enabled=True, data=b"hashes"))
+    record = without_client(with_machine(log.genesis, TALLY), "bob")
+    log.store.enter(with_client(record, "bob", key=BOB.public_key))
+    return log
+
+
+def test_the_lists_above_have_every_operation_of_clients() -> None:
+    listed = {*map(type, NEEDS_A_RIGHT), *OPEN_TO_ALL, *FILTERED}
+    assert listed == set(get_args(op.Operation)) - set(op.MEMBER_KINDS)
+
+
+@pytest.mark.parametrize("operation", NEEDS_A_RIGHT, ids=lambda request: type(request).__name__)
+def test_a_client_that_is_given_no_rights_is_refused(operation: op.Operation) -> None:
+    log = log_in_which_bob_has_no_rights()
+    assert log.client(operation, BOB.public_key) == PERMISSION_DENIED
+    assert not isinstance(log.client(operation), Failure | op.EnvelopeFailure)
+
+
+def test_a_client_that_is_given_no_rights_sees_no_documents_and_no_users() -> None:
+    log = log_in_which_bob_has_no_rights()
+    listing = DocumentListRequest(prefix="", after="", limit=10)
+    for request, secret in ((listing, "notes"), (AccountsGetRequest(), "hashes")):
+        assert secret in repr(log.client(request))
+        assert secret not in repr(log.client(request, BOB.public_key))

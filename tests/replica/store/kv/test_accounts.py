@@ -9,11 +9,9 @@ from dwcp.wire.accounts import (
     AccountsSetRequest,
 )
 from dwcp.wire.operations import (
-    Access,
     AlarmRequest,
     CompactionRequest,
     DeleteRangeRequest,
-    Grant,
     KeyOperation,
     RangeRequest,
     RangeResponse,
@@ -21,9 +19,10 @@ from dwcp.wire.operations import (
 )
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.keystore import KeyStore
+from support.client_changes import read_write
 from support.store.key_store import ADMIN, USER, store_with
 
-ALL_KEYS = Access(grants=(Grant(b"", b"\0", read=True, write=True),))
+ALL_KEYS = read_write("")
 STORED = AccountsResponse(2, enabled=True, data=b"hashes")
 
 

@@ -7,9 +7,11 @@ import pytest
 
 from dwcp.wire.documents.frontiers import Frontier, FrontierGetRequest, FrontierVote, FrontierVoted
 from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest, DocumentNames
-from dwcp.wire.operations import Access, AccessSetRequest, EnvelopeFailure, Failure, Grant, Result
+from dwcp.wire.operations import EnvelopeFailure, Failure, Result
 from dwcp.wire.quorum import quorum
+from dwcp.wire.rights import ClientRights
 from dwcp_replica.store.kv.frontiers import VOTES_MAX
+from support.client_changes import with_client
 from support.store.driver import ALICE, BOB
 from support.store.member_log import MemberLog, unsigned_envelope
 
@@ -108,9 +110,7 @@ def test_clients_cannot_vote_and_read_only_permitted_frontiers() -> None:
     log = Voting()
     vote = FrontierVote(1, "notes", HERE)
     assert isinstance(log.client(vote), EnvelopeFailure | Failure)
-    log.client(
-        AccessSetRequest(BOB.public_key, Access(grants=(Grant(b"documents/notes", read=True),)))
-    )
+    log.store.enter(with_client(log.genesis, "bob", rights=ClientRights(read=("documents/notes",))))
     allowed = log.client(FrontierGetRequest("notes"), BOB.public_key)
     denied = log.client(FrontierGetRequest("other"), BOB.public_key)
     assert not isinstance(allowed, Failure)

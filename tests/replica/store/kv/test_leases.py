@@ -7,11 +7,8 @@ from msgspec.structs import replace
 
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
-    Access,
-    AccessSetRequest,
     AlarmRequest,
     Failure,
-    Grant,
     KeyOperation,
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
@@ -22,17 +19,29 @@ from dwcp.wire.operations import (
     Result,
     TxnRequest,
 )
+from dwcp.wire.records import ClientIdentity
 from dwcp.wire.reports import LeaseVote, LeaseVoted
+from dwcp.wire.rights import ClientRights
 from dwcp_replica.store import layout
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.leases import CREDITS_PER_RENEWAL, CREDITS_PER_VOTE
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.refusals import STALE_VOTE
 from dwcp_sim.world.memory_records import MemoryRecords
+from support.client_changes import read_write, with_client, without_client
 from support.store.driver import ALICE, BOB, GENESIS
 from support.store.member_log import MemberLog, unsigned_envelope
 
 A, B, GATEWAY = ALICE.public_key, BOB.public_key, b"g" * 32
+NEW_KEY = b"n" * 32
+A_AND_B = replace(
+    GENESIS,
+    clients=(
+        ClientIdentity("a", A, read_write("a/")),
+        ClientIdentity("b", B, read_write("b/")),
+    ),
+)
+WITH_GATEWAY = with_client(A_AND_B, "gateway", key=GATEWAY, rights=read_write("a/"))
 
 
 class Leased(MemberLog):
@@ -167,10 +176,7 @@ def test_a_liars_votes_cause_little_work_and_delay_no_honest_vote() -> None:
 def shared_store(leases_max: int = 64) -> KeyStore:
     """A and the gateway may use `a/`, and B may use `b/`."""
     store = KeyStore(MemoryRecords(), KeyLimits(leases=leases_max))
-    store.leases.enter(GENESIS)
-    for client, prefix in ((A, b"a"), (GATEWAY, b"a"), (B, b"b")):
-        grant = Grant(prefix + b"/", prefix + b"0", read=True, write=True)
-        store.execute(AccessSetRequest(client, Access(grants=(grant,))), 1000)
+    store.enter(WITH_GATEWAY)
     return store
 
 
@@ -181,6 +187,7 @@ def code(store: KeyStore, client: bytes, operation: KeyOperation) -> int:
 
 def test_one_client_cannot_take_all_leases() -> None:
     store = shared_store()
+    store.enter(A_AND_B)
     ok, full = [Code.OK], [Code.RESOURCE_EXHAUSTED]
     assert [code(store, B, LeaseGrantRequest(10, n + 1)) for n in range(64)] == ok * 56 + full * 8
     assert [code(store, A, LeaseGrantRequest(10, -n - 1)) for n in range(5)] == ok * 4 + full
@@ -202,7 +209,8 @@ def test_a_client_cannot_use_the_lease_of_one_with_other_rights(operation: KeyOp
     store = shared_store()
     assert code(store, A, LeaseGrantRequest(10, 7)) == Code.OK
     assert code(store, B, operation) == Code.PERMISSION_DENIED
-    assert code(store, b"may do everything".ljust(32), operation) == Code.OK
+    store.enter(with_client(A_AND_B, "b", rights=read_write("")))
+    assert code(store, B, operation) == Code.OK
 
 
 def test_gateways_with_equal_rights_share_a_lease() -> None:
@@ -223,9 +231,7 @@ def test_an_owner_needs_the_right_to_write_each_key(lost: bytes, use: KeyOperati
     code(store, A, LeaseGrantRequest(10, 7))
     for key in (b"a/1", b"a/3", b"a/33", b"a/5", lost):
         assert code(store, A, PutRequest(key, lease=7)) == Code.OK
-    spans = ((b"a/5", b""), (b"a/1", b""), (b"a/3", b"a/4"))
-    fewer = Access(grants=tuple(Grant(*span, write=True) for span in spans))
-    store.execute(AccessSetRequest(A, fewer), 1000)
+    store.enter(with_client(WITH_GATEWAY, "a", rights=ClientRights(write=("a/5", "a/1", "a/3"))))
     assert code(store, A, use) == Code.PERMISSION_DENIED
     assert code(store, GATEWAY, PutRequest(lost, ignore_value=True)) == Code.OK
     assert code(store, A, use) == Code.OK
@@ -243,13 +249,29 @@ def test_a_removed_clients_lease_can_be_renewed_by_writers_of_its_keys() -> None
     store = shared_store()
     code(store, A, LeaseGrantRequest(10, 7))
     code(store, A, PutRequest(b"a/lock", lease=7))
-    store.execute(AccessSetRequest(A, None), 1000)
-    store.access.set_clients(frozenset((B, GATEWAY)))
+    store.enter(without_client(WITH_GATEWAY, "a"))
     assert [code(store, key, LeaseKeepAliveRequest(7)) for key in (A, B, GATEWAY)] == [
         Code.PERMISSION_DENIED,
         Code.PERMISSION_DENIED,
         Code.OK,
     ]
+
+
+@pytest.mark.parametrize("was_removed", [False, True], ids=["rotated", "created again"])
+def test_leases_belong_to_the_name_of_their_client(*, was_removed: bool) -> None:
+    """Lease 7 has no keys, so only its owner's rights keep B from using it."""
+    store = shared_store()
+    for lease in range(1, 65):
+        code(store, A, LeaseGrantRequest(10, lease))
+    record = without_client(WITH_GATEWAY, "a") if was_removed else WITH_GATEWAY
+    store.enter(record)
+    store.enter(with_client(record, "a", key=NEW_KEY, rights=read_write("a/")))
+    assert code(store, NEW_KEY, LeaseGrantRequest(10)) == Code.RESOURCE_EXHAUSTED
+    assert code(store, B, LeaseGrantRequest(10)) == Code.OK
+    for use in (LeaseKeepAliveRequest(7), LeaseRevokeRequest(7)):
+        assert code(store, A, use) == Code.PERMISSION_DENIED
+        assert code(store, B, use) == Code.PERMISSION_DENIED
+        assert code(store, NEW_KEY, use) == Code.OK
 
 
 def test_a_lease_can_be_renewed_during_a_corrupt_alarm() -> None:

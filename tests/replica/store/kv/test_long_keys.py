@@ -11,10 +11,7 @@ import pytest
 
 from dwcp.wire.operations import (
     MAX_KEY_BYTES,
-    Access,
-    AccessSetRequest,
     DeleteRangeRequest,
-    Grant,
     HistoryRequest,
     LeaseGrantRequest,
     LeaseRevokeRequest,
@@ -23,6 +20,7 @@ from dwcp.wire.operations import (
     PutRequest,
     RangeRequest,
 )
+from dwcp.wire.rights import ClientRights
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.consensus.effects import TransferDone
 from dwcp_replica.durable.lmdb_records import LmdbRecords
@@ -33,7 +31,7 @@ from dwcp_replica.store.kv.watch_events import read_page, trimmed
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.consensus.stateful import Stateful
-from support.store.driver import BOB
+from support.store.key_store import USER, enter_clients
 
 STEM = b"k" * (MAX_KEY_BYTES - 2)
 KEYS = [STEM + number.to_bytes(2, "big") for number in range(600)]
@@ -95,9 +93,9 @@ def test_a_lease_lists_and_deletes_its_keys(records: LmdbRecords) -> None:
 
 
 def test_rights_depend_on_the_last_byte() -> None:
-    store, grant = KeyStore(MemoryRecords()), Grant(KEYS[1], KEYS[3], write=True)
-    run(store, AccessSetRequest(BOB.public_key, Access(grants=(grant,))))
-    results = [run(store, PutRequest(key), BOB.public_key) for key in KEYS[:4]]
+    rights = ClientRights(write=(KEYS[1].decode(), KEYS[2].decode()))
+    store = enter_clients(KeyStore(MemoryRecords()), rights)
+    results = [run(store, PutRequest(key), USER) for key in KEYS[:4]]
     assert [one == failures.PERMISSION_DENIED for one in results] == [True, False, False, True]
 
 

@@ -11,15 +11,12 @@ from hypothesis import given
 
 from dwcp.wire.accounts import AccountsResponse, AccountsSetRequest
 from dwcp.wire.operations import (
-    Access,
-    AccessSetRequest,
     AlarmRequest,
     Command,
     CommandResult,
     CompactionRequest,
     DeleteRangeRequest,
     Failure,
-    Grant,
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
     LeaseRevokeRequest,
@@ -120,7 +117,6 @@ def test_a_full_store_refuses_only_what_adds_data() -> None:
         LeaseKeepAliveRequest(1),
         LeaseRevokeRequest(1),
         CompactionRequest(log.store.revision),
-        AccessSetRequest(BOB.public_key, Access(grants=(Grant(b"k", read=True),))),
         AccountsSetRequest(AccountsResponse().version, enabled=False, data=bytes(QUOTA_BYTES)),
     ):
         assert not isinstance(log.run(served)[0], Failure), served
@@ -168,13 +164,6 @@ def test_the_votes_of_a_member_do_not_count() -> None:
     keys.leases.vote(GENESIS.members[0].identity, LeaseVote(1, 1, 0, ((1, 1),)))
     assert (lease := keys.leases.get(1)) is not None
     assert (len(lease.votes), log.quota.size_bytes) == (1, before)
-
-
-def test_permissions_have_a_limit_of_their_own() -> None:
-    log, large = SmallStore(), Access(grants=(Grant(bytes(MIB - 1000)),))
-    results = [log.run(AccessSetRequest(bytes([i]) * 32, large))[0] for i in range(5)]
-    assert results.index(failures.ACCESS_TOO_LARGE) == 4
-    assert log.quota.size_bytes <= 4 * MIB
 
 
 def session_bytes(log: SmallStore) -> int:

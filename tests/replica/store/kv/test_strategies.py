@@ -14,11 +14,11 @@ from dwcp.wire.documents.strategies import (
     StrategiesSetRequest,
     StrategyRule,
 )
-from dwcp.wire.operations import Access, AccessSetRequest, Failure
+from dwcp.wire.operations import Failure
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_sim.world.memory_records import MemoryRecords
+from support.store.key_store import ADMIN, USER, enter_clients
 
-ADMIN, USER = bytes([1]) * 32, bytes([2]) * 32
 MANUAL = StrategyRule("notes", "Name", ("title",), "Manual")
 ALL = StrategyRule("", "Prefix", (), "MultiValue")
 
@@ -29,7 +29,7 @@ def setting(*rules: StrategyRule) -> StrategiesSetRequest:
 
 def test_rules_stay_until_they_are_replaced_and_create_no_revision() -> None:
     records = MemoryRecords()
-    store = KeyStore(records)
+    store = enter_clients(KeyStore(records))
     before, revision = records.digest(), store.revision
     for rules in ((), (MANUAL, ALL), (ALL,)):
         answer, _ = store.execute(setting(*rules), 1000, ADMIN)
@@ -65,7 +65,7 @@ def test_rules_stay_until_they_are_replaced_and_create_no_revision() -> None:
 def test_invalid_rules_are_refused_and_change_nothing(
     rules: tuple[StrategyRule, ...], message: str
 ) -> None:
-    store = KeyStore(MemoryRecords())
+    store = enter_clients(KeyStore(MemoryRecords()))
     store.execute(setting(ALL), 1000, ADMIN)
     answer, _ = store.execute(setting(ALL, *rules), 1000, ADMIN)
     assert isinstance(answer, Failure)
@@ -74,8 +74,7 @@ def test_invalid_rules_are_refused_and_change_nothing(
 
 
 def test_only_administrators_set_rules_and_all_clients_read_them() -> None:
-    store = KeyStore(MemoryRecords())
-    store.execute(AccessSetRequest(USER, Access()), 1000, ADMIN)
+    store = enter_clients(KeyStore(MemoryRecords()))
     answer, _ = store.execute(setting(ALL), 1000, USER)
     assert isinstance(answer, Failure)
     assert answer.code == Code.PERMISSION_DENIED

@@ -12,12 +12,13 @@ from dwcp.wire.documents.frontiers import FrontierGetRequest
 from dwcp.wire.documents.strategies import DocumentSettings, StrategiesSetRequest
 from dwcp.wire.envelope import decode_results
 from dwcp.wire.reports import HandOverRequest
+from dwcp.wire.rights import NO_RIGHTS, ClientRights
 from dwcp.wire.sites import Prefix
 from dwcp_replica.store.failures import PERMISSION_DENIED as DENIED
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.limits import StoreLimits
 from support.store.machines import TALLY
-from support.store.sites import MIB, SITES, SitesStore, client, key_of
+from support.store.sites import MIB, SITES, SitesStore, client
 
 DONE = op.PutResponse()
 
@@ -35,7 +36,6 @@ DONE = op.PutResponse()
         op.CompactionRequest(1),
         op.DefragmentRequest(),
         op.AlarmRequest("ACTIVATE", "CORRUPT"),
-        op.AccessSetRequest(key_of("paris")),
         AccountsSetRequest(1, enabled=True, data=b""),
         StrategiesSetRequest(DocumentSettings()),
         HandOverRequest(bytes(32)),
@@ -44,8 +44,7 @@ DONE = op.PutResponse()
 )
 def test_a_former_administrator_has_only_the_rights_of_its_site(operation: Any) -> None:
     log = SitesStore(machine=TALLY)
-    everything = op.Access(admin=True, grants=(op.Grant(b"\0", b"\0", read=True, write=True),))
-    log.run("paris", op.AccessSetRequest(key_of("paris"), everything), op.RangeRequest(b"a"))
+    assert log.run("paris", op.AlarmRequest()).alarms == ()
     assert log.change().run("paris", op.PutRequest(b"paris/a"), operation) == DENIED
     assert log.store.revision == 2
 
@@ -53,12 +52,9 @@ def test_a_former_administrator_has_only_the_rights_of_its_site(operation: Any) 
 def test_a_site_can_only_narrow_the_rights_of_its_clients() -> None:
     web = client("paris", read=("ohio/",), write=("sh", "paris/web/", "ohio/"))
     log = SitesStore().change(paris=[web])
-    assert log.run("ohio", op.AccessGetRequest(web.key)).access.grants == (
-        op.Grant(b"ohio/", b"ohio0", read=True),
-        op.Grant(b"paris/web/", b"paris/web0", write=True),
-        op.Grant(b"shared/", b"shared0", write=True),
-    )
-    assert log.run("ohio", op.AccessGetRequest(bytes(32))).access == op.Access()
+    access = log.store.key_store.access
+    assert access.of(web.key).rights == ClientRights(("ohio/",), ("paris/web/", "shared/"))
+    assert access.of(bytes(32)).rights == NO_RIGHTS
     assert log.run("ohio", op.RangeRequest(b"\0", b"\0")).count == 0
     assert log.run("paris", FrontierGetRequest("notes")) == DENIED
     assert decode_results(log.store.read(web.key, [op.RangeRequest(b"paris/a")])[1]) == (DENIED,)

@@ -195,7 +195,7 @@ class World:
         if names != pods.keys() or not len(names) == len(record.members) == spec.replicas:
             yield f"the voters are {sorted(names)}"
             return
-        if (record.trust, {c.name for c in record.clients}) != (spec.trust, {*spec.clients}):
+        if (record.trust, {c.name for c in record.clients}) != (spec.trust, {*spec.client_names}):
             yield "the record differs from the spec"
         for name, pod in pods.items():
             claim = self.kube.claim_of(pod) or {}
