@@ -100,7 +100,7 @@ def verify_receipt(
             raise BadCluster(f"{genesis!r} is not a hash of 64 hex digits")
         _check_cluster(file.genesis, genesis.lower())
     trusted = _trusted_chain(file.genesis, anchor, data_dir)
-    chain = _chain(file.genesis, file.records, BadReceipt)
+    chain = _chain(file.genesis, file.records.unpacked(), BadReceipt)
     signers = _signers(file, chain)
     return VerifiedReceipt(
         cluster=file.genesis.cluster,

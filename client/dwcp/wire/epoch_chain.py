@@ -30,8 +30,18 @@ from msgspec import Meta, Struct
 from dwcp.wire.chain import VoteSig
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord, Member, SignedGenesis, settings_problem
-from dwcp.wire.signing import Count, Hash, Scope, Signature, Signer, Verifier, digest
+from dwcp.wire.records import (
+    CLIENTS_BYTES_MAX,
+    CLIENTS_MAX,
+    ClientIdentity,
+    ClientName,
+    EpochRecord,
+    Member,
+    SignedGenesis,
+    settings_problem,
+)
+from dwcp.wire.rights import ClientRights
+from dwcp.wire.signing import Count, Hash, PublicKey, Scope, Signature, Signer, Verifier, digest
 
 VOTES_MAX = 1024
 
@@ -44,7 +54,7 @@ RECENT_MAX: Final = 64
 PLAIN_BYTES_MAX: Final = 64 * 1024
 FILE_BYTES_MAX: Final = 256 * 1024 * 1024
 """A larger file of records is compressed, and may expand to this size."""
-PAGE_SITES_BYTES: Final = 256 * 1024
+PAGE_BYTES: Final = 256 * 1024
 STOLEN_KEYS = (
     "verified from genesis alone: stolen keys of former members could have forged this "
     "chain. To rule that out, pass an anchor that is signed with the admin key"
@@ -74,6 +84,90 @@ class RecordsPage(Struct, frozen=True, array_like=True, tag="records"):
     """Consecutive epoch records."""
 
     records: Annotated[tuple[CertifiedRecord, ...], Meta(max_length=256)]
+
+
+class PackedClient(Struct, frozen=True, array_like=True):
+    """A client's name and key, and the place of its rights in `PackedRecords.rights`."""
+
+    name: ClientName
+    key: PublicKey
+    rights_place: Count
+
+
+class PackedRecords(Struct, frozen=True, array_like=True):
+    """Epoch records in the form in which they are kept: in logs, files, backups and receipts.
+
+    Each record lists all clients with their rights, although few of them change. Here, `rights` and
+    `clients` have each different value once. `records` have no clients, and `places` says for each
+    record where its clients are.
+    """
+
+    rights: tuple[ClientRights, ...] = ()
+    clients: tuple[PackedClient, ...] = ()
+    records: tuple[CertifiedRecord, ...] = ()
+    places: tuple[Annotated[tuple[Count, ...], Meta(max_length=CLIENTS_MAX)], ...] = ()
+
+    def __post_init__(self) -> None:
+        """Refuse what `of` cannot have made. The decoder turns ValueError into its own error."""
+        used_rights = {client.rights_place for client in self.clients}
+        used_clients = {place for places in self.places for place in places}
+        if (
+            len(self.places) != len(self.records)
+            or used_rights != set(range(len(self.rights)))
+            or used_clients != set(range(len(self.clients)))
+            or any(certified.record.clients for certified in self.records)
+        ):
+            raise ValueError("the clients do not match the epoch records")
+        # Shared by all clients, huge rights would make a small file expand to gigabytes.
+        if any(len(msgspec.msgpack.encode(rights)) > CLIENTS_BYTES_MAX for rights in self.rights):
+            raise ValueError("the rights of a client are too large")
+
+    @classmethod
+    def of(cls, certified_records: Iterable[CertifiedRecord]) -> PackedRecords:
+        """Pack these records."""
+        client_places: dict[ClientIdentity, int] = {}
+        records = []
+        places = []
+        for certified in certified_records:
+            listed = certified.record.clients
+            places.append(
+                tuple(client_places.setdefault(client, len(client_places)) for client in listed)
+            )
+            records.append(_with_clients(certified, ()))
+        rights_places: dict[ClientRights, int] = {}
+        clients = []
+        for client in client_places:
+            rights_place = rights_places.setdefault(client.rights, len(rights_places))
+            clients.append(PackedClient(client.name, client.key, rights_place))
+        return cls(tuple(rights_places), tuple(clients), tuple(records), tuple(places))
+
+    def unpacked(self) -> tuple[CertifiedRecord, ...]:
+        """The records with their clients, which they share in memory. They are not verified."""
+        clients = [
+            ClientIdentity(client.name, client.key, self.rights[client.rights_place])
+            for client in self.clients
+        ]
+        return tuple(
+            _with_clients(certified, tuple(clients[place] for place in places))
+            for certified, places in zip(self.records, self.places, strict=True)
+        )
+
+
+def _sharing_rights(certified: CertifiedRecord, before: EpochRecord) -> CertifiedRecord:
+    """An equal record that uses the memory of `before` for unchanged rights."""
+    known = {client.rights: client.rights for client in before.clients}
+    clients = tuple(
+        ClientIdentity(client.name, client.key, known.get(client.rights, client.rights))
+        for client in certified.record.clients
+    )
+    return _with_clients(certified, before.clients if clients == before.clients else clients)
+
+
+def _with_clients(
+    certified: CertifiedRecord, clients: tuple[ClientIdentity, ...]
+) -> CertifiedRecord:
+    record = msgspec.structs.replace(certified.record, clients=clients)
+    return msgspec.structs.replace(certified, record=record)
 
 
 class Anchor(Struct, frozen=True):
@@ -108,14 +202,14 @@ class Invitation(Struct, frozen=True):
     """
 
     genesis: SignedGenesis
-    records: tuple[CertifiedRecord, ...] = ()
+    records: PackedRecords = PackedRecords()
     anchor: Anchor | None = None
 
 
 class RecordsFile(Struct, frozen=True, array_like=True, tag="records"):
     """Records after genesis, as stored in a file. A file may hold more than a wire message."""
 
-    records: tuple[CertifiedRecord, ...] = ()
+    records: PackedRecords = PackedRecords()
     compressed: bytes = b""
     """In place of many records: a file with them, compressed with zlib."""
 
@@ -126,10 +220,10 @@ _decode_record: Callable[[bytes], EpochRecord] = canonical_decoder_of(EpochRecor
 
 def records_file(certified: Iterable[CertifiedRecord]) -> bytes:
     """The bytes of a file of epoch records."""
-    plain = msgspec.msgpack.encode(RecordsFile(tuple(certified)))
+    plain = msgspec.msgpack.encode(RecordsFile(PackedRecords.of(certified)))
     if len(plain) <= PLAIN_BYTES_MAX:
         return plain
-    # Each record repeats all members and clients, and the file must fit into a Secret.
+    # Each record repeats all members, and the file must fit into a Secret.
     return msgspec.msgpack.encode(RecordsFile(compressed=zlib.compress(plain)))
 
 
@@ -137,18 +231,26 @@ def read_records(file: bytes) -> tuple[CertifiedRecord, ...]:
     """Decode a file of epoch records without verifying them. Raises msgspec.DecodeError."""
     decoded = _decode_file(file)
     if not decoded.compressed:
-        return decoded.records
+        return decoded.records.unpacked()
     try:
         plain = zlib.decompressobj().decompress(decoded.compressed, FILE_BYTES_MAX)
     except zlib.error as error:
         raise msgspec.DecodeError(str(error)) from None
-    return _decode_file(plain).records
+    return _decode_file(plain).records.unpacked()
 
 
 def first_page(certified: Sequence[CertifiedRecord]) -> tuple[CertifiedRecord, ...]:
-    """As many of these records as fit into one answer. The lists of sites can make them large."""
-    sizes = list(accumulate(len(one.record.encoded_sites) for one in certified))
-    return tuple(certified[: max(1, bisect_right(sizes, PAGE_SITES_BYTES))])
+    """As many of these records as fit into one answer. Rights and sites can make them large."""
+    for count, size_bytes in enumerate(accumulate(map(variable_bytes, certified))):
+        if size_bytes > PAGE_BYTES:
+            return tuple(certified[: max(1, count)])
+    return tuple(certified)
+
+
+def variable_bytes(certified: CertifiedRecord) -> int:
+    """The size of the parts of a record that can be large: its clients and its sites."""
+    record = certified.record
+    return len(msgspec.msgpack.encode(record.clients)) + len(record.encoded_sites)
 
 
 def _configuration(record: EpochRecord) -> tuple[object, ...]:
@@ -355,6 +457,7 @@ class RecordChain:
         """Insert a verified record that is missing."""
         assert self.record(certified.record.epoch) is None, "there is one record for each epoch"
         position = self._position(certified.record.epoch)
+        certified = _sharing_rights(certified, self._records[position])
         self.certified.insert(position, certified)
         self._records.insert(position + 1, certified.record)
         if not self._keeps_all:

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.wire.envelope import Envelope, Reply
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
+from dwcp.wire.epoch_chain import CertifiedRecord, PackedRecords, RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.shared_replies import SharedReply
 from dwcp.wire.signing import Count, Hash, Signature
@@ -35,7 +35,7 @@ class ReceiptFile(Struct, frozen=True, array_like=True):
     """What follows FIRST_LINE. The last record decides whose signatures count."""
 
     genesis: EpochRecord
-    records: tuple[CertifiedRecord, ...]
+    records: PackedRecords
     envelope: Envelope
     index: Count
     revision: Count
@@ -61,7 +61,7 @@ def make_receipt(
     """
     known = {**earlier, **{one.record.epoch: one for one in chain.certified}}
     epochs = {one.record.epoch for one in chain.shortest()} | {one.epoch for one in replies}
-    records = tuple(known[epoch] for epoch in sorted(epochs - {0}))
+    records = PackedRecords.of(known[epoch] for epoch in sorted(epochs - {0}))
     answer = (replies[0].index, replies[0].revision, replies[0].results)
     file = ReceiptFile(chain.genesis, records, envelope, *answer, tuple(map(_signature, replies)))
     return FIRST_LINE + msgspec.msgpack.encode(file)

@@ -37,11 +37,17 @@ Protocol = Literal["pbft", "raft"]
 Mode = Literal["Datacenter", "Hybrid", "Internet"]
 Name = Annotated[str, Meta(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$")]
 """A DNS label, like names in Kubernetes."""
+ClientName = Annotated[str, Meta(max_length=127, pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")]
+"""A name, or with sites NAME.SITE."""
 EncodedSettings = Annotated[bytes, Meta(max_length=4096)]
 """Settings travel as bytes, so that code that lacks some of them computes the same hashes."""
 
 MACHINE_NAME: Final = r"^([A-Za-z][A-Za-z0-9_]*[.])*[A-Za-z][A-Za-z0-9_]*:[A-Za-z][A-Za-z0-9_]*$"
 """MODULE:CLASS. No part starts with an underscore, since importing a `__main__` runs a program."""
+CLIENTS_MAX: Final = 256
+"""Each record lists all clients, and many records must fit into one answer."""
+CLIENTS_BYTES_MAX: Final = 96 * 1024
+"""The encoded clients with their rights. Each SEAL repeats the order, and many share a frame."""
 CLUSTER_ID_BYTES: Final = 16
 STATE_FORMAT: Final = 1
 """Marks clusters and backups. Every later version must read this format."""
@@ -80,7 +86,7 @@ class ClientIdentity(Struct, frozen=True, array_like=True):
     With sites, the policy limits these rights further: `dwcp.wire.sites.rights_in` has the result.
     """
 
-    name: Annotated[str, Meta(max_length=127, pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")]
+    name: ClientName
     key: PublicKey
     rights: ClientRights = NO_RIGHTS
 

@@ -31,7 +31,6 @@ from dwcp_operator.resource.cluster import AdminKeyStatus, ForeignChange
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventReason
 from dwcp_runtime.wire.admin_orders import admin_change
-from dwcp_runtime.wire.switch import CLIENTS_MAX
 
 FOREIGN_CHANGES_MAX: Final = 8
 HOW_TO: Final = "docs/how-to/members.md#if-the-admin-key-has-leaked"

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from dwcp.net.member_client import MemberError
-from dwcp.wire.epoch_chain import Invitation, RecordChain
+from dwcp.wire.epoch_chain import Invitation, PackedRecords, RecordChain
 from dwcp.wire.records import Member
 from dwcp_operator.cluster.admin_key import AdminKey
 from dwcp_operator.cluster.clients import Clients
@@ -238,7 +238,7 @@ class MemberChanges:
         if self._genesis.is_admin:
             invitation = changes.invitation(signed, self._chain, self._genesis.admin_key())
         else:  # a site vouches for the records with the MAC alone
-            invitation = Invitation(signed, tuple(self._chain.certified))
+            invitation = Invitation(signed, PackedRecords.of(self._chain.certified))
         body = msgspec.msgpack.encode(invitation)
         # A new replica knows no admin key yet. Without the MAC, anybody who reaches its port could
         # invite it into another cluster.

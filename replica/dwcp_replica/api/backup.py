@@ -24,7 +24,7 @@ from aiohttp import web
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits import transfer_ms
 from dwcp.wire.decoders import canonical_decoder_of
-from dwcp.wire.epoch_chain import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord, PackedRecords
 from dwcp.wire.records import Identity, SignedGenesis
 from dwcp.wire.sites import owner_key, sites_of
 from dwcp_replica.api.host import DocumentsBusyError, Host
@@ -92,7 +92,8 @@ class BackupHandler:
             results = self._host.results(
                 outline.checkpoint.header.index if outline.checkpoint else 0
             )
-            head = BackupHead(FORMAT, genesis, records, outline.checkpoint, outline.body, results)
+            packed = PackedRecords.of(records)
+            head = BackupHead(FORMAT, genesis, packed, outline.checkpoint, outline.body, results)
             return await _send(request, full_parts(head, outline, view))
         finally:
             self._busy = False
@@ -161,10 +162,8 @@ class BackupHandler:
                 gone = f"the log after entry {after} is gone: raise spec.logRetention"
                 raise RequestError(410, "log-gone", gone)
             entries = itertools.chain(retained, entries)
-        records = tuple(by_epoch[epoch] for epoch in sorted(by_epoch))
-        parts = incremental_parts(
-            BackupEpochs(records, self._host.results(after)), entries, outline
-        )
+        packed = PackedRecords.of(by_epoch[epoch] for epoch in sorted(by_epoch))
+        parts = incremental_parts(BackupEpochs(packed, self._host.results(after)), entries, outline)
         response = web.StreamResponse(headers={"Content-Type": OCTETS})
         await response.prepare(request)
         while (part := await asyncio.to_thread(next, parts, None)) is not None:

@@ -8,6 +8,7 @@ Inputs and outputs are Structs, because creating a frozen dataclass takes severa
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 from itertools import takewhile
@@ -17,7 +18,7 @@ from msgspec import Struct, field
 
 from dwcp.wire.chain import Certificate, View
 from dwcp.wire.envelope import Envelope
-from dwcp.wire.epoch_chain import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord, PackedRecords
 from dwcp.wire.signing import Count, Hash
 from dwcp.wire.sites import SitesOrder
 from dwcp_runtime.wire.epochs import Seal, SlotCertificate, SlotChange, SlotProposal, SlotValue
@@ -169,6 +170,12 @@ class EpochBegun(Struct, frozen=True, array_like=True, tag="epoch"):
     certified: CertifiedRecord
 
 
+class EpochsRepeated(Struct, frozen=True, array_like=True, tag="epochs"):
+    """Stands for an EpochBegun of each kept epoch record, when a new log file repeats them."""
+
+    records: PackedRecords
+
+
 Record = (
     EntryRecord
     | BaseRecord
@@ -184,7 +191,18 @@ Record = (
     | SlotPreparedRecord
     | SlotChangeRecord
     | EpochBegun
+    | EpochsRepeated
 )
+
+
+def expanded(records: Iterable[Record]) -> Iterator[Record]:
+    """The records of a log, with each EpochsRepeated replaced by what it stands for."""
+    for record in records:
+        if isinstance(record, EpochsRepeated):
+            yield from map(EpochBegun, record.records.unpacked())
+        else:
+            yield record
+
 
 # --- events for tests and operators -------------------------------------------------------
 

@@ -45,6 +45,7 @@ from dwcp_replica.consensus.effects import (
     Timing,
     TransferBegun,
     TransferDone,
+    expanded,
 )
 from dwcp_replica.consensus.epochs import epoch_switch, idle, resume, slot, succession
 from dwcp_replica.consensus.epochs.keyring import Keys
@@ -655,10 +656,10 @@ class Replica:
         """Restore all epochs from the records. The only output is the entries to execute again.
 
         When a new log file begins, it repeats the kept epoch records. A crash may have cut off
-        some of them, so they add to the earlier records and do not replace them.
+        what follows them, so they add to the earlier records and do not replace them.
         """
         segment: list[Record] = []
-        for record in records:
+        for record in expanded(records):
             if isinstance(record, EpochBegun):
                 epoch = record.certified.record.epoch
                 if epoch <= self._core.record.epoch:

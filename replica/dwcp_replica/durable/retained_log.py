@@ -16,7 +16,7 @@ import msgspec
 
 from dwcp.wire.chain import EntryHeader
 from dwcp.wire.epoch_chain import CertifiedRecord
-from dwcp_replica.consensus.effects import EntryRecord, EpochBegun, Record
+from dwcp_replica.consensus.effects import EntryRecord, EpochBegun, Record, expanded
 from dwcp_replica.durable.segment import SegmentError, read_payloads
 from dwcp_runtime.wire.log import Entry
 
@@ -85,5 +85,5 @@ class RetainedLog:
     def _read(self, name: str) -> Iterator[Record]:
         for place in (self.wal, self.archive):
             with suppress(OSError, SegmentError), (place / name).open("rb") as file:
-                yield from map(_decoder.decode, read_payloads(file))
+                yield from expanded(map(_decoder.decode, read_payloads(file)))
                 return

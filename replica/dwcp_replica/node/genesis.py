@@ -114,7 +114,8 @@ class MemberGenesis:
         if not self._is_our_cluster(record):
             return f"the invitation is to {record.namespace}/{record.cluster}"
         chain = RecordChain(record, self._verifier)
-        if fault := chain.extend(invitation.records) or version_problem(chain.current.version):
+        records = invitation.records.unpacked()
+        if fault := chain.extend(records) or version_problem(chain.current.version):
             return fault
         # A valid chain is not enough: stolen keys of removed members can sign another one. The
         # admin's anchor rules that out (epochs.md, Changing members).

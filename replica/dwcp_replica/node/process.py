@@ -265,7 +265,7 @@ class ReplicaProcess:
         if self._spans is not None:
             running.trace(self._spans)
         if self._genesis is not None and (invitation := self._genesis.invitation) is not None:
-            running.introduce(invitation.records)
+            running.introduce(invitation.records.unpacked())
         return running
 
     async def _run_member(self, running: RunningReplica) -> None:

@@ -18,6 +18,7 @@ import msgspec
 from dwcp.crdt import Rules
 from dwcp.documents.file import DocumentFile
 from dwcp.identity import Ed25519Signer
+from dwcp.wire.epoch_chain import PackedRecords
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
 from dwcp_replica.durable.datadir import DataDirectory
@@ -91,9 +92,8 @@ def backup_of(volume: Path, genesis: EpochRecord) -> Generator[BackupPart, None,
         if outline is None or recovered.store.is_fetching_state:
             raise ForeignDirectory("it has no certified state")
         results = ResultsFile(copy).read(recovered.checkpoints.saved)
-        head = BackupHead(
-            FORMAT, signed, recovered.core.certified, outline.checkpoint, outline.body, results
-        )
+        records = PackedRecords.of(recovered.core.certified)
+        head = BackupHead(FORMAT, signed, records, outline.checkpoint, outline.body, results)
         yield from full_parts(
             head, outline, None if outline.is_empty else recovered.checkpoints.view()
         )

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from dwcp.wire.epoch_chain import Invitation, RecordChain, sign_anchor
+from dwcp.wire.epoch_chain import Invitation, PackedRecords, RecordChain, sign_anchor
 from dwcp.wire.records import (
     AdminChange,
     EpochRecord,
@@ -44,4 +44,4 @@ def signed_order(chain: RecordChain, admin: Signer, **changes: Any) -> AdminOrde
 def invitation(genesis: SignedGenesis, chain: RecordChain, admin: Signer) -> Invitation:
     """Build the invitation for a new replica, with the admin's anchor of the current record."""
     anchor = sign_anchor(chain.genesis, chain.current, admin)
-    return Invitation(genesis, tuple(chain.certified), anchor)
+    return Invitation(genesis, PackedRecords.of(chain.certified), anchor)

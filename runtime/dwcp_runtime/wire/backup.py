@@ -40,7 +40,7 @@ from msgspec import Meta, Struct
 from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.operations import MAX_HEADS, DocumentName, Operation
-from dwcp.wire.epoch_chain import CertifiedRecord
+from dwcp.wire.epoch_chain import PackedRecords
 from dwcp.wire.records import OTHER_FORMAT, STATE_FORMAT, SignedGenesis
 from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, Scope, Signature, Signer
 from dwcp_runtime.wire.log import Entry
@@ -80,7 +80,7 @@ class BackupHead(Struct, frozen=True, array_like=True, tag="backup-head"):
 
     format: Count
     genesis: SignedGenesis
-    records: tuple[CertifiedRecord, ...]
+    records: PackedRecords
     checkpoint: Certificate | None
     body: bytes
     results: ResultMarks = ()
@@ -106,7 +106,7 @@ class BackupEntries(Struct, frozen=True, array_like=True, tag="backup-entries"):
 class BackupEpochs(Struct, frozen=True, array_like=True, tag="backup-epochs"):
     """The epoch records that the following entries need. Known records may be repeated."""
 
-    records: tuple[CertifiedRecord, ...]
+    records: PackedRecords
     results: ResultMarks = ()
 
 

@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from dwcp.wire.records import (
+    CLIENTS_MAX,
     AdminChange,
     ClientIdentity,
     EncodedSettings,
@@ -22,10 +23,6 @@ from dwcp.wire.signing import Count, Scope, Signature
 from dwcp.wire.sites import SitesOrder
 
 MEMBERS_MAX = 1024
-CLIENTS_MAX = 256
-"""Each record lists all clients, and many records must fit into one answer."""
-CLIENTS_BYTES_MAX = 96 * 1024
-"""The encoded clients with their rights. Each SEAL repeats the order, and many share a frame."""
 
 
 class SwitchRequest(Struct, frozen=True, array_like=True, tag="switch-request"):

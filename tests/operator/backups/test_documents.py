@@ -16,7 +16,7 @@ from dwcp.crdt.columns import Column
 from dwcp.crdt.image import Image, ObjectImage
 from dwcp.wire.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
 from dwcp.wire.documents.frontiers import Frontier, compress_image, decompress_image, image_digest
-from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.epoch_chain import PackedRecords, RecordChain
 from dwcp.wire.operations import DocumentRequest
 from dwcp_operator.backups.documents import joined_parts
 from dwcp_operator.backups.errors import BackupError
@@ -85,7 +85,7 @@ def state(agreed: str = "", stamp_ms: int = 1) -> list[BackupPart]:
     signed = vote_signing_bytes(KEYS.scope, "checkpoint", header, store.digest())
     votes = tuple(VoteSig(n, KEYS.signers[n].sign(signed)) for n in range(3))
     checkpoint = Certificate("checkpoint", header, store.digest(), votes)
-    head = BackupHead(FORMAT, KEYS.signed_genesis(), (), checkpoint, body)
+    head = BackupHead(FORMAT, KEYS.signed_genesis(), PackedRecords(), checkpoint, body)
     return [head, BackupRecords(tuple(store.records()))]
 
 

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.wire.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
-from dwcp.wire.epoch_chain import CertifiedRecord, records_file
+from dwcp.wire.epoch_chain import CertifiedRecord, PackedRecords, records_file
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import Policy, Site, SiteList, Sites
 from dwcp_cli.cluster.backup import create
@@ -68,7 +68,9 @@ class Forgery:
         signed = vote_signing_bytes(keys.scope, "checkpoint", self.header, store.digest())
         votes = tuple(VoteSig(n, keys.signers[n].sign(signed)) for n in range(3))
         checkpoint = Certificate("checkpoint", self.header, store.digest(), votes)
-        head = BackupHead(FORMAT, keys.signed_genesis(), records, checkpoint, BODY)
+        head = BackupHead(
+            FORMAT, keys.signed_genesis(), PackedRecords.of(records), checkpoint, BODY
+        )
         documents = document_parts([witness_of([], keys.genesis.hash(), keys.signers[3], 1)], [])
         return [head, BackupRecords(tuple(store.records())), *documents, BackupEnd(None)]
 

@@ -430,7 +430,7 @@ async def test_a_wrong_invitation_is_refused_and_changes_nothing(tmp_path: Path,
         anchor = sign_anchor(genesis.record, genesis.record, signer)
         if case == "unsigned":
             genesis = msgspec.structs.replace(genesis, member_sigs=(b"",) * 4)
-        body = msgspec.msgpack.encode(Invitation(genesis, (), anchor))
+        body = msgspec.msgpack.encode(Invitation(genesis, anchor=anchor))
         if case == "garbage":
             body = b"\xc1"
         if case == "mac":

@@ -15,7 +15,13 @@ from msgspec.structs import replace
 from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.wire.chain import Certificate, EntryHeader, VoteKind, VoteSig, vote_signing_bytes
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
-from dwcp.wire.epoch_chain import CertifiedRecord, records_file, slot_signing_bytes, successor
+from dwcp.wire.epoch_chain import (
+    CertifiedRecord,
+    PackedRecords,
+    records_file,
+    slot_signing_bytes,
+    successor,
+)
 from dwcp.wire.operations import MemberOperation, OpenSession, Operation
 from dwcp.wire.records import Member, scope_of
 from dwcp_cli.group import dwcp
@@ -104,7 +110,7 @@ class Ledger:
         outline = dataclasses.replace(
             _NOTHING, entries=entries, certificate=self._certificate("commit")
         )
-        head = BackupEpochs(tuple(self.certified))
+        head = BackupEpochs(PackedRecords.of(self.certified))
         return self._with_documents(incremental_parts(head, entries, outline))
 
     def checkpoint(self) -> list[BackupPart]:
@@ -144,7 +150,7 @@ class Ledger:
 
     def _head(self, checkpoint: Certificate | None) -> BackupHead:
         body = self.entries[-1].body if checkpoint else b""
-        return BackupHead(FORMAT, self._genesis, tuple(self.certified), checkpoint, body)
+        return BackupHead(FORMAT, self._genesis, PackedRecords.of(self.certified), checkpoint, body)
 
     def _with_documents(self, parts: Iterable[BackupPart]) -> list[BackupPart]:
         *parts, end = parts

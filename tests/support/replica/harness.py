@@ -43,7 +43,7 @@ from dwcp.wire.envelope import (
     envelope_signing_bytes,
     reply_signing_bytes,
 )
-from dwcp.wire.epoch_chain import Invitation, RecordChain, RecordsPage, sign_anchor
+from dwcp.wire.epoch_chain import Invitation, PackedRecords, RecordChain, RecordsPage, sign_anchor
 from dwcp.wire.operations import (
     OpenSession,
     Operation,
@@ -384,7 +384,7 @@ class Operator:
         await self._http.eventually(lambda: self._http.is_up(place), what=place.name)
         shown = await self.identity(place)
         anchor = sign_anchor(records.genesis, records.current, self.admin)
-        invitation = Invitation(genesis, tuple(records.certified), anchor)
+        invitation = Invitation(genesis, PackedRecords.of(records.certified), anchor)
         code, answer = await self.offer_invitation(place, msgspec.msgpack.encode(invitation))
         assert code == 200, answer
         peer = f"127.0.0.1:{place.proxy_port or place.peer_port}"

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordsPage, first_page
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordsPage, first_page, variable_bytes
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.signing import Verifier, digest
@@ -57,7 +57,7 @@ RECORD_BYTES: Final = 4096
 
 
 def _size_bytes(records: tuple[CertifiedRecord, ...]) -> int:
-    return sum(RECORD_BYTES + len(one.record.encoded_sites) for one in records)
+    return sum(RECORD_BYTES + variable_bytes(certified) for certified in records)
 
 
 class EpochManager:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from dwcp.wire.chain import Certificate
+from dwcp.wire.epoch_chain import PackedRecords
 from dwcp_replica.consensus import restore
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import (
@@ -13,7 +14,7 @@ from dwcp_replica.consensus.effects import (
     CertificateRecord,
     EnteredRecord,
     EntryRecord,
-    EpochBegun,
+    EpochsRepeated,
     Record,
     SealedRecord,
     SlotChangeRecord,
@@ -124,7 +125,7 @@ def durable(core: Core, past: PastEpochs, saved: int) -> list[Record]:
         stamp_ms = past.history.stamp_at(base.index)
         body = past.history.body_at(base.index) or b""
         records.append(BaseRecord(base.index, base.hash, base.term, stamp_ms, None, body))
-        records += [EpochBegun(certified) for certified in past.chain.certified]
+        records.append(EpochsRepeated(PackedRecords.of(past.chain.certified)))
         records += [
             CertificateRecord(past.checkpoints[index])
             for index in sorted(past.checkpoints)

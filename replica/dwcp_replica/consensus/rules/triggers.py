@@ -11,14 +11,20 @@ from itertools import pairwise
 import msgspec
 
 from dwcp.wire.quorum import faulty_max, size_problem
-from dwcp.wire.records import NO_ADMIN, EpochRecord, Member, Trust, settings_change_problem
+from dwcp.wire.records import (
+    CLIENTS_BYTES_MAX,
+    NO_ADMIN,
+    EpochRecord,
+    Member,
+    Trust,
+    settings_change_problem,
+)
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules import evidence
 from dwcp_runtime.wire import site_rules
 from dwcp_runtime.wire.epochs import Panics, SwitchProof, Trigger
 from dwcp_runtime.wire.log import batch_digest, decode_batch
 from dwcp_runtime.wire.switch import (
-    CLIENTS_BYTES_MAX,
     AdminOrder,
     AdminSwitch,
     RequestedSwitch,

@@ -307,7 +307,7 @@ class Importer:
     def _take_epochs(self, head: BackupHead | BackupEpochs) -> None:
         if self._chain is None:
             raise BackupFaultError("this is an incremental backup: use `dwcp backup export` first")
-        if (problem := self._chain.extend(head.records)) is not None:
+        if (problem := self._chain.extend(head.records.unpacked())) is not None:
             raise BackupFaultError(f"the backup's epoch records are not valid: {problem}")
         if problem := version_problem(self._chain.current.version):
             raise BackupFaultError(problem)

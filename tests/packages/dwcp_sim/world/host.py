@@ -58,6 +58,7 @@ from dwcp_replica.consensus.effects import (
     TransferBegun,
     Unmuted,
     ViewEntered,
+    expanded,
 )
 from dwcp_replica.consensus.epochs.keyring import ErasedKey
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
@@ -524,7 +525,8 @@ class Host:
             self._drain()
 
     def _on_durable(self, record: Record) -> None:
-        self.observer.durable(self, record)
+        for part in expanded([record]):
+            self.observer.durable(self, part)
 
     def _release(self, ready: Ready) -> None:
         for event in ready.events:
