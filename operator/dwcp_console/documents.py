@@ -360,11 +360,9 @@ class OpenDocument:
 
     def _view(self) -> DocumentView:
         version, document = self.record_version(), self.doc.document
-        names = {one.key: one.name for one in self._backend.client.record.clients}
         choices = {
             conflict.path: tuple(
-                Choice(one.value, names.get(one.author, "a former client"))
-                for one in conflict.candidates
+                Choice(candidate.value, candidate.client) for candidate in conflict.candidates
             )
             for conflict in conflicts(document)
         }

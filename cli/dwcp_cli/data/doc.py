@@ -233,7 +233,8 @@ def conflicts(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ..
         await document.follow_strategies()
         for conflict in document.conflicts():
             values = [
-                {"value": one.value, "author": one.author.hex()[:12]} for one in conflict.candidates
+                {"value": candidate.value, "client": candidate.client}
+                for candidate in conflict.candidates
             ]
             line = {"path": "/".join(conflict.path), "values": values, "base": conflict.base}
             line["strategy"] = document.strategy(conflict.path)

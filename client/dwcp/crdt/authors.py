@@ -24,6 +24,7 @@ class EpochAuthors:
         """The epochs in which the clients or their rights changed."""
         self._clients: list[dict[bytes, tuple[str, ...]]] = []
         """For each of these epochs, the prefixes that each key may write."""
+        self._names: dict[bytes, str] = {}
         self._sites: dict[bytes, str] = {}
         self.policy: Policy | None = None
         for record in records:
@@ -33,6 +34,7 @@ class EpochAuthors:
         """Add a later record. The epochs that it skips had the clients of the record before."""
         if record.epoch <= self._newest:
             return
+        self._names.update({client.key: client.name for client in record.clients})
         clients = {key: rights.write for key, rights in rights_in(record).items()}
         if (sites := sites_of(record)) is not None:
             if self.policy is None and sites.approvals:
@@ -53,6 +55,10 @@ class EpochAuthors:
             return None
         writable = self._clients[position].get(author, ())
         return (_KEY_PREFIX + document).startswith(writable)
+
+    def name_of(self, author: bytes) -> str:
+        """See dwcp.crdt.Authors. Any thread may call it."""
+        return self._names.get(author, "")
 
     def site_of(self, key: bytes) -> str | None:
         """The site that last listed this member or client. Any thread may call it."""

@@ -40,12 +40,13 @@ The conflict then shows the last write, and the failure is counted.
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """One of the concurrent values, and who wrote it."""
+    """One of the concurrent values, and who wrote it: the key `author` of the named `client`."""
 
     value: Value
     author: bytes
     operation: bytes
     lamport: int
+    client: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,18 +118,18 @@ class ThreeWayMerge:
 
 @dataclass(frozen=True, slots=True)
 class Priority:
-    """Show the value of the author with the highest priority. Among equals, the last write wins."""
+    """Show the value of the client with the highest priority. Among equals, the last write wins."""
 
-    of_author: Mapping[bytes, int]
+    of_client: Mapping[str, int]
     name: str = "Priority"
 
     def resolve(self, conflict: Conflict) -> Value:
         """Return the value with the highest priority.
 
-        Authors that are not listed have priority 0.
+        Clients that are not listed have priority 0.
         """
         ranked = enumerate(conflict.candidates)
-        _, winner = max(ranked, key=lambda item: (self.of_author.get(item[1].author, 0), item[0]))
+        _, winner = max(ranked, key=lambda item: (self.of_client.get(item[1].client, 0), item[0]))
         return winner.value
 
 
@@ -232,7 +233,9 @@ def _conflict(document: Document, path: Path, register: Register) -> Conflict:
     candidates = []
     for number, value in register.ordered():
         lamport, author, _, name = graph.order(number)
-        candidates.append(Candidate(plain(value), author, name, lamport))
+        candidates.append(
+            Candidate(plain(value), author, name, lamport, document.client_of(author))
+        )
     replaced = register.base()
     base = None if replaced is None else plain(register.history[replaced][0])
     return Conflict(document.name, path, tuple(candidates), base, register.kind)

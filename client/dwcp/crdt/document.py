@@ -69,6 +69,10 @@ class Authors(Protocol):
         """Whether the author may write in this epoch, or None if the epoch is not known yet."""
         ...
 
+    def name_of(self, author: bytes) -> str:
+        """The client that has or last had this key in this cluster, or "" if there is none."""
+        ...
+
 
 @dataclass(frozen=True, slots=True)
 class Rules:
@@ -564,6 +568,10 @@ class Document:
         """
         self.adopt(self.image_input(frontier).image())
 
+    def client_of(self, author: bytes) -> str:
+        """The name of the client that edited with this key, also before a restore."""
+        return self.rules.authors.name_of(author) or self.graph.restored_names.get(author, "")
+
     def restored_image(self) -> tuple[bytes, bytes]:
         """The head and the image with which this document starts in a restored cluster.
 
@@ -572,7 +580,7 @@ class Document:
         """
         whole, scratch = self.image_input(self.heads), Document(self.name, self.rules)
         scratch.build_image(whole.last, whole.operations)
-        scratch.graph.restart()
+        scratch.graph.restart(self.client_of)
         return scratch.heads[0], encode_image(scratch.graph, scratch.state)
 
     def adopt(self, image: bytes | None) -> None:

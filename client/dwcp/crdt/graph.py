@@ -18,7 +18,7 @@ import heapq
 from array import array
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
@@ -63,7 +63,8 @@ class Table(Struct, frozen=True, array_like=True):
 
     `hashes` are those of the rows in `hashed`. `author` and `session` contain positions in
     `authors` and `sessions`. `is_minimal` means that the image has no recent operations, so that
-    another compaction would free nothing.
+    another compaction would free nothing. `restored_names` are the clients of the authors from
+    before a restore, whose keys the new cluster's epoch records do not list.
     """
 
     hashed: Column
@@ -80,6 +81,7 @@ class Table(Struct, frozen=True, array_like=True):
     lamport_max: Count
     compactions: Count
     is_minimal: bool
+    restored_names: tuple[tuple[PublicKey, str], ...] = ()
 
     def __post_init__(self) -> None:
         columns = self.author, self.counter, self.lamport, self.epoch, self.session, self.stamp
@@ -97,6 +99,7 @@ class Graph:
         self.image_lamport = 0
         self.compactions = 0
         self.is_minimal = True
+        self.restored_names: dict[bytes, str] = {}
         self.hashes: list[bytes] = []
         self.numbers: dict[bytes, int] = {}
         self.parents: list[tuple[int, ...]] = []
@@ -253,12 +256,13 @@ class Graph:
         self._note_author(author, number, links.counter)
         return number
 
-    def restart(self) -> None:
+    def restart(self, client_of: Callable[[bytes], str]) -> None:
         """Prepare the graph for a restored cluster, whose epochs start at 0 again.
 
         One operation without edits or author becomes the only head, so any number of heads fits a
         frontier. The next image is the first of that cluster.
         """
+        self.restored_names = {author: client_of(author) for author in self._authors}
         latest = self.latest(NO_AUTHOR)
         counter = 1 if latest is None else self._counter[latest] + 1
         links = Links(
@@ -360,6 +364,7 @@ class Graph:
             max(self.image_lamport, max(self._lamport, default=0)),
             self.compactions + 1,
             is_minimal=self.floor == len(self),
+            restored_names=tuple(self.restored_names.items()),
         )
 
     @classmethod
@@ -381,6 +386,7 @@ class Graph:
             graph._note_stamp(author_of(session), last)
         graph.coverage, graph.image_lamport = table.coverage, table.lamport_max
         graph.compactions, graph.is_minimal = table.compactions, table.is_minimal
+        graph.restored_names = dict(table.restored_names)
         graph.floor = len(graph)
         graph.frontier = tuple(frontier)
         graph.heads = dict.fromkeys(graph.frontier)

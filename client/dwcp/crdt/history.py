@@ -253,7 +253,12 @@ def describe(resolutions: Resolutions, readable: Callable[[str], bool]) -> dict[
                 "path": list(conflict.path),
                 "base": conflict.base,
                 "values": [
-                    {"value": c.value, "author": c.author.hex(), "operation": c.operation.hex()}
+                    {
+                        "value": c.value,
+                        "client": c.client,
+                        "author": c.author.hex(),
+                        "operation": c.operation.hex(),
+                    }
                     for c in conflict.candidates
                 ],
             }

@@ -118,8 +118,8 @@ class Doc:
         """List the values that several authors wrote without seeing each other's write.
 
         Returns:
-            A `dwcp.crdt.Conflict` for each such path. Its `candidates` have a `value` and an
-            `author`, and the last write comes last.
+            A `dwcp.crdt.Conflict` for each such path. Its `candidates` have a `value` and the
+            name of a `client`, and the last write comes last.
 
         Raises:
             DocumentDeleted: If the document was deleted.

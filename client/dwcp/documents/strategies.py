@@ -43,14 +43,10 @@ class ChosenStrategies:
 
 
 def choose(rules: Iterable[StrategyRule], record: EpochRecord) -> ChosenStrategies:
-    """Build the strategies for these rules. Priority looks up its authors in the record."""
+    """Build the strategies for these rules. Priority looks up its clients in the record."""
     chosen = ChosenStrategies(Strategies())
-    authors = {client.name: client.key for client in record.clients}
-    # Rules are from before the first policy, when the founder's clients had no site in their names.
-    if (sites := sites_of(record)) and (founder := sites.list_of(sites.policy.founder or "")):
-        authors |= {client.name: client.key for client in founder.clients}
     for rule in rules:
-        strategy = _strategy(rule, authors, chosen.problems)
+        strategy = _strategy(rule, record, chosen.problems)
         if rule.match == "Prefix":
             chosen.strategies.below[rule.document, rule.path] = strategy
         else:
@@ -58,18 +54,29 @@ def choose(rules: Iterable[StrategyRule], record: EpochRecord) -> ChosenStrategi
     return chosen
 
 
-def _strategy(rule: StrategyRule, authors: Mapping[str, bytes], problems: list[str]) -> Strategy:
+def _strategy(rule: StrategyRule, record: EpochRecord, problems: list[str]) -> Strategy:
     if rule.strategy == "Custom":
         return _custom(rule, problems)
     if rule.strategy == "Priority":
-        known = {authors[r.client]: r.priority for r in rule.priorities if r.client in authors}
-        problems += [
-            f"Priority names {ranked.client!r}, which is not a client of this cluster"
-            for ranked in rule.priorities
-            if ranked.client not in authors
-        ]
-        return Priority(known)
+        return _priority(rule, record, problems)
     return _SIMPLE[rule.strategy]()
+
+
+def _priority(rule: StrategyRule, record: EpochRecord, problems: list[str]) -> Strategy:
+    sites = sites_of(record)
+    founder = sites.policy.founder if sites else None
+    current = {client.name for client in record.clients}
+    priorities: dict[str, int] = {}
+    for ranked in rule.priorities:
+        names = [ranked.client]
+        if founder:  # rules are from before the first policy, when names had no site in them
+            names.append(f"{ranked.client}.{founder}")
+        priorities |= dict.fromkeys(names, ranked.priority)
+        if current.isdisjoint(names):
+            problems.append(
+                f"Priority names {ranked.client!r}, which is not a client of this cluster"
+            )
+    return Priority(priorities)
 
 
 def _custom(rule: StrategyRule, problems: list[str]) -> Strategy:

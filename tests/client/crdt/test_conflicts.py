@@ -86,7 +86,7 @@ class TestStrategies:
 
     def test_priority_shows_the_value_of_the_highest_author(self) -> None:
         conflict = the_conflict(concurrent("low", "high", "mid")[0])
-        ranks = {signers(8)[1].public_key: 2, signers(8)[2].public_key: 1}
+        ranks = {signers(8)[1].public_key.hex(): 2, signers(8)[2].public_key.hex(): 1}
         assert Priority(ranks).resolve(conflict) == "high"
         assert Priority({}).resolve(conflict) == LastWriteWins().resolve(conflict)
 

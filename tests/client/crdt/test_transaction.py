@@ -31,7 +31,7 @@ STRATEGIES = [
     LastWriteWins(),
     MultiValue(),
     ThreeWayMerge(),
-    Priority({signers(3)[0].public_key: 1}),
+    Priority({signers(3)[0].public_key.hex(): 1}),
     Manual(),
     Custom("first", lambda values: values[0]),
 ]

@@ -14,6 +14,7 @@ from dwcp.documents.strategies import choose
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp.wire.documents.strategies import Ranked, StrategyRule
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.sites import sites_of
 from dwcp_replica.limits import NodeLimits
 from support.client.documents import Cluster, shows, typed
 from support.client.inside import offline_synchronizer, session_core_of
@@ -47,7 +48,10 @@ async def test_a_client_builds_only_on_edits_that_all_honest_members_will_accept
 
 def test_priorities_still_name_the_founders_clients() -> None:
     rule = StrategyRule("motto", "Name", (), "Priority", priorities=(Ranked("app", 1),))
-    assert not choose([rule], GENESIS).problems
+    chosen = choose([rule], GENESIS)
+    assert not chosen.problems
+    founder = sites_of(GENESIS).policy.founder
+    assert chosen.strategies.of("motto", ()).of_client == {"app": 1, f"app.{founder}": 1}
 
 
 async def found(tasks: Tasks) -> EpochRecord:

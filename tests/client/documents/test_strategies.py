@@ -3,13 +3,27 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
-from dwcp.crdt import LastWriteWins, Manual, MultiValue, Priority, ThreeWayMerge
-from dwcp.crdt.conflicts import Candidate, Conflict
+from dwcp.crdt import (
+    Document,
+    LastWriteWins,
+    Manual,
+    MultiValue,
+    Priority,
+    Rules,
+    ThreeWayMerge,
+    show,
+)
+from dwcp.crdt.authors import EpochAuthors
+from dwcp.crdt.conflicts import Candidate, Conflict, conflict_at
 from dwcp.crdt.history import Resolutions
 from dwcp.documents.strategies import choose
 from dwcp.wire.documents.strategies import Ranked, StrategyName, StrategyRule
-from support.client.members import Members
+from dwcp.wire.records import EpochRecord
+from dwcp.wire.signing import Signer
+from support.client.members import Members, signer
+from support.client_changes import with_client, without_client
 
 RECORD = Members().genesis
 (CLIENT,) = RECORD.clients
@@ -20,9 +34,9 @@ def rule(document: str, name: StrategyName, *path: str, prefix: bool = False) ->
 
 
 def conflict(*values: object, document: str = "notes") -> Conflict:
-    authors = (CLIENT.key, bytes(32), bytes([1]) * 32)
+    authors = (CLIENT.name, "second", "third")
     candidates = (
-        Candidate(value, author, bytes([number]) * 32, number)  # type: ignore[arg-type]
+        Candidate(value, bytes(32), bytes([number]) * 32, number, author)  # type: ignore[arg-type]
         for number, (value, author) in enumerate(zip(values, authors, strict=False))
     )
     return Conflict(document, ("title",), tuple(candidates))
@@ -61,6 +75,55 @@ def test_priority_finds_authors_by_the_names_of_clients() -> None:
     assert isinstance(strategy, Priority)
     assert strategy.resolve(conflict("ours", "theirs")) == "ours"
     assert chosen.problems == ["Priority names 'nobody', which is not a client of this cluster"]
+
+
+TWO = Members(others=("boss",))
+NEW_KEY = signer("the new key")
+ROTATED = with_client(TWO.genesis, "boss", key=NEW_KEY.public_key)
+BOSS_WINS = StrategyRule("", "Prefix", (), "Priority", priorities=(Ranked("boss", 1),))
+
+
+def empty(*records: EpochRecord) -> Document:
+    return Document("notes", Rules(records[0].hash(), TWO.verifier, EpochAuthors(records)))
+
+
+def contested(boss: Signer, epoch: int) -> Document:
+    """The boss and app have set the title concurrently. The last write is that of app."""
+    document = empty(TWO.genesis, ROTATED)
+    for title in ("draft", "by app"):
+        with document.edit(TWO.client, 0) as edit:
+            edit.set("title", title)
+    with empty(TWO.genesis, ROTATED).edit(boss, epoch) as edit:
+        edit.set("title", "by boss")
+    document.receive(edit.operation)
+    assert document.view() == {"title": "by app"}
+    return document
+
+
+def title_of(document: Document, record: EpochRecord) -> str:
+    return show(document, Resolutions(choose([BOSS_WINS], record).strategies), 0)["title"]
+
+
+def test_a_priority_applies_to_every_key_of_a_client() -> None:
+    """A reader may have chosen its strategies before the rotation, or after a revocation."""
+    for record in (TWO.genesis, ROTATED, without_client(ROTATED, "boss")):
+        assert title_of(contested(signer("boss"), 0), record) == "by boss"
+        assert title_of(contested(NEW_KEY, 1), record) == "by boss"
+
+
+def test_a_priority_survives_restores_with_new_keys_and_compactions() -> None:
+    document = contested(signer("boss"), 0)
+    for boss in map(signer, ("first restore", "second restore")):
+        genesis = replace(with_client(TWO.genesis, "boss", key=boss.public_key), epoch=0)
+        _, image = document.restored_image()
+        document = empty(genesis)
+        document.adopt(image)
+        with document.edit(boss, 0) as edit:
+            edit.increment("restores")
+        document.collect(document.heads)
+        assert title_of(document, genesis) == "by boss"
+        candidates = conflict_at(document, ("title",)).candidates
+        assert [candidate.client for candidate in candidates] == ["boss", "app"]
 
 
 def test_an_expression_from_the_resource_resolves_and_is_counted() -> None:

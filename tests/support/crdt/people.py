@@ -33,6 +33,9 @@ class Members:
             return None
         return author not in self.barred.get(epoch, set())
 
+    def name_of(self, author: bytes) -> str:
+        return author.hex()
+
 
 VERIFIER = Ed25519Verifier()
 

@@ -71,6 +71,9 @@ class _Anybody:
     def may_write(self, _document: str, _author: bytes, _epoch: int) -> bool:
         return True
 
+    def name_of(self, author: bytes) -> str:
+        return author.hex()
+
 
 def unchecked(genesis: EpochRecord, name: str = "all/notes") -> Document:
     """An empty replica that lets any key edit."""
