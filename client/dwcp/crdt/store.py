@@ -30,7 +30,7 @@ class DocumentStore:
     """Documents by name. The first operation of an authorized author creates a document."""
 
     def __init__(self, rules: Rules, documents_max: int = DOCUMENTS_MAX) -> None:
-        self._rules = rules
+        self.rules = rules
         self._documents: dict[str, Document] = {}
         self._documents_max = documents_max
 
@@ -53,12 +53,12 @@ class DocumentStore:
         if document is None:
             if len(self._documents) >= self._documents_max:
                 raise StoreFull(f"there are already {self._documents_max} documents, the maximum")
-            document = self._documents[name] = Document(name, self._rules)
+            document = self._documents[name] = Document(name, self.rules)
         return document
 
     def find(self, name: str) -> Document:
         """Return a document, or a new empty one that is not stored yet (see `keep`)."""
-        return self._documents.get(name) or Document(name, self._rules)
+        return self._documents.get(name) or Document(name, self.rules)
 
     def keep(self, document: Document) -> bool:
         """Store a document from `find` if it has content. Returns False if it may not be stored.
@@ -83,7 +83,7 @@ class DocumentStore:
             return Received("refused", (), "malformed")
         if name in self._documents:
             return self._documents[name].receive(operation)
-        new = Document(name, self._rules)
+        new = Document(name, self.rules)
         received = new.receive(operation)
         if received.outcome == "refused":
             return received
@@ -96,7 +96,7 @@ class DocumentStore:
 
     def reset(self, name: str, incarnation: int) -> Document:
         """Replace a document by an empty one of this incarnation. With 0, it is removed."""
-        document = self._documents[name] = Document(name, self._rules, incarnation)
+        document = self._documents[name] = Document(name, self.rules, incarnation)
         return document if incarnation else self._documents.pop(name)
 
     def put(self, document: Document) -> None:

@@ -1,4 +1,4 @@
-"""Limits what a member accepts: from each author, and for all documents together.
+"""Limits what a member accepts: from each client, and for all documents together.
 
 A limit does not affect validity: usage differs between members, but all must agree on which
 operations are valid. So limits, like roles, apply only on admission. A refused operation stays
@@ -41,7 +41,7 @@ def share_bytes(quota_bytes: int) -> int:
 
 
 class Quotas:
-    """The size of all documents, and the bytes of each author's operations that were not deleted.
+    """The size of all documents, and the bytes of each client's operations that were not deleted.
 
     The documents' thread counts them. Any thread may call `within` and `usage`.
     """
@@ -51,21 +51,23 @@ class Quotas:
 
     def __init__(self, store: DocumentStore) -> None:
         self._store = store
-        self._documents: dict[str, Counter[bytes]] = {}
-        self._authors: Counter[bytes] = Counter()
+        self._name_of = store.rules.authors.name_of
+        self._documents: dict[str, Counter[str]] = {}
+        self._clients: Counter[str] = Counter()
         self._sizes: dict[str, int] = {}
         self._version: bytes | None = None
         self.bytes_max = 0
-        """The current quota of an author; 0 for no limit."""
+        """The current quota of a client; 0 for no limit."""
         self.used_bytes = 0
         self.share_bytes = SHARE_BYTES_MAX
         for document in store:
             self.renew(document)
 
     def add(self, document: str, operation: Operation) -> None:
-        """Count a stored operation for its author."""
-        self._documents.setdefault(document, Counter())[operation.author] += len(operation.body)
-        self._authors[operation.author] += len(operation.body)
+        """Count a stored operation for its author's name, so a new key brings no new quota."""
+        client = self._name_of(operation.author)
+        self._documents.setdefault(document, Counter())[client] += len(operation.body)
+        self._clients[client] += len(operation.body)
 
     def measure(self, document: Document) -> None:
         """Note the current size of a stored document."""
@@ -75,18 +77,18 @@ class Quotas:
     def renew(self, document: Document) -> None:
         """Count a document again, after a compaction or after it was read from disk."""
         self.measure(document)
-        self._authors -= self._documents.pop(document.name, Counter())
+        self._clients -= self._documents.pop(document.name, Counter())
         for operation in document.operations():
             self.add(document.name, operation)
 
     def remove(self, name: str) -> None:
         """Stop counting a deleted document."""
         self.used_bytes -= self._sizes.pop(name, 0)
-        self._authors -= self._documents.pop(name, Counter())
+        self._clients -= self._documents.pop(name, Counter())
 
     def used(self, author: bytes) -> int:
-        """The size of an author's stored edits, in bytes."""
-        return self._authors[author]
+        """The size of the stored edits of this key's client, in bytes."""
+        return self._clients[self._name_of(author)]
 
     def usage(self, member: bytes) -> tuple[int, int]:  # noqa: ARG002
         """The used and the allowed bytes of the share that concerns this member's operator."""
@@ -138,12 +140,13 @@ class Quotas:
         bytes_max = self.bytes_max
         if not bytes_max:
             return tuple(operations)
-        added: Counter[bytes] = Counter()
+        added: Counter[str] = Counter()
         kept = []
         for operation in operations:
+            client = self._name_of(operation.author)
             size = len(operation.body)
-            if self._authors[operation.author] + added[operation.author] + size <= bytes_max:
-                added[operation.author] += size
+            if self._clients[client] + added[client] + size <= bytes_max:
+                added[client] += size
                 kept.append(operation)
         return tuple(kept)
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from dwcp.crdt import DocumentStore, Operation
+from dwcp.crdt import DocumentStore, Operation, Rules
+from dwcp.crdt.authors import EpochAuthors
 from dwcp.wire.documents.operations import Discard, Make, Remove
 from dwcp.wire.documents.strategies import DocumentSettings, StrategiesSetRequest
 from dwcp_replica.documents.quotas import Quotas
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.client.documents import write
+from support.client.members import Members, signer
+from support.client_changes import with_client
 from support.crdt.costly import operation
 from support.crdt.people import document, rules, signers
 
@@ -38,6 +41,24 @@ def test_only_the_operations_that_fit_the_quota_are_accepted() -> None:
     keys = limited(max(len(one.body) for one in operations))
     quotas.follow(keys)
     assert quotas.within(operations) == (operations[0], operations[2])
+
+
+def test_a_new_key_gives_a_client_no_new_quota() -> None:
+    members = Members(others=("web",))
+    new_key = signer("the new key")
+    records = (members.genesis, with_client(members.genesis, "app", key=new_key.public_key))
+    store = DocumentStore(Rules(members.genesis.hash(), members.verifier, EpochAuthors(records)))
+    quotas = Quotas(store)
+    quotas.follow(limited(1500))
+    for key, epoch, fits in (
+        (members.client, 0, True),
+        (new_key, 1, False),
+        (signer("web"), 1, True),
+    ):
+        with store.document("notes").edit(key, epoch) as edit:
+            edit.insert("body", 0, "x" * 1000)
+        assert bool(quotas.within([edit.operation])) == fits
+        quotas.add("notes", edit.operation)
 
 
 def limited(author_bytes: int) -> KeyStore:
