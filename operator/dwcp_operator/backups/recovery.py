@@ -19,6 +19,7 @@ from typing import Any
 
 import yaml
 
+from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp.net.http import http_session
 from dwcp.net.member_client import ask_statuses, clients_of, follow_chain
 from dwcp.net.tls import pinned
@@ -30,8 +31,12 @@ from dwcp_operator.backups.local_restore import claim, commit
 from dwcp_operator.backups.replay import Verified
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.volumes import Volumes
+from dwcp_operator.cluster.genesis import is_revoked
+from dwcp_operator.local.layout import Layout, open_layout
+from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import APPLIED_ANNOTATION
 from dwcp_operator.resource.sites import HOW_TO
+from dwcp_runtime.files import make_directory
 
 
 class QuorumAliveError(Exception):
@@ -72,7 +77,8 @@ def prepare_recovery(
         if problem and volumes.until != index:
             again = f"To accept the loss, run it again with --lose-above {index}"
             raise BackupError(f"{problem}. Nothing was changed. {again}")
-        _copy_keys(data_dir, new_dir, "site.key" if has_sites else "admin.key")
+        _copy_client_keys(data_dir, new_dir, chain)
+        _copy_owner_key(data_dir, new_dir, "site.key" if has_sites else "admin.key")
         commit(draft, verified, _manifest(data_dir, has_sites=has_sites), manifest, verified.loss)
     return verified, manifest
 
@@ -86,12 +92,30 @@ def _compare(shared: Verified, volumes: Volumes, chain: RecordChain, file: Path)
     return ""
 
 
-def _copy_keys(data_dir: Path, new_dir: Path, owner_key: str) -> None:
-    for name in ("client.key", "clients", owner_key):
-        if (source := data_dir / name).is_dir():
-            shutil.copytree(source, new_dir / name)
-        elif source.exists():
-            shutil.copy2(source, new_dir / name)
+def _copy_client_keys(data_dir: Path, new_dir: Path, chain: RecordChain) -> None:
+    """Copy the keys that the manifest still wants. The new cluster creates the missing ones.
+
+    It knows neither the old annotations nor the old records, so it would trust any key here.
+    """
+    layout, cluster_file, cluster = open_layout(data_dir)
+    for number, name in enumerate(cluster.spec.client_names):
+        annotation = rotation_annotation(name)
+        asked = cluster.metadata.annotations.get(annotation)
+        is_rotating = asked not in (None, cluster_file.key_requests.get(annotation))
+        source = layout.client_key(number, name)
+        try:
+            key = Ed25519Signer.load(source).public_key
+        except KeyFileError:
+            continue
+        if not is_rotating and not is_revoked(chain, key):
+            target = Layout(new_dir).client_key(number, name)
+            make_directory(target.parent, 0o700)
+            shutil.copy2(source, target)
+
+
+def _copy_owner_key(data_dir: Path, new_dir: Path, owner_key: str) -> None:
+    if (source := data_dir / owner_key).exists():
+        shutil.copy2(source, new_dir / owner_key)
     # An unfinished rotation means that the old admin key may have leaked.
     if (successor := data_dir / "admin.next.key").exists() and owner_key == "admin.key":
         shutil.copy2(successor, new_dir / owner_key)
