@@ -1,0 +1,84 @@
+"""Faults in the handling of rights, planted in the supervisors that a test starts."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from dwcp import DWCPError
+from dwcp.wire.rights import ALL_RIGHTS, ClientRights
+from dwcp_operator.cluster import genesis
+from dwcp_operator.cluster.clients import Clients
+from dwcp_operator.errors import ActionError
+from dwcp_operator.local.processes import SUPERVISOR_MODULE
+from dwcp_operator.plan.clients import next_client
+from dwcp_operator.resource.access import ClientSpec
+
+
+def plant(bug: Callable[[], None], folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make each supervisor that starts from now on call `bug` first."""
+    (folder / "sitecustomize.py").write_text(
+        "import sys\n"
+        f"if {SUPERVISOR_MODULE!r} in sys.orig_argv:\n"
+        f"    from {__name__} import {bug.__name__}\n"
+        f"    {bug.__name__}()\n"
+    )
+    tests = Path(__file__).parents[2]
+    monkeypatch.setenv("PYTHONPATH", f"{folder}{os.pathsep}{tests}")
+
+
+def new_key_keeps_all_rights() -> None:
+    """A rotation makes a limited client an administrator for good, and the operator is content."""
+    promoted: set[str] = set()
+    listed_rights = ClientSpec.rights.fget
+
+    def wrong(wanted: Any, current: Any, key: bytes, *, is_rotating: bool) -> Any:
+        if current and current.key != key:
+            promoted.add(wanted.name)
+        return next_client(wanted, current, key, is_rotating=is_rotating)
+
+    def rights(client: ClientSpec) -> ClientRights:
+        return ALL_RIGHTS if client.name in promoted else listed_rights(client)
+
+    genesis.next_client = wrong
+    ClientSpec.rights = property(rights)
+
+
+def rights_come_in_a_second_step() -> None:
+    """A new key may do everything until the operator's next round limits it."""
+
+    def wrong(wanted: Any, current: Any, key: bytes, *, is_rotating: bool) -> Any:
+        client = next_client(wanted, current, key, is_rotating=is_rotating)
+        return replace(client, rights=ALL_RIGHTS) if current and current.key != key else client
+
+    genesis.next_client = wrong
+
+
+def order_waits_for_a_client() -> None:
+    """The operator first writes as an administrator, which a thief can prevent."""
+    order = Clients.order
+
+    async def wrong(clients: Clients) -> None:
+        if clients.pending():
+            try:
+                async with clients.connect_administrator() as administrator:
+                    await administrator.put("rights", "set")
+            except DWCPError as error:
+                raise ActionError(str(error)) from None
+        await order(clients)
+
+    Clients.order = wrong
+
+
+def old_key_gets_the_new_rights() -> None:
+    """A site lists the new rights before its operator has created the new key."""
+
+    def wrong(wanted: Any, current: Any, key: bytes, **_: bool) -> Any:
+        return next_client(wanted, current, key, is_rotating=False)
+
+    genesis.next_client = wrong
