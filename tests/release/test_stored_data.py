@@ -1,27 +1,25 @@
-"""This version reads the data of every release. If a test here fails, never change its fixture."""
+"""This version reads its own data, and that of every release since 0.2.0.
+
+If a test here fails, never change its fixture.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import subprocess
 from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 
-from dwcp import Access, Client
+from dwcp import Client, ClientRights
 from dwcp_gateway.auth.account_store import read_accounts
 from dwcp_gateway.auth.passwords import matches
 from support.cli.local import Local, local_cluster
-from support.stored_data import FOLDER, GRANT, KEYS, READER, SETTINGS
+from support.stored_data import FOLDER, GRANT, KEYS, SETTINGS, UNREADABLE, store, unpacked
+from tools.commands import ROOT
 
-RELEASES = sorted(FOLDER.iterdir())
-
-
-def unpacked(release: Path, folder: Path) -> Path:
-    subprocess.run(["tar", "-C", folder, "-xf", release / "data.tar.xz"], check=True)
-    return folder / "data"
+RELEASES = sorted(set(FOLDER.iterdir()) - {UNREADABLE})
 
 
 def backups(release: Path) -> tuple[str, ...]:
@@ -31,7 +29,8 @@ def backups(release: Path) -> tuple[str, ...]:
 
 async def check_settings(directory: Path) -> None:
     async with Client.from_directory(directory) as client:
-        assert await client.access(READER) == Access(grants=(GRANT,))
+        rights = {entry.name: entry.rights for entry in client.record.clients}
+        assert rights["reader"] == ClientRights(read=("ledger/",))
         assert await client.document_settings() == SETTINGS
         accounts, _ = await read_accounts(client, 10_000)
     assert [accounts.role(name) for name in accounts.user("ann").roles] == [(GRANT,)]
@@ -48,35 +47,33 @@ def check_content(cluster: Local) -> None:
     assert cluster.here("get", "leased") == ""
 
 
-@pytest.mark.lint
-def test_this_version_has_stored_its_data() -> None:
-    assert FOLDER / version("dwcp") in RELEASES, "see 'Make a release' in CONTRIBUTING.md"
-
-
-@pytest.mark.processes
-def test_the_data_directories_start(tmp_path_factory: pytest.TempPathFactory) -> None:
-    for release in RELEASES:  # one after the other, because they may have the same ports
-        with local_cluster(unpacked(release, tmp_path_factory.mktemp("stored"))) as cluster:
-            cluster.ok("up", "--detach")
-            cluster.settle()
-            check_content(cluster)
-            assert cluster.names() == [f"quickstart-{number}" for number in range(4)]
-
-
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
-class TestFiles:
-    def test_the_receipt_is_valid(self, release: Path, tmp_path: Path) -> None:
-        proven = Local(unpacked(release, tmp_path)).here("verify", str(release / "colour.receipt"))
-        assert "put 'colour' = 'blue'" in proven
-
-    def test_the_backups_can_be_audited(self, release: Path, tmp_path: Path) -> None:
-        rows = Local(unpacked(release, tmp_path)).here("audit", *backups(release), "--key=deleted")
+def check_stored(release: Path, scratch: Path) -> None:
+    with local_cluster(unpacked(release, scratch)) as old:
+        assert "put 'colour' = 'blue'" in old.here("verify", str(release / "colour.receipt"))
+        rows = old.here("audit", *backups(release), "--key=deleted")
         assert rows.index(" put ") < rows.index(" delete ")
+        old.ok("up", "--detach")
+        old.settle()
+        check_content(old)
+        assert old.names() == [f"quickstart-{number}" for number in range(4)]
+    with local_cluster(scratch / "new") as new:
+        old.ok("backup restore", *backups(release), "--to", str(new.root))
+        check_content(new)
 
-    @pytest.mark.slow
-    @pytest.mark.processes
-    def test_the_backups_can_be_restored(self, release: Path, tmp_path: Path) -> None:
-        old = Local(unpacked(release, tmp_path))
-        with local_cluster(tmp_path / "new") as new:
-            old.ok("backup restore", *backups(release), "--to", str(new.root))
-            check_content(new)
+
+@pytest.mark.lint
+def test_a_released_version_has_stored_its_data() -> None:
+    is_released = f"\n## {version('dwcp')}" in (ROOT / "CHANGELOG.md").read_text()
+    is_stored = FOLDER / version("dwcp") in RELEASES
+    assert is_stored == is_released, "see 'Make a release' in CONTRIBUTING.md"
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.timeout(600)
+def test_the_data_of_this_version_and_of_all_releases_is_read(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    own = store(tmp_path_factory.mktemp("own"))
+    for release in (own, *RELEASES):  # one after the other, because they may have the same ports
+        check_stored(release, tmp_path_factory.mktemp(release.name))

@@ -11,9 +11,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 automountServiceAccountToken: false
 ---
 # Source: dwcp-operator/templates/rbac.yaml
@@ -26,9 +26,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 rules:
   - apiGroups: [dwcp.dev]
     resources: [dwcpclusters, dwcpbackups]
@@ -104,9 +104,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -129,9 +129,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -152,9 +152,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -195,9 +195,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 spec:
   ipFamilyPolicy: PreferDualStack
   selector:
@@ -241,7 +241,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: console
-          image: "dwcp:0.1.0"
+          image: "dwcp:0.2.0"
           command:
             - dwcp
             - console
@@ -284,9 +284,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 spec:
   replicas: 1
   selector:
@@ -300,9 +300,9 @@ spec:
         app.kubernetes.io/instance: trial
         app.kubernetes.io/component: operator
         app.kubernetes.io/part-of: dwcp
-        app.kubernetes.io/version: "0.1.0"
+        app.kubernetes.io/version: "0.2.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: "dwcp-operator-0.1.0"
+        helm.sh/chart: "dwcp-operator-0.2.0"
     spec:
       serviceAccountName: trial
       automountServiceAccountToken: true
@@ -315,7 +315,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: operator
-          image: "dwcp:0.1.0"
+          image: "dwcp:0.2.0"
           command: [python, -m, dwcp_operator]
           env:
             - name: POD_NAME
@@ -331,7 +331,7 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: metadata.namespace}
             - name: DWCP_IMAGE
-              value: "dwcp:0.1.0"
+              value: "dwcp:0.2.0"
             - name: DWCP_NAMESPACES
               value: ""
             - name: DWCP_ALLOWED_IMAGES
@@ -389,9 +389,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 spec:
   selector:
     matchLabels:
@@ -412,9 +412,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 spec:
   selector:
     matchLabels:
@@ -438,9 +438,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 spec:
   groups:
     - name: dwcp.somewhere.trial-console

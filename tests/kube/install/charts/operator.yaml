@@ -11,9 +11,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 automountServiceAccountToken: false
 ---
 # Source: dwcp-operator/templates/rbac.yaml
@@ -26,9 +26,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 rules:
   - apiGroups: [dwcp.dev]
     resources: [dwcpclusters, dwcpbackups]
@@ -104,9 +104,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -129,9 +129,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -152,9 +152,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -175,9 +175,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 spec:
   ipFamilyPolicy: PreferDualStack
   selector:
@@ -200,9 +200,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.1.0"
+    helm.sh/chart: "dwcp-operator-0.2.0"
 spec:
   replicas: 1
   selector:
@@ -216,9 +216,9 @@ spec:
         app.kubernetes.io/instance: trial
         app.kubernetes.io/component: operator
         app.kubernetes.io/part-of: dwcp
-        app.kubernetes.io/version: "0.1.0"
+        app.kubernetes.io/version: "0.2.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: "dwcp-operator-0.1.0"
+        helm.sh/chart: "dwcp-operator-0.2.0"
     spec:
       serviceAccountName: trial
       automountServiceAccountToken: true
@@ -230,7 +230,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: operator
-          image: "dwcp:0.1.0"
+          image: "dwcp:0.2.0"
           command: [python, -m, dwcp_operator]
           env:
             - name: POD_NAME
@@ -246,7 +246,7 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: metadata.namespace}
             - name: DWCP_IMAGE
-              value: "dwcp:0.1.0"
+              value: "dwcp:0.2.0"
             - name: DWCP_NAMESPACES
               value: ""
             - name: DWCP_ALLOWED_IMAGES
