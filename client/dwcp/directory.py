@@ -16,7 +16,14 @@ from dwcp import errors
 from dwcp.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
 from dwcp.net.tls import ReloadingAuthority, Trust, pinned
 from dwcp.wire.epoch_chain import CertifiedRecord, read_records
-from dwcp.wire.records import EpochRecord, SignedGenesis, check_genesis, decode_genesis, is_complete
+from dwcp.wire.records import (
+    EpochRecord,
+    OtherFormatError,
+    SignedGenesis,
+    check_genesis,
+    decode_genesis,
+    is_complete,
+)
 
 CLIENT_KEY_FILE: Final = "client.key"
 GENESIS_FILE: Final = "genesis.msgpack"
@@ -66,9 +73,8 @@ def no_cluster(directory: Path) -> str:
 def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFiles:
     """Read the directory, with the client's key in `key_file`. Raises BadCluster."""
     try:
-        data = (directory / GENESIS_FILE).read_bytes()
+        genesis = decode_genesis((directory / GENESIS_FILE).read_bytes())
         key = Ed25519Signer.load(directory / key_file)
-        genesis = decode_genesis(data)
         authority = _authority(directory / AUTHORITY_FILE)
         records = stored_records(directory)
     except (FileNotFoundError, NotADirectoryError):
@@ -81,6 +87,7 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFi
 def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
     """The same from the data of a client's Secret, which stays in memory. Raises BadCluster."""
     try:
+        genesis = decode_genesis(files[GENESIS_FILE])  # first, because it shows the format
         authority = None
         if AUTHORITY_FILE in files:
             authority = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -88,7 +95,9 @@ def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
             authority.load_verify_locations(cadata=files[AUTHORITY_FILE].decode())
         key = Ed25519Signer(bytes.fromhex(files[CLIENT_KEY_FILE].decode()))
         records = read_records(files[EPOCHS_FILE]) if EPOCHS_FILE in files else ()
-        return ClientFiles(decode_genesis(files[GENESIS_FILE]), key, authority, records)
+        return ClientFiles(genesis, key, authority, records)
+    except OtherFormatError as error:
+        raise errors.BadCluster(f"the client's Secret: {error}") from None
     except (KeyError, ValueError, msgspec.DecodeError, ssl.SSLError):
         raise errors.BadCluster("the client's Secret is damaged: restore it") from None
 

@@ -7,6 +7,7 @@ are still members (docs/reference/receipts.md, Stolen keys).
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -24,7 +25,7 @@ from dwcp.wire.epoch_chain import AnchorFile, CertifiedRecord, RecordChain, read
 from dwcp.wire.operations import Operation, Result, TxnRequest
 from dwcp.wire.quorum import liars
 from dwcp.wire.receipt import FIRST_LINE, MAGIC, ReceiptFile
-from dwcp.wire.records import EpochRecord, decode_genesis
+from dwcp.wire.records import OTHER_FORMAT, EpochRecord, decode_genesis
 
 _KINDS: Final = ("put", "delete_range", "txn", "range", "lease_revoke")
 _decode_receipt: Final = canonical_decoder_of(ReceiptFile)
@@ -94,6 +95,8 @@ def verify_receipt(
         raise TypeError("name the cluster that you trust: give one of genesis, anchor and data_dir")
     if not all(map(isinstance, (receipt, anchor or b"", genesis or ""), (bytes, bytes, str))):
         raise TypeError("receipt and anchor must be a file's content as bytes, and genesis a str")
+    if data_dir is not None and not Path(data_dir, GENESIS_FILE).exists():
+        raise BadCluster(no_cluster(Path(data_dir)))
     file, requests, responses = _decode(receipt)
     if genesis is not None:
         if len(genesis := genesis.strip()) != 64:  # the caller's mistake, and not the receipt's
@@ -118,7 +121,8 @@ def _decode(receipt: bytes) -> tuple[ReceiptFile, Sequence[Operation], Sequence[
     if not receipt.startswith(MAGIC):
         raise BadReceipt("this is not a receipt: ask for one with --receipt, or receipt=True")
     if not receipt.startswith(FIRST_LINE):
-        raise BadReceipt("the receipt is damaged, or needs a newer version of DWCP")
+        has_version = re.match(MAGIC + rb"\d+\n", receipt)
+        raise BadReceipt(OTHER_FORMAT if has_version else "the receipt is damaged or incomplete")
     try:
         file = _decode_receipt(receipt.removeprefix(FIRST_LINE))
         requests = decode_body(file.envelope.body).operations
@@ -142,8 +146,6 @@ def _trusted_chain(
     """The records in the anchor or the directory, which must belong to this genesis."""
     try:
         if data_dir is not None:
-            if not Path(data_dir, GENESIS_FILE).exists():
-                raise BadCluster(no_cluster(Path(data_dir)))
             own = decode_genesis(Path(data_dir, GENESIS_FILE).read_bytes())
             _check_cluster(genesis, own.record.hash().hex())
             return _chain(genesis, stored_records(Path(data_dir)), BadCluster)

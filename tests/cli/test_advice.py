@@ -23,7 +23,6 @@ from dwcp_cli import DWCP
 from dwcp_cli.examples import EXAMPLES
 from dwcp_cli.group import dwcp
 from dwcp_cli.plugin.group import plugin
-from support import stored_data
 from support.cli.local import Local, local_cluster
 from support.messages import ROOT, Message, messages
 from support.replica.ports import free_port
@@ -307,9 +306,8 @@ def examples_with_data() -> Iterator[list[str]]:
 @pytest.mark.slow
 def test_every_command_says_the_same_without_a_cluster() -> None:
     Path("backups").mkdir()
-    for name in ("anchor.json", "proofs.json"):
+    for name in ("anchor.json", "proofs.json", "7.receipt"):
         Path(name).touch()
-    Path("7.receipt").symlink_to(stored_data.FOLDER / "0.1.0" / "colour.receipt")
     Path("transfer.txt").write_text("\nget a\n")
     message = (
         "Error: no cluster in gone: create one with `dwcp up --create --data gone`, or name the "

@@ -106,7 +106,11 @@ def up(
     """
     from dwcp_operator.local.control import check_machine, run_here
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
+    from dwcp_operator.local.layout import check_format
 
+    # This comes first, or the user would correct an old manifest only to be refused afterwards.
+    with exit_on(EXIT_NO_CLUSTER, LocalError):
+        check_format(data_dir)
     # A restore that was interrupted must not end as an empty cluster.
     is_restoring = (data_dir / "restored.dwcpbackup").exists()
     if file is None and is_restoring and not (data_dir / "cluster.json").exists():
@@ -398,25 +402,19 @@ def _relative(path: Path) -> Path:
 def down(data_dir: Path) -> None:
     """Stop the local cluster, and keep its data."""
     from dwcp_operator.local.control import down as stop
+    from dwcp_operator.local.errors import LocalError
+    from dwcp_operator.local.layout import Layout, read_cluster
 
-    layout = _open_layout(data_dir)
+    with exit_on(EXIT_NO_CLUSTER, LocalError):
+        read_cluster(data_dir)  # its error names the directory as the user wrote it
     with uninterrupted():
-        stopped = stop(layout)
+        stopped = stop(Layout(data_dir.absolute()))
     for sentence in stopped:
         say(sentence)
     if not stopped:
         show({"stopped": False}, f"nothing runs in {data_dir}")
     else:
         show({"stopped": True}, completed("The data stays: bring it up again with `dwcp up`."))
-
-
-def _open_layout(data_dir: Path) -> Layout:
-    from dwcp_operator.local.errors import LocalError
-    from dwcp_operator.local.layout import open_layout
-    from dwcp_operator.resource.manifest import ManifestError
-
-    with exit_on(EXIT_NO_CLUSTER, LocalError, ManifestError):
-        return open_layout(data_dir)[0]
 
 
 # --- status ----------------------------------------------------------------------------------

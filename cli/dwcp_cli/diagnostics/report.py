@@ -3,13 +3,20 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import click
 
 from dwcp_cli import DWCP
-from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on, exit_on_admin_errors
+from dwcp_cli.common.exit_codes import (
+    EXIT_NO_CLUSTER,
+    EXIT_REFUSED,
+    exit_on,
+    exit_on_admin_errors,
+    fail,
+)
 from dwcp_cli.common.interrupt import uninterrupted
 from dwcp_cli.common.options import ANY_DIRECTORY
 from dwcp_cli.common.output import RESULT, show
@@ -33,10 +40,15 @@ def report(data_dir: Path, target: Path | None) -> None:
     Secrets are removed. The archive lists its contents in README.txt. With a client's directory, it
     has each member's report instead of logs and events.
     """
+    from dwcp.wire.records import OTHER_FORMAT, has_other_format
     from dwcp_operator.admin.directory import load_genesis
     from dwcp_operator.diagnostics.report import client_files, local_files, output_of
 
     is_local = (data_dir / "cluster.json").exists()
+    # Check only the format: a damaged cluster needs its report most.
+    with suppress(OSError):
+        if has_other_format((data_dir / "genesis.msgpack").read_bytes()):
+            fail(EXIT_NO_CLUSTER, f"{data_dir}: {OTHER_FORMAT}")
     with exit_on_admin_errors(), progress("collecting"):
         if not is_local:
             load_genesis(data_dir)

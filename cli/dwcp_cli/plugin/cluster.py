@@ -68,11 +68,23 @@ def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
         if raw is None:
             advice = "see `kubectl get dwcp -A`, and name the namespace with -n"
             raise KubeError(EXIT_NO_CLUSTER, f"no DWCPCluster {name} in this namespace: {advice}")
+        check_format(raw)
         with closing(KubeCluster(kubectl, raw, client)) as cluster:
             context.meta[STATUS_COMMAND] = cluster.command_line(f"dwcp status {name}")
             command(cluster, **arguments)
 
     return KUBECTL_OPTIONS(run)
+
+
+def check_format(raw: Object) -> None:
+    """Raise KubeError for a resource of an earlier format, whose clients are only names.
+
+    The genesis would show the format too, but the user may not have the right to read it.
+    """
+    if any(isinstance(entry, str) for entry in raw["spec"].get("clients", ())):
+        from dwcp.wire.records import OTHER_FORMAT
+
+        raise KubeError(EXIT_NO_CLUSTER, f"{raw['metadata']['name']}: {OTHER_FORMAT}")
 
 
 class KubeCluster:

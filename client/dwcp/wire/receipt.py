@@ -19,7 +19,7 @@ from dwcp.wire.shared_replies import SharedReply
 from dwcp.wire.signing import Count, Hash, Signature
 
 MAGIC: Final = b"DWCP receipt "
-FIRST_LINE: Final = MAGIC + b"1\n"
+FIRST_LINE: Final = MAGIC + b"2\n"
 
 
 class ReplySignature(Struct, frozen=True, array_like=True):

@@ -49,8 +49,8 @@ CLIENTS_MAX: Final = 256
 CLIENTS_BYTES_MAX: Final = 96 * 1024
 """The encoded clients with their rights. Each SEAL repeats the order, and many share a frame."""
 CLUSTER_ID_BYTES: Final = 16
-STATE_FORMAT: Final = 1
-"""Marks clusters and backups. Every later version must read this format."""
+STATE_FORMAT: Final = 2
+"""Marks clusters and backups. Data of any other format is refused (docs/design/versions.md)."""
 CLUSTER_VERSION: Final = 1
 """The highest cluster version that this code supports (docs/design/versions.md)."""
 ADDED_IN: Final[dict[str, int]] = {"append_only": 1}
@@ -60,8 +60,8 @@ SITE_MEMBERS_MIN: Final = 3
 NO_ADMIN: Final = digest("no-admin")
 """The admin key of a cluster of sites. It is a hash, so nobody has its private key."""
 OTHER_FORMAT: Final = (
-    "another version of DWCP created this cluster, and this version cannot read its data: run "
-    "it with that version, and copy its keys to a new cluster with `dwcp migrate`"
+    "another version of DWCP wrote this data, and this version cannot read it: use that version. "
+    "The changelog shows how to copy the keys to a new cluster with `dwcp migrate`"
 )
 
 
@@ -391,12 +391,17 @@ class OtherFormatError(msgspec.DecodeError):
 _decode_genesis: Callable[[bytes], SignedGenesis] = canonical_decoder_of(SignedGenesis)
 
 
+def has_other_format(genesis: bytes) -> bool:
+    """True for a stored genesis of another state format, whatever its fields are."""
+    # In every format, the cluster id is the first binary value of 16 bytes.
+    cluster_id = genesis.partition(b"\xc4\x10")[2][:CLUSTER_ID_BYTES]
+    formats = (number for number in range(256) if start_hash(cluster_id, number) in genesis)
+    return next(formats, STATE_FORMAT) != STATE_FORMAT
+
+
 def decode_genesis(data: bytes) -> SignedGenesis:
     """Decode a stored genesis, unverified. Raises OtherFormatError, msgspec.DecodeError."""
-    # In every format, the cluster id is the first binary value of 16 bytes.
-    cluster_id = data.partition(b"\xc4\x10")[2][:CLUSTER_ID_BYTES]
-    formats = (number for number in range(256) if start_hash(cluster_id, number) in data)
-    if next(formats, STATE_FORMAT) != STATE_FORMAT:
+    if has_other_format(data):
         raise OtherFormatError(OTHER_FORMAT)
     return _decode_genesis(data)
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import psutil
 
+from dwcp.wire.records import STATE_FORMAT
 from dwcp_operator.admin.errors import AdminError, NoClusterError
 from dwcp_operator.errors import StoreError, UnreadableError
 
@@ -67,10 +68,13 @@ def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
     of the time of asking the members.
     """
     try:
+        state_format = json.loads((data_dir / "cluster.json").read_bytes())["format"]
         supervisor = json.loads((data_dir / "supervisor.json").read_bytes())
         status: dict[str, Any] = json.loads((data_dir / "status.json").read_bytes())
         age_s = abs(time.time() - (data_dir / "status.json").stat().st_mtime)
-    except (OSError, ValueError):
+    except (OSError, ValueError, KeyError):
+        return None
+    if state_format != STATE_FORMAT:  # it would look healthy, while all other commands refuse it
         return None
     is_current = age_s <= LOCAL_AGE_S_MAX and psutil.pid_exists(supervisor["pid"])
     return status if is_current and status["conditions"] and not supervisor.get("problem") else None

@@ -23,7 +23,13 @@ from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.local.errors import NotADataDirectoryError, RefusedChangeError, StartFailedError
 from dwcp_operator.local.gateway import answers, find_gateway, running_port
-from dwcp_operator.local.layout import Layout, SupervisorLock, open_layout, read_supervisor
+from dwcp_operator.local.layout import (
+    Layout,
+    SupervisorLock,
+    open_layout,
+    read_cluster,
+    read_supervisor,
+)
 from dwcp_operator.local.member_processes import STOP_S_MAX, MemberProcesses
 from dwcp_operator.local.platform import LocalPlatform
 from dwcp_operator.local.processes import (
@@ -381,9 +387,10 @@ def _with_logs(layout: Layout, what: str, *, supervisor: bool) -> str:
 def down(layout: Layout) -> list[str]:
     """Stop the supervisor and the members, by process id; keeps all data.
 
-    Takes at most 10 s. Returns one sentence for each process that was stopped.
+    Takes at most 10 s. Returns one sentence for each process that was stopped. Raises LocalError.
     """
-    _, cluster, _ = open_layout(layout.root)
+    # The format is not checked: the version that started the cluster may no longer be installed.
+    cluster = read_cluster(layout.root)
     deadline = time.monotonic() + DOWN_S_MAX
     names = [m.name for m in cluster.members]
     before = find_members(layout, names)

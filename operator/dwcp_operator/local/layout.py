@@ -167,6 +167,20 @@ class Layout:
 
 def open_layout(path: Path) -> tuple[Layout, ClusterFile, DWCPCluster]:
     """An existing data directory. Raises NotADataDirectoryError."""
+    check_format(path)
+    layout = Layout(path.absolute())
+    return layout, read_cluster(path), load_manifest(layout.manifest)
+
+
+def check_format(path: Path) -> None:
+    """Raise NotADataDirectoryError if there is a cluster here that this version cannot read."""
+    has_cluster = os.path.lexists(Layout(path).cluster_file)
+    if has_cluster and read_cluster(path).format != STATE_FORMAT:
+        raise NotADataDirectoryError(f"{path}: {OTHER_FORMAT}")
+
+
+def read_cluster(path: Path) -> ClusterFile:
+    """Read cluster.json, whatever format it names. Raises NotADataDirectoryError."""
     layout = Layout(path.absolute())
     try:
         data = layout.cluster_file.read_bytes()
@@ -175,14 +189,11 @@ def open_layout(path: Path) -> tuple[Layout, ClusterFile, DWCPCluster]:
     except OSError as error:
         raise NotADataDirectoryError(f"the cluster in {path} cannot be read: {error}") from None
     try:
-        cluster = msgspec.json.decode(data, type=ClusterFile)
+        return msgspec.json.decode(data, type=ClusterFile)
     except msgspec.DecodeError as error:
         raise NotADataDirectoryError(
             f"{layout.cluster_file} is damaged ({error}): restore it"
         ) from None
-    if cluster.format != STATE_FORMAT:
-        raise NotADataDirectoryError(f"{path}: {OTHER_FORMAT}")
-    return layout, cluster, load_manifest(layout.manifest)
 
 
 class SupervisorLock:

@@ -28,7 +28,14 @@ from dwcp.wire.epoch_chain import (
     records_file,
     signer_name,
 )
-from dwcp.wire.records import EpochRecord, Member, SignedGenesis, decode_genesis, scope_of
+from dwcp.wire.records import (
+    EpochRecord,
+    Member,
+    OtherFormatError,
+    SignedGenesis,
+    decode_genesis,
+    scope_of,
+)
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules.evidence import kind_of, proven_liar
 from dwcp_runtime.wire.log import Evidence
@@ -75,6 +82,8 @@ def load_chain(genesis_file: Path, data_dir: Path | None) -> RecordChain:
         signed: SignedGenesis = decode_genesis(genesis_file.read_bytes())
     except (FileNotFoundError, NotADirectoryError) as error:
         raise BadCluster(str(error) if data_dir is None else no_cluster(data_dir)) from None
+    except OtherFormatError as error:
+        raise BadCluster(f"{genesis_file}: {error}") from None
     except msgspec.DecodeError as error:
         raise BadCluster(f"{genesis_file} is not a genesis record: {error}") from None
     chain = RecordChain(signed.record, Ed25519Verifier())

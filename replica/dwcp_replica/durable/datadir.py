@@ -29,7 +29,13 @@ from msgspec import Struct
 
 from dwcp import system
 from dwcp.identity import Ed25519Signer, KeyFileError
-from dwcp.wire.records import OtherFormatError, SignedGenesis, decode_genesis, version_problem
+from dwcp.wire.records import (
+    OTHER_FORMAT,
+    SignedGenesis,
+    decode_genesis,
+    has_other_format,
+    version_problem,
+)
 from dwcp_replica.durable import rekey
 from dwcp_replica.durable.faults import (
     DirectoryLocked,
@@ -99,7 +105,7 @@ class DataDirectory:
             )
         with disk_errors(f"use the data directory {path}"):
             _check_ours(path)
-            check_version(path)
+            check_version(path)  # before the lock, which writes to the directory
             lock_fd = _lock(path)
             try:
                 return cls(path, lock_fd, name, cluster)
@@ -247,7 +253,10 @@ class DataDirectory:
 
 
 def check_version(path: Path) -> None:
-    """Raise ForeignDirectory if the member in this directory needs newer code."""
+    """Raise ForeignDirectory if the member in this directory needs another version of DWCP."""
+    genesis = path / _GENESIS
+    if genesis.exists() and has_other_format(genesis.read_bytes()):
+        raise ForeignDirectory(f"{path}: {OTHER_FORMAT}")
     for marker in path.glob(f"{_VERSION}*"):
         number = marker.name.removeprefix(_VERSION)
         if number.isdecimal() and (problem := version_problem(int(number))):
@@ -387,8 +396,6 @@ def _load_genesis(path: Path) -> SignedGenesis | None:
         return decode_genesis(path.read_bytes())
     except FileNotFoundError:
         return None
-    except OtherFormatError as error:
-        raise ForeignDirectory(f"{path}: {error}") from error
     except msgspec.DecodeError as error:
         raise ForeignDirectory(f"{path} is damaged ({error}): {_REPLACE}") from error
 

@@ -13,6 +13,7 @@ import psutil
 import pytest
 from click.testing import CliRunner, Result
 
+from dwcp.wire.records import STATE_FORMAT
 from dwcp_cli.cluster.lifecycle import DEFAULT_MANIFEST, down, status, up
 from dwcp_operator.local.layout import prepare
 from dwcp_operator.resource.manifest import load_manifest
@@ -109,6 +110,7 @@ def test_status_shows_what_the_supervisor_saw_and_starts_fast(tmp_path: Path) ->
     here = psutil.Process()
     supervisor = {"pid": here.pid, "started": here.create_time()}
     tree = {"cluster": "demo", "namespace": "prod", **STATUS}
+    (tmp_path / "cluster.json").write_text(json.dumps({"format": STATE_FORMAT}))
     (tmp_path / "supervisor.json").write_text(json.dumps(supervisor))
     (tmp_path / "status.json").write_text(json.dumps(tree))
     command = [sys.executable, "-c", LOADED, "status", "--data", str(tmp_path)]
@@ -122,9 +124,10 @@ def test_status_asks_the_members_if_the_supervisor_is_gone(tmp_path: Path) -> No
     supervisor = {"pid": os.getpid(), "started": 1.0}  # another process has reused the PID
     (tmp_path / "supervisor.json").write_text(json.dumps(supervisor))
     (tmp_path / "status.json").write_text(json.dumps(STATUS))
+    (tmp_path / "cluster.json").write_text(json.dumps({"format": STATE_FORMAT}))
     os.utime(tmp_path / "status.json", (1, 1))
     result = CliRunner().invoke(status, ["--data", str(tmp_path)])
-    assert (result.exit_code, "no cluster in" in result.stderr) == (3, True)
+    assert (result.exit_code, "cluster.json is damaged" in result.stderr) == (3, True)
 
 
 # A process started in the background inherits an ignored SIGINT.
@@ -139,6 +142,7 @@ def test_watch_prints_each_change_until_ctrl_c(tmp_path: Path) -> None:
 
     supervisor = {"pid": os.getpid(), "started": psutil.Process().create_time()}
     (tmp_path / "supervisor.json").write_text(json.dumps(supervisor))
+    (tmp_path / "cluster.json").write_text(json.dumps({"format": STATE_FORMAT}))
     publish(7)
     words = ["status", "--watch", "-o", "json", "--data", str(tmp_path)]
     command = [sys.executable, "-c", INTERRUPTIBLE, *words]

@@ -148,7 +148,7 @@ def test_a_damaged_older_or_newer_cluster_file_is_refused_with_advice(tmp_path: 
     text, ours = path.read_text(), f'"format": {STATE_FORMAT}'
     for other in (STATE_FORMAT - 1, STATE_FORMAT + 1):
         path.write_text(text.replace(ours, f'"format": {other}'))
-        with pytest.raises(NotADataDirectoryError, match="run it with that version"):
+        with pytest.raises(NotADataDirectoryError, match="use that version"):
             open_layout(tmp_path / "d")
     path.write_text(text[:40])
     with pytest.raises(NotADataDirectoryError, match="is damaged"):
