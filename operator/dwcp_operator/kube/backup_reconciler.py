@@ -30,7 +30,7 @@ from dwcp_operator.kube.member_state import container_exit, has_ended, is_termin
 from dwcp_operator.kube.objects import backup as build
 from dwcp_operator.kube.objects.names import Object, Subject
 from dwcp_operator.kube.platform import KubeSettings
-from dwcp_operator.kube.retained import controller_of
+from dwcp_operator.kube.retained import check_format, controller_of
 from dwcp_operator.kube.snapshot import is_ours, subject_of
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.backup_schedule import due_in_ms
@@ -219,6 +219,7 @@ class BackupReconciler:
         if cluster is None:
             return f"there is no DWCPCluster {wanted.spec.cluster} in this namespace"
         try:
+            await check_format(self._writer.api, cluster)
             subject = subject_of(cluster)
         except UnreadableError as error:
             return f"DWCPCluster {wanted.spec.cluster} cannot be read: {error}"

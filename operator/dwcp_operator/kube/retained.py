@@ -16,8 +16,8 @@ import msgspec
 
 from dwcp.wire.epoch_chain import read_records
 from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord, decode_genesis
-from dwcp_operator.errors import UndecidedError
+from dwcp.wire.records import OTHER_FORMAT, EpochRecord, decode_genesis, has_other_format
+from dwcp_operator.errors import UndecidedError, UnreadableError
 from dwcp_operator.kube.api import CLAIM, CONFIG_MAP, POD, SECRET, KubeApi
 from dwcp_operator.kube.objects import genesis, secrets
 from dwcp_operator.kube.objects.backup import RESTORE_LABEL
@@ -29,6 +29,7 @@ from dwcp_operator.kube.objects.names import (
     RESTORED_LABEL,
     Object,
     Subject,
+    genesis_map_name,
 )
 from dwcp_operator.kube.objects.storage import copy_patch, is_original, is_unused
 from dwcp_operator.plan.adoption import TAG_LENGTH, Doubt, NewResource, Retained, decide
@@ -142,6 +143,8 @@ async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Re
         lacks_backup=old.cluster.spec.site is not None and old.cluster.spec.restore is None,
         recovered_from=next((label(claim, RECOVERED_LABEL) for claim in claims), None),
     )
+    if _has_other_format(kept):
+        return replace(retained, obstacle=OTHER_FORMAT, has_other_format=True)
     records = records_in(kept)
     if kept is None or records is None:
         problem = f"the ConfigMap {old.genesis_map} is missing or unreadable"
@@ -175,6 +178,23 @@ def member_claims(old: Subject, claims: Sequence[Object]) -> dict[str, Object]:
         if label(claim, CLUSTER_ID_LABEL) == old.cluster_id
         and claim["metadata"]["name"] == old.claim(member)
     }
+
+
+async def check_format(api: KubeApi, raw: Object) -> None:
+    """Raise UnreadableError if the resource's cluster has another state format. Raises ApiError.
+
+    Call it before the spec is validated. Otherwise the user would be told to correct the spec,
+    which would not help.
+    """
+    metadata = raw["metadata"]
+    cluster_id = id_in(raw.get("status") or {}) or metadata["uid"].replace("-", "")
+    name = genesis_map_name(metadata["name"], cluster_id)
+    if _has_other_format(await api.get(CONFIG_MAP, metadata["namespace"], name)):
+        raise UnreadableError(OTHER_FORMAT)
+
+
+def _has_other_format(kept: Object | None) -> bool:
+    return kept is not None and has_other_format(secrets.data_of(kept).get(genesis.RECORD, b""))
 
 
 def records_in(kept: Object | None) -> list[EpochRecord] | None:

@@ -177,6 +177,8 @@ async def read(
     raw = await api.get(CLUSTER, namespace, name)
     if raw is None or "deletionTimestamp" in raw["metadata"]:
         return None
+    if before is None:  # a cluster never changes its format
+        await retained.check_format(api, raw)
     subject = subject_of(raw)
     lists = asyncio.gather(*(api.list(kind, namespace, subject.selector) for kind in _LISTED))
     objects = [item for items in await lists for item in items]

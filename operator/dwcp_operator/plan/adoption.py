@@ -34,6 +34,7 @@ class Retained:
     - `recovered_from`: the id of the cluster from whose volumes it was recovered
     - `has_other_backup`: the resource names a backup from which this cluster did not start
     - `lacks_backup`: the resource is a site, and names no backup that all sites recover from
+    - `has_other_format`: this version of DWCP cannot read its volumes
     """
 
     cluster_id: str
@@ -45,6 +46,7 @@ class Retained:
     recovered_from: str | None = None
     has_other_backup: bool = False
     lacks_backup: bool = False
+    has_other_format: bool = False
 
     @property
     def tag(self) -> str:
@@ -63,8 +65,9 @@ class Retained:
 
     @property
     def is_recoverable(self) -> bool:
-        """Whether any volume of its last members is there."""
-        return bool(self.last(self.originals | self.copies)) and not self.lacks_backup
+        """Whether any volume of its last members is there, and can be used."""
+        has_volume = bool(self.last(self.originals | self.copies))
+        return has_volume and not self.lacks_backup and not self.has_other_format
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

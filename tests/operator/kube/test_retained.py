@@ -7,14 +7,17 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import aiohttp
 import pytest
 
 from dwcp.identity import Ed25519Signer
+from dwcp.wire.records import OTHER_FORMAT
 from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.kube.objects.names import SERVE_PORT
+from dwcp_operator.kube.objects.secrets import encoded
 from dwcp_operator.kube.process.elector import LeaseLostError
 from support.backups import velero
 from support.kube.apiserver import ApiServer, Object, serving
@@ -29,6 +32,7 @@ from support.kube.genesis_setup import (
 )
 from support.kube.rounds import condition, lease_lost_after, rounds, status_of
 from support.kube.subjects import UID, resource
+from support.stored_data import UNREADABLE, unpacked
 
 OLD, TAG = UID.replace("-", ""), UID[:8]
 NEW_UID = "aaaaaaaa-89ab-4cde-8f01-23456789abcd"
@@ -406,3 +410,45 @@ async def test_a_site_compares_the_shared_backup_with_its_volumes(shop: Namespac
     }
     await shop.run(5)
     assert re.search("it lacks edits.*label pvc", condition(shop.server, "Degraded")["message"])
+
+
+# --- another format ------------------------------------------------------------------------------
+
+
+async def begin_with_old_records(shop: Namespace, scratch: Path) -> None:
+    await shop.begin()
+    old = unpacked(UNREADABLE, scratch)
+    files = {
+        "record.msgpack": (old / "genesis.msgpack").read_bytes(),
+        "epochs.msgpack": (old / "epochs.msgpack").read_bytes(),
+    }
+    shop.get("configmaps", f"demo-{TAG}-genesis")["binaryData"] = encoded(files)
+    shop.server.writes.clear()
+
+
+@pytest.mark.parametrize("spec", [{}, {"clients": ["default"], "access": []}])
+async def test_a_cluster_of_another_format_is_refused_whatever_its_spec_is(
+    shop: Namespace, tmp_path: Path, spec: Object
+) -> None:
+    await begin_with_old_records(shop, tmp_path)
+    shop.get("dwcpclusters", "demo")["spec"] = spec
+    await shop.run()
+    assert OTHER_FORMAT in condition(shop.server, "Degraded")["message"]
+    assert [write.rpartition("/")[2] for write in shop.server.writes] == ["status", "events"]
+
+
+async def test_volumes_of_another_format_are_neither_adopted_nor_recovered(
+    shop: Namespace, tmp_path: Path
+) -> None:
+    await begin_with_old_records(shop, tmp_path)
+    shop.delete()
+    claims = {name: deepcopy(shop.get(CLAIMS, name)) for name in shop.server.names(CLAIMS)}
+    shop.create()
+    await shop.run()
+    shop.assert_waiting(OTHER_FORMAT)
+    assert not re.search("To (adopt|recover)", condition(shop.server, "Degraded")["message"])
+    shop.answer("To start")
+    await shop.run(4)
+    assert shop.mounted()
+    assert shop.mounted().isdisjoint(claims)
+    assert {name: shop.get(CLAIMS, name) for name in claims} == claims

@@ -160,7 +160,7 @@ class Subject:
     @property
     def genesis_map(self) -> str:
         """The ConfigMap with the genesis and later epoch records. Reclaimed like the volumes."""
-        return f"{self.name}-{self._tag}-genesis"
+        return genesis_map_name(self.name, self.cluster_id)
 
     @property
     def kept(self) -> tuple[tuple[str, str], ...]:
@@ -302,3 +302,8 @@ def controller_reference(kind: str, name: str, uid: str) -> Object:
 def manifest(api_version: str, kind: str, metadata: Object, **fields: object) -> Object:
     """A whole Kubernetes object."""
     return {"apiVersion": api_version, "kind": kind, "metadata": metadata, **fields}
+
+
+def genesis_map_name(cluster: str, cluster_id: str) -> str:
+    """The name of the genesis ConfigMap. It is also needed if the spec cannot be read."""
+    return f"{cluster}-{cluster_id[:8]}-genesis"
