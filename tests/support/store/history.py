@@ -19,7 +19,7 @@ from dwcp.wire.reports import LeaseVote
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "2db63e642f105cc05fdb29a074985254acedf66d5a90ba1ceee08815430f5bdb"
+GOLDEN = "7d8e34aaf3e3bdf86d15c84c55bfa8871a064213dadacc65a06b6d47cefa0fd5"
 """The digest of the state after `scenario`."""
 
 
