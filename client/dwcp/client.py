@@ -12,7 +12,7 @@ from dwcp._arguments import check_created, checked
 from dwcp._client.calls import Calls
 from dwcp._client.drivers import Drivers
 from dwcp._session.operation_queue import Limits
-from dwcp.directory import CLIENT_KEY_FILE, ClientFiles, read_directory, verified_genesis
+from dwcp.directory import CLIENT_KEY_FILE, ClientFiles, KeySource, read_directory, verified_genesis
 from dwcp.driver import Driver
 from dwcp.identity import Ed25519Signer
 from dwcp.keys import as_bytes, key_range
@@ -114,18 +114,19 @@ class Client(Calls):
         """
         if isinstance(genesis, SignedGenesis):
             genesis = verified_genesis(genesis)
-        create = partial(
-            Driver,
+        drivers = _drivers(
             genesis,
             key,
+            None,
+            records,
             deadline_ms=deadline_ms,
             limits=limits,
             authority=authority,
-            document_file=None if documents_dir is None else Path(documents_dir, DOCUMENTS_FILE),
+            documents_dir=documents_dir,
             via=via,
             short_lived=short_lived,
         )
-        return cls(Drivers(create, records))
+        return cls(drivers)
 
     @classmethod
     def from_directory(
@@ -140,6 +141,9 @@ class Client(Calls):
         short_lived: bool = False,
     ) -> Self:
         """Create a client from the files in a directory. It connects at its first use.
+
+        If its key is rotated, the client reads the new key from the directory and continues. Until
+        the key is there, calls wait. A write that was in flight raises `Indeterminate`.
 
         Args:
             data_dir: The directory of `dwcp up`, or a mounted client Secret. It contains
@@ -166,19 +170,20 @@ class Client(Calls):
             ...     await client.put("colour", "blue")
         """
         files = read_directory(Path(data_dir), key_file)
-        client = cls.connect(
-            files.genesis,
+        drivers = _drivers(
+            verified_genesis(files.genesis),
             files.key,
+            files.key_source,
+            files.records,
             deadline_ms=deadline_ms,
             limits=limits,
             authority=files.authority,
             documents_dir=documents_dir,
             via=via,
-            records=files.records,
             short_lived=short_lived,
         )
-        client._drivers.directory = Path(data_dir).absolute()
-        return client
+        drivers.directory = Path(data_dir).absolute()
+        return cls(drivers)
 
     async def __aenter__(self) -> Self:
         self._driver.start()
@@ -484,7 +489,7 @@ class Client(Calls):
 
     @property
     def public_key(self) -> bytes:
-        """This client's public key: 32 bytes."""
+        """This client's public key: 32 bytes. It changes when the key is rotated."""
         return self._driver.public_key
 
     @property
@@ -522,11 +527,40 @@ def client_of(
     files: ClientFiles, *, deadline_ms: int = DEADLINE_MS, short_lived: bool = False
 ) -> Client:
     """A client for files that were read before. Raises BadCluster."""
-    return Client.connect(
-        files.genesis,
+    drivers = _drivers(
+        verified_genesis(files.genesis),
         files.key,
+        files.key_source,
+        files.records,
         deadline_ms=deadline_ms,
         authority=files.authority,
-        records=files.records,
         short_lived=short_lived,
     )
+    return Client(drivers)
+
+
+def _drivers(
+    genesis: EpochRecord,
+    key: Ed25519Signer,
+    key_source: KeySource | None,
+    records: tuple[CertifiedRecord, ...],
+    *,
+    deadline_ms: int,
+    authority: ssl.SSLContext | None,
+    short_lived: bool,
+    limits: Limits | None = None,
+    documents_dir: Path | str | None = None,
+    via: Collection[str] | None = None,
+) -> Drivers:
+    create = partial(
+        Driver,
+        genesis,
+        key_source=key_source,
+        deadline_ms=deadline_ms,
+        limits=limits,
+        authority=authority,
+        document_file=None if documents_dir is None else Path(documents_dir, DOCUMENTS_FILE),
+        via=via,
+        short_lived=short_lived,
+    )
+    return Drivers(create, key, records)

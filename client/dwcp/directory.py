@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import shlex
 import ssl
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -31,6 +32,16 @@ AUTHORITY_FILE: Final = "ca.crt"
 EPOCHS_FILE: Final = "epochs.msgpack"
 
 
+class KeySource(Struct, frozen=True):
+    """Where a client finds its new key after a rotation.
+
+    `name` is for messages. `read` may block, and raises errors.DWCPError or OSError.
+    """
+
+    name: str
+    read: Callable[[], Ed25519Signer]
+
+
 class ClientFiles(Struct, frozen=True):
     """The files that a client needs from a directory.
 
@@ -41,6 +52,7 @@ class ClientFiles(Struct, frozen=True):
     key: Ed25519Signer
     authority: ssl.SSLContext | None
     records: tuple[CertifiedRecord, ...]
+    key_source: KeySource | None = None
 
 
 def data_flag(directory: Path) -> str:
@@ -81,7 +93,10 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFi
         raise errors.BadCluster(no_cluster(directory)) from None
     except (msgspec.DecodeError, KeyFileError, OSError) as error:
         raise errors.BadCluster(f"the cluster in {directory} cannot be read: {error}") from None
-    return ClientFiles(genesis, key, authority, records)
+    # Links must stay unresolved: Kubernetes updates a mounted Secret by replacing one.
+    key_path = (directory / key_file).absolute()
+    key_source = KeySource(str(key_path), partial(Ed25519Signer.load, key_path))
+    return ClientFiles(genesis, key, authority, records, key_source)
 
 
 def parse_files(files: Mapping[str, bytes]) -> ClientFiles:

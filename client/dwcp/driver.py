@@ -22,8 +22,9 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 import msgspec
 
 from dwcp import errors, rights, tracing
+from dwcp._client_key import ClientKey
 from dwcp._session.deadlines import Deadlines
-from dwcp._session.epoch_follower import Confirmations, EpochFollower, revoked
+from dwcp._session.epoch_follower import Confirmations, EpochFollower
 from dwcp._session.in_flight import Output
 from dwcp._session.operation_queue import GROUP_BYTES_MAX, Limits, checked_value
 from dwcp._session.outcomes import (
@@ -37,6 +38,7 @@ from dwcp._session.outcomes import (
 )
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.session import SessionCore
+from dwcp.directory import KeySource
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.limits import Owner
 from dwcp.net import place
@@ -83,6 +85,7 @@ class Driver:
         genesis: EpochRecord,
         key: Ed25519Signer,
         *,
+        key_source: KeySource | None,
         deadline_ms: int,
         limits: Limits | None,
         authority: ssl.SSLContext | None,
@@ -102,8 +105,8 @@ class Driver:
         """Where it may run. `Drivers` adds the loop."""
         self.releases: set[Callable[[], asyncio.Future[Answered]]] = set()
         """`close` calls each, and waits for the answer to the request that it has submitted."""
-        self.advice = "Check `dwcp status`"
-        self.genesis, self.public_key = genesis, key.public_key
+        self.status_advice = "Check `dwcp status`"
+        self.genesis = genesis
         self._deadline_ms = deadline_ms
         verifier, seed = Ed25519Verifier(), secrets.token_bytes(SEED_BYTES)
         self._core = SessionCore(genesis, key, verifier, limits, seed)
@@ -111,13 +114,13 @@ class Driver:
             raise errors.BadCluster(
                 f"the stored epoch records of this cluster are not valid: {fault}"
             )
-        self._key = key
-        self._revoked = revoked(self._core.checker.records, key.public_key)
-        if self._revoked is not None:
-            raise errors.BadCluster(str(self._revoked))
+        self.key = ClientKey(key, key_source, self._core.checker.records)
+        if self.key.refusal is not None:
+            raise errors.BadCluster(str(self.key.refusal))
+        self._key_task: asyncio.Task[None] | None = None
         genesis_hash = genesis.hash()
         self._authority = authority
-        self._sign_hello = lambda hello: client_hello(genesis_hash, key, hello)
+        self._sign_hello = lambda hello: client_hello(genesis_hash, self.key.signer, hello)
         checker = self._core.checker
         self._follower = EpochFollower(checker, self._records_of, self._learn)
         self._confirmations = Confirmations(checker)
@@ -168,6 +171,7 @@ class Driver:
             self._loop, self._running = loop, True
             self._start(place.until_cancelled(self._stop), "dwcp-loop")
             self._start(self._follower.run(), "dwcp-epochs")
+            self._follow_key()
             self._connect()
 
     def _connect(self) -> None:
@@ -179,8 +183,11 @@ class Driver:
                 task = self._start(self._connections[number].run(), f"dwcp-member-{number}")
                 self._connection_tasks[number] = task
         for number in self._connection_tasks.keys() - current:
-            self._connection_tasks.pop(number).cancel()
-            self._connections[number].mark_removed()
+            self._disconnect(number, "no longer a member")
+
+    def _disconnect(self, number: int, why: str) -> None:
+        self._connection_tasks.pop(number).cancel()
+        self._connections[number].mark_closed(why)
 
     async def close(self) -> None:
         """Close the session and all connections. See Client.close."""
@@ -260,7 +267,8 @@ class Driver:
 
         return Hooks(
             genesis=self.genesis,
-            signer=self._key,
+            author=self.key.author,
+            key_problem=self.key.problem,
             verifier=Ed25519Verifier(),
             checker=self._core.checker,
             start=self._start,
@@ -359,8 +367,8 @@ class Driver:
         Returns a ticket for `withdraw`. Raises errors.DWCPError or TypeError if nothing started.
         """
         self.start()
-        if self._revoked is not None:
-            raise self._revoked
+        if self.key.refusal is not None:
+            raise self.key.refusal
         deadline_ms = self._deadline_ms if timeout_ms is None else timeout_ms
         if math.isnan(deadline_ms):  # also raises TypeError, before anything is queued
             raise ValueError("timeout_ms is not a number")
@@ -401,9 +409,21 @@ class Driver:
         return {names[m].name: lie for m, lie in sorted(lies.items())}
 
     @property
+    def public_key(self) -> bytes:
+        """The public key that the client uses now."""
+        return self.key.signer.public_key
+
+    @property
     def record(self) -> EpochRecord:
         """The newest verified epoch record. It names the current members and clients."""
         return self._core.checker.records.current
+
+    @property
+    def advice(self) -> str:
+        """What the user should do if the cluster does not answer."""
+        if self.key.is_rotated:
+            return f"This client is waiting: {self.key.problem()}"
+        return self.status_advice
 
     @property
     def view(self) -> int:
@@ -463,7 +483,9 @@ class Driver:
         progress = _describe_timeout(
             self._core.checker.peers, self._core.progress(ticket), connections, deadline_ms
         )
-        if missing := self._confirmations.missing:
+        if self.key.is_rotated:  # the members are not the problem
+            progress = f"no answer within {deadline_ms / 1000:g} s"
+        elif missing := self._confirmations.missing:
             progress += (
                 f"; no quorum has confirmed epoch {self._core.checker.epoch} ({missing} missing)"
             )
@@ -486,7 +508,7 @@ class Driver:
         if not task.cancelled():
             self._fail_client(task.get_name(), task.exception() or RuntimeError("it stopped"))
         elif self._running:
-            self._tasks.remove(task)  # the connection to a former member
+            self._tasks.remove(task)  # such as the connection to a former member
 
     def _fail_client(self, part: str, failure: BaseException) -> None:
         self._failure = failure
@@ -649,12 +671,40 @@ class Driver:
         self._connect()
         if self._core.checker.epoch > before:
             self._watches.epoch_changed()
-        self._revoked = revoked(self._core.checker.records, self._key.public_key)
-        if self._revoked is not None:
-            self._fail_revoked(self._revoked)
+        self._follow_key()
         if self._documents is not None:
             self._documents.update_members()
         self._use_members()
+
+    def _follow_key(self) -> None:
+        """Wait for the new key if ours was rotated, and fail if the client was revoked."""
+        self.key.check()
+        if self.key.refusal is not None:
+            self._fail_revoked(self.key.refusal)
+            self._stop_key_task()
+        elif self.key.is_rotated and self._key_task is None:
+            _log.warning("this client's key was rotated: calls wait until it has the new key")
+            self._core.end_key("the client's key was rotated while this call was in flight")
+            self._key_task = self._start(self._change_key(), "dwcp-key")
+
+    async def _change_key(self) -> None:
+        await self.key.read_new_key()
+        _log.warning("this client continues with its new key")
+        self._core.use_key(self.key.signer)
+        # A member that lags may still be connected under the old key. None of these connections
+        # may become usable while the others are closed.
+        self._confirmations = Confirmations(self._core.checker)
+        for number in list(self._connection_tasks):
+            self._disconnect(number, "connecting with the new key")
+        self._connect()
+        if self._documents is not None:
+            self._documents.reconnect()
+        self._stop_key_task()  # a task that simply ends counts as a failure
+
+    def _stop_key_task(self) -> None:
+        if self._key_task is not None:
+            self._key_task.cancel()
+            self._key_task = None
 
     def _on_change(self, member: int, up: bool) -> None:
         if up:
@@ -673,7 +723,9 @@ class Driver:
 
     def _use_members(self) -> None:
         """Tell the session and the watches which members they may use."""
-        before, self._usable = self._usable, self._confirmations.usable
+        before = self._usable
+        # Without members, calls stay in the queue and watches keep their places, as in an outage.
+        self._usable = frozenset() if self.key.is_rotated else self._confirmations.usable
         for member in sorted(before - self._usable):
             self._watches.changed(member, up=False)
             self._core.disconnected(member, self._now_ms())

@@ -14,11 +14,9 @@ from pathlib import Path
 from typing import Final
 
 from dwcp import errors
-from dwcp.client import Client, client_of
+from dwcp.client import client_of
 from dwcp.directory import ClientFiles, read_directory
-from dwcp.identity import Ed25519Signer
 from dwcp.wire.codes import Code
-from dwcp.wire.signing import ZERO_HASH, Scope, digest
 from dwcp_gateway.auth.account_store import AccountStore, open_accounts
 from dwcp_gateway.auth.rights import NEEDS, AccountRights, Need, need_of
 from dwcp_gateway.auth.tokens import Caller
@@ -125,7 +123,7 @@ async def open_backends(
     client = await stack.enter_async_context(client_of(files))
     own = Backend(client, timeout_ms)
     own.limits = limits or own.limits
-    by_client = {one.name: own for one in client.record.clients if one.key == client.public_key}
+    by_client = {own.driver.key.name: own}
     key_files = []
     if users is not None and isinstance(source, Path):
         key_files = sorted((source / CLIENTS).glob("*.key"))
@@ -139,17 +137,10 @@ async def open_backends(
             continue
         by_client[key_file.stem] = Backend(await stack.enter_async_context(other), timeout_ms)
     file = None if users is None else UserFile(users, by_client)
-    secret = _token_secret(client, files.key)
-    store = AccountStore(client, timeout_ms, secret, lambda: own.newest, file, own.limits)
+    store = AccountStore(client, timeout_ms, lambda: own.newest, file, own.limits)
     accounts = await stack.enter_async_context(open_accounts(store))
     own.presence = Presence(file)
     for backend in (own, *by_client.values()):
         backend.presence, backend.limits = own.presence, own.limits
         backend.accounts, backend.progress_notify_ms = accounts, progress_notify_ms
     return Backends(own, by_client)
-
-
-def _token_secret(client: Client, signer: Ed25519Signer) -> bytes:
-    """The secret that signs tokens. Only gateways with the same client key share it."""
-    message = Scope(client.genesis.hash(), ZERO_HASH).signing_bytes("gateway-tokens", b"")
-    return digest("gateway-tokens", signer.sign(message))

@@ -53,8 +53,8 @@ class UserSession(Struct, frozen=True, rename="camel"):
 
 async def session_of(backend: Backend) -> UserSession:
     """The session of a user. Raises errors.DWCPError."""
-    record, key = backend.client.record, backend.client.public_key
-    client = next((one.name for one in record.clients if one.key == key), "")
+    record = backend.client.record
+    client = backend.driver.key.name
     own = await backend.client.rights(timeout_ms=backend.timeout_ms)
     rights = _client_rights(own)
     admin = own.admin

@@ -23,6 +23,7 @@ from dwcp_cli.plugin.kubectl import Kubectl, KubeError, Object
 
 if TYPE_CHECKING:
     from dwcp.directory import ClientFiles
+    from dwcp.identity import Ed25519Signer
     from dwcp_cli.plugin.port_forward import PortForward
 
 _T = TypeVar("_T")
@@ -134,12 +135,26 @@ class KubeCluster:
 
     def client_files(self) -> ClientFiles:
         """A client's key and genesis from its Secret. Also raises BadCluster."""
-        from dwcp.directory import parse_files
+        from msgspec.structs import replace
+
+        from dwcp.directory import KeySource
 
         self.require_awake()
-        data = self.client_secret().get("data", {})
+        files = self._read_client_files()
         self.check_port_forward()
+        return replace(files, key_source=KeySource("its Secret", self._read_client_key))
+
+    def _read_client_files(self) -> ClientFiles:
+        from dwcp.directory import parse_files
+
+        data = self.client_secret().get("data", {})
         return parse_files({name: base64.b64decode(value) for name, value in data.items()})
+
+    def _read_client_key(self) -> Ed25519Signer:
+        try:
+            return self._read_client_files().key
+        except KubeError as error:
+            raise OSError(error.message) from None
 
     def client_secret(self) -> Object:
         """The Secret of the chosen client, or else the first that the user may read."""

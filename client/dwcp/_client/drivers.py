@@ -19,6 +19,7 @@ import msgspec
 
 from dwcp.directory import status_advice, stored_records
 from dwcp.driver import Driver
+from dwcp.identity import Ed25519Signer
 from dwcp.net.place import Place, here
 from dwcp.wire.epoch_chain import CertifiedRecord
 
@@ -30,12 +31,17 @@ EVERY: Final[WeakSet[Drivers]] = WeakSet()
 class Drivers:
     """The drivers of one client. Any thread may ask for its own."""
 
-    def __init__(self, create: Callable[..., Driver], records: tuple[CertifiedRecord, ...]) -> None:
+    def __init__(
+        self,
+        create: Callable[..., Driver],
+        key: Ed25519Signer,
+        records: tuple[CertifiedRecord, ...],
+    ) -> None:
         self.is_closed = False
         self.directory: Path | None = None
         self._create = create
         # Created now, so that a wrong key is reported now. The first loop takes it.
-        self._latest = create(records=records)
+        self._latest = create(key, records=records)
         self._by_place: dict[Place, Driver] = {(os.getpid(), None): self._latest}
         EVERY.add(self)
 
@@ -51,10 +57,10 @@ class Drivers:
         if (driver := self._by_place.get(place)) is not None:
             return driver
         if loop is not None and not self.is_closed:
-            driver = self._by_place.pop((pid, None), None) or self._create(records=self._records())
+            driver = self._by_place.pop((pid, None), None) or self._new_driver()
             driver.place = place
             if self.directory is not None:
-                driver.advice = status_advice(self.directory)
+                driver.status_advice = status_advice(self.directory)
             self._by_place[place] = self._latest = driver
             self._forget(lambda other: other.is_closed())
         return driver or self._latest
@@ -87,6 +93,10 @@ class Drivers:
         for loop, _ in self._own():
             if has_ended(loop):
                 self._by_place.pop((os.getpid(), loop), None)
+
+    def _new_driver(self) -> Driver:
+        # The newest key, because a worker that runs as another user cannot read the directory.
+        return self._create(self._latest.key.signer, records=self._records())
 
     def _records(self) -> tuple[CertifiedRecord, ...]:
         """The newest records. A worker may be forked when all the first members are long gone."""

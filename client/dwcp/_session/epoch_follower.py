@@ -15,49 +15,14 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
-from dwcp import errors
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.limits import Backoff
-from dwcp.wire.codes import Code
-from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
+from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.records import Member
-from dwcp.wire.sites import sites_of
 
 ASK_S_MAX: Final = 5.0
 AGAIN: Final = Backoff(100, 1000)
 """The delay between two rounds of requests. It grows after each round without news."""
-
-
-def revoked(chain: RecordChain, key: bytes) -> errors.Refused | None:
-    """Why a key has no access under the newest record, or None if it belongs to a client."""
-    record = chain.current
-    if record.has_client(key):
-        return None
-    # An evicted site gives its clients new keys, which no record names.
-    site = "its site was evicted or has not joined, " if record.has_sites else ""
-    why = _eviction(chain, key) or (
-        f"{site}it was revoked, it belongs to another cluster, or epochs.msgpack in its directory "
-        "is outdated. Use the files that were created with this client"
-    )
-    return errors.Refused(
-        Code.PERMISSION_DENIED,
-        f"the key {key.hex()[:12]}... is not a client of cluster {record.cluster} in epoch "
-        f"{record.epoch}: {why}",
-    )
-
-
-def _eviction(chain: RecordChain, key: bytes) -> str | None:
-    last = next((sites_of(one) for one in reversed(chain.records) if one.has_client(key)), None)
-    if last is None or (now := sites_of(chain.current)) is None:
-        return None
-    site = last.policy.site(dict(last.owners())[key])
-    if site is None or any(one.key == site.key for one in now.policy.sites):
-        return None
-    what = "has a new key" if now.policy.site(site.name) else "was evicted"
-    return (
-        f"its site {site.name} {what}. Get a new client from a site in version "
-        f"{now.policy.version} of the policy"
-    )
 
 
 class RecordRequests:

@@ -244,6 +244,10 @@ class Reads:
         is_queued = any(queue.withdraw(ticket) for queue in self._waiting.values())
         return is_queued or self._pages.withdraw(ticket)
 
+    def use_key(self, signer: Signer) -> None:
+        """Sign further queries with this key."""
+        self._signer = signer
+
     def connected(self, member: int) -> None:
         """This member can be asked too, if the others are not enough."""
         for asked in self._asked.values():

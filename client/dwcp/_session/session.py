@@ -30,6 +30,9 @@ when replicas reject it, the next one is opened. Opening is harmless to repeat: 
 opens at most one session. The next one is also opened if a lease renewal would have to wait for a
 late answer, because the sequence numbers are `Limits.window` ahead of it.
 
+A session belongs to one key. When that key ends, no member reports the outcomes of its envelopes
+any more. Their writes end as Unknown, because a copy with the next key could be executed too.
+
 Sans-IO: time and randomness come in as arguments, so that a simulator may drive it.
 After any input the shell calls `open` if `wants_session` says so, and then `poll`.
 
@@ -289,6 +292,22 @@ class SessionCore:
         session, self._session = self._session, None
         envelope = self._sign(session, self._sequence + 1, self._acked, (CloseSession(),))
         self._out.send.extend((member, envelope) for member in sorted(self._connected))
+
+    def end_key(self, why: str) -> None:
+        """The members no longer accept the key. Give up its session and its envelopes."""
+        self._session = None
+        for item in self._in_flight.values():
+            if item.session:
+                self._waiting.window.remove(item.groups[0].ticket)
+                self._read_again(item, why)
+        self._in_flight.clear()
+
+    def use_key(self, signer: Signer) -> None:
+        """Continue with another key, after `end_key`."""
+        assert self._session is None, "a session belongs to one key"
+        self._signer = signer
+        if self.reads is not None:
+            self.reads.use_key(signer)
 
     def connected(self, member: int) -> None:
         """A member has connected. Send it the broadcast requests, and those not yet sent."""

@@ -193,7 +193,8 @@ class Doc:
         document = self.document
         before = len(document.graph)
         with self._owner.editing(self.name):
-            with document.edit(self._owner.signer, self._owner.epoch) as transaction:
+            signer, epoch = self._owner.author()
+            with document.edit(signer, epoch) as transaction:
                 yield transaction
                 self._check_exists()  # another thread may have deleted it
             numbers = range(before, len(document.graph))

@@ -30,7 +30,8 @@ from dwcp.wire.watch import Page
 
 RECONNECT: Final = Backoff(50, 5000)
 CONNECT_S_MAX: Final = 10.0
-REFUSALS: Final = ("hello-unknown-client", "revoked")
+UNKNOWN_CLIENT: Final = "hello-unknown-client"
+REFUSALS: Final = (UNKNOWN_CLIENT, "revoked")
 """The close reasons that a replica sends to an unknown or revoked client."""
 
 _random: Final = random.SystemRandom()
@@ -88,6 +89,7 @@ class Connection(Generic[MessageT]):
         self._on_refusal = on_refusal
         self._decode: Callable[[bytes], MessageT] = decode or _decode_message
         self._socket: WebSocket | None = None
+        self._is_key_unknown = False
         self._assembler, self._receipts = Assembler(self._confirm), 0
 
     @property
@@ -106,21 +108,22 @@ class Connection(Generic[MessageT]):
         failures = 0
         while True:
             is_lasting = await self._run_once()
-            failures = 0 if self.up else failures + 1
+            failures = 0 if self.up and not self._is_key_unknown else failures + 1
             if self.up:
                 self._set_state(up=False)
             wait_ms = RECONNECT.longest_ms if is_lasting else RECONNECT.wait_ms(failures)
             await asyncio.sleep(wait_ms * _random.uniform(0.5, 1.0) / 1000)
 
-    def mark_removed(self) -> None:
-        """Mark the connection as unused, because the replica is no longer a member."""
-        self.problem = "no longer a member"
+    def mark_closed(self, problem: str) -> None:
+        """Mark the connection as down, after its task was cancelled."""
+        self.problem = problem
         if self.up:
             self._set_state(up=False)
 
     async def _run_once(self) -> bool:
         """Serve one connection. True if the next attempt would probably end in the same way."""
         socket = WebSocket()
+        self._is_key_unknown = False
         try:
             async with asyncio.timeout(CONNECT_S_MAX):
                 await socket.connect(f"{self.url.rstrip('/')}{self._path}", self._trust)
@@ -151,6 +154,9 @@ class Connection(Generic[MessageT]):
                 return False
             self.problem = "it does not know this client's key"
             self._on_refusal()
+            # The client can have its new key a moment before this member knows it.
+            self._is_key_unknown = socket.close_reason == UNKNOWN_CLIENT
+            return not self._is_key_unknown
         finally:
             self._socket = None
             self._assembler, self._receipts = Assembler(self._confirm), 0

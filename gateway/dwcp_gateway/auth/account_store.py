@@ -17,6 +17,7 @@ import math
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
+from functools import lru_cache, partial
 from typing import Final
 
 import msgspec
@@ -34,6 +35,7 @@ from dwcp.wire.accounts import (
 )
 from dwcp.wire.codes import Code
 from dwcp.wire.decoders import json_decoder_of
+from dwcp.wire.signing import ZERO_HASH, Scope, Signer, digest
 from dwcp_gateway.auth.accounts import Accounts, Change, User, refuse
 from dwcp_gateway.auth.tokens import NO_NAME, Caller, Tokens
 from dwcp_gateway.auth.user_file import ANYBODY, UserFile
@@ -59,7 +61,6 @@ _log = logging.getLogger(__name__)
 class AccountStore:
     """The accounts by which a gateway checks its callers. `run` keeps them up to date.
 
-    - `secret`: signs tokens
     - `newest`: returns the highest revision that the gateway has seen
     - `file`: the gateway's user file, if it has one
     """
@@ -68,7 +69,6 @@ class AccountStore:
         self,
         client: Client,
         timeout_ms: int,
-        secret: bytes,
         newest: Callable[[], int],
         file: UserFile | None,
         limits: GatewayLimits,
@@ -82,7 +82,20 @@ class AccountStore:
         self._valid_until_s = -math.inf if file is None else math.inf
         self._reads_begun = self._last_read = 0
         self._wanted, self._read_ended = asyncio.Event(), asyncio.Event()
-        self.tokens = Tokens(self._password_hash, secret, self._now_s)
+        self._secret_of = lru_cache(1)(partial(_token_secret, client.genesis.hash()))
+        self.tokens = Tokens(self._password_hash, self._secret, self._now_s)
+
+    @property
+    def token_key(self) -> bytes:
+        """The public key of the gateway's client. All tokens end when it changes."""
+        return self._driver.public_key
+
+    def _secret(self) -> bytes:
+        key = self._driver.key
+        # A thief of the old key could forge a token, and its calls would wait for the new key.
+        if key.is_rotated:
+            raise errors.TimedOut(key.problem())
+        return self._secret_of(key.signer)
 
     def _now_s(self) -> float:
         if (stamp_ms := self._driver.stamp_ms) is None:
@@ -315,6 +328,12 @@ class AccountStore:
             )
         self._valid_until_s = time.monotonic() + self._limits.accounts_valid_s
         return True
+
+
+def _token_secret(genesis_hash: bytes, signer: Signer) -> bytes:
+    """The secret that signs tokens. Only gateways with the same client key share it."""
+    message = Scope(genesis_hash, ZERO_HASH).signing_bytes("gateway-tokens", b"")
+    return digest("gateway-tokens", signer.sign(message))
 
 
 def _decode(response: AccountsResponse) -> tuple[Accounts, str]:

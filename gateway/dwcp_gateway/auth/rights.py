@@ -180,10 +180,18 @@ class AccountRights(Rights):
         self.owner = Owner("address", caller.address)
         self._accounts = Accounts()
         self._user: str | None = None
+        self._token_key = store.token_key
+
+    @property
+    def _has_outdated_token(self) -> bool:
+        return self.caller.token != "" and self._token_key != self._store.token_key
 
     def user(self) -> str | None:
         """See Rights."""
         accounts = self._store.current()
+        if accounts.enabled and self._has_outdated_token:
+            # Not a refusal: after this error, etcd's clients log in and resume their streams.
+            raise errors.NotExecuted("the gateway's key was rotated: log in again")
         if accounts is not self._accounts:
             user = self._store.user_of(self.caller, may_be_expired=True)
             # An open stream would keep the rights of the user's former client.
@@ -200,7 +208,7 @@ class AccountRights(Rights):
 
     def version(self) -> object | None:
         """See Rights."""
-        return self._store.version()
+        return None if self._has_outdated_token else self._store.version()
 
     async def is_root(self) -> bool:
         """See Rights. A user from a user file is root if its client is an administrator."""

@@ -1,9 +1,9 @@
 """Authenticates callers: checks passwords, and issues signed tokens.
 
 Tokens are signed, not stored, so all gateways with the same key accept them. A token expires when
-its user's password changes, or when it has not been used for TOKEN_S. Like a member of etcd, a
-process knows only of the uses that it has seen. The time is the cluster's agreed time, because wall
-clocks can jump, and differ between gateways.
+that key or its user's password changes, or when it has not been used for TOKEN_S. Like a member of
+etcd, a process knows only of the uses that it has seen. The time is the cluster's agreed time,
+because wall clocks can jump, and differ between gateways.
 """
 
 from __future__ import annotations
@@ -77,11 +77,12 @@ class Tokens:
     """Issues and verifies tokens.
 
     `stored` returns the hash of a user's password, or "" if there is no user or no password.
-    `now_s` returns the agreed time, or raises errors.DWCPError if it is unknown.
+    `secret` returns the secret that signs tokens, and `now_s` the agreed time. Both raise
+    errors.DWCPError if the value is unknown.
     """
 
     def __init__(
-        self, stored: Callable[[str], str], secret: bytes, now_s: Callable[[], float]
+        self, stored: Callable[[str], str], secret: Callable[[], bytes], now_s: Callable[[], float]
     ) -> None:
         self._stored, self._secret, self._now_s = stored, secret, now_s
         self._dummy_hash = hash_password("")
@@ -166,4 +167,5 @@ class Tokens:
         encoded_name = base64.urlsafe_b64encode(name.encode()).decode()
         # Signing the hash ends all tokens when the password changes or the user is recreated.
         signed = f"{encoded_name}.{expires_s}.{stored}".encode()
-        return f"{encoded_name}.{expires_s}.{hmac.digest(self._secret, signed, 'sha256').hex()}"
+        signature = hmac.digest(self._secret(), signed, "sha256")
+        return f"{encoded_name}.{expires_s}.{signature.hex()}"

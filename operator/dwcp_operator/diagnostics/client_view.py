@@ -103,8 +103,9 @@ class ClientView:
             async with client_of(files, deadline_ms=timeout_ms) as client:
                 await client.execute(PROBE)
         except errors.DWCPError as error:
-            # A revoked key says nothing about the cluster.
-            is_ours = isinstance(error, errors.BadCluster | errors.Refused)
+            # A revoked or rotated key says nothing about the cluster.
+            is_refused = isinstance(error, errors.BadCluster | errors.Refused)
+            is_ours = is_refused or not record.has_client(client.public_key)
             return RequestResult(str(error), was_sent=not is_ours)
         self._checked_until_s = time.monotonic() + CHECK_EVERY_S
         return RequestResult()

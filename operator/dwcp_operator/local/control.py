@@ -16,6 +16,7 @@ import psutil
 from dwcp.directory import CLIENT_KEY_FILE, GENESIS_FILE, no_cluster, read_directory
 from dwcp.errors import BadCluster
 from dwcp.net.http import open_session
+from dwcp.wire.client_keys import keys_of_client
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.cluster.changes import PROGRESS_S, Emit
 from dwcp_operator.cluster.metrics import OperatorMetrics
@@ -161,13 +162,28 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
     names = open_layout(layout.root)[2].spec.client_names
     check_client(name, [one for one in own_clients(layout) if one in names])
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-    if any((directory / file).exists() for file in (CLIENT_KEY_FILE, GENESIS_FILE)):
-        raise RefusedChangeError(f"{directory} holds a client's files already: name another one")
-    key = layout.client_key(names.index(name), name)
-    replace_file(directory / CLIENT_KEY_FILE, key.read_bytes())
+    has_files = any((directory / file).exists() for file in (CLIENT_KEY_FILE, GENESIS_FILE))
+    if has_files and not _is_export_of(layout, name, directory):
+        raise RefusedChangeError(f"{directory} holds another client's files: name another one")
+    key = layout.client_key(names.index(name), name).read_bytes()
     for path in (layout.genesis, layout.epochs):
         if path.exists():
             replace_file(directory / path.name, path.read_bytes(), mode=PUBLIC)
+    # The key comes last: a program that starts now would refuse a key that its records lack.
+    replace_file(directory / CLIENT_KEY_FILE, key)
+
+
+def _is_export_of(layout: Layout, name: str, directory: Path) -> bool:
+    """True if a directory has this client's key, or one that a rotation has replaced."""
+    try:
+        exported = read_directory(directory)
+        cluster = read_directory(layout.root)
+    except BadCluster:
+        return False
+    if exported.genesis.record != cluster.genesis.record or Layout(directory).cluster_file.exists():
+        return False
+    records = [cluster.genesis.record, *(certified.record for certified in cluster.records)]
+    return exported.key.public_key in keys_of_client(records, own_clients(layout)[name])
 
 
 # --- up --------------------------------------------------------------------------------------

@@ -19,6 +19,7 @@ import time
 from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
+from itertools import compress
 from typing import Final
 
 import msgspec
@@ -26,6 +27,7 @@ from aiohttp import WSCloseCode, web
 
 from dwcp.crdt import document_of
 from dwcp.net.frame_rules import FrameError
+from dwcp.wire.client_keys import keys_of_client
 from dwcp.wire.documents.gossip import (
     MAY_NOT_READ,
     OPENED_MAX,
@@ -140,6 +142,8 @@ class DocumentsHandler:
             self._drop(request, client, "documents-busy")
             return
         opened: set[str] = set()
+        later_records = [certified.record for certified in self._host.certified() or ()]
+        own_keys = keys_of_client([service.genesis, *later_records], client)
 
         def take(frame: bytes) -> None:
             try:
@@ -147,7 +151,7 @@ class DocumentsHandler:
             except msgspec.DecodeError as error:
                 self._deny(socket, "", "malformed", f"not a message about documents: {error}")
                 return
-            allowed = self._allowed(documents, client, socket, opened, message)
+            allowed = self._allowed(documents, client, own_keys, socket, opened, message)
             if allowed is not None and not documents.receive_from_client(link, allowed, len(frame)):
                 self._drop(request, client, "documents-busy")
 
@@ -170,6 +174,7 @@ class DocumentsHandler:
         self,
         documents: DocumentService,
         client: bytes,
+        own_keys: set[bytes],
         socket: FrameSocket,
         opened: set[str],
         message: ClientGossip,
@@ -196,10 +201,11 @@ class DocumentsHandler:
                 if name not in opened:
                     return self._deny(socket, name, "not-open", "open the document first")
                 # The author's role counts, not the sender's: clients may forward the edits of
-                # others.
-                permitted = tuple(
-                    o for o in message.operations if documents.allows(o.author, name, write=True)
-                )
+                # others. Edits with a rotated key are accepted only from the holder of the new one,
+                # because the old key may have been stolen.
+                authors = (client if o.author in own_keys else o.author for o in message.operations)
+                may_write = (documents.allows(author, name, write=True) for author in authors)
+                permitted = tuple(compress(message.operations, may_write))
                 if len(permitted) < len(message.operations):
                     text = "an author's role does not let it write this document"
                     self._deny(socket, name, "permission", text)

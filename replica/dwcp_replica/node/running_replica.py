@@ -393,9 +393,10 @@ class RunningReplica:
         self._check_machine()
         self.settled = False
         self.engine.serve(self.record)
+        # First the record, so that a client whose connection is closed next knows why.
+        self.admission.replies.announce(self.record.epoch, event.certified)
         if event.me is not None:
             self.admission.enter(self.record, event.me, self.signer)
-        self.admission.replies.announce(self.record.epoch, event.certified)
         self.mesh.set_peers(self.engine.core.peers)
         self.mesh.enter(self.signer, self.record)
         self.documents.enter(self.record, self.me, self.signer)

@@ -15,6 +15,7 @@ import msgspec
 import pytest
 
 from dwcp import Client, ClientRights, SyncClient, errors
+from dwcp.directory import read_directory
 from dwcp.net.http import http_session
 from dwcp.net.member_client import MemberError
 from dwcp.net.tls import pinned
@@ -78,9 +79,10 @@ def export(local: Local, name: str) -> Path:
 
 
 def put(files: Path, key: str) -> str:
-    """Write with a client's files, and return the outcome."""
+    """Write with a client's files, and return the outcome. It waits for no new key."""
+    loaded = read_directory(files)
     try:
-        with SyncClient.from_directory(files) as client:
+        with SyncClient.connect(loaded.genesis, loaded.key, records=loaded.records) as client:
             client.put(key, "v")
     except errors.DWCPError as error:
         return str(error)

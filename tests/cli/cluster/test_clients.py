@@ -14,6 +14,7 @@ from click.testing import CliRunner
 
 from dwcp import Client, errors
 from dwcp.wire.epoch_chain import read_records
+from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER
 from dwcp_cli.group import dwcp
 from support.cli.local import MANIFEST, Local
 from support.replica.ports import free_port
@@ -67,7 +68,11 @@ def test_a_client_is_added_gets_a_new_key_and_is_revoked(shared: Local, tmp_path
 
     client("rotate-key", "web")
     client("export", "web", str(second))
-    assert f"is not a client of cluster quickstart in epoch {epoch + 2}" in write(first, "web/a")
+    waited = Local(first).refused("put", "web/a", "v", "--timeout", "3s", code=EXIT_NO_ANSWER)
+    assert "the key of client web was rotated" in waited
+    assert "another client's files" in shared.refused("admin client export", "default", str(first))
+    client("export", "web", str(first))
+    assert write(first, "web/a") == "written"
     assert write(second, "web/a") == "written"
     assert "permission denied" in write(second, "other"), "the same rights"
 

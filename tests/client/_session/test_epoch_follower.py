@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from dwcp._client_key import ClientKey
 from dwcp._session import epoch_follower
 from dwcp._session.epoch_follower import EpochFollower
-from dwcp.identity import Ed25519Verifier
+from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.limits import Backoff
 from dwcp.net.ask import as_answered
 from dwcp.wire.envelope import Reply
@@ -118,7 +119,7 @@ async def test_a_false_epoch_causes_few_requests_and_does_not_delay_a_real_one(
 
 def test_an_unknown_key_may_belong_to_an_evicted_site() -> None:
     chain = RecordChain(with_sites(Members().genesis), Ed25519Verifier())
-    assert "its site was evicted" in str(epoch_follower.revoked(chain, bytes(32)))
+    assert "its site was evicted" in ClientKey(Ed25519Signer.generate(), None, chain).problem()
 
 
 async def test_each_member_has_one_try_to_send_the_next_record() -> None:

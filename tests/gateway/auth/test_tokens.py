@@ -19,7 +19,7 @@ async def test_a_token_needs_the_same_secret_and_expires() -> None:
     password_hash, now_s = hash_password("secret"), 1000.0
 
     def tokens(secret: bytes) -> closing[Tokens]:
-        return closing(Tokens(lambda _name: password_hash, secret, lambda: now_s))
+        return closing(Tokens(lambda _name: password_hash, lambda: secret, lambda: now_s))
 
     with tokens(b"same") as one, tokens(b"same") as same, tokens(b"other") as other:
         token = await one.authenticate("ann", "secret", "", TOKEN_S)
@@ -59,6 +59,6 @@ async def test_hundreds_of_clients_behind_a_proxy_can_log_in_at_once(
 ) -> None:
     monkeypatch.setattr("dwcp_gateway.auth.passwords.N", 2)
     password_hash = hash_password("secret")
-    with closing(Tokens(lambda _name: password_hash, b"", lambda: 0)) as tokens:
+    with closing(Tokens(lambda _name: password_hash, lambda: b"", lambda: 0)) as tokens:
         logins = (tokens.authenticate("ann", "secret", "proxy", TOKEN_S) for _ in range(500))
         assert set(map(tokens.holder, await asyncio.gather(*logins))) == {"ann"}

@@ -4,6 +4,8 @@
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from dwcp import Client, Watch
 from dwcp._session.operation_queue import OperationQueue
@@ -50,6 +52,17 @@ def queue_of(client: Client) -> OperationQueue:
 def sockets_of(client: Client) -> list[object]:
     """One for each member. A connection that was made again has another socket."""
     return [connection._socket for connection in driver_of(client)._connections]
+
+
+@contextmanager
+def losing_replies(client: Client) -> Iterator[None]:
+    """Drop all messages from the members while the block runs, as a broken network would."""
+    driver = driver_of(client)
+    for connection in driver._connections:
+        connection._on_message = lambda _member, _message: None
+    yield
+    for connection in driver._connections:
+        connection._on_message = driver._on_message
 
 
 def unread_responses(watch: Watch) -> int:

@@ -68,9 +68,7 @@ async def serving(
     rpc = RpcServer(Backends(backend), metrics)
     async with AsyncExitStack() as stack:
         if accounts:
-            store = AccountStore(
-                client, TIMEOUT_MS, b"secret", lambda: backend.newest, None, backend.limits
-            )
+            store = AccountStore(client, TIMEOUT_MS, lambda: backend.newest, None, backend.limits)
             backend.accounts = await stack.enter_async_context(open_accounts(store))
         port = await stack.enter_async_context(open_port(runner, rpc, "127.0.0.1", 0))
         backend.presence.address = f"http://127.0.0.1:{port}"

@@ -28,7 +28,8 @@ async def conflict_report(
     Uses the first member that answers. Raises TimedOut if none does.
     """
     expires_ms = time.time_ns() // 1_000_000 + TOKEN_MS
-    token = sign_read_token(hooks.genesis.hash(), document, expires_ms, hooks.signer)
+    signer, _ = hooks.author()
+    token = sign_read_token(hooks.genesis.hash(), document, expires_ms, signer)
     path, headers = f"/dwcp/v1/docs/conflicts/{quote(document)}", {"Authorization": token.header()}
     peers = [peer for peer in hooks.checker.peers if via is None or peer.name in via]
     async with http_session() as http:

@@ -35,11 +35,12 @@ class Hooks:
     """What documents need from the client.
 
     `start` runs a background task, `answer` signs a member's greeting, and `heard_of` reports that
-    a member mentioned an epoch that may be new.
+    a member mentioned an epoch that may be new. `author` returns the key and the epoch for an edit.
     """
 
     genesis: EpochRecord
-    signer: Signer
+    author: Callable[[], tuple[Signer, int]]
+    key_problem: Callable[[], str]
     verifier: Verifier
     checker: ReplyChecker
     start: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]

@@ -87,7 +87,9 @@ class Synchronizer:
 
     def __init__(self, hooks: Hooks, path: Path | None, via: frozenset[str] | None) -> None:
         self._hooks = hooks
-        self.signer, self.place, self.check_running = hooks.signer, hooks.place, hooks.check_running
+        self.author = hooks.author
+        self.place = hooks.place
+        self.check_running = hooks.check_running
         self.resolutions = Resolutions()
         self.strategies = StrategyFollower(self.resolutions, hooks)
         self._fetcher = ImageFetcher(lambda member, ask: self._send(member, encode_gossip(ask)))
@@ -177,8 +179,7 @@ class Synchronizer:
                 self._request_receipts(name, outbox.unsafe())
         checker = self._hooks.checker
         for former in self._connections.keys() - checker.members:
-            self._connecting.pop(former).cancel()
-            self._connections.pop(former).mark_removed()
+            self._disconnect(former)
         for member in checker.current:
             peer = checker.peers[member]
             chosen = self._via is None or peer.name in self._via
@@ -186,6 +187,20 @@ class Synchronizer:
                 self._connections[member].url = peer.client
             elif chosen:
                 self._connections[member] = self._connection(member, peer)
+
+    def reconnect(self) -> None:
+        """Connect again, with the client's new key.
+
+        Edits keep their signatures, and members accept them from the same client. If they were
+        signed again, an edit that a member already has would count twice.
+        """
+        for member in list(self._connections):
+            self._disconnect(member)
+        self.update_members()
+
+    def _disconnect(self, member: int) -> None:
+        self._connecting.pop(member).cancel()
+        self._connections.pop(member).mark_closed("closed by this client")
 
     async def conflict_report(self, name: str) -> dict[str, Any]:
         """See Doc.conflict_report."""
@@ -278,7 +293,9 @@ class Synchronizer:
             self._begin_sync(member, name)
 
     def describe_connections(self) -> str:
-        """Describe which members are connected."""
+        """Describe which members are connected, or why none can be."""
+        if problem := self._hooks.key_problem():
+            return problem
         members = self._hooks.checker.counted(self._connections)
         text = f"{len(self.connected_members())} of {len(members)} members connected"
         if self.denied:
@@ -462,8 +479,12 @@ class Synchronizer:
                 not document.has(one) for one in set(old.operations()).difference(left)
             ):
                 _log.warning("the cluster's backup lacked %d edits of %r", count, name)
-            epoch = self.epoch if name in self.foreign else None
-            repeated = resign(document, left, self.signer, epoch, self._session)
+            signer, epoch = self.author()
+            # A new key is not valid in the epochs for which the old one has signed.
+            is_same_key = all(edit.author == signer.public_key for edit in left)
+            keeps_epochs = is_same_key and name not in self.foreign
+            new_epoch = None if keeps_epochs else epoch
+            repeated = resign(document, left, signer, new_epoch, self._session)
             outbox.replace(left, repeated)
         outbox.compacted(document.graph.coverage)
         if outbox.doubtful > doubtful:
@@ -632,7 +653,9 @@ class Synchronizer:
         would follow them, and never be confirmed. So we wait until another site sends them.
         """
         authors, sender = self._authors, self._hooks.checker.peers[member].identity
-        ours, kept = authors.site_of(self.signer.public_key), []
+        signer, _ = self.author()
+        ours = authors.site_of(signer.public_key)
+        kept = []
         for operation in message.operations:
             site = authors.site_of(operation.author)
             if site is None:  # it comes again when we know its author's record

@@ -168,7 +168,7 @@ class Admission:
             parsed = (RefusalReason.UNKNOWN_CLIENT, "send a query over its client's own WebSocket")
         if not isinstance(parsed, QueryBody):
             return self._reject(query, *parsed, answer)
-        if not self._may_read(parsed.operations):
+        if self._lacks_rights_of(query.client) or not self._may_read(parsed.operations):
             self._metrics.queries.labels("busy").inc()
             return answer(self._busy(request, query.sig))
         refuse = partial(self._refuse_read, query, answer, sender)
@@ -222,10 +222,17 @@ class Admission:
         has_room: Callable[[], bool],
     ) -> None:
         """Accept a pull; see ClientService."""
-        if not self.pulls.enter(client, pull, answer, has_room):
+        if self._lacks_rights_of(client):
+            answer(self._busy(pull.digest(), bytes(SIGNATURE_BYTES)))
+        elif not self.pulls.enter(client, pull, answer, has_room):
             self._metrics.refused("watches", client)
             message = "too many watches: end some, watch a common prefix, or use a gateway"
             answer(self._rejected(pull.digest(), bytes(SIGNATURE_BYTES), "watches", message))
+
+    def _lacks_rights_of(self, client: bytes) -> bool:
+        """True if the store has not reached the epoch of a new key, and would wrongly refuse it."""
+        record = self._store.record
+        return record.epoch < self._epoch and not record.has_client(client)
 
     def unwatch(self, answer: Callable[[Answer], None]) -> None:
         """Forget the pulls of a connection; see ClientService."""

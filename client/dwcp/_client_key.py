@@ -1,0 +1,167 @@
+"""A client's private key, and what the epoch records say about it.
+
+    current ──its name has another key──> rotated ──the source has that key──> current
+       └──────────its name is gone──────────┴──> revoked
+
+Only verified records decide, so a lying member can neither stop a client nor change its key. The
+source, usually a file, decides nothing: a key is taken from it only if the newest record lists that
+key for the same client. So a file that changes early, or that has the key of another client or
+cluster, has no effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from dwcp import errors
+from dwcp.directory import KeySource
+from dwcp.identity import Ed25519Signer
+from dwcp.wire.client_keys import keys_of_client
+from dwcp.wire.codes import Code
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.records import ClientIdentity, EpochRecord
+from dwcp.wire.sites import sites_of
+
+READ_EVERY_S: Final = 0.25
+_NOT_YET: Final = "does not have the new key yet"
+
+
+class ClientKey:
+    """The key with which a client signs. Call `check` whenever the chain has grown."""
+
+    def __init__(self, signer: Ed25519Signer, source: KeySource | None, chain: RecordChain) -> None:
+        self.signer = signer
+        self.refusal: errors.Refused | None = None
+        """Why the client cannot continue."""
+        self._source = source
+        self._chain = chain
+        self._awaited: ClientIdentity | None = None
+        self._source_problem = _NOT_YET
+        self.check()
+
+    @property
+    def name(self) -> str:
+        """The client's name, or "" if no record lists its key."""
+        listed = _last_listed(self._chain, self.signer.public_key)
+        return "" if listed is None else listed[1]
+
+    @property
+    def is_rotated(self) -> bool:
+        """True while the client waits for its new key."""
+        return self._awaited is not None
+
+    def check(self) -> None:
+        """Compare the key with the newest record."""
+        self._awaited = None
+        self.refusal = None
+        key = self.signer.public_key
+        record = self._chain.current
+        if record.has_client(key):
+            return
+        why = _why_gone(self._chain, key)
+        if why is None and self._source is not None:
+            self._awaited = _successor(self._chain, key)
+            return
+        why = why or "it was rotated. Create a client with the new key"
+        self.refusal = errors.Refused(
+            Code.PERMISSION_DENIED,
+            f"the key {key.hex()[:12]}... is not a client of cluster {record.cluster} in epoch "
+            f"{record.epoch}: {why}",
+        )
+
+    def problem(self) -> str:
+        """Why the key does not work, and what its user can do. Empty if it works."""
+        if not self.is_rotated:
+            return str(self.refusal or "")
+        assert self._source is not None, "only a client with a source waits"
+        return (
+            f"the key of client {self.name} was rotated, and {self._source.name} "
+            f"{self._source_problem}. Export the client again, or wait until Kubernetes has "
+            "updated the mounted Secret"
+        )
+
+    async def read_new_key(self) -> None:
+        """Read the source until it has the awaited key, and use that key from now on."""
+        assert self._source is not None, "only a client with a source waits"
+        while True:
+            try:
+                found = await asyncio.to_thread(self._source.read)
+            except (errors.DWCPError, OSError) as error:
+                self._source_problem = f"cannot be read ({error})"
+            else:
+                self._source_problem = _NOT_YET
+                if self._awaited is not None and found.public_key == self._awaited.key:
+                    self.signer = found
+                    self.check()
+                    return
+                if found.public_key != self.signer.public_key:
+                    self._source_problem = "has a key that is not this client's current key"
+            await asyncio.sleep(READ_EVERY_S)
+
+    def author(self) -> tuple[Ed25519Signer, int]:
+        """The key and the epoch for a new edit of a document.
+
+        Until the new key arrives, edits are signed like those of a client that is offline: for the
+        last epoch of the old key.
+        """
+        signer = self.signer  # read once, because a `SyncClient` edits in another thread
+        epoch = self._chain.current.epoch
+        if self.refusal is None:
+            for record in reversed(self._chain.records):
+                if record.has_client(signer.public_key):
+                    break
+                epoch = record.epoch - 1
+        return signer, epoch
+
+
+def _last_listed(chain: RecordChain, key: bytes) -> tuple[EpochRecord, str] | None:
+    """The last record that lists a key, and the client's name there."""
+    for record in reversed(chain.records):
+        for client in record.clients:
+            if client.key == key:
+                return record, client.name
+    return None
+
+
+def _successor(chain: RecordChain, key: bytes) -> ClientIdentity | None:
+    """The current client that had this key before a rotation."""
+    if (listed := _last_listed(chain, key)) is None:
+        return None
+    _, name = listed
+    for client in chain.current.clients:
+        if client.name == name and key in keys_of_client(chain.records, client.key):
+            return client
+    return None
+
+
+def _why_gone(chain: RecordChain, key: bytes) -> str | None:
+    """Why the newest record lacks a key, or None if it was only rotated."""
+    if (listed := _last_listed(chain, key)) is None:
+        # An evicted site gives its clients new keys, which no record names.
+        site = "its site was evicted or has not joined, " if chain.current.has_sites else ""
+        return (
+            f"{site}it belongs to another cluster, or epochs.msgpack in its directory is outdated. "
+            "Use the files that were created with this client"
+        )
+    record, name = listed
+    if eviction := _eviction(record, chain.current, key):
+        return eviction
+    if _successor(chain, key) is None:
+        return f"client {name} was revoked. Restart the program with the files of a current client"
+    return None
+
+
+def _eviction(last_record: EpochRecord, current: EpochRecord, key: bytes) -> str | None:
+    last = sites_of(last_record)
+    now = sites_of(current)
+    if last is None or now is None:
+        return None
+    site = last.policy.site(dict(last.owners())[key])
+    if site is None or any(other.key == site.key for other in now.policy.sites):
+        return None
+    what = "has a new key" if now.policy.site(site.name) else "was evicted"
+    return (
+        f"its site {site.name} {what}. Get a new client from a site in version "
+        f"{now.policy.version} of the policy"
+    )
