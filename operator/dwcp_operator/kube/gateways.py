@@ -9,7 +9,7 @@ from datetime import datetime
 
 from dwcp_operator.errors import ActionError, StoreError
 from dwcp_operator.kube.admission import PodPolicy
-from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, SECRET, SERVICE, ApiError
+from dwcp_operator.kube.api import BUDGET, DEPLOYMENT, POD, SECRET, SERVICE, ApiError
 from dwcp_operator.kube.certificate_authority import Authority, authority, renewed, utc
 from dwcp_operator.kube.credentials import given_secret, secret_in
 from dwcp_operator.kube.events import Events
@@ -71,6 +71,7 @@ class Gateways:
         self._now = now
         self._ca: Authority | None = None
         self._applied: Object = {}
+        self._delivered_keys: dict[str, str] = {}
         self._waiting_since_s: float | None = None
 
     def is_waiting(self, snapshot: KubeSnapshot) -> bool:
@@ -78,10 +79,10 @@ class Gateways:
         if (asked := snapshot.subject.cluster.spec.gateway) is None:
             return False
         deployment = snapshot.find(DEPLOYMENT, snapshot.subject.gateway_name)
-        if deployment is None or not (keys := _key_annotations(snapshot, asked)):
+        if deployment is None or not _key_annotations(snapshot, asked):
             return True
-        # A new key gets into the Deployment only in the round after its Secret was written.
-        if keys.items() - deployment["spec"]["template"]["metadata"].get("annotations", {}).items():
+        # A new client gets into the Deployment only in the round after its Secret was written.
+        if not build.mounts_clients(deployment, snapshot.subject, asked):
             return True
         status, metadata = deployment.get("status", {}), deployment["metadata"]
         # The snapshot is older than a change that this round has applied.
@@ -121,6 +122,7 @@ class Gateways:
                 yield self._certificates(snapshot, asked)
             yield self._service(snapshot, asked)
             yield self._deployment(snapshot, asked)
+            yield self._deliver_keys(snapshot, asked)
             if has_budget:
                 budget = build.disruption_budget(subject, asked.replicas)
                 yield self._writer.ensure(snapshot, budget)
@@ -160,15 +162,33 @@ class Gateways:
                 return
             given_secret(snapshot, name, "spec.gateway.tls", TLS_KEYS)
         await PodPolicy.of(self._writer.api, self._settings, snapshot).gateway()
-        if not (annotations := _key_annotations(snapshot, asked)):
+        if not _key_annotations(snapshot, asked):
             return
         is_new = snapshot.find(DEPLOYMENT, subject.gateway_name) is None
-        body = build.deployment(subject, asked, self._settings, annotations)
+        body = build.deployment(subject, asked, self._settings)
         self._applied = (await self._writer.ensure(snapshot, body))["metadata"]
         if is_new:
             note = f"{asked.replicas} gateways are created: {build.endpoint(subject)}"
             await self._events.post(snapshot.raw, EventReason.GATEWAY_MADE, note)
         _require_admitted(snapshot)
+
+    async def _deliver_keys(self, snapshot: KubeSnapshot, asked: Gateway) -> None:
+        """Annotate the Pods with their keys, so that the kubelet updates their Secrets at once.
+
+        It would otherwise take a minute or more, in which a rotated key no longer works.
+        """
+        keys = _key_annotations(snapshot, asked)
+        if not keys or keys == self._delivered_keys:
+            return
+        subject = snapshot.subject
+        for pod in await self._writer.api.list(POD, subject.namespace, build.selector(subject)):
+            if keys.items() - pod["metadata"].get("annotations", {}).items():
+                try:
+                    await self._writer.merge(pod, {"metadata": {"annotations": keys}})
+                except ApiError as error:
+                    if not error.is_missing:
+                        raise
+        self._delivered_keys = keys
 
     # --- certificates ----------------------------------------------------------------------------
 
@@ -212,10 +232,7 @@ class Gateways:
 
 
 def _key_annotations(snapshot: KubeSnapshot, asked: Gateway) -> dict[str, str]:
-    """The public keys of the gateways' clients. Empty unless all have their Secret.
-
-    Gateways read keys only at startup, so another key must give another Pod template.
-    """
+    """The public keys of the gateways' clients. Empty unless all have their Secret."""
     # Names can coincide: the client "client" of the cluster web, and the cluster web-client.
     clients = build.clients(snapshot.subject, asked)
     mounted = {c: secret_in(snapshot, SecretId("published", c)) for c in clients}

@@ -17,6 +17,7 @@ from dwcp_operator.kube.certificate_authority import RENEWED, VALID
 from dwcp_operator.kube.events import Events
 from dwcp_operator.kube.gateways import Gateways, gateway_status
 from dwcp_operator.kube.objects import secrets
+from dwcp_operator.kube.objects.gateway import selector
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.snapshot import KubeSnapshot, read
 from dwcp_operator.kube.writer import Writer
@@ -164,14 +165,17 @@ async def test_a_foreign_deployment_is_left_alone() -> None:
         assert cluster.server.names("deployments") == {"demo-gateway"}
 
 
-@pytest.mark.parametrize(("client", "restarts"), [("default", True), ("web", True), ("job", False)])
-async def test_gateways_restart_when_one_of_their_keys_changes(client: str, restarts: bool) -> None:
+@pytest.mark.parametrize(("client", "is_used"), [("default", True), ("web", True), ("job", False)])
+async def test_a_new_key_annotates_the_pods_and_restarts_none(client: str, is_used: bool) -> None:
     """This needs no annotation: the operator also replaces a key that somebody has revoked."""
     users = {"secretName": "people", "clients": ["web"]}
     async with stage(
         clients=with_all_rights("default", "web", "job"), gateway={"users": users}
     ) as cluster:
+        metadata = {"name": "gateway", "namespace": "shop", "labels": selector(subject())}
+        cluster.server.put("pods", {"apiVersion": "v1", "kind": "Pod", "metadata": metadata})
         templates = []
+        annotations = []
         for files in (KEY, KEY | {secrets.EPOCHS: b"later"}, {"client.key": b"22" * 32}):
             cluster.server.put(
                 "secrets", secrets.named(subject(), SecretId("published", client), files)
@@ -179,8 +183,11 @@ async def test_gateways_restart_when_one_of_their_keys_changes(client: str, rest
             await cluster.round()
             deployment = cluster.server.objects["deployments", "shop", "demo-gateway"]
             templates.append(str(deployment["spec"]["template"]))
-        assert templates[0] == templates[1]
-        assert (templates[1] != templates[2]) is restarts
+            pod = cluster.server.objects["pods", "shop", "gateway"]
+            annotations.append(dict(pod["metadata"]["annotations"]))
+        assert len(set(templates)) == 1
+        assert annotations[0] == annotations[1]
+        assert (annotations[1] != annotations[2]) is is_used
 
 
 async def test_gateways_never_mount_another_clusters_secret_with_the_name_of_ours() -> None:

@@ -6,7 +6,6 @@ members' Services.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from ipaddress import ip_network
 from typing import Final
 
@@ -92,22 +91,14 @@ def disruption_budget(subject: Subject, replicas: int) -> Object:
     return budget(subject.metadata(subject.gateway_name), selector(subject), replicas - 1)
 
 
-def deployment(
-    subject: Subject,
-    wanted: Gateway,
-    settings: PodSettings,
-    annotations: Mapping[str, str] | None = None,
-) -> Object:
-    """The Deployment, scaled to 0 during hibernation. Changed `annotations` restart it."""
+def deployment(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
+    """The Deployment, scaled to 0 during hibernation."""
     labels = {
         **{k: v for k, v in subject.labels().items() if k.startswith("app.kubernetes.io/")},
         "app.kubernetes.io/component": "gateway",
         **selector(subject),
     }
-    metadata: Object = {"labels": labels}
-    if annotations:
-        metadata["annotations"] = {**annotations}
-    template = {"metadata": metadata, "spec": _pod(subject, wanted, settings)}
+    template = {"metadata": {"labels": labels}, "spec": _pod(subject, wanted, settings)}
     certificate = wanted.tls.secret_name or subject.gateway_secret("tls")
     mount(template, _data(subject, wanted), _DATA)
     mount(template, secret_volume("tls", certificate), TLS_DIRECTORY)
@@ -148,6 +139,16 @@ def _data(subject: Subject, wanted: Gateway) -> Object:
         items = [{"key": CLIENT_KEY, "path": f"clients/{name}.key"}]
         sources.append({"secret": {"name": subject.client_secret(name), "items": items}})
     return {"name": "data", "projected": {"defaultMode": 0o440, "sources": sources}}
+
+
+def mounts_clients(existing: Object, subject: Subject, wanted: Gateway) -> bool:
+    """True if a Deployment mounts the Secrets of the wanted clients."""
+    mounted = set()
+    for volume in existing["spec"]["template"]["spec"].get("volumes", ()):
+        mounted.add(volume.get("secret", {}).get("secretName"))
+        for source in volume.get("projected", {}).get("sources", ()):
+            mounted.add(source.get("secret", {}).get("name"))
+    return all(subject.client_secret(name) in mounted for name in clients(subject, wanted))
 
 
 def clients(subject: Subject, wanted: Gateway) -> tuple[str, ...]:
