@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Iterator
 from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Final
@@ -25,10 +26,30 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("dwcp_variable", "An environment variable to set to dwcp_cluster's directory.")
 
 
-def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
+# A wrapper runs before all plain hooks, such as pytest-django's, in whichever order plugins load.
+# As the last wrapper, it runs once pytest captures output, which then includes the member's.
+@pytest.hookimpl(hookwrapper=True, trylast=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> Iterator[None]:
     """Set the variable before anything imports the application, which may create its client."""
     if variable := early_config.getini("dwcp_variable"):
         os.environ[variable] = str(_empty_cluster(early_config))
+    yield
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Run no test if the application may have got the directory of a real cluster."""
+    variable = session.config.getini("dwcp_variable")
+    if not variable:
+        return
+    if _DIRECTORY not in session.config.stash:
+        raise pytest.UsageError(
+            f"DWCP's plugin was loaded too late to set {variable}: add `-p dwcp` to addopts"
+        )
+    if os.environ.get(variable) != str(session.config.stash[_DIRECTORY]):
+        raise pytest.UsageError(
+            f"{variable} no longer names the test cluster, so tests could write to a real one: "
+            "do not overwrite it in conftest.py, in another plugin or from a .env file"
+        )
 
 
 @pytest.fixture
@@ -56,12 +77,14 @@ def _empty_cluster(config: pytest.Config) -> Path:
 def _start(config: pytest.Config) -> subprocess.Popen[bytes]:
     if not (servers := entry_points(group="dwcp.testing")):
         raise pytest.UsageError("dwcp-client has no server: install the wheel `dwcp` for tests")
+    # Older versions of pytest have not added `pythonpath` to sys.path yet.
+    paths = [*map(str, config.getini("pythonpath")), *sys.path]
     process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
         [sys.executable, "-P", "-m", servers["cluster"].module, *config.getini("dwcp_manifest")],
         bufsize=0,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},  # for a state machine
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},  # for a state machine
         start_new_session=True,  # a signal for pytest's group must not prevent the cleanup
     )
     # Closing the pipe would not do: a child that a test has forked may still have it open.

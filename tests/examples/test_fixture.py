@@ -57,6 +57,20 @@ def test_killed(dwcp_cluster):
     pathlib.Path("started").write_text("\\n".join([str(dwcp_cluster), *pids]))
     os.killpg(0, 9)
 """
+FRAMEWORK = """
+import os, pytest
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_load_initial_conftests():
+    global directory
+    directory = os.environ["APP_DWCP"]
+"""
+USES_THE_FRAMEWORK = """
+import framework
+
+def test_directory(dwcp_cluster):
+    assert framework.directory == str(dwcp_cluster)
+"""
 
 
 def run_pytest(folder: Path, *arguments: str) -> str:
@@ -121,6 +135,25 @@ def test_a_killed_pytest_leaves_no_process_and_no_file(tmp_path: Path) -> None:
     left = [process for process in psutil.process_iter() if str(process.pid) in pids]
     assert wait_gone(left, time.monotonic() + 30)
     assert not Path(directory).exists()
+
+
+def test_a_plugin_that_loads_the_settings_gets_the_test_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("APP_DWCP", "real")
+    (tmp_path / "framework.py").write_text(FRAMEWORK)
+    (tmp_path / "test_app.py").write_text(USES_THE_FRAMEWORK)
+    output = run_pytest(tmp_path, "-p", "framework", "-o", "dwcp_variable=APP_DWCP")
+    assert "= 1 passed in" in output, output
+
+
+@pytest.mark.slow
+def test_no_test_runs_after_the_variable_was_overwritten(tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text("import os\nos.environ['APP_DWCP'] = 'real'\n")
+    (tmp_path / "test_app.py").write_text("def test_nothing(): pass\n")
+    output = run_pytest(tmp_path, "-o", "dwcp_variable=APP_DWCP")
+    assert "APP_DWCP no longer names the test cluster" in output, output
+    assert "no tests ran" in output, output
 
 
 def test_the_plugin_imports_nothing_else_of_ours() -> None:
