@@ -80,9 +80,12 @@ def backup() -> None:
 @backup.command()
 @click.argument("file", type=_FILE)
 def keygen(file: Path) -> None:
-    """Write a new encryption key to FILE."""
+    """Write a new encryption key to FILE, and add it to the .gitignore in its folder."""
+    from dwcp_runtime.gitignore import ignore_key_file
+
     with exit_on(EXIT_REFUSED, BackupError, OSError):
         encryption.write_key(file)
+        ignore_key_file(file)
     click.echo(f"wrote {file}. Keep a copy in a safe place: you cannot restore without it")
 
 

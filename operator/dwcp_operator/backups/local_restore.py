@@ -24,6 +24,7 @@ from dwcp_operator.resource.cluster import API_VERSION, KIND, ClusterSpec, DWCPC
 from dwcp_operator.resource.pods import MachineSpec
 from dwcp_operator.resource.sites import HOW_TO
 from dwcp_runtime.files import replace_file
+from dwcp_runtime.gitignore import GITIGNORE, ignore_data_directory
 
 BACKUP_FILE: Final = "restored.dwcpbackup"
 _SCRATCH: Final = f"{BACKUP_FILE}.partial"
@@ -55,6 +56,7 @@ def prepare_restore(
         if (problem := restore_problem(verified.origin, spec)) is not None:
             raise BackupError(f"{problem}. Name such a manifest with -f")
         tree = {"metadata": {"name": cluster, "namespace": namespace}, "spec": spec.manifest()}
+        ignore_data_directory(new_dir)
         commit(draft, verified, tree, new_dir / "manifest.yaml")
     return verified
 
@@ -92,7 +94,7 @@ def claim(new_dir: Path) -> Iterator[Path]:
             raise BackupError(f"another restore writes to {new_dir}: wait for it") from None
         if is_new:
             stack.callback(remove_if_empty)
-        if names := {path.name for path in new_dir.iterdir()} - {_SCRATCH}:
+        if names := {path.name for path in new_dir.iterdir()} - {_SCRATCH, GITIGNORE}:
             advice = "name a new directory with --to"
             if {BACKUP_FILE, "manifest.yaml"} <= names and "cluster.json" not in names:
                 advice = f"finish that restore with `dwcp up {data_flag(new_dir)}`, or {advice}"
@@ -100,6 +102,7 @@ def claim(new_dir: Path) -> Iterator[Path]:
         shutil.rmtree(scratch, ignore_errors=True)
         scratch.mkdir(mode=0o700)
         stack.callback(shutil.rmtree, scratch, ignore_errors=True)
+        ignore_data_directory(scratch)
         yield scratch / BACKUP_FILE
 
 

@@ -37,6 +37,7 @@ from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import APPLIED_ANNOTATION
 from dwcp_operator.resource.sites import HOW_TO
 from dwcp_runtime.files import make_directory
+from dwcp_runtime.gitignore import ignore_data_directory
 
 
 class QuorumAliveError(Exception):
@@ -77,6 +78,7 @@ def prepare_recovery(
         if problem and volumes.until != index:
             again = f"To accept the loss, run it again with --lose-above {index}"
             raise BackupError(f"{problem}. Nothing was changed. {again}")
+        ignore_data_directory(new_dir)
         _copy_client_keys(data_dir, new_dir, chain)
         _copy_owner_key(data_dir, new_dir, "site.key" if has_sites else "admin.key")
         commit(draft, verified, _manifest(data_dir, has_sites=has_sites), manifest, verified.loss)

@@ -54,6 +54,7 @@ from dwcp_operator.status.cluster_status import available_reason, has_quorum
 from dwcp_operator.status.conditions import Reason
 from dwcp_operator.status.readiness import unusable
 from dwcp_runtime.files import PUBLIC, replace_file
+from dwcp_runtime.gitignore import ignore_key_file
 
 DOWN_S_MAX: Final = 10.0
 GATEWAY_S_MAX: Final = 20.0
@@ -166,6 +167,7 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
     if has_files and not _is_export_of(layout, name, directory):
         raise RefusedChangeError(f"{directory} holds another client's files: name another one")
     key = layout.client_key(names.index(name), name).read_bytes()
+    ignore_key_file(directory / CLIENT_KEY_FILE)
     for path in (layout.genesis, layout.epochs):
         if path.exists():
             replace_file(directory / path.name, path.read_bytes(), mode=PUBLIC)

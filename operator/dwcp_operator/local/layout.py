@@ -48,6 +48,7 @@ from dwcp_operator.resource.sites import origin_line, policy_line
 from dwcp_operator.secret_store import new_key
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.files import DRAFTS, replace_file, write_once
+from dwcp_runtime.gitignore import GITIGNORE, ignore_data_directory
 
 
 class MemberPorts(Struct, frozen=True, rename="camel"):
@@ -261,6 +262,7 @@ def prepare(
     layout.root.mkdir(parents=True, exist_ok=True, mode=0o700)
     lock = SupervisorLock.take(layout)
     try:
+        ignore_data_directory(layout.root)
         if layout.cluster_file.exists() and not _starts_over(layout, wanted):
             apply(layout, wanted, announce)
         else:
@@ -306,6 +308,7 @@ def _refuse_foreign_fields(layout: Layout, wanted: DWCPCluster) -> None:
 
 def _check_unused(path: Path) -> None:
     known = {
+        GITIGNORE,
         "supervisor.lock",
         "manifest.yaml",
         "restored.dwcpbackup",

@@ -51,6 +51,7 @@ from dwcp_replica.durable.rekey import MemberFile, write_member
 from dwcp_replica.durable.space import SPARE
 from dwcp_runtime import self_signed
 from dwcp_runtime.files import DRAFTS, PUBLIC, make_directory, replace_file, sync_directory
+from dwcp_runtime.gitignore import GITIGNORE, ignore_data_directory
 
 _LOCK: Final = "LOCK"
 _REFUSALS: Final = "refusals"
@@ -61,7 +62,7 @@ _WAL: Final = "wal"
 _LOG_OPENED: Final = "log-opened"
 _VERSION: Final = "cluster-version-"
 _KEYS: Final = ("identity.key", "tls.key", "tls.crt")
-_BEFORE_MEMBER: Final = frozenset({_LOCK, _REFUSALS, _WAL, *_KEYS, "lost+found"})
+_BEFORE_MEMBER: Final = frozenset({_LOCK, _REFUSALS, _WAL, *_KEYS, GITIGNORE, "lost+found"})
 """The files that an incomplete first start may have left."""
 _REPLACE: Final = "replace this member under a new name, with an empty directory"
 
@@ -342,6 +343,7 @@ def _make_member(path: Path, name: str, cluster: str) -> MemberFile:
     member.json is written last. Existing keys are used and never overwritten. Nobody has seen them
     yet.
     """
+    ignore_data_directory(path)
     if not (path / rekey.KEY).exists():
         rekey.create_key(path / rekey.KEY)
     if not (path / "tls.key").exists():

@@ -1,0 +1,52 @@
+"""Keeps private keys out of git, with a .gitignore in their own folder.
+
+That file overrides those of the folders above, and also works for a repository that is created
+later. Lines that a user has written are kept. All functions raise OSError.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import Final
+
+GITIGNORE: Final = ".gitignore"
+_DATA_COMMENT: Final = "# Added by DWCP: a cluster's private keys and data."
+_PRIVATE_DATA: Final = (
+    "/*.key*",
+    "/*.dwcpbackup*",
+    "/backups/",
+    "/clients/",
+    "/members/",
+    "/tokens/",
+)
+
+
+def ignore_data_directory(directory: Path) -> None:
+    """Make git ignore a cluster's directory. Call this before the first key is written."""
+    if _has_line(directory, _DATA_COMMENT):
+        return
+    # With `--data .`, the user works in this directory, and will add files of their own.
+    is_shared = directory.samefile(os.curdir) or (directory / ".git").exists()
+    patterns = _PRIVATE_DATA if is_shared else ("*",)
+    _append(directory, _DATA_COMMENT, *patterns)
+
+
+def ignore_key_file(file: Path) -> None:
+    """Make git ignore one file, and nothing else in its folder."""
+    pattern = "/" + re.sub(r"[\\*?\[ ]", r"\\\g<0>", file.name)
+    if not _has_line(file.parent, pattern):
+        _append(file.parent, "# Added by DWCP: a private key.", pattern)
+
+
+def _has_line(directory: Path, line: str) -> bool:
+    file = directory / GITIGNORE
+    return file.exists() and os.fsencode(line) in file.read_bytes().splitlines()
+
+
+def _append(directory: Path, *lines: str) -> None:
+    with (directory / GITIGNORE).open("ab") as file:
+        if file.tell() > 0:  # the user's last line may have no end
+            file.write(b"\n")
+        file.write(os.fsencode("\n".join(lines) + "\n"))
