@@ -15,7 +15,7 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.client import client_of
-from dwcp.directory import ClientFiles, read_directory
+from dwcp.directory import CLIENT_KEY_FILE, ClientFiles, read_directory
 from dwcp.wire.codes import Code
 from dwcp_gateway.auth.account_store import AccountStore, open_accounts
 from dwcp_gateway.auth.rights import NEEDS, AccountRights, Need, need_of
@@ -114,12 +114,13 @@ async def open_backends(
     users: Path | None,
     progress_notify_ms: int = PROGRESS_NOTIFY_MS,
     limits: GatewayLimits | None = None,
+    own_key_file: str = CLIENT_KEY_FILE,
 ) -> Backends:
-    """Run the default client until `stack` ends. With a user file, run all clients of a directory.
+    """Run the gateway's client until `stack` ends. With a user file, also run those in CLIENTS.
 
     Raises errors.BadCluster, BadUsersError, OSError.
     """
-    files = read_directory(source) if isinstance(source, Path) else source
+    files = read_directory(source, own_key_file) if isinstance(source, Path) else source
     client = await stack.enter_async_context(client_of(files))
     own = Backend(client, timeout_ms)
     own.limits = limits or own.limits

@@ -17,7 +17,7 @@ from typing import Final
 from aiohttp import web
 
 from dwcp import errors, tracing
-from dwcp.directory import ClientFiles
+from dwcp.directory import CLIENT_KEY_FILE, ClientFiles
 from dwcp_gateway.auth.user_file import BadUsersError
 from dwcp_gateway.backend import PROGRESS_NOTIFY_MS
 from dwcp_gateway.backends import Backends, open_backends
@@ -57,6 +57,8 @@ class Options:
     workers: int = 1
     advertise_dialed: bool = False
     progress_notify_ms: int = PROGRESS_NOTIFY_MS
+    key_file: str = CLIENT_KEY_FILE
+    """The key of the gateway's client, in the directory `source`."""
 
 
 def run(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> int:
@@ -140,7 +142,12 @@ async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None])
         asyncio.get_running_loop().add_reader(parent.sentinel, stop.set)
     async with AsyncExitStack() as stack:
         backends = await open_backends(
-            stack, options.source, options.timeout_ms, options.users, options.progress_notify_ms
+            stack,
+            options.source,
+            options.timeout_ms,
+            options.users,
+            options.progress_notify_ms,
+            own_key_file=options.key_file,
         )
         metrics = GatewayMetrics()
         backends.count_refusals(metrics.refusals)

@@ -130,12 +130,13 @@ def up(
         layout, lock = _prepare(wanted, data_dir)
     except AlreadyRunningError as running:
         source = click.get_current_context().get_parameter_source("gateway_port")
-        if source is click.core.ParameterSource.COMMANDLINE:
+        is_port_named = source is click.core.ParameterSource.COMMANDLINE
+        if is_port_named and (file is None or gateway_port is None):
             _move_gateway(data_dir, gateway_port, is_only_change=file is None)
         elif file is None:
             fail(EXIT_REFUSED, running)
         if file is not None:
-            _apply(file, wanted, data_dir, timeout_s)
+            _apply(file, wanted, data_dir, timeout_s, gateway_port if is_port_named else None)
         return
     gateway_port = _keep_gateway_port(layout, gateway_port)
     if not layout.genesis.exists() and _print_policy_lines(layout):
@@ -188,21 +189,31 @@ def _prepare(wanted: DWCPCluster, data_dir: Path) -> tuple[Layout, SupervisorLoc
         fail(EXIT_REFUSED, error)
 
 
-def _apply(file: Path, wanted: DWCPCluster, data_dir: Path, timeout_s: float) -> None:
-    """Apply the manifest to the cluster that runs in this directory."""
+def _apply(
+    file: Path, wanted: DWCPCluster, data_dir: Path, timeout_s: float, new_port: int | None
+) -> None:
+    """Apply the manifest to the running cluster, and give its gateway `new_port`, if any."""
     from dwcp_operator.local.changes import follow
-    from dwcp_operator.local.control import waits_for_sites
+    from dwcp_operator.local.control import wait_gateway, wait_stale_gateway_gone, waits_for_sites
     from dwcp_operator.local.errors import LocalError
+    from dwcp_operator.local.gateway import running_port
     from dwcp_operator.local.layout import Layout, apply
     from dwcp_operator.resource.cluster import ClusterStatus
     from dwcp_operator.status.sites import FOLLOWS_AGREED
 
     layout = Layout(data_dir.absolute())
+    _check_gateway_port(layout, new_port)
+    old_port = running_port(layout)
     with exit_on(EXIT_REFUSED, LocalError):
         apply(layout, wanted, partial(_announce, data_dir))
         with if_interrupted(CHANGE_CONTINUES):
             applied = follow(layout, lambda now: now.is_applied, timeout_s, _print_event)
+            wait_stale_gateway_gone(layout, timeout_s)
     status = ClusterStatus.model_validate(applied.status)
+    if new_port is not None:  # not earlier, or it would open with the old manifest's client
+        _move_gateway(data_dir, new_port, is_only_change=False)
+    elif old_port and not waits_for_sites(status) and not wait_gateway(layout, old_port):
+        say(f"Warning: the gateway has not started again: see {layout.supervisor_log}")
     if status.policy is not None:
         _print_warnings(status)
     if waiting := waits_for_sites(status):
@@ -228,16 +239,22 @@ def _print_policy_lines(layout: Layout) -> bool:
     return True
 
 
+def _check_gateway_port(layout: Layout, port: int | None) -> None:
+    from dwcp_operator.local.gateway import port_in_use, running_port
+    from dwcp_operator.local.ports import is_free
+
+    if port is not None and port != running_port(layout) and not is_free(port):
+        fail(EXIT_REFUSED, port_in_use(layout, port))
+
+
 def _move_gateway(data_dir: Path, port: int | None, *, is_only_change: bool) -> None:
     """Give the gateway of the running cluster another port, or stop it."""
     from dwcp_operator.local import gateway
     from dwcp_operator.local.control import GATEWAY_S_MAX, wait_gone
     from dwcp_operator.local.layout import Layout
-    from dwcp_operator.local.ports import is_free
 
     layout = Layout(data_dir.absolute())
-    if port not in (None, gateway.running_port(layout)) and not is_free(port or 0):
-        fail(EXIT_REFUSED, gateway.port_in_use(layout, port or 0))
+    _check_gateway_port(layout, port)
     old = gateway.find_gateway(layout)
     gateway.request_port(layout, port)
     if port is not None:
@@ -340,13 +357,20 @@ def _load_manifest(file: Path | None, data_dir: Path) -> DWCPCluster:
 def _detach(
     layout: Layout, lock: SupervisorLock, timeout_s: float, gateway_port: int | None
 ) -> None:
-    from dwcp_operator.local.control import down, start_detached, wait_available, waits_for_sites
+    from dwcp_operator.local.control import (
+        down,
+        start_detached,
+        wait_available,
+        wait_stale_gateway_gone,
+        waits_for_sites,
+    )
     from dwcp_operator.local.errors import LocalError
 
     supervisor = start_detached(layout, lock)
     lock.release()
     try:
         status = wait_available(layout, supervisor, timeout_s, partial(click.echo, err=True))
+        wait_stale_gateway_gone(layout, timeout_s)  # a killed supervisor may have left one
     except LocalError as error:
         fail(EXIT_REFUSED, error)
     except KeyboardInterrupt:

@@ -23,7 +23,7 @@ from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.local.errors import NotADataDirectoryError, RefusedChangeError, StartFailedError
-from dwcp_operator.local.gateway import answers, find_gateway, running_port
+from dwcp_operator.local.gateway import answers, find_gateway, find_stale_gateway, running_port
 from dwcp_operator.local.layout import (
     Layout,
     SupervisorLock,
@@ -381,6 +381,16 @@ def wait_gateway(layout: Layout, port: int) -> bool:
             return running_port(layout) == port
         time.sleep(POLL_S)
     return False
+
+
+def wait_stale_gateway_gone(layout: Layout, timeout_s: float) -> None:
+    """Wait until no gateway has the client of an older manifest. Raises StartFailedError."""
+    stale = find_stale_gateway(layout)
+    if stale is not None and not wait_gone([stale], time.monotonic() + timeout_s):
+        raise StartFailedError(
+            f"the gateway (pid {stale.pid}) still runs with its old settings: kill it, and see "
+            f"{layout.supervisor_log}"
+        )
 
 
 def wait_next_gateway(layout: Layout, old: psutil.Process, port: int, timeout_s: float) -> None:

@@ -6,19 +6,20 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
 import msgspec
 import psutil
 
-from dwcp.directory import CLIENT_KEY_FILE, read_directory
+from dwcp.directory import read_directory
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp_operator.local import ports
-from dwcp_operator.local.layout import Layout, read_process
+from dwcp_operator.local.layout import Layout, open_layout, read_process
 from dwcp_operator.local.processes import (
     MemberProcess,
     file_of,
@@ -27,11 +28,47 @@ from dwcp_operator.local.processes import (
     terminate,
 )
 from dwcp_operator.plan.backoff import restart_delay_ms
+from dwcp_operator.resource.cluster import ClusterSpec, DWCPCluster
+from dwcp_operator.resource.pods import tracing_variables
+from dwcp_operator.resource.rules import duration_ms
 from dwcp_runtime.files import replace_file
 
 NAME: Final = "gateway"
 EXPOSE: Final = "DWCP_GATEWAY_EXPOSE"
 """With the value 1, the gateway listens on all IPv4 addresses, as a container's port requires."""
+
+
+@dataclass(frozen=True, slots=True)
+class GatewaySettings:
+    """What the manifest asks of the gateway. `key_file` is relative to the data directory."""
+
+    key_file: str
+    options: tuple[str, ...]
+    variables: Mapping[str, str]
+
+    @property
+    def revision(self) -> str:
+        """A text that changes with the settings."""
+        return " ".join([*self.options, *self.variables.values()])
+
+
+def gateway_client(spec: ClusterSpec) -> str:
+    """The name of the client that the gateway acts as."""
+    if spec.gateway is not None and spec.gateway.client is not None:
+        return spec.gateway.client
+    return spec.clients[0]
+
+
+def gateway_settings(layout: Layout, cluster: DWCPCluster) -> GatewaySettings:
+    """The settings that follow from a manifest."""
+    spec = cluster.spec
+    client = gateway_client(spec)
+    key_file = layout.client_key(spec.clients.index(client), client).relative_to(layout.root)
+    options = [f"--key-file={key_file}"]
+    if spec.gateway is not None and (interval := spec.gateway.watch_progress_notify_interval):
+        options.append(f"--progress-notify-ms={duration_ms(interval)}")
+    variables = tracing_variables(spec.tracing, f"{cluster.metadata.name}-gateway")
+    return GatewaySettings(str(key_file), tuple(options), variables)
 
 
 class LocalGateway:
@@ -46,23 +83,24 @@ class LocalGateway:
         self._stopped_at = 0.0
         self._answers = False
         self._requested_ns = 0
+        self._key_file = ""
         self._key = b""
         self.problem = ""
         """Why the gateway is down although one is wanted, and what to do."""
 
-    def ensure_running(self, variables: Mapping[str, str], options: Sequence[str]) -> None:
+    def ensure_running(self, settings: GatewaySettings | None) -> None:
         """Start the gateway if needed, and report when it answers. Call this repeatedly.
 
-        A gateway that runs with other environment `variables` or `options` is restarted, and so
-        is one whose key was replaced.
+        A gateway that runs with other settings is restarted, and so is one whose key was replaced.
+        `settings` is None until the manifest was read. No gateway starts without its client.
         """
         self._follow_request()
-        if self._port is None or not self._layout.genesis.exists():
+        if settings is None or self._port is None or not self._layout.genesis.exists():
             return
-        self._follow_key()
-        revision = " ".join([str(self._port), self._key.hex(), *variables.values(), *options])
+        self._follow_key(settings.key_file)
+        revision = " ".join([str(self._port), self._key.hex(), settings.revision])
         if self._process is None:
-            self._start(self._port, variables, options, revision)
+            self._start(self._port, settings, revision)
         elif not self._process.running():
             self._note_stop(self._process.exit_code)
         elif self._process.revision != revision:
@@ -73,13 +111,16 @@ class LocalGateway:
             self._emit(f"etcd's clients can use http://{ports.LOOPBACK}:{self._port}")
             self._emit(f"Console: http://{ports.LOOPBACK}:{self._port}/console/")
 
-    def _follow_key(self) -> None:
+    def _follow_key(self, key_file: str) -> None:
         """Take a new key once an epoch names it. Until then, only the old one works."""
+        if key_file != self._key_file:
+            self._key_file = key_file
+            self._key = b""
         with suppress(KeyFileError, BadCluster):  # the status reports missing files
-            key = Ed25519Signer.load(self._layout.root / CLIENT_KEY_FILE).public_key
+            key = Ed25519Signer.load(self._layout.root / key_file).public_key
             if key == self._key:
                 return
-            files = read_directory(self._layout.root)
+            files = read_directory(self._layout.root, key_file)
             if (files.records[-1] if files.records else files.genesis).record.has_client(key):
                 self._key, self._attempts = key, 0
 
@@ -101,14 +142,16 @@ class LocalGateway:
         """Ask it to stop, if it runs."""
         if self._process is not None:
             terminate(self._process.process)
+        elif (left := find_gateway(self._layout)) is not None:  # by a supervisor that was killed
+            terminate(left)
         self._layout.gateway_file.unlink(missing_ok=True)
 
-    def _start(
-        self, port: int, variables: Mapping[str, str], options: Sequence[str], revision: str
-    ) -> None:
+    def _start(self, port: int, settings: GatewaySettings, revision: str) -> None:
         left = find_gateway(self._layout)
         if left is not None:
             self._process = MemberProcess(left, None)
+            return
+        if not self._key:  # no epoch names its client yet
             return
         if time.monotonic() - self._stopped_at < (restart_delay_ms(self._attempts, 1) or 0) / 1000:
             return
@@ -126,10 +169,12 @@ class LocalGateway:
         command = [
             *(sys.executable, "-P", "-m", "dwcp_operator.local.gateway_process"),
             *("--data", str(self._layout.root), "--listen", f"{host}:{port}"),
-            *options,
+            *settings.options,
         ]
         log = self._layout.log(NAME)
-        self._process = MemberProcess.start(command, log, revision=revision, variables=variables)
+        self._process = MemberProcess.start(
+            command, log, revision=revision, variables=settings.variables
+        )
         file = file_of(self._process.process)
         replace_file(self._layout.gateway_file, msgspec.json.encode(file))
 
@@ -147,6 +192,16 @@ class LocalGateway:
 def find_gateway(layout: Layout) -> psutil.Process | None:
     """The gateway of this cluster, whoever started it."""
     return find_supervisor(read_process(layout.gateway_file))
+
+
+def find_stale_gateway(layout: Layout) -> psutil.Process | None:
+    """The gateway, if it runs with other settings than those of the stored manifest."""
+    gateway = find_gateway(layout)
+    if gateway is None:
+        return None
+    wanted = gateway_settings(layout, open_layout(layout.root)[2])
+    is_current = MemberProcess(gateway, None).revision.endswith(f" {wanted.revision}")
+    return None if is_current else gateway
 
 
 def port_of(gateway: psutil.Process) -> int:

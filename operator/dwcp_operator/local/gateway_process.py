@@ -126,10 +126,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m dwcp_operator.local.gateway_process")
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--listen", metavar="HOST:PORT", required=True)
+    parser.add_argument("--key-file", required=True)
     parser.add_argument("--progress-notify-ms", type=int, default=PROGRESS_NOTIFY_MS)
     arguments = parser.parse_args()
     listen, notify_ms = split_address(arguments.listen), arguments.progress_notify_ms
-    options = process.Options(arguments.data, listen, progress_notify_ms=notify_ms)
+    options = process.Options(
+        arguments.data, listen, progress_notify_ms=notify_ms, key_file=arguments.key_file
+    )
     return run(options, actions=True)
 
 

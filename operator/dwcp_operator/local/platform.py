@@ -23,6 +23,7 @@ from dwcp_operator.cluster.keys import Keyring, site_public_key
 from dwcp_operator.errors import ActionError, UnreadableError
 from dwcp_operator.local import ports
 from dwcp_operator.local.errors import LocalError
+from dwcp_operator.local.gateway import GatewaySettings, gateway_settings
 from dwcp_operator.local.layout import ClusterFile, Layout, MemberPorts, open_layout, store_cluster
 from dwcp_operator.local.member_processes import MemberProcesses
 from dwcp_operator.local.processes import member_command
@@ -49,7 +50,6 @@ from dwcp_operator.resource.pods import (
     Upgrade,
     tracing_variables,
 )
-from dwcp_operator.resource.rules import duration_ms
 from dwcp_operator.resource.secret_ids import NEXT_ADMIN_FILE, SITE, SecretId
 from dwcp_operator.resource.sites import inside_url, slot_ports, slot_urls
 from dwcp_operator.secret_store import MISSING, Secret
@@ -96,9 +96,7 @@ class LocalPlatform:
         self._is_file_current = False
         self.problem = ""
         """Why the cluster is unusable, until a round gets as far as writing a status."""
-        self.gateway_variables: dict[str, str] = {}
-        self.gateway_options: list[str] = []
-        """The environment and the options that the manifest asks for."""
+        self.gateway_settings: GatewaySettings | None = None
         self.gateway_problem = ""
 
     # --- the resource ----------------------------------------------------------------------------
@@ -137,9 +135,7 @@ class LocalPlatform:
         storage = Storage(size=manifest.spec.storage.size)  # the quota follows from the size
         spec = manifest.spec.model_copy(update={**UNUSED, "storage": storage})
         self._cluster = manifest.model_copy(update={"spec": spec})
-        self.gateway_variables = tracing_variables(spec.tracing, f"{self._file.name}-gateway")
-        interval = None if spec.gateway is None else spec.gateway.watch_progress_notify_interval
-        self.gateway_options = [f"--progress-notify-ms={duration_ms(interval)}"] if interval else []
+        self.gateway_settings = gateway_settings(self._layout, manifest)
         self._stored_genesis = self._genesis()
         return True
 

@@ -114,9 +114,7 @@ class Supervisor:
                 self._platform.note_ready()
                 for log in (self._layout.supervisor_log, *self._layout.root.glob("logs/*.log")):
                     rotate(log, size_max=LOG_BYTES_MAX)
-                self._gateway.ensure_running(
-                    self._platform.gateway_variables, self._platform.gateway_options
-                )
+                self._gateway.ensure_running(self._platform.gateway_settings)
                 self._platform.gateway_problem = self._gateway.problem
                 if (status := self._platform.status) is not None:
                     self._on_status(status)

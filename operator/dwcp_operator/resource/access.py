@@ -119,10 +119,7 @@ class GatewayUsers(Model):
 
 
 class Gateway(Model):
-    """Gateways that speak etcd's API, as a Deployment with a Service.
-
-    A local cluster has one gateway, and uses only watchProgressNotifyInterval.
-    """
+    """Gateways that speak etcd's API, as a Deployment with a Service on Kubernetes."""
 
     replicas: Annotated[
         int, Field(ge=1, le=GATEWAY_REPLICAS_MAX, json_schema_extra={"format": "int32"})

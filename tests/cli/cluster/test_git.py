@@ -28,7 +28,7 @@ def staged(project: Path) -> set[str]:
 
 def start_one_member(cluster: Local, manifest: Path) -> None:
     text = QUICKSTART.read_text().replace(
-        "replicas: 4", "{trust: Crash, replicas: 1, clients: [default, web]}"
+        "replicas: 4", "{trust: Crash, replicas: 1, clients: [{name: default}, {name: web}]}"
     )
     manifest.write_text(text)
     cluster.start(manifest)

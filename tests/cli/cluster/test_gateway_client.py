@@ -1,0 +1,93 @@
+"""The gateway of `dwcp up` acts as spec.gateway.client, and never as another client."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import urlopen
+
+import psutil
+import pytest
+
+from dwcp_operator.local.control import wait_gone
+from dwcp_operator.local.gateway import answers
+from support.cli.local import QUICKSTART, Local
+from support.gateway.json_api import b64
+from support.replica.ports import free_port
+
+pytestmark = pytest.mark.processes
+
+LIMITED = {
+    "clients": [
+        {"name": "default", "read": [""], "write": [""], "admin": True},
+        {"name": "web", "read": ["web/"], "write": ["web/"]},
+    ],
+    "gateway": {"client": "web"},
+}
+
+
+def up(cluster: Local, *options: str, is_limited: bool) -> str:
+    spec = {"trust": "Crash", "replicas": 1, **(LIMITED if is_limited else {})}
+    file = cluster.root.with_suffix(".yaml")
+    file.write_text(QUICKSTART.read_text().replace("replicas: 4", json.dumps(spec)))
+    return cluster.ok("up", "-f", str(file), "--detach", *options)
+
+
+def post(port: int, path: str, **body: str) -> int:
+    try:
+        with urlopen(f"http://127.0.0.1:{port}/v3/{path}", json.dumps(body).encode(), 30):
+            return 200
+    except HTTPError as error:
+        error.close()
+        return error.code
+
+
+def assert_limited(port: int) -> None:
+    assert post(port, "kv/range", key=b64("payroll/ann")) == 403
+    assert post(port, "kv/put", key=b64("payroll/ann")) == 403
+    assert post(port, "auth/user/add", name="root", password="mine") == 403
+    assert post(port, "kv/put", key=b64("web/a")) == 200
+
+
+def kill(file: Path) -> None:
+    process = psutil.Process(json.loads(file.read_text())["pid"])
+    process.kill()
+    assert wait_gone([process], time.monotonic() + 30)
+
+
+def test_a_new_client_is_in_effect_when_up_returns(cluster: Local) -> None:
+    port = free_port()
+    up(cluster, "--gateway", str(port), is_limited=False)
+    assert post(port, "kv/put", key=b64("payroll/ann")) == 200
+    assert "is applied" in up(cluster, is_limited=True)
+    assert_limited(port)
+
+
+@pytest.mark.slow
+def test_the_gateway_keeps_its_client_or_stays_down(cluster: Local) -> None:
+    port = free_port()
+    up(cluster, "--gateway", str(port), is_limited=True)
+    assert_limited(port)
+    cluster.here("admin client rotate-key", "web")
+    assert_limited(port)
+    assert "spec.gateway" in cluster.refused("admin client revoke", "web")
+
+    (cluster.root / "clients/web.key").write_text("damaged")
+    kill(cluster.root / "gateway.json")
+    cluster.wait("a failed start", lambda: "gateway stopped (exit code 3)" in cluster.log())
+    assert not answers(port)
+
+
+@pytest.mark.slow
+def test_the_gateway_of_a_killed_supervisor_is_replaced_or_stopped(cluster: Local) -> None:
+    port = free_port()
+    up(cluster, "--gateway", str(port), is_limited=False)
+    kill(cluster.root / "supervisor.json")
+    up(cluster, "--gateway", str(port), is_limited=True)
+    assert_limited(port)
+
+    kill(cluster.root / "supervisor.json")
+    up(cluster, "--gateway", "off", is_limited=True)
+    cluster.wait("the gateway to stop", lambda: not answers(port))
