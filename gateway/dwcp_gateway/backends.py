@@ -124,7 +124,9 @@ async def open_backends(
     client = await stack.enter_async_context(client_of(files))
     own = Backend(client, timeout_ms)
     own.limits = limits or own.limits
-    by_client = {own.driver.key.name: own}
+    # With sites, the record says NAME.SITE. A user file has the manifest's names, which stay the
+    # same when a cluster gets sites, or is restored without them.
+    by_client = {own.driver.key.name.partition(".")[0]: own}
     key_files = []
     if users is not None and isinstance(source, Path):
         key_files = sorted((source / CLIENTS).glob("*.key"))

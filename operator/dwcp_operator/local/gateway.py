@@ -56,14 +56,14 @@ def gateway_client(spec: ClusterSpec) -> str:
     """The name of the client that the gateway acts as."""
     if spec.gateway is not None and spec.gateway.client is not None:
         return spec.gateway.client
-    return spec.clients[0]
+    return spec.client_names[0]
 
 
 def gateway_settings(layout: Layout, cluster: DWCPCluster) -> GatewaySettings:
     """The settings that follow from a manifest."""
     spec = cluster.spec
     client = gateway_client(spec)
-    key_file = layout.client_key(spec.clients.index(client), client).relative_to(layout.root)
+    key_file = layout.client_key(spec.client_names.index(client), client).relative_to(layout.root)
     options = [f"--key-file={key_file}"]
     if spec.gateway is not None and (interval := spec.gateway.watch_progress_notify_interval):
         options.append(f"--progress-notify-ms={duration_ms(interval)}")

@@ -1,9 +1,11 @@
-"""The gateway of `dwcp up` acts as spec.gateway.client, and never as another client."""
+"""A local gateway acts as the client that it was given, and never as another client."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
+from contextlib import AsyncExitStack
 from pathlib import Path
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -11,9 +13,12 @@ from urllib.request import urlopen
 import psutil
 import pytest
 
+from dwcp_gateway.auth.tokens import Caller
+from dwcp_gateway.backends import open_backends
 from dwcp_operator.local.control import wait_gone
 from dwcp_operator.local.gateway import answers
-from support.cli.local import QUICKSTART, Local
+from support.cli.local import QUICKSTART, Local, local_cluster
+from support.cli.sites import local_sites
 from support.gateway.json_api import b64
 from support.replica.ports import free_port
 
@@ -91,3 +96,25 @@ def test_the_gateway_of_a_killed_supervisor_is_replaced_or_stopped(cluster: Loca
     kill(cluster.root / "supervisor.json")
     up(cluster, "--gateway", "off", is_limited=True)
     cluster.wait("the gateway to stop", lambda: not answers(port))
+
+
+async def write_as_ann(cluster: Local, users: Path) -> None:
+    async with AsyncExitStack() as stack:
+        backends = await open_backends(stack, cluster.root, 30_000, users)
+        backend = await backends.choose("KV.Put", Caller(common_name="ann"))
+        await backend.client.put("shared/a", "b")
+
+
+@pytest.mark.slow
+def test_a_user_file_works_at_a_site_with_a_new_key_and_after_a_restore(tmp_path: Path) -> None:
+    users = tmp_path / "users"
+    users.write_text("ann:default:\n")
+    with local_sites(tmp_path) as sites:
+        paris = sites.found()[0]
+        asyncio.run(write_as_ann(paris, users))
+        paris.here("admin client rotate-key", "default")
+        asyncio.run(write_as_ann(paris, users))
+        backup = json.loads(paris.here("backup create", "--to", str(tmp_path), "-o", "json"))
+    with local_cluster(tmp_path / "restored") as restored:
+        paris.ok("backup restore", backup["file"], "--to", str(restored.root))
+        asyncio.run(write_as_ann(restored, users))
