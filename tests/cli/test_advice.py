@@ -80,6 +80,7 @@ NOT_FOLLOWED = {
         "replica/store/backup/state.py: backup export",
     },
     SAME: {
+        "cli/cluster/backup.py: up",
         "cli/cluster/lifecycle.py: status",
         "cli/common/interrupt.py: status",
         "cli/data/keys.py: status",

@@ -301,9 +301,12 @@ def restore(
 
     Without -f, the cluster gets the old one's name, number of members, trust, mode, clients and
     quota. Its other settings are the defaults. It has new keys, and the old cluster is not changed.
+    With several clients, its gateway starts only if you use -f or --gateway.
     """
     from dwcp_operator.backups.local_restore import prepare_restore
     from dwcp_operator.backups.sources import Sources
+    from dwcp_operator.local.gateway import request_port
+    from dwcp_operator.local.layout import Layout
     from dwcp_operator.resource.manifest import ManifestError, load_manifest
 
     with exit_on(EXIT_BAD_INPUT, ManifestError):
@@ -317,7 +320,19 @@ def restore(
     if verified.warning:
         warn(verified.warning)
     manifest = new_dir / "manifest.yaml"
-    click.get_current_context().invoke(up, file=manifest, data_dir=new_dir, detach=True, **start)
+    context = click.get_current_context()
+    is_port_named = (
+        context.get_parameter_source("gateway_port") is click.core.ParameterSource.COMMANDLINE
+    )
+    if wanted is None and len(verified.record.clients) > 1 and not is_port_named:
+        # The old gateway's callers would get the first client's rights on the same port.
+        start["gateway_port"] = None
+        request_port(Layout(new_dir), None)  # in case this command is interrupted
+        say(
+            "The gateway is off, because the backup does not say which client it used. To run it "
+            f"as the first client, use `dwcp up --gateway 2379 {Layout(new_dir).flag}`."
+        )
+    context.invoke(up, file=manifest, data_dir=new_dir, detach=True, **start)
 
 
 @backup.command()

@@ -309,6 +309,7 @@ def _refuse_foreign_fields(layout: Layout, wanted: DWCPCluster) -> None:
 def _check_unused(path: Path) -> None:
     known = {
         GITIGNORE,
+        "gateway-port",
         "supervisor.lock",
         "manifest.yaml",
         "restored.dwcpbackup",

@@ -98,6 +98,23 @@ def test_the_gateway_of_a_killed_supervisor_is_replaced_or_stopped(cluster: Loca
     cluster.wait("the gateway to stop", lambda: not answers(port))
 
 
+@pytest.mark.slow
+def test_a_restore_does_not_open_the_gateway_with_the_first_client(
+    cluster: Local, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    up(cluster, is_limited=True)
+    backup = json.loads(cluster.here("backup create", "--to", str(tmp_path), "-o", "json"))
+    port = free_port()
+    monkeypatch.setenv("DWCP_GATEWAY", str(port))
+    restore = ("backup restore", backup["file"], "--to")
+    with local_cluster(tmp_path / "plain") as restored:
+        assert "The gateway is off" in cluster.ok(*restore, str(restored.root))
+        assert not answers(port)
+    with local_cluster(tmp_path / "limited") as restored:
+        cluster.ok(*restore, str(restored.root), "-f", str(cluster.root.with_suffix(".yaml")))
+        assert_limited(port)
+
+
 async def write_as_ann(cluster: Local, users: Path) -> None:
     async with AsyncExitStack() as stack:
         backends = await open_backends(stack, cluster.root, 30_000, users)
