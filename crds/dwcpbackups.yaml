@@ -33,7 +33,7 @@ spec:
             - cluster
             properties:
               claim:
-                description: PersistentVolumeClaim with the backups. Kubernetes only.
+                description: PersistentVolumeClaim with the backups.
                 type: string
                 pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                 maxLength: 253
@@ -42,7 +42,7 @@ spec:
                 - message: 'is reserved for a member''s volume, which holds its key: use another claim'
                   rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
               s3:
-                description: S3-compatible store with the backups, instead of a claim. Kubernetes only.
+                description: S3-compatible store with the backups, instead of a claim.
                 type: object
                 required:
                 - url
@@ -79,7 +79,7 @@ spec:
                       rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
               keySecretName:
                 description: 'Secret whose backup.key is the encryption key, from `dwcp backup keygen`.
-                  Absent: the backups are not encrypted. Kubernetes only.'
+                  Absent: the backups are not encrypted.'
                 type: string
                 pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                 maxLength: 253

@@ -20,9 +20,9 @@ from dwcp.wire.quorum import SIZES, size_problem
 from dwcp.wire.sites import SITE_CLIENTS_MAX
 from dwcp_operator.resource import access, backup_store, backups, rules, sites, store
 from dwcp_operator.resource import cluster as resources
+from dwcp_operator.resource.applicability import FIELDS, NEEDS_LOAD_BALANCER, NOT_IN_TESTS, SHARED
 from dwcp_operator.resource.backups import DWCPBackup
 from dwcp_operator.resource.cluster import DWCPCluster
-from dwcp_operator.resource.services import RANGES_UNUSED
 from dwcp_runtime.wire.volume import MIB, QUOTA_BYTES_MAX, VOLUME_BYTES_MIN, VOLUME_PER_QUOTA
 
 Schema = dict[str, Any]
@@ -165,11 +165,21 @@ def _version(
 def schema() -> Schema:
     """The structural schema of the resource."""
     root = _root(DWCPCluster)
+    _describe_restrictions(root["properties"]["spec"], "spec")
     # A policy stays as it was written, because sites have different versions of the CRD.
     _describe_defaults(root["properties"]["spec"]["properties"]["policy"], keeps=False)
     root["properties"]["spec"]["x-kubernetes-validations"] = list(_spec_rules())
     root["x-kubernetes-validations"] = list(_root_rules())
     return root
+
+
+def _describe_restrictions(node: Schema, path: str) -> None:
+    """Say in each description where the field has no effect."""
+    for restriction in FIELDS.get(path, ()):
+        if restriction is not NOT_IN_TESTS:  # it would be in most descriptions
+            node["description"] += f" This field is {restriction.verdict}."
+    for name, child in node.get("items", node).get("properties", {}).items():
+        _describe_restrictions(child, f"{path}.{name}")
 
 
 def backup_schema() -> Schema:
@@ -372,9 +382,9 @@ def _access_rules() -> Iterator[Schema]:
     for part in ("gateway", "site"):
         ranges = f"self.{part}.service.loadBalancerSourceRanges"
         yield _rule(
-            f"!has(self.{part}) || self.{part}.service.type != 'NodePort' || "
+            f"!has(self.{part}) || self.{part}.service.type == 'LoadBalancer' || "
             f"!has({ranges}) || size({ranges}) == 0",
-            f"spec.{part}.service {RANGES_UNUSED}",
+            NEEDS_LOAD_BALANCER.message(f"spec.{part}.service.loadBalancerSourceRanges"),
         )
     for given, field in (("tls", "tls"), ("gateway", "gateway.tls")):  # the latter has a default
         tls = f"self.{field}"
@@ -401,8 +411,8 @@ def _site_rules() -> Iterator[Schema]:
     defaults: Schema = resources.ClusterSpec().manifest()
     for field in ("replicas", "mode"):
         rule = f"!has(self.policy) || self.{field} == {_literal(defaults[field])}"
-        yield _rule(rule, f"spec.{field} {sites.NOT_ALONE}", f".{field}")
-    yield _rule("!has(self.policy) || !has(self.machine)", f"spec.machine {sites.NOT_ALONE}")
+        yield _rule(rule, SHARED.message(f"spec.{field}"), f".{field}")
+    yield _rule("!has(self.policy) || !has(self.machine)", SHARED.message("spec.machine"))
     counts = "self.policy.sites.map(s, has(s.members) ? s.members : 1)"
     size, most = f"{counts}.sum()", f"{counts}.max()"
     allows = "!has(self.policy) || has(self.policy.{0}) && self.policy.{0}".format

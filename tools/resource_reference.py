@@ -9,6 +9,7 @@ from typing import Any
 
 from dwcp_operator.resource import backups
 from dwcp_operator.resource import cluster as resources
+from dwcp_operator.resource.applicability import ANNOTATIONS, FIELDS, Restriction
 from tools import crds
 
 _HEADER = f"""\
@@ -42,13 +43,36 @@ Writes backups of a cluster to a volume or to S3, once or regularly. See [how to
 restore](../how-to/backup.md). The short name for `kubectl` is `{backups.SHORT_NAMES[0]}`.
 """
 
+_RESTRICTIONS = """\
+## Ignored and refused fields
+
+Some fields and annotations have no effect in some clusters. DWCP then refuses the manifest, or
+warns that it ignores them. `dwcp up -f` prints the warning, and the operator posts the event
+`FieldIgnored`. Both also warn about unknown annotations in `dwcp.dev`. A field with its default
+value counts as absent. The pytest fixture runs a local cluster, and only warns.
+
+| Fields, with their subfields | What happens |
+|---|---|
+"""
+
 _RULES = "x-kubernetes-validations"
 
 
 def render() -> str:
     """The page about clusters, as Markdown."""
     head = f"{_HEADER}\n{_EXAMPLE}"
-    return _page(head, crds.schema(), crds.PRINTER_COLUMNS, "dwcp")
+    page = _page(head, crds.schema(), crds.PRINTER_COLUMNS, "dwcp")
+    return f"{page}\n{_RESTRICTIONS}{''.join(_restriction_rows())}"
+
+
+def _restriction_rows() -> Iterator[str]:
+    fields: dict[Restriction, list[str]] = {}
+    for path, restrictions in FIELDS.items():
+        for restriction in restrictions:
+            fields.setdefault(restriction, []).append(f"`{path.removeprefix(ANNOTATIONS)}`")
+    for restriction in sorted(fields, key=lambda restriction: restriction.verdict, reverse=True):
+        advice = f": {restriction.advice}" if restriction.advice else ""
+        yield f"| {', '.join(fields[restriction])} | {restriction.verdict}{advice} |\n"
 
 
 def render_backups() -> str:

@@ -17,6 +17,7 @@ from typing import Final
 import pytest
 
 _DIRECTORY: Final = pytest.StashKey[Path]()
+_WARNINGS: Final = pytest.StashKey[list[str]]()
 _PROCESS: Final = pytest.StashKey[subprocess.Popen[bytes]]()
 
 
@@ -52,6 +53,14 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         )
 
 
+def pytest_terminal_summary(
+    terminalreporter: pytest.TerminalReporter, config: pytest.Config
+) -> None:
+    """Name the manifest's ignored fields. Python's warnings would fail a run with `-W error`."""
+    for warning in config.stash.get(_WARNINGS, []):
+        terminalreporter.write_line(warning, yellow=True)
+
+
 @pytest.fixture
 def dwcp_cluster(pytestconfig: pytest.Config) -> Path:
     """The directory of an empty DWCP cluster, for `from_directory`."""
@@ -69,7 +78,9 @@ def _empty_cluster(config: pytest.Config) -> Path:
     process = config.stash[_PROCESS]
     if process.poll() is None and process.stdin and process.stdout:
         process.stdin.write(b"reset\n")
-        if line := process.stdout.readline():
+        while (line := process.stdout.readline()).startswith(b"dwcp_manifest:"):
+            config.stash.setdefault(_WARNINGS, []).append(line.decode().rstrip())
+        if line:
             return config.stash.setdefault(_DIRECTORY, Path(os.fsdecode(line[:-1])))
     raise pytest.UsageError("the DWCP cluster did not start: see its first error on stderr")
 

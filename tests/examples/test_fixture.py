@@ -156,6 +156,17 @@ def test_no_test_runs_after_the_variable_was_overwritten(tmp_path: Path) -> None
     assert "no tests ran" in output, output
 
 
+@pytest.mark.slow
+def test_the_ignored_fields_of_a_manifest_are_listed(tmp_path: Path) -> None:
+    fields = "  gateway: {users: {secretName: people}}\n  storage: {size: 2Gi}\n  quota: 300Mi\n"
+    (tmp_path / "cluster.yaml").write_text(QUICKSTART.read_text() + fields)
+    (tmp_path / "test_app.py").write_text("def test_nothing(dwcp_cluster): pass\n")
+    output = run_pytest(tmp_path, "-W", "error", "-o", "dwcp_manifest=cluster.yaml")
+    assert "= 1 passed in" in output, output
+    assert "spec.gateway is ignored by the pytest fixture" in output
+    assert output.count("is ignored") == 1
+
+
 def test_the_plugin_imports_nothing_else_of_ours() -> None:
     code = "import sys, dwcp.testing; print(*sorted(m for m in sys.modules if m[:4] == 'dwcp'))"
     assert subprocess.check_output([sys.executable, "-c", code]) == b"dwcp dwcp.testing\n"

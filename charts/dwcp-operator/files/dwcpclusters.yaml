@@ -44,14 +44,15 @@ spec:
               replicas:
                 description: 'Number of members. With trust Byzantine: 4 to 13. Of 4, 7, 10 or 13 members,
                   1, 2, 3 or 4 may lie or be down. On three zones, use 6: two may be down, but only one
-                  may lie. With trust Crash: 1, 3 or 5, of which 0, 1 or 2 may be down. Default: 4.'
+                  may lie. With trust Crash: 1, 3 or 5, of which 0, 1 or 2 may be down. This field is
+                  refused with spec.policy. Default: 4.'
                 type: integer
                 format: int32
                 default: 4
               mode:
                 description: 'The mode: Datacenter and Hybrid run Raft, and PBFT after failures; Internet
                   runs PBFT. Auto starts with Internet and follows the measured network. With trust Crash,
-                  Auto is Datacenter. Default: "Auto".'
+                  Auto is Datacenter. This field is refused with spec.policy. Default: "Auto".'
                 type: string
                 default: Auto
                 enum:
@@ -60,7 +61,8 @@ spec:
                 - Hybrid
                 - Internet
               modes:
-                description: The thresholds by which mode Auto chooses.
+                description: The thresholds by which mode Auto chooses. This field is refused with spec.policy.
+                  This field is ignored with a fixed mode or with trust Crash.
                 type: object
                 properties:
                   roundTripLowMs:
@@ -73,7 +75,7 @@ spec:
                   roundTripHighMs:
                     description: 'Use Internet if the round trip to a quorum is longer than this, in milliseconds.
                       Between the two limits, use Hybrid. By default they are equal, and Auto never chooses
-                      Hybrid. Default: 4.'
+                      Hybrid. This field is ignored if it is below roundTripLowMs. Default: 4.'
                     type: integer
                     default: 4
                     maximum: 3600000
@@ -92,7 +94,7 @@ spec:
                 properties:
                   labels:
                     description: Additional labels. If you remove one here, it is removed from the objects.
-                      Kubernetes only.
+                      This field is ignored in a local cluster.
                     type: object
                     maxProperties: 64
                     x-kubernetes-validations:
@@ -107,7 +109,7 @@ spec:
                       maxLength: 63
                   annotations:
                     description: Additional annotations. If you remove one here, it is removed from the
-                      objects. Kubernetes only.
+                      objects. This field is ignored in a local cluster.
                     type: object
                     maxProperties: 64
                     x-kubernetes-validations:
@@ -131,7 +133,7 @@ spec:
                   storageClassName:
                     description: 'StorageClass of the volumes (default: the default class). If you change
                       it, the members are replaced one by one by new members on volumes of the new class.
-                      Kubernetes only.'
+                      This field is ignored in a local cluster.'
                     type: string
                     pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                     maxLength: 63
@@ -139,7 +141,7 @@ spec:
                   reclaim:
                     description: 'What happens to the volumes when the resource is deleted. Retain keeps
                       them, and a new resource with the same name adopts them. Delete removes them with
-                      all data. Default: "Retain".'
+                      all data. This field is ignored in a local cluster. Default: "Retain".'
                     type: string
                     default: Retain
                     enum:
@@ -148,13 +150,13 @@ spec:
               quota:
                 description: 'Limit of the store''s size, with its history: at most 8Gi. Absent: the largest
                   that fits the volume, which is a quarter of spec.storage.size without spec.logRetention.
-                  A higher quota applies once the volumes have grown.'
+                  A higher quota applies once the volumes have grown. This field is refused with spec.policy.'
                 type: string
                 pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
                 maxLength: 8
               compaction:
                 description: 'How much history the store keeps. Absent: one hour. Whatever you set, the
-                  store compacts earlier if it needs the space.'
+                  store compacts earlier if it needs the space. This field is refused with spec.policy.'
                 type: object
                 properties:
                   age:
@@ -170,7 +172,8 @@ spec:
                     minimum: 1
               appendOnly:
                 description: Prefixes whose keys can be created, but not changed, deleted or given a lease,
-                  whatever a client's rights. At most 16, of 1 to 50 characters each.
+                  whatever a client's rights. At most 16, of 1 to 50 characters each. This field is refused
+                  with spec.policy.
                 type: array
                 maxItems: 16
                 items:
@@ -179,13 +182,15 @@ spec:
                   minLength: 1
               image:
                 description: 'Container image of the members (default: the operator''s own image). With
-                  spec.machine or spec.site, backups and restores use it too. Kubernetes only.'
+                  spec.machine or spec.site, backups and restores use it too. This field is ignored in
+                  a local cluster.'
                 type: string
                 maxLength: 512
                 minLength: 1
               machine:
                 description: A state machine of your own, which runs beside the keys. A change restarts
-                  members one at a time, and takes effect once all of them have the code.
+                  members one at a time, and takes effect once all of them have the code. This field is
+                  refused with spec.policy.
                 type: object
                 required:
                 - name
@@ -204,7 +209,7 @@ spec:
                     maximum: 9007199254740992
                     minimum: 1
               resources:
-                description: Compute resources of each member. Kubernetes only.
+                description: Compute resources of each member. This field is ignored in a local cluster.
                 type: object
                 properties:
                   requests:
@@ -228,7 +233,7 @@ spec:
                       minimum: 0
                       x-kubernetes-int-or-string: true
               placement:
-                description: Where members run. Kubernetes only.
+                description: Where members run. This field is ignored in a local cluster.
                 type: object
                 properties:
                   zones:
@@ -262,7 +267,7 @@ spec:
                     - name
               podTemplate:
                 description: A partial Pod that is merged over the members' Pods. Their container is named
-                  replica. A change restarts members one at a time. Kubernetes only.
+                  replica. A change restarts members one at a time. This field is ignored in a local cluster.
                 type: object
                 properties:
                   metadata:
@@ -271,7 +276,7 @@ spec:
                     properties:
                       labels:
                         description: Additional labels. If you remove one here, it is removed from the
-                          objects. Kubernetes only.
+                          objects.
                         type: object
                         maxProperties: 64
                         x-kubernetes-validations:
@@ -286,7 +291,7 @@ spec:
                           maxLength: 63
                       annotations:
                         description: Additional annotations. If you remove one here, it is removed from
-                          the objects. Kubernetes only.
+                          the objects.
                         type: object
                         maxProperties: 64
                         x-kubernetes-validations:
@@ -2035,7 +2040,7 @@ spec:
                           x-kubernetes-preserve-unknown-fields: true
               jobPodTemplate:
                 description: A partial Pod that is merged over the Pods for this cluster's backups, restore
-                  and recovery. Their container is named backup. Kubernetes only.
+                  and recovery. Their container is named backup. This field is ignored in a local cluster.
                 type: object
                 properties:
                   metadata:
@@ -2044,7 +2049,7 @@ spec:
                     properties:
                       labels:
                         description: Additional labels. If you remove one here, it is removed from the
-                          objects. Kubernetes only.
+                          objects.
                         type: object
                         maxProperties: 64
                         x-kubernetes-validations:
@@ -2059,7 +2064,7 @@ spec:
                           maxLength: 63
                       annotations:
                         description: Additional annotations. If you remove one here, it is removed from
-                          the objects. Kubernetes only.
+                          the objects.
                         type: object
                         maxProperties: 64
                         x-kubernetes-validations:
@@ -3807,13 +3812,12 @@ spec:
                           type: object
                           x-kubernetes-preserve-unknown-fields: true
               service:
-                description: Labels and annotations of the Services, except for the gateways'. Kubernetes
-                  only.
+                description: Labels and annotations of the Services, except for the gateways'. This field
+                  is ignored in a local cluster.
                 type: object
                 properties:
                   labels:
                     description: Additional labels. If you remove one here, it is removed from the objects.
-                      Kubernetes only.
                     type: object
                     maxProperties: 64
                     x-kubernetes-validations:
@@ -3828,7 +3832,7 @@ spec:
                       maxLength: 63
                   annotations:
                     description: Additional annotations. If you remove one here, it is removed from the
-                      objects. Kubernetes only.
+                      objects.
                     type: object
                     maxProperties: 64
                     x-kubernetes-validations:
@@ -3841,7 +3845,8 @@ spec:
                       type: string
                       maxLength: 4096
               upgrade:
-                description: How a change to the members' Pods is rolled out. Kubernetes only.
+                description: How a change to the members' Pods is rolled out. This field is ignored in
+                  a local cluster.
                 type: object
                 properties:
                   rollback:
@@ -3908,7 +3913,7 @@ spec:
                         maximum: 1440
                         minimum: 1
               monitoring:
-                description: Objects for Prometheus and Grafana. Kubernetes only.
+                description: Objects for Prometheus and Grafana. This field is ignored in a local cluster.
                 type: object
                 properties:
                   podMonitor:
@@ -3954,12 +3959,12 @@ spec:
                 maxLength: 8
               hibernate:
                 description: 'Stop all members and keep their volumes. Set it to false to start them again.
-                  For local clusters, use `dwcp down`. Default: false.'
+                  This field is refused in a local cluster. Default: false.'
                 type: boolean
               requestTimeout:
                 description: 'How long a request may take before members replace the leader: 100ms to
                   60s. Members wait at least five round trips to a quorum, and up to four times the timeout
-                  if they are overloaded. Default: "2s".'
+                  if they are overloaded. This field is refused with spec.policy. Default: "2s".'
                 type: string
                 pattern: ^[0-9]{1,6}(ms|s)$
                 maxLength: 8
@@ -4010,7 +4015,7 @@ spec:
                     admin:
                       description: 'The client may compact, defragment, handle alarms, move the leader,
                         and manage the gateways'' users and the settings of documents. With spec.policy,
-                        no client may. Default: false.'
+                        no client may. This field is refused with spec.policy. Default: false.'
                       type: boolean
                       default: false
                 x-kubernetes-list-type: map
@@ -4018,7 +4023,7 @@ spec:
                 - name
               documents:
                 description: Settings of shared documents. If absent, the settings that administrators
-                  made through a client are kept.
+                  made through a client are kept. This field is refused with spec.policy.
                 type: object
                 properties:
                   strategies:
@@ -4127,7 +4132,8 @@ spec:
                 properties:
                   secretName:
                     description: 'A Secret with tls.crt, tls.key and ca.crt, as cert-manager creates it.
-                      Renewed certificates take effect without a restart. Absent: DWCP creates the certificates.'
+                      Renewed certificates take effect without a restart. Absent: DWCP creates the certificates.
+                      This field is refused in a local cluster.'
                     type: string
                     pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                     maxLength: 253
@@ -4138,7 +4144,8 @@ spec:
                         digits'
                       rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                   issuer:
-                    description: The cert-manager issuer that creates the Secret.
+                    description: The cert-manager issuer that creates the Secret. This field is refused
+                      in a local cluster.
                     type: object
                     required:
                     - name
@@ -4167,7 +4174,7 @@ spec:
                 properties:
                   replicas:
                     description: 'Number of gateways. If one fails, its users fail over to another one.
-                      Default: 2.'
+                      This field is ignored in a local cluster. Default: 2.'
                     type: integer
                     format: int32
                     default: 2
@@ -4183,12 +4190,13 @@ spec:
                   anonymous:
                     description: 'Allow users without a certificate. Only possible if the client may neither
                       write nor administer. Otherwise, users need a certificate that ca.crt has signed,
-                      such as the one in the Secret NAME-gateway-client. Default: false.'
+                      such as the one in the Secret NAME-gateway-client. This field is ignored in a local
+                      cluster. Default: false.'
                     type: boolean
                     default: false
                   users:
                     description: 'Users with passwords or certificates of their own. Absent: all users
-                      act as the gateways'' client.'
+                      act as the gateways'' client. This field is refused in a local cluster.'
                     type: object
                     required:
                     - secretName
@@ -4227,7 +4235,8 @@ spec:
                     maxLength: 8
                   tls:
                     description: The gateways' certificates. Without secretName, the operator creates
-                      them, and renews them 30 days before they expire.
+                      them, and renews them 30 days before they expire. This field is refused in a local
+                      cluster.
                     type: object
                     default: {}
                     properties:
@@ -4270,12 +4279,13 @@ spec:
                             minLength: 1
                   service:
                     description: The gateways' Service, which can let clients outside Kubernetes connect.
+                      This field is ignored in a local cluster.
                     type: object
                     default: {}
                     properties:
                       labels:
                         description: Additional labels. If you remove one here, it is removed from the
-                          objects. Kubernetes only.
+                          objects.
                         type: object
                         maxProperties: 64
                         x-kubernetes-validations:
@@ -4290,7 +4300,7 @@ spec:
                           maxLength: 63
                       annotations:
                         description: Additional annotations. If you remove one here, it is removed from
-                          the objects. Kubernetes only.
+                          the objects.
                         type: object
                         maxProperties: 64
                         x-kubernetes-validations:
@@ -4313,7 +4323,8 @@ spec:
                         - LoadBalancer
                       loadBalancerSourceRanges:
                         description: 'The addresses that the load balancer accepts, such as 192.0.2.0/24.
-                          Absent: all.'
+                          Absent: all. This field is refused in a local cluster. This field is refused
+                          without the type LoadBalancer.'
                         type: array
                         default: []
                         maxItems: 64
@@ -4323,7 +4334,8 @@ spec:
                           maxLength: 43
                       certificateNames:
                         description: 'More DNS names and IP addresses for the gateways'' certificate:
-                          those that outside clients use. No effect if you provide the certificate yourself.'
+                          those that outside clients use. This field is ignored if you provide the certificate
+                          yourself.'
                         type: array
                         default: []
                         maxItems: 32
@@ -4332,21 +4344,22 @@ spec:
                           pattern: ^(([*][.])?([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?[.])*[a-z]([a-z0-9-]{0,61}[a-z0-9])?|((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])|([0-9a-fA-F]{1,4}:){7}([0-9a-fA-F]{1,4}|:)|([0-9a-fA-F]{1,4}:){1}((:[0-9a-fA-F]{1,4}){1,6}|:)|([0-9a-fA-F]{1,4}:){2}((:[0-9a-fA-F]{1,4}){1,5}|:)|([0-9a-fA-F]{1,4}:){3}((:[0-9a-fA-F]{1,4}){1,4}|:)|([0-9a-fA-F]{1,4}:){4}((:[0-9a-fA-F]{1,4}){1,3}|:)|([0-9a-fA-F]{1,4}:){5}((:[0-9a-fA-F]{1,4}){1,2}|:)|([0-9a-fA-F]{1,4}:){6}((:[0-9a-fA-F]{1,4}){1,1}|:)|:((:[0-9a-fA-F]{1,4}){1,7}|:))$
                           maxLength: 253
                       nodePort:
-                        description: 'The port on each node. Absent: Kubernetes chooses one. No effect
-                          with ClusterIP.'
+                        description: 'The port on each node. Absent: Kubernetes chooses one. This field
+                          is ignored with the type ClusterIP.'
                         type: integer
                         maximum: 65535
                         minimum: 1
                       externalTrafficPolicy:
                         description: 'With Local, gateways see the addresses of outside clients, but only
-                          nodes that run a gateway answer. No effect with ClusterIP. Default: "Cluster".'
+                          nodes that run a gateway answer. This field is ignored with the type ClusterIP.
+                          Default: "Cluster".'
                         type: string
                         default: Cluster
                         enum:
                         - Cluster
                         - Local
                   resources:
-                    description: Compute resources of each gateway.
+                    description: Compute resources of each gateway. This field is ignored in a local cluster.
                     type: object
                     default: {}
                     properties:
@@ -4372,7 +4385,7 @@ spec:
                           x-kubernetes-int-or-string: true
                   podTemplate:
                     description: A partial Pod that is merged over the gateways' Pods. Their container
-                      is named gateway.
+                      is named gateway. This field is ignored in a local cluster.
                     type: object
                     properties:
                       metadata:
@@ -4381,7 +4394,7 @@ spec:
                         properties:
                           labels:
                             description: Additional labels. If you remove one here, it is removed from
-                              the objects. Kubernetes only.
+                              the objects.
                             type: object
                             maxProperties: 64
                             x-kubernetes-validations:
@@ -4396,7 +4409,7 @@ spec:
                               maxLength: 63
                           annotations:
                             description: Additional annotations. If you remove one here, it is removed
-                              from the objects. Kubernetes only.
+                              from the objects.
                             type: object
                             maxProperties: 64
                             x-kubernetes-validations:
@@ -6168,7 +6181,8 @@ spec:
                     - genesisHash
                     properties:
                       claim:
-                        description: PersistentVolumeClaim with the backups. Kubernetes only.
+                        description: PersistentVolumeClaim with the backups. This field is refused in
+                          a local cluster.
                         type: string
                         pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                         maxLength: 253
@@ -6178,8 +6192,8 @@ spec:
                             claim'
                           rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
                       s3:
-                        description: S3-compatible store with the backups, instead of a claim. Kubernetes
-                          only.
+                        description: S3-compatible store with the backups, instead of a claim. This field
+                          is refused in a local cluster.
                         type: object
                         required:
                         - url
@@ -6218,7 +6232,8 @@ spec:
                               rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       keySecretName:
                         description: 'Secret whose backup.key is the encryption key, from `dwcp backup
-                          keygen`. Absent: the backups are not encrypted. Kubernetes only.'
+                          keygen`. Absent: the backups are not encrypted. This field is refused in a local
+                          cluster.'
                         type: string
                         pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                         maxLength: 253
@@ -6237,7 +6252,7 @@ spec:
                         minLength: 1
                       time:
                         description: Restore the data as it was at this time, such as 2026-01-01T14:30:00Z.
-                          Without file, all backups are searched. Kubernetes only.
+                          Without file, all backups are searched. This field is refused in a local cluster.
                         type: string
                         pattern: ^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}([.][0-9]{1,3})?(Z|[+-][0-9]{2}:[0-9]{2})$
                         maxLength: 29
@@ -6276,13 +6291,13 @@ spec:
                     - message: is not a host and the first of 20 ports, such as paris.example:7000
                       rule: self.matches(r'^(([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?[.])*[a-z]([a-z0-9-]{0,61}[a-z0-9])?|((25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])[.]){3}(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])|\[(([0-9a-f]{1,4}:){7}([0-9a-f]{1,4}|:)|([0-9a-f]{1,4}:){1}((:[0-9a-f]{1,4}){1,6}|:)|([0-9a-f]{1,4}:){2}((:[0-9a-f]{1,4}){1,5}|:)|([0-9a-f]{1,4}:){3}((:[0-9a-f]{1,4}){1,4}|:)|([0-9a-f]{1,4}:){4}((:[0-9a-f]{1,4}){1,3}|:)|([0-9a-f]{1,4}:){5}((:[0-9a-f]{1,4}){1,2}|:)|([0-9a-f]{1,4}:){6}((:[0-9a-f]{1,4}){1,1}|:)|:((:[0-9a-f]{1,4}){1,7}|:))\]):([1-9][0-9]{0,3}|([1-5][0-9]|6[0-4])[0-9]{3})$')
                   service:
-                    description: The Service for these ports. Kubernetes only.
+                    description: The Service for these ports. This field is ignored in a local cluster.
                     type: object
                     default: {}
                     properties:
                       labels:
                         description: Additional labels. If you remove one here, it is removed from the
-                          objects. Kubernetes only.
+                          objects.
                         type: object
                         maxProperties: 64
                         x-kubernetes-validations:
@@ -6297,7 +6312,7 @@ spec:
                           maxLength: 63
                       annotations:
                         description: Additional annotations. If you remove one here, it is removed from
-                          the objects. Kubernetes only.
+                          the objects.
                         type: object
                         maxProperties: 64
                         x-kubernetes-validations:
@@ -6320,7 +6335,8 @@ spec:
                         - LoadBalancer
                       loadBalancerSourceRanges:
                         description: 'The addresses that the load balancer accepts, such as 192.0.2.0/24.
-                          Absent: all.'
+                          Absent: all. This field is refused in a local cluster. This field is refused
+                          without the type LoadBalancer.'
                         type: array
                         default: []
                         maxItems: 64
@@ -6332,7 +6348,8 @@ spec:
                         description: 'With Local, members see the other sites'' addresses, and limit each
                           site separately. The site''s address must then lead to the member''s node. With
                           Cluster, every node answers, but a hostile site can use up the others'' share
-                          of new connections. Default: "Local".'
+                          of new connections. This field is ignored with the type ClusterIP. Default:
+                          "Local".'
                         type: string
                         default: Local
                         enum:
@@ -6572,15 +6589,15 @@ spec:
               message: 'spec.gateway.users names a client that is not in spec.clients: add it there, or
                 use another one'
               reason: FieldValueInvalid
-            - rule: '!has(self.gateway) || self.gateway.service.type != ''NodePort'' || !has(self.gateway.service.loadBalancerSourceRanges)
+            - rule: '!has(self.gateway) || self.gateway.service.type == ''LoadBalancer'' || !has(self.gateway.service.loadBalancerSourceRanges)
                 || size(self.gateway.service.loadBalancerSourceRanges) == 0'
-              message: 'spec.gateway.service has loadBalancerSourceRanges, which do not protect a NodePort:
-                remove them, or use the type LoadBalancer'
+              message: 'spec.gateway.service.loadBalancerSourceRanges is refused without the type LoadBalancer:
+                the ranges do not protect a NodePort or a ClusterIP. Remove them, or change the type'
               reason: FieldValueInvalid
-            - rule: '!has(self.site) || self.site.service.type != ''NodePort'' || !has(self.site.service.loadBalancerSourceRanges)
+            - rule: '!has(self.site) || self.site.service.type == ''LoadBalancer'' || !has(self.site.service.loadBalancerSourceRanges)
                 || size(self.site.service.loadBalancerSourceRanges) == 0'
-              message: 'spec.site.service has loadBalancerSourceRanges, which do not protect a NodePort:
-                remove them, or use the type LoadBalancer'
+              message: 'spec.site.service.loadBalancerSourceRanges is refused without the type LoadBalancer:
+                the ranges do not protect a NodePort or a ClusterIP. Remove them, or change the type'
               reason: FieldValueInvalid
             - rule: '!has(self.tls) || !has(self.tls.issuer) || has(self.tls.secretName)'
               message: 'spec.tls has an issuer but no secretName: name the Secret for the certificate'
@@ -6604,15 +6621,18 @@ spec:
               message: 'spec.site cannot be removed: create another cluster instead'
               reason: FieldValueForbidden
             - rule: '!has(self.policy) || self.replicas == 4'
-              message: 'spec.replicas cannot be set by one site: remove it, and see spec.policy'
+              message: 'spec.replicas is refused with spec.policy: it cannot be set by one site. Remove
+                it, and see the policy''s fields'
               fieldPath: .replicas
               reason: FieldValueInvalid
             - rule: '!has(self.policy) || self.mode == ''Auto'''
-              message: 'spec.mode cannot be set by one site: remove it, and see spec.policy'
+              message: 'spec.mode is refused with spec.policy: it cannot be set by one site. Remove it,
+                and see the policy''s fields'
               fieldPath: .mode
               reason: FieldValueInvalid
             - rule: '!has(self.policy) || !has(self.machine)'
-              message: 'spec.machine cannot be set by one site: remove it, and see spec.policy'
+              message: 'spec.machine is refused with spec.policy: it cannot be set by one site. Remove
+                it, and see the policy''s fields'
               reason: FieldValueInvalid
             - rule: '!has(self.policy) || self.policy.sites.map(s, has(s.members) ? s.members : 1).sum()
                 >= 3 && self.policy.sites.map(s, has(s.members) ? s.members : 1).sum() <= 13'

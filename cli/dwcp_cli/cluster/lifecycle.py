@@ -100,7 +100,8 @@ def up(
     """Start a local cluster, or apply a changed manifest to it.
 
     It prints and applies the fields that you have edited since you last applied the manifest. It
-    keeps the changes of commands such as `dwcp scale` and `dwcp admin client add`.
+    keeps the changes of commands such as `dwcp scale` and `dwcp admin client add`. It warns about
+    fields that have no effect here, and refuses those that would have limited access.
 
     In the foreground, it prints one line per event. Ctrl-C stops the members, and keeps the data.
     """
@@ -346,12 +347,19 @@ def _warn_of_read_only_data(data_dir: Path, policy: Policy) -> None:
 
 
 def _load_manifest(file: Path | None, data_dir: Path) -> DWCPCluster:
+    """The user's file, with warnings about its ignored fields, or else the stored manifest."""
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.layout import open_layout
+    from dwcp_operator.resource.applicability import Environment, ignored_fields
     from dwcp_operator.resource.manifest import ManifestError, load_manifest
 
     with exit_on(EXIT_NO_CLUSTER, LocalError), exit_on(EXIT_BAD_INPUT, ManifestError):
-        return load_manifest(file) if file is not None else open_layout(data_dir)[2]
+        if file is None:
+            return open_layout(data_dir)[2]
+        wanted = load_manifest(file)
+    for warning in ignored_fields(wanted, Environment.LOCAL):
+        click.echo(f"Warning: {cell_text(warning)}", err=True)
+    return wanted
 
 
 def _detach(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -20,6 +20,8 @@ from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Verified
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.plan.settings import restore_problem
+from dwcp_operator.resource import applicability
+from dwcp_operator.resource.applicability import Environment
 from dwcp_operator.resource.cluster import API_VERSION, KIND, ClusterSpec, DWCPCluster
 from dwcp_operator.resource.pods import MachineSpec
 from dwcp_operator.resource.sites import HOW_TO
@@ -43,6 +45,8 @@ def prepare_restore(
             "one site cannot restore a cluster of several sites. Leave out -f to get a local copy, "
             f"or see {HOW_TO}#recover-from-a-lost-quorum"
         )
+    if wanted is not None:
+        _check_manifest(wanted, sources.warn)
     with claim(new_dir) as draft:
         verified = sources.assemble([name], draft)
         record = verified.record
@@ -59,6 +63,17 @@ def prepare_restore(
         ignore_data_directory(new_dir)
         commit(draft, verified, tree, new_dir / "manifest.yaml")
     return verified
+
+
+def _check_manifest(wanted: DWCPCluster, warn: Callable[[str], None]) -> None:
+    """Refuse what `dwcp up` would refuse only after the restore, and name what it will not see."""
+    spec = wanted.spec.model_copy(update={"bootstrap": None})
+    if refused := applicability.refusals(spec, Environment.LOCAL):
+        raise BackupError("\n".join(refused))
+    if wanted.spec.bootstrap is not None:
+        warn("spec.bootstrap is ignored: the cluster starts from the backup that you have named")
+    if wanted.metadata.annotations or wanted.metadata.model_extra:
+        warn("a restore ignores all of metadata except for the name and the namespace")
 
 
 def commit(

@@ -66,6 +66,8 @@ from dwcp_operator.platform import (
     ServedBackup,
     StoredGenesis,
 )
+from dwcp_operator.resource import applicability
+from dwcp_operator.resource.applicability import Environment
 from dwcp_operator.resource.cluster import ClusterStatus, StatusCondition
 from dwcp_operator.resource.pods import PodTemplate
 from dwcp_operator.resource.secret_ids import SecretId
@@ -132,6 +134,7 @@ class KubePlatform:
         self._records: tuple[bytes, bytes | None] | None = None
         """The verified genesis and epochs that we last published. They repair the ConfigMap."""
         self._refusals: tuple[str, ...] = ()
+        self._ignored_fields: list[str] = []
         self._is_drainable = False
 
     @property
@@ -253,6 +256,7 @@ class KubePlatform:
             else disruption.disruption_budget(subject, faulty),
         ):
             yield body["kind"], self._writer.ensure(snapshot, body)
+        yield "ignored fields", self._warn_of_ignored_fields()
         yield "pull secret", self._pull_secret.reconcile(subject)
         yield from restore.actions(self._writer, snapshot)
         yield from sites.actions(self._writer, snapshot)
@@ -296,6 +300,13 @@ class KubePlatform:
         """The gateways, until they are ready."""
         if seen.begun and self._gateways.is_waiting(self._current):
             yield WaitFor(WaitReason.GATEWAYS, ())
+
+    async def _warn_of_ignored_fields(self) -> None:
+        warnings = applicability.ignored_fields(self._subject.cluster, Environment.KUBERNETES)
+        for warning in warnings:
+            if warning not in self._ignored_fields:
+                await self.report(EventReason.FIELD_IGNORED, warning, kind="Warning")
+        self._ignored_fields = warnings
 
     async def _renew_token(self, member: str, member_pod: Object, *, begun: bool) -> None:
         """A Pod cannot start without its token, and reads it only when it starts."""

@@ -3,7 +3,8 @@
 It creates a cluster of one member, and keeps a copy of the member's volume. For each line "reset"
 on its input, it starts the member from that copy, and prints the cluster's directory. So nothing
 remains of an earlier test, whatever the store holds. When the input ends, as it does if pytest is
-killed, it stops the member and deletes all files.
+killed, it stops the member and deletes all files. Lines that begin with "dwcp_manifest:" are
+warnings for the user.
 """
 
 from __future__ import annotations
@@ -24,18 +25,24 @@ from dwcp_operator.local.gateway import answers
 from dwcp_operator.local.layout import Layout, open_layout, prepare
 from dwcp_operator.local.processes import REPLICA_MODULE, member_command
 from dwcp_operator.local.supervisor import Supervisor
-from dwcp_operator.resource.cluster import API_VERSION, KIND, ClusterStatus, DWCPCluster
+from dwcp_operator.resource import applicability
+from dwcp_operator.resource.applicability import Environment
+from dwcp_operator.resource.cluster import (
+    API_VERSION,
+    KIND,
+    ClusterSpec,
+    ClusterStatus,
+    DWCPCluster,
+)
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_replica.__main__ import main as run_member
 
-FIELDS: Final = ("appendOnly", "clients", "compaction", "documents", "machine", "quota")
-"""What is taken from the manifest. Other fields could name real sites or backups."""
 START_S_MAX: Final = 60.0
 
 
-def _wanted(manifest: str | None = None) -> DWCPCluster:
-    given = load_manifest(Path(manifest)).spec.manifest() if manifest else {}
-    spec = {"trust": "Crash", "replicas": 1} | {key: given[key] for key in FIELDS if key in given}
+def _wanted(given: ClusterSpec) -> DWCPCluster:
+    used = applicability.without(given, applicability.NOT_IN_TESTS, applicability.KUBERNETES_ONLY)
+    spec = used.manifest() | {"trust": "Crash", "replicas": 1}
     resource = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "test"}, "spec": spec}
     return DWCPCluster.model_validate(resource)
 
@@ -59,7 +66,13 @@ def main() -> None:
     to_pytest = os.dup(1)
     os.dup2(2, 1)  # a state machine may print
     logging.disable(logging.INFO)  # the member's log appears in pytest's output
-    wanted = _wanted(*sys.argv[1:])
+    given = ClusterSpec()
+    if len(sys.argv) > 1:
+        manifest = load_manifest(Path(sys.argv[1]))
+        given = manifest.spec
+        for warning in applicability.ignored_fields(manifest, Environment.FIXTURE):
+            os.write(to_pytest, f"dwcp_manifest: {warning}\n".encode())
+    wanted = _wanted(given)
     with TemporaryDirectory(prefix="dwcp-test-") as folder, ExitStack() as running:
         check_machine(Path(folder), wanted)
         layout, _lock = prepare(Path(folder, "cluster"), wanted)

@@ -34,7 +34,8 @@ from dwcp_operator.local.errors import (
     RefusedChangeError,
 )
 from dwcp_operator.plan.site import first_policy_problem
-from dwcp_operator.resource import rules
+from dwcp_operator.resource import applicability, rules
+from dwcp_operator.resource.applicability import Environment
 from dwcp_operator.resource.cluster import (
     API_VERSION,
     APPLIED_ANNOTATION,
@@ -286,7 +287,7 @@ def _starts_over(layout: Layout, wanted: DWCPCluster) -> bool:
 
 def check_new(path: Path, wanted: DWCPCluster) -> None:
     """Check that a cluster can be created here. Raises LocalError."""
-    _refuse_foreign_fields(Layout(path.absolute()), wanted)
+    _check_fields(wanted)
     _check_site(Layout(path.absolute()), None, wanted.spec)
     if path.exists():
         _check_unused(path)
@@ -298,12 +299,9 @@ def _take_backup(layout: Layout, spec: ClusterSpec) -> None:
     replace_file(layout.origin, msgspec.msgpack.encode(check_backup(spec, layout.backup)))
 
 
-def _refuse_foreign_fields(layout: Layout, wanted: DWCPCluster) -> None:
-    if wanted.spec.hibernate:
-        raise RefusedChangeError(
-            "spec.hibernate stops the Pods of a cluster on Kubernetes: remove it. To stop a local "
-            f"cluster, run `dwcp down {layout.flag}`"
-        )
+def _check_fields(wanted: DWCPCluster) -> None:
+    if refused := applicability.refusals(wanted.spec, Environment.LOCAL):
+        raise RefusedChangeError("\n".join(refused))
 
 
 def _check_unused(path: Path) -> None:
@@ -368,6 +366,7 @@ def apply(layout: Layout, wanted: DWCPCluster, announce: Announce = lambda _: No
 
 def preview(layout: Layout, wanted: DWCPCluster) -> Update:
     """What `apply` would do. Raises RefusedChangeError."""
+    _check_fields(wanted)
     before = open_layout(layout.root)[2]
     if wanted == before:  # the stored manifest itself, and not the user's file
         return Update(before, [], [])
@@ -436,7 +435,7 @@ def _check_change(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> N
 def _fixed_changes(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> tuple[str, ...]:
     """The changes that a founded cluster refuses. Raises RefusedChangeError for other mistakes."""
     cluster = open_layout(layout.root)[1]
-    _refuse_foreign_fields(layout, wanted)
+    _check_fields(wanted)
     for field, held, asked in (
         ("metadata.name", cluster.name, wanted.metadata.name),
         ("metadata.namespace", cluster.namespace, wanted.metadata.namespace),

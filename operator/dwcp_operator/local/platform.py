@@ -37,16 +37,15 @@ from dwcp_operator.platform import (
     ServedBackup,
     StoredGenesis,
 )
+from dwcp_operator.resource import applicability
+from dwcp_operator.resource.applicability import Environment
 from dwcp_operator.resource.cluster import (
     ClusterStatus,
     DWCPCluster,
-    Storage,
 )
 from dwcp_operator.resource.manifest import ManifestError
 from dwcp_operator.resource.pods import (
-    Placement,
     PodTemplate,
-    Resources,
     Upgrade,
     tracing_variables,
 )
@@ -65,14 +64,6 @@ WRITTEN_LAST: Final = "member.json"
 FORMER_FILE: Final = "former"
 FORMER_KEPT: Final = 4
 """The directories of this many former members are kept, to find out why they failed."""
-UNUSED: Final = {
-    "image": None,
-    "resources": Resources(),
-    "placement": Placement(),
-    "pod_template": None,
-    "upgrade": Upgrade(settle_time="0s"),
-}
-"""Overrides for fields that apply only to Kubernetes. Without DNS, restarts need no settle time."""
 
 _decode_origin: Callable[[bytes], Origin] = canonical_decoder_of(Origin)
 
@@ -92,6 +83,7 @@ class LocalPlatform:
         self._stored_genesis: StoredGenesis | None = None
         self._members: tuple[str, ...] | None = None
         self._joining: tuple[str, ...] = ()
+        self._refusals: tuple[str, ...] = ()
         self.status = read_status(layout)
         self._is_file_current = False
         self.problem = ""
@@ -114,6 +106,7 @@ class LocalPlatform:
             genesis=self._stored_genesis,
             members=members,
             joining=self._joining,
+            refusals=self._refusals,
             orphans=tuple(m.name for m in self._file.members if m.name not in everyone),
             retained={name: str(self._layout.volume(name)) for name in stopped},
         )
@@ -132,8 +125,11 @@ class LocalPlatform:
             _, self._file, manifest = open_layout(self._layout.root)
         except (LocalError, ManifestError, OSError) as error:
             raise UnreadableError(str(error)) from None
-        storage = Storage(size=manifest.spec.storage.size)  # the quota follows from the size
-        spec = manifest.spec.model_copy(update={**UNUSED, "storage": storage})
+        # Commands store no refused field, but somebody may have edited the file.
+        self._refusals = tuple(applicability.refusals(manifest.spec, Environment.LOCAL))
+        spec = applicability.without(manifest.spec, applicability.KUBERNETES_ONLY)
+        # Without DNS, restarts need no settle time.
+        spec = spec.model_copy(update={"upgrade": Upgrade(settle_time="0s")})
         self._cluster = manifest.model_copy(update={"spec": spec})
         self.gateway_settings = gateway_settings(self._layout, manifest)
         self._stored_genesis = self._genesis()

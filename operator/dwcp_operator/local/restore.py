@@ -23,11 +23,7 @@ def check_backup(spec: ClusterSpec, copy: Path) -> Origin:
     """Verify that spec.bootstrap fits, and write it to `copy`. Raises RefusedChangeError."""
     source, agreed = spec.restore, spec.policy.origin if spec.policy else None
     assert source is not None, "the cluster starts from a backup"
-    if source.file is None or any((source.claim, source.s3, source.key_secret_name, source.time)):
-        raise RefusedChangeError(
-            "claim, s3, keySecretName and time of spec.bootstrap.backup are for Kubernetes: write "
-            "the backup to a file with `dwcp backup export`, and name only that file"
-        )
+    assert source.file is not None, "a local cluster refuses all other sources"
     genesis, revision = bytes.fromhex(source.genesis_hash), agreed.revision if agreed else None
     try:
         verified = Sources(genesis, _log.warning, revision=revision).assemble([source.file], copy)

@@ -35,9 +35,9 @@ class BackupStore(Model):
     """A volume or an S3-compatible store, and the encryption key."""
 
     claim: ClaimName | None = None
-    """PersistentVolumeClaim with the backups. Kubernetes only."""
+    """PersistentVolumeClaim with the backups."""
     s3: S3 | None = None
-    """S3-compatible store with the backups, instead of a claim. Kubernetes only."""
+    """S3-compatible store with the backups, instead of a claim."""
     key_secret_name: SecretName | None = None
     """Secret whose backup.key is the encryption key, from `dwcp backup keygen`. Absent: the
-    backups are not encrypted. Kubernetes only."""
+    backups are not encrypted."""

@@ -23,7 +23,7 @@ from pydantic.json_schema import SkipJsonSchema
 from dwcp.wire.quorum import size_problem
 from dwcp.wire.records import DEFAULTS, Settings
 from dwcp.wire.sites import SITE_CLIENTS_MAX
-from dwcp_operator.resource import rules, sites
+from dwcp_operator.resource import applicability, rules, sites
 from dwcp_operator.resource.access import (
     CLIENTS_MAX,
     DEFAULT_CLIENT,
@@ -119,20 +119,6 @@ ConditionType = Literal[
 ]
 
 
-_SHARED: Final = (
-    "replicas",
-    "mode",
-    "modes",
-    "quota",
-    "compaction",
-    "appendOnly",
-    "requestTimeout",
-    "documents",
-    "machine",
-)
-"""The fields that affect all members, so that no site can set them alone."""
-
-
 def _replicas(value: int, info: ValidationInfo) -> int:
     refuse(size_problem(value, info.data.get("trust", "Byzantine")))
     return value
@@ -147,7 +133,7 @@ class Storage(ExtraMetadata):
     clusters, it is the disk space that each member may use."""
     storage_class_name: Label | None = None
     """StorageClass of the volumes (default: the default class). If you change it, the members are
-    replaced one by one by new members on volumes of the new class. Kubernetes only."""
+    replaced one by one by new members on volumes of the new class."""
     reclaim: Literal["Retain", "Delete"] = "Retain"
     """What happens to the volumes when the resource is deleted. Retain keeps them, and a new
     resource with the same name adopts them. Delete removes them with all data."""
@@ -167,7 +153,7 @@ class BackupSource(BackupStore):
     machine."""
     time: Annotated[str, Field(max_length=29, pattern=INSTANT_PATTERN)] | None = None
     """Restore the data as it was at this time, such as 2026-01-01T14:30:00Z. Without file, all
-    backups are searched. Kubernetes only."""
+    backups are searched."""
     genesis_hash: Annotated[str, Field(pattern=rules.HASH_PATTERN)]
     """Genesis hash of the cluster that was backed up, from its status or from the DWCPBackup: 64
     hex digits. Everything else in the backup is checked against it."""
@@ -230,26 +216,26 @@ class ClusterSpec(Model):
     client's rights. At most 16, of 1 to 50 characters each."""
     image: Annotated[str, Field(min_length=1, max_length=512)] | None = None
     """Container image of the members (default: the operator's own image). With spec.machine or
-    spec.site, backups and restores use it too. Kubernetes only."""
+    spec.site, backups and restores use it too."""
     machine: MachineSpec | None = None
     """A state machine of your own, which runs beside the keys. A change restarts members one at a
     time, and takes effect once all of them have the code."""
     resources: Resources = Field(default_factory=Resources, json_schema_extra=EMPTY)
-    """Compute resources of each member. Kubernetes only."""
+    """Compute resources of each member."""
     placement: Placement = Field(default_factory=Placement, json_schema_extra=EMPTY)
-    """Where members run. Kubernetes only."""
+    """Where members run."""
     pod_template: PodOverrides | None = None
     """A partial Pod that is merged over the members' Pods. Their container is named replica. A
-    change restarts members one at a time. Kubernetes only."""
+    change restarts members one at a time."""
     job_pod_template: PodOverrides | None = None
     """A partial Pod that is merged over the Pods for this cluster's backups, restore and recovery.
-    Their container is named backup. Kubernetes only."""
+    Their container is named backup."""
     service: ExtraMetadata | None = None
-    """Labels and annotations of the Services, except for the gateways'. Kubernetes only."""
+    """Labels and annotations of the Services, except for the gateways'."""
     upgrade: Upgrade = Field(default_factory=Upgrade, json_schema_extra=EMPTY)
-    """How a change to the members' Pods is rolled out. Kubernetes only."""
+    """How a change to the members' Pods is rolled out."""
     monitoring: Monitoring = Field(default_factory=Monitoring, json_schema_extra=EMPTY)
-    """Objects for Prometheus and Grafana. Kubernetes only."""
+    """Objects for Prometheus and Grafana."""
     tracing: Tracing | None = None
     """Send OpenTelemetry traces from members and gateways. Absent: off. A change restarts members
     one at a time."""
@@ -258,8 +244,7 @@ class ClusterSpec(Model):
     quorum: 30s or more. 0s means never; use it before long maintenance. A member that lost its
     volume, has a log that cannot be repaired, or is proven to lie, is replaced at once."""
     hibernate: bool = False
-    """Stop all members and keep their volumes. Set it to false to start them again. For local
-    clusters, use `dwcp down`."""
+    """Stop all members and keep their volumes. Set it to false to start them again."""
     request_timeout: Annotated[str, DURATION, checked(rules.REQUEST_TIMEOUT.problem)] = (
         f"{DEFAULTS.request_timeout_ms // 1000}s"
     )
@@ -352,16 +337,15 @@ class ClusterSpec(Model):
             refuse(f".clients {sites.TOO_MANY_CLIENTS}")
         if self.policy is None:
             return self
-        given, defaults = self.manifest(), ClusterSpec().manifest()
-        for field in _SHARED:
-            if given.get(field) != defaults.get(field):
-                refuse(f".{field} {sites.NOT_ALONE}")
-        # Kubernetes fills in the default client. It may do everything that its site may do.
-        if any(client.admin and client != DEFAULT_CLIENT for client in self.clients):
-            refuse(".clients has an administrator, and a cluster of sites has none: remove admin")
         if (needed_bytes := self.policy.encoded().quota_bytes) > self.quota_bytes:
             size = f"{VOLUME_PER_QUOTA * -(-needed_bytes // MIB)}Mi"
             refuse(f".storage.size is too small for the policy: use {size}, plus spec.logRetention")
+        return self
+
+    @model_validator(mode="after")
+    def _has_no_refused_field(self) -> Self:
+        for message in applicability.refusals(self, None):
+            refuse(message.removeprefix("spec"))
         return self
 
     @property

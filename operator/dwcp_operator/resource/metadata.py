@@ -63,11 +63,9 @@ class ExtraMetadata(Model):
     """Labels and annotations to add to objects."""
 
     labels: Labels | None = None
-    """Additional labels. If you remove one here, it is removed from the objects. Kubernetes
-    only."""
+    """Additional labels. If you remove one here, it is removed from the objects."""
     annotations: Annotations | None = None
-    """Additional annotations. If you remove one here, it is removed from the objects. Kubernetes
-    only."""
+    """Additional annotations. If you remove one here, it is removed from the objects."""
 
     def added_to(self, metadata: Mapping[str, Any]) -> dict[str, Any]:
         """An object's metadata with these labels and annotations. Its own take precedence."""

@@ -179,7 +179,7 @@ class PodTemplate(Model):
     image: Annotated[str, Field(min_length=1, max_length=512)] | None = None
     """Container image of the members. Absent: the operator's own image."""
     resources: Resources = Field(default_factory=Resources, json_schema_extra=EMPTY)
-    """Compute resources of each member. Kubernetes only."""
+    """Compute resources of each member."""
     pod_template: PodOverrides | None = None
     """The members' template."""
     log_retention: Size | None = None

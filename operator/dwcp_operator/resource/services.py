@@ -3,19 +3,15 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Final, Literal, Self
+from typing import Annotated, Final, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field
 
-from dwcp_operator.resource.fields import checked, refuse
+from dwcp_operator.resource.fields import checked
 from dwcp_operator.resource.metadata import ExtraMetadata
 
 NAMES_MAX: Final = 32
 RANGES_MAX: Final = 64
-RANGES_UNUSED: Final = (
-    "has loadBalancerSourceRanges, which do not protect a NodePort: remove them, or use the type "
-    "LoadBalancer"
-)
 
 # Patterns, because CEL has no isIP and isCIDR in Kubernetes 1.30.
 _OCTET: Final = "(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
@@ -60,12 +56,6 @@ class _OutsideService(ExtraMetadata):
     ] = ()
     """The addresses that the load balancer accepts, such as 192.0.2.0/24. Absent: all."""
 
-    @model_validator(mode="after")
-    def _ranges_protect(self) -> Self:
-        if self.type == "NodePort" and self.load_balancer_source_ranges:
-            refuse(RANGES_UNUSED)
-        return self
-
 
 class GatewayService(_OutsideService):
     """The Service in front of the gateways."""
@@ -74,12 +64,12 @@ class GatewayService(_OutsideService):
     """NodePort and LoadBalancer let clients outside Kubernetes connect."""
     certificate_names: Annotated[tuple[_Name, ...], Field(strict=False, max_length=NAMES_MAX)] = ()
     """More DNS names and IP addresses for the gateways' certificate: those that outside clients
-    use. No effect if you provide the certificate yourself."""
+    use."""
     node_port: Annotated[int, Field(ge=1, le=65535)] | None = None
-    """The port on each node. Absent: Kubernetes chooses one. No effect with ClusterIP."""
+    """The port on each node. Absent: Kubernetes chooses one."""
     external_traffic_policy: Literal["Cluster", "Local"] = "Cluster"
     """With Local, gateways see the addresses of outside clients, but only nodes that run a gateway
-    answer. No effect with ClusterIP."""
+    answer."""
 
 
 class SiteService(_OutsideService):

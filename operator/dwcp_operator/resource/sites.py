@@ -37,7 +37,6 @@ _BAD_ADDRESS: Final = (
 )
 NEEDS_SITE: Final = ".policy needs spec.site: add its name and address"
 UNFIT: Final = ".site needs spec.trust Byzantine, at most 7 replicas, and no spec.tls.secretName"
-NOT_ALONE: Final = "cannot be set by one site: remove it, and see spec.policy"
 
 
 def slot_ports(address: str) -> range:
@@ -103,7 +102,7 @@ class OwnSite(Model):
     """Where all sites and clients reach this site: a host and the first of 20 ports, such as
     paris.example:7000. If you change it, the site's members are replaced."""
     service: SiteService = Field(default_factory=SiteService, json_schema_extra=EMPTY)
-    """The Service for these ports. Kubernetes only."""
+    """The Service for these ports."""
 
 
 class PolicySite(Model):

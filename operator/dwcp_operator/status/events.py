@@ -76,6 +76,7 @@ class EventReason(StrEnum):
     STORE_FULL = "StoreFull"
     STORE_HAS_SPACE = "StoreHasSpace"
     ACTION_FAILED = "ActionFailed"
+    FIELD_IGNORED = "FieldIgnored"
     SPEC_REFUSED = "SpecRefused"
     RESOURCE_UNREADABLE = "ResourceUnreadable"
 

@@ -57,7 +57,7 @@ def test_mistakes_are_refused_before_anything_starts(sites: Sites) -> None:
         ({"policy": policy | {"sites": [paris.line | {"members": 4}, *lines]}}, "paris (4 of 7"),
         ({"policy": policy_of(four[:3])}, "set `allowVeto`"),
         ({"policy": policy | {"alowVeto": True}}, "did you mean allowVeto"),
-        ({"policy": policy, "mode": "Internet"}, "spec.mode cannot be set by one site"),
+        ({"policy": policy, "mode": "Internet"}, "spec.mode is refused with spec.policy"),
         ({"policy": policy, "storage": {"size": "256Mi"}}, "use 640Mi"),
     ):
         assert words in paris.refused("up", "-f", paris.manifest(**spec), code=2)

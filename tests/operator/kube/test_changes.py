@@ -311,6 +311,14 @@ async def test_certificates_are_requested_only_if_cert_manager_is_installed() ->
         assert server.names("certificates") == {"demo"}
 
 
+async def test_an_ignored_field_is_reported_once_and_degrades_nothing() -> None:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        change(server, mode="Internet", modes={"bandwidthMbps": 5})
+        await rounds(reconciler(api, http), 4)
+        assert events(server).count("FieldIgnored") == 1
+        assert condition(server, "Degraded")["status"] == "False"
+
+
 async def test_a_missing_monitoring_api_is_reported_once_and_degrades_nothing() -> None:
     async with serving() as (server, api), aiohttp.ClientSession() as http:
         change(server, monitoring=EVERYTHING)

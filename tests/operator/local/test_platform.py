@@ -290,3 +290,10 @@ async def test_fields_for_kubernetes_restart_no_local_member(tmp_path: Path) -> 
     lock.release()
     template = (await platform_of(layout)).state.cluster.template
     assert template.revision == MANIFEST.template.revision
+
+
+async def test_a_refused_field_in_the_stored_manifest_is_reported(layout: Layout) -> None:
+    with layout.manifest.open("a") as file:
+        file.write("  gateway: {users: {secretName: people}}\n")
+    (refusal,) = (await platform_of(layout)).state.refusals
+    assert "spec.gateway.users is refused" in refusal

@@ -32,7 +32,7 @@ def test_sites_see_each_prefix_that_a_policy_adds_or_lifts() -> None:
 
 
 def test_one_site_cannot_set_the_prefixes() -> None:
-    with pytest.raises(ValidationError, match="appendOnly cannot be set by one site"):
+    with pytest.raises(ValidationError, match="appendOnly is refused with"):
         spec(**site().manifest() | {"appendOnly": ["log/"]})
 
 

@@ -41,6 +41,5 @@ def test_other_names_are_refused(name: str) -> None:
     assert not is_accepted(certificateNames=[name])
 
 
-def test_ranges_are_refused_where_they_would_not_protect() -> None:
-    assert not is_accepted(type="NodePort", loadBalancerSourceRanges=["10.0.0.0/8"])
+def test_an_invalid_range_is_refused() -> None:
     assert not is_accepted(type="LoadBalancer", loadBalancerSourceRanges=["10.0.0.0/33"])
