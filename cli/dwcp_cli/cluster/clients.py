@@ -100,15 +100,8 @@ def revoke(name: str, data_dir: Path, timeout_s: float) -> None:
 def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
     """Give a client a new key with the same rights, and revoke the old one."""
     from dwcp_operator.local.changes import RotateClientKey
-    from dwcp_operator.local.control import wait_next_gateway
-    from dwcp_operator.local.gateway import find_gateway, gateway_client, running_port
-    from dwcp_operator.local.layout import open_layout
 
-    with local_cluster(data_dir) as layout:
-        gateway, port = find_gateway(layout), running_port(layout)
-        _change(data_dir, lambda layout: RotateClientKey(layout, name), timeout_s)
-        if gateway and port and name == gateway_client(open_layout(data_dir)[2].spec):
-            wait_next_gateway(layout, gateway, port, timeout_s)
+    _change(data_dir, lambda layout: RotateClientKey(layout, name), timeout_s)
 
 
 @client.command()

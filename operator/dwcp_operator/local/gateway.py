@@ -17,7 +17,6 @@ import psutil
 
 from dwcp.directory import read_directory
 from dwcp.errors import BadCluster
-from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp_operator.local import ports
 from dwcp_operator.local.layout import Layout, open_layout, read_process
 from dwcp_operator.local.processes import (
@@ -83,22 +82,19 @@ class LocalGateway:
         self._stopped_at = 0.0
         self._answers = False
         self._requested_ns = 0
-        self._key_file = ""
-        self._key = b""
         self.problem = ""
         """Why the gateway is down although one is wanted, and what to do."""
 
     def ensure_running(self, settings: GatewaySettings | None) -> None:
         """Start the gateway if needed, and report when it answers. Call this repeatedly.
 
-        A gateway that runs with other settings is restarted, and so is one whose key was replaced.
+        A gateway that runs with other settings is restarted. It reads a rotated key by itself.
         `settings` is None until the manifest was read. No gateway starts without its client.
         """
         self._follow_request()
         if settings is None or self._port is None or not self._layout.genesis.exists():
             return
-        self._follow_key(settings.key_file)
-        revision = " ".join([str(self._port), self._key.hex(), settings.revision])
+        revision = f"{self._port} {settings.revision}"
         if self._process is None:
             self._start(self._port, settings, revision)
         elif not self._process.running():
@@ -111,18 +107,14 @@ class LocalGateway:
             self._emit(f"etcd's clients can use http://{ports.LOOPBACK}:{self._port}")
             self._emit(f"Console: http://{ports.LOOPBACK}:{self._port}/console/")
 
-    def _follow_key(self, key_file: str) -> None:
-        """Take a new key once an epoch names it. Until then, only the old one works."""
-        if key_file != self._key_file:
-            self._key_file = key_file
-            self._key = b""
-        with suppress(KeyFileError, BadCluster):  # the status reports missing files
-            key = Ed25519Signer.load(self._layout.root / key_file).public_key
-            if key == self._key:
-                return
+    def _is_client(self, key_file: str) -> bool:
+        """True if the newest epoch names this key. A gateway could not start before that."""
+        try:
             files = read_directory(self._layout.root, key_file)
-            if (files.records[-1] if files.records else files.genesis).record.has_client(key):
-                self._key, self._attempts = key, 0
+        except BadCluster:  # the status reports missing files
+            return False
+        newest = files.records[-1] if files.records else files.genesis
+        return newest.record.has_client(files.key.public_key)
 
     def _follow_request(self) -> None:
         """Take the port from `request_port`. Each request counts, also for the same port."""
@@ -151,7 +143,7 @@ class LocalGateway:
         if left is not None:
             self._process = MemberProcess(left, None)
             return
-        if not self._key:  # no epoch names its client yet
+        if not self._is_client(settings.key_file):
             return
         if time.monotonic() - self._stopped_at < (restart_delay_ms(self._attempts, 1) or 0) / 1000:
             return

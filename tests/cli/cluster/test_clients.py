@@ -142,11 +142,12 @@ def test_the_gateway_follows_a_new_key_and_the_status_shows_when_it_is_down(
     shared.here("up", "--gateway", str(port))
     try:
         shared.wait("a write", writes)
+        gateway = psutil.Process(json.loads((shared.root / "gateway.json").read_text())["pid"])
         shared.here("admin client rotate-key", "default")
         assert writes()
         shared.here("backup create", "--to", str(tmp_path))
 
-        gateway = psutil.Process(json.loads((shared.root / "gateway.json").read_text())["pid"])
+        assert gateway.is_running(), "a new key needs no restart"
         gateway.kill()
         shared.wait("a warning", lambda: "gateway is down" in shared.condition("Ready")["message"])
         shared.wait("the warning to end", lambda: shared.status()["summary"] == "Healthy", 60)
