@@ -102,6 +102,11 @@ class Genesis:
         """True if this operator manages the whole cluster with the admin key."""
         return (standing := self.standing) is None or standing.is_admin
 
+    @property
+    def current_clients(self) -> tuple[ClientIdentity, ...]:
+        """The clients in the newest verified record, of all sites."""
+        return self.chain.current.clients if self.chain else ()
+
     def owns(self, member: str) -> bool:
         """False for a member of another site."""
         return (standing := self.standing) is None or standing.owns(member)

@@ -207,7 +207,11 @@ class Reconciler:
         if full and not await self._read():
             return None
         target = rollout(self._platform.state.cluster, self._platform.state.status)
+        clients_before = self._genesis.current_clients
         seen = await self._observe_and_plan(target)
+        if not full and self._genesis.current_clients != clients_before:
+            # A change is not applied before the clients' files are, which only a full round writes.
+            return await self._round(full=True)
         known = seen.observed.membership
         if known is not None and known.members != seen.desired.members:
             return await self._round(full=True)  # another epoch: the members have changed
