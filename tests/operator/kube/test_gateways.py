@@ -167,7 +167,7 @@ async def test_a_foreign_deployment_is_left_alone() -> None:
 
 @pytest.mark.parametrize(("client", "is_used"), [("default", True), ("web", True), ("job", False)])
 async def test_a_new_key_annotates_the_pods_and_restarts_none(client: str, is_used: bool) -> None:
-    """This needs no annotation: the operator also replaces a key that somebody has revoked."""
+    """The Secret decides, because the operator also replaces a key that somebody has revoked."""
     users = {"secretName": "people", "clients": ["web"]}
     async with stage(
         clients=with_all_rights("default", "web", "job"), gateway={"users": users}
