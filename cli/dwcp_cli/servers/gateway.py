@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dwcp import system
+from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, exit_on
 from dwcp_cli.common.options import (
     EXISTING_FILE,
     TLS_CLIENT_AUTHORITY,
@@ -122,9 +123,15 @@ def gateway(
     if workers > 1 and not system.IS_LINUX:  # macOS would give all connections to one of them
         raise click.UsageError("--workers needs Linux: leave it out, or start several gateways")
     files = tls_files(tls_certificate, tls_key, tls_client_authority)
+    from dwcp.directory import CLIENT_KEY_FILE
     from dwcp_gateway.process import Options
+    from dwcp_operator.local.errors import LocalError
+    from dwcp_operator.local.gateway import gateway_key_file
     from dwcp_operator.local.gateway_process import run
 
+    with exit_on(EXIT_NO_CLUSTER, LocalError):
+        # With a user file, each caller acts as the client that the file names.
+        key_file = gateway_key_file(data_dir) if users is None else CLIENT_KEY_FILE
     timeout_ms = int(timeout_s * 1000)
     options = Options(
         data_dir,
@@ -137,6 +144,7 @@ def gateway(
         workers,
         advertise_dialed,
         progress_notify_ms=max(round(notify_s * 1000), 100),
+        key_file=key_file,
     )
     sys.exit(run(options, actions=actions))
 

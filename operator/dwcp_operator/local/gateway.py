@@ -10,12 +10,13 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
+from pathlib import Path
 from typing import Final
 
 import msgspec
 import psutil
 
-from dwcp.directory import read_directory
+from dwcp.directory import CLIENT_KEY_FILE, read_directory
 from dwcp.errors import BadCluster
 from dwcp_operator.local import ports
 from dwcp_operator.local.layout import Layout, open_layout, read_process
@@ -68,6 +69,14 @@ def gateway_settings(layout: Layout, cluster: DWCPCluster) -> GatewaySettings:
         options.append(f"--progress-notify-ms={duration_ms(interval)}")
     variables = tracing_variables(spec.tracing, f"{cluster.metadata.name}-gateway")
     return GatewaySettings(str(key_file), tuple(options), variables)
+
+
+def gateway_key_file(directory: Path) -> str:
+    """The key for a gateway in a cluster's or a client's directory. Raises LocalError."""
+    if not Layout(directory).cluster_file.exists():
+        return CLIENT_KEY_FILE
+    layout, _, cluster = open_layout(directory)
+    return gateway_settings(layout, cluster).key_file
 
 
 class LocalGateway:

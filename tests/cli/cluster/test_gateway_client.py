@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import subprocess
 import time
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -68,6 +69,19 @@ def test_a_new_client_is_in_effect_when_up_returns(cluster: Local) -> None:
     assert post(port, "kv/put", key=b64("payroll/ann")) == 200
     assert "is applied" in up(cluster, is_limited=True)
     assert_limited(port)
+
+
+@pytest.mark.slow
+def test_a_gateway_that_is_started_by_hand_uses_the_manifests_client(cluster: Local) -> None:
+    port = free_port()
+    up(cluster, "--gateway", "off", is_limited=True)
+    options = ("--data", str(cluster.root), "--listen", f"127.0.0.1:{port}")
+    with subprocess.Popen([*cluster.command, "gateway", *options]) as gateway:
+        try:
+            cluster.wait("the gateway answers", lambda: answers(port))
+            assert_limited(port)
+        finally:
+            gateway.terminate()
 
 
 @pytest.mark.slow
