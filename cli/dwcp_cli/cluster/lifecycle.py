@@ -215,8 +215,9 @@ def _apply(
         _move_gateway(data_dir, new_port, is_only_change=False)
     elif old_port and not waits_for_sites(status) and not wait_gateway(layout, old_port):
         say(f"Warning: the gateway has not started again: see {layout.supervisor_log}")
-    if status.policy is not None:
-        _print_warnings(status)
+    elif old_port:
+        _print_gateway_client(layout)
+    _print_warnings(status)
     if waiting := waits_for_sites(status):
         show(status.manifest(), f"{file} is saved, and this site is {cell_text(waiting)}")
     elif any(FOLLOWS_AGREED in condition.message for condition in status.conditions):
@@ -268,6 +269,18 @@ def _move_gateway(data_dir: Path, port: int | None, *, is_only_change: bool) -> 
         show({"gatewayPort": port}, f"The gateway is {f'on port {port}' if port else 'off'}.")
 
 
+def _print_gateway_client(layout: Layout) -> None:
+    """With several clients, say whose rights the gateway's callers get."""
+    from dwcp_operator.local.gateway import gateway_client
+    from dwcp_operator.local.status_file import read_status
+
+    status = read_status(layout)
+    rights = {client.name: client.rights for client in status.clients} if status else {}
+    name = gateway_client(_load_manifest(None, layout.root).spec)
+    if len(rights) > 1 and name in rights:
+        say(f"The gateway acts as the client {name}, which may {rights[name]}.")
+
+
 def _await_gateway(layout: Layout, port: int) -> bool:
     """Print the gateway's addresses once it answers, or else why it doesn't."""
     from dwcp_operator.local.control import wait_gateway
@@ -279,6 +292,7 @@ def _await_gateway(layout: Layout, port: int) -> bool:
         example = "member list" if _load_manifest(None, layout.root).spec.policy else "put a b"
         say(f"etcd's clients can use http://127.0.0.1:{port}: etcdctl{endpoint} {example}")
         say(f"Console: http://127.0.0.1:{port}/console/")
+        _print_gateway_client(layout)
         return True
     silent = f"the gateway does not answer on port {port}: see {layout.supervisor_log}"
     say(f"Warning: {port_in_use(layout, port) if answers(port) else silent}")

@@ -375,6 +375,9 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
         wanted.spec.manifest(),
         before.metadata.annotations,
     )
+    if "bootstrap" in current and _is_founded(layout):
+        # A restore has added this field to the user's manifest, and it has no effect any more.
+        asked.setdefault("bootstrap", current["bootstrap"])
     applied: merge.Tree = json.loads(old.get(APPLIED_ANNOTATION, "null")) or current
     try:
         spec = ClusterSpec.model_validate(merge.merged(applied, current, asked))

@@ -149,3 +149,17 @@ def test_a_user_file_works_at_a_site_with_a_new_key_and_after_a_restore(tmp_path
     with local_cluster(tmp_path / "restored") as restored:
         paris.ok("backup restore", backup["file"], "--to", str(restored.root))
         asyncio.run(write_as_ann(restored, users))
+
+
+@pytest.mark.slow
+def test_the_users_manifest_limits_a_restored_cluster(cluster: Local, tmp_path: Path) -> None:
+    port = free_port()
+    up(cluster, "--gateway", "off", is_limited=True)
+    backup = json.loads(cluster.here("backup create", "--to", str(tmp_path), "-o", "json"))
+    with local_cluster(tmp_path / "restored") as restored:
+        options = ("--to", str(restored.root), "--gateway", str(port))
+        printed = cluster.ok("backup restore", backup["file"], *options)
+        assert "acts as the client default, which may do everything" in printed
+        for _ in range(2):
+            assert "is applied" in up(restored, is_limited=True)
+        assert_limited(port)
