@@ -318,7 +318,7 @@ def _preview(wanted: DWCPCluster, data_dir: Path) -> None:
             new = f"create a cluster with {wanted.spec.replicas} members in {data_dir}"
             if wanted.spec.site is not None:
                 new = f"create the site {wanted.spec.site.name} in {data_dir}"
-            update = Update(wanted, [new], [])
+            update = Update(wanted, [new], [], [])
     _announce(data_dir, update)
     ending = (
         "This was a dry run: nothing was changed." if update.changes else "Nothing would change."
@@ -334,6 +334,8 @@ def _announce(data_dir: Path, update: Update) -> None:
         say(f"Change: {cell_text(change)}")
     if update.kept:
         say(f"Keeping what other commands have changed: {', '.join(update.kept)}")
+    for sentence in update.kept_clients:
+        say(f"  {cell_text(sentence)}")
     last = read_status(Layout(data_dir.absolute()))
     quota_bytes = update.cluster.spec.quota_bytes
     if last is not None and last.store is not None and last.store.overflows(quota_bytes):

@@ -244,6 +244,8 @@ class Update:
     cluster: DWCPCluster
     changes: list[str]
     kept: list[str]
+    kept_clients: list[str]
+    """A sentence for each client that differs from the file."""
 
 
 Announce = Callable[[Update], None]
@@ -369,7 +371,7 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
     _check_fields(wanted)
     before = open_layout(layout.root)[2]
     if wanted == before:  # the stored manifest itself, and not the user's file
-        return Update(before, [], [])
+        return Update(before, [], [], [])
     current, asked, old = (
         before.spec.manifest(),
         wanted.spec.manifest(),
@@ -400,7 +402,7 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
     ]
     kept = merge.differing_fields(asked, spec.manifest())
     kept += [f"annotation {key}" for key, value in named.items() if new.get(key) != value]
-    return Update(cluster, changes, kept)
+    return Update(cluster, changes, kept, merge.kept_clients(asked, spec.manifest()))
 
 
 def _as_applied(wanted: DWCPCluster) -> str:

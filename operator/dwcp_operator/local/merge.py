@@ -21,6 +21,9 @@ def merged(applied: Tree, current: Tree, wanted: Tree) -> Tree:
     """The current spec, with the changes that lead from the last applied spec to the wanted one."""
     spec = _merged(_keyed(applied), _keyed(current), _keyed(wanted))
     clients = spec["clients"]
+    # An edit of its rights must not bring back a client that a command has revoked.
+    for name in _keyed(applied)["clients"].keys() - _keyed(current)["clients"].keys():
+        clients.pop(name, None)
     # The first name has a meaning, so the file's order counts.
     names = dict.fromkeys([*_keyed(wanted)["clients"], *clients])
     spec["clients"] = [clients[name].manifest() for name in names if name in clients]
@@ -66,6 +69,20 @@ def _changed_clients(before: dict[str, ClientSpec], after: dict[str, ClientSpec]
     for name in before:
         if name not in after:
             yield f"client {name} is revoked, and its key is deleted"
+
+
+def kept_clients(asked: Tree, spec: Tree) -> list[str]:
+    """How the clients differ from those in the user's file, one line each."""
+    in_file = _keyed(asked)["clients"]
+    in_spec = _keyed(spec)["clients"]
+    lines = []
+    for name in in_file | in_spec:
+        if name not in in_spec:
+            lines.append(f"{name} stays revoked. See `dwcp admin client add --help`")
+        elif name not in in_file or in_file[name].rights != in_spec[name].rights:
+            rights = rights_text(in_spec[name].rights)
+            lines.append(f"{name} may {rights}. To change that, edit its entry in the file")
+    return lines
 
 
 def differing_fields(one: Tree, other: Tree) -> list[str]:

@@ -275,3 +275,11 @@ def test_a_size_that_was_too_large_can_be_taken_back(tmp_path: Path) -> None:
     make(tmp_path, manifest("{storage: {size: 2Ti}}"))
     apply(Layout(tmp_path), manifest("{storage: {size: 2Gi}}"))
     assert open_layout(tmp_path)[2].spec.quota_bytes == 512 * 2**20
+
+
+def test_an_edit_does_not_bring_back_a_client_that_a_command_has_revoked(tmp_path: Path) -> None:
+    both = "{clients: [{name: default}, {name: web, read: [%s]}]}"
+    layout = changed_by_commands(tmp_path, both % "a, b", "{clients: [{name: default}]}")
+    update = preview(layout, manifest(both % "a"))
+    assert update.cluster.spec.client_names == ("default",)
+    assert "web stays revoked" in update.kept_clients[0]
