@@ -102,6 +102,7 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
     from dwcp_operator.local.changes import RotateClientKey
 
     _change(data_dir, lambda layout: RotateClientKey(layout, name), timeout_s)
+    say(f"If you have exported {name}, export it again now. Its programs wait for the new key.")
 
 
 @client.command()

@@ -194,11 +194,16 @@ class RevokeClient(ClusterChange):
     name: str
 
     def check(self, now: Resource) -> None:
-        """The client must exist, and must not be the first."""
+        """The client must exist, and must be neither the first nor that of the gateway."""
         super().check(now)
         control.check_client(self.name, _client_names(now))
         if self.name == _client_names(now)[0]:
             raise ChangeError(FIRST_CLIENT)
+        if self.name == now.spec.get("gateway", {}).get("client"):
+            raise ChangeError(
+                f"{self.name} is not revoked, because the gateway uses it: change "
+                "spec.gateway.client first. If its key has leaked, rotate that instead"
+            )
 
     def patch(self, now: Resource) -> Tree:
         """Remove it from spec.clients."""

@@ -165,7 +165,10 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     has_files = any((directory / file).exists() for file in (CLIENT_KEY_FILE, GENESIS_FILE))
     if has_files and not _is_export_of(layout, name, directory):
-        raise RefusedChangeError(f"{directory} holds another client's files: name another one")
+        raise RefusedChangeError(
+            f"{directory} holds another client's files, or those from before a revocation or a "
+            "restore: delete them, or name another directory"
+        )
     key = layout.client_key(names.index(name), name).read_bytes()
     ignore_key_file(directory / CLIENT_KEY_FILE)
     for path in (layout.genesis, layout.epochs):

@@ -66,6 +66,8 @@ class Restriction:
 
     def message(self, path: str) -> str:
         """The error or warning for this field."""
+        if self.includes_default:  # the user may not have written the field
+            return f"{self.when}, {self.advice}, whatever {path} says"
         sentence = f"{path} is {self.verdict}"
         return f"{sentence}: {self.advice}" if self.advice else sentence
 
@@ -109,7 +111,7 @@ ONLY_FROM_A_FILE: Final = _refused_locally(
 ALWAYS_ANONYMOUS: Final = Restriction(
     "in a local cluster",
     lambda usage: _is_local(usage) and not usage.parent.anonymous,
-    "its gateway has no TLS, and asks no caller for a certificate",
+    "the gateway has no TLS and asks no caller for a certificate",
     includes_default=True,  # so a refusal would rule out every spec.gateway
 )
 SHARED: Final = Restriction(

@@ -111,7 +111,10 @@ def test_up_names_each_ignored_field_once(tmp_path: Path) -> None:
         "Warning: the annotation dwcp.dev/bootstrap",
         "Warning: spec.storage.reclaim",
         "Warning: spec.image",
-        "Warning: spec.gateway.anonymous",
+        (
+            "Warning: in a local cluster, the gateway has no TLS and asks no caller for a "
+            "certificate, whatever spec.gateway.anonymous says"
+        ),
         "Warning: spec.gateway.service",
     ]
 
