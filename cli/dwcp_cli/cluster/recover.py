@@ -9,6 +9,7 @@ import click
 
 from dwcp_cli.common.exit_codes import (
     EXIT_NO_ANSWER,
+    EXIT_NO_CLUSTER,
     EXIT_REFUSED,
     exit_on,
     exit_on_admin_errors,
@@ -46,14 +47,18 @@ def recover(
     from dwcp_operator.backups.errors import BackupError
     from dwcp_operator.backups.recovery import QuorumAliveError, prepare_recovery
     from dwcp_operator.backups.volumes import Volumes
+    from dwcp_operator.local.control import wanted_key_files
+    from dwcp_operator.local.errors import LocalError
 
+    with exit_on(EXIT_NO_CLUSTER, LocalError):
+        client_keys = wanted_key_files(data_dir)
     volumes = Volumes(data_dir / "members", lose_above, timeout_s, "--lose-above", warn)
     with (
         exit_on(EXIT_REFUSED, BackupError, OSError),
         exit_on(EXIT_NO_ANSWER, QuorumAliveError),
         progress("reading the members' volumes"),
     ):
-        verified, manifest = prepare_recovery(data_dir, new_dir, volumes, backup)
+        verified, manifest = prepare_recovery(data_dir, new_dir, volumes, backup, client_keys)
     warn(verified.loss)
     start = f"Start the new cluster with `dwcp up {data_flag(new_dir)} -f {quote(str(manifest))}`"
     show({"index": verified.origin.index, "directory": str(new_dir), "loss": verified.loss}, start)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from collections.abc import Iterable
 from copy import deepcopy
 from functools import partial
 from pathlib import Path
@@ -32,8 +33,6 @@ from dwcp_operator.backups.replay import Verified
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_operator.cluster.genesis import is_revoked
-from dwcp_operator.local.layout import Layout, open_layout
-from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import APPLIED_ANNOTATION
 from dwcp_operator.resource.sites import HOW_TO
 from dwcp_runtime.files import make_directory
@@ -45,11 +44,16 @@ class QuorumAliveError(Exception):
 
 
 def prepare_recovery(
-    data_dir: Path, new_dir: Path, volumes: Volumes, shared: Path | None
+    data_dir: Path,
+    new_dir: Path,
+    volumes: Volumes,
+    shared: Path | None,
+    client_keys: Iterable[Path],
 ) -> tuple[Verified, Path]:
     """Write a backup and the old keys to `new_dir`. Returns the backup and the new manifest.
 
     `shared` is the backup that the sites have chosen. `volumes.until` accepts the loss.
+    `client_keys` are the key files to keep, relative to `data_dir`.
     Raises AdminError, BackupError, OSError, QuorumAliveError.
     """
     chain = load_chain(data_dir, volumes.warn)
@@ -79,7 +83,7 @@ def prepare_recovery(
             again = f"To accept the loss, run it again with --lose-above {index}"
             raise BackupError(f"{problem}. Nothing was changed. {again}")
         ignore_data_directory(new_dir)
-        _copy_client_keys(data_dir, new_dir, chain)
+        _copy_client_keys(data_dir, new_dir, client_keys, chain)
         _copy_owner_key(data_dir, new_dir, "site.key" if has_sites else "admin.key")
         commit(draft, verified, _manifest(data_dir, has_sites=has_sites), manifest, verified.loss)
     return verified, manifest
@@ -94,25 +98,18 @@ def _compare(shared: Verified, volumes: Volumes, chain: RecordChain, file: Path)
     return ""
 
 
-def _copy_client_keys(data_dir: Path, new_dir: Path, chain: RecordChain) -> None:
-    """Copy the keys that the manifest still wants. The new cluster creates the missing ones.
-
-    It knows neither the old annotations nor the old records, so it would trust any key here.
-    """
-    layout, cluster_file, cluster = open_layout(data_dir)
-    for number, name in enumerate(cluster.spec.client_names):
-        annotation = rotation_annotation(name)
-        asked = cluster.metadata.annotations.get(annotation)
-        is_rotating = asked not in (None, cluster_file.key_requests.get(annotation))
-        source = layout.client_key(number, name)
+def _copy_client_keys(
+    data_dir: Path, new_dir: Path, key_files: Iterable[Path], chain: RecordChain
+) -> None:
+    """The new cluster lacks the old records, so it would trust a key that they have revoked."""
+    for key_file in key_files:
         try:
-            key = Ed25519Signer.load(source).public_key
+            key = Ed25519Signer.load(data_dir / key_file).public_key
         except KeyFileError:
-            continue
-        if not is_rotating and not is_revoked(chain, key):
-            target = Layout(new_dir).client_key(number, name)
-            make_directory(target.parent, 0o700)
-            shutil.copy2(source, target)
+            continue  # the new cluster creates the keys that are missing
+        if not is_revoked(chain, key):
+            make_directory((new_dir / key_file).parent, 0o700)
+            shutil.copy2(data_dir / key_file, new_dir / key_file)
 
 
 def _copy_owner_key(data_dir: Path, new_dir: Path, owner_key: str) -> None:

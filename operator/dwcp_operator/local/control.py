@@ -49,6 +49,7 @@ from dwcp_operator.plan.backoff import EXIT_MACHINE, machine_cause
 from dwcp_operator.plan.desired_state import machine_problem, rollout
 from dwcp_operator.plan.observation import CauseReason
 from dwcp_operator.plan.steps import WaitReason
+from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.status.cluster_status import available_reason, has_quorum
 from dwcp_operator.status.conditions import Reason
@@ -138,6 +139,18 @@ def own_clients(layout: Layout, record: EpochRecord | None = None) -> dict[str, 
     site = open_layout(layout.root)[2].spec.site if record.has_sites else None
     end = f".{site.name}" if site else ""
     return {c.name.removesuffix(end): c.key for c in record.clients if c.name.endswith(end)}
+
+
+def wanted_key_files(data_dir: Path) -> list[Path]:
+    """The clients' key files, relative to the directory, without those that await a rotation."""
+    layout, cluster_file, cluster = open_layout(data_dir)
+    files = []
+    for number, name in enumerate(cluster.spec.client_names):
+        annotation = rotation_annotation(name)
+        asked = cluster.metadata.annotations.get(annotation)
+        if asked in (None, cluster_file.key_requests.get(annotation)):
+            files.append(layout.client_key(number, name).relative_to(layout.root))
+    return files
 
 
 def waits_for_sites(status: ClusterStatus) -> str | None:
