@@ -259,8 +259,8 @@ class DefragmentRequest(Struct, frozen=True, array_like=True, tag="defragment"):
 class DocumentRequest(Struct, frozen=True, array_like=True, tag="document"):
     """Send document operations to every member through the log.
 
-    `operations` are encoded Operation structs (wire/documents). The store does not check them. Each
-    member's document engine does, and all reach the same result.
+    `operations` are encoded Operation structs (wire/documents). The store checks only that the
+    sender is their author. Each member's document engine checks the rest, with the same result.
     """
 
     document: Annotated[str, Meta(min_length=1, max_length=256)]

@@ -11,14 +11,18 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, get_args
 
+import msgspec
+
 from dwcp.keys import document_key
 from dwcp.wire import accounts
 from dwcp.wire import operations as wire
 from dwcp.wire.codes import Code
 from dwcp.wire.documents import frontiers, names, strategies
+from dwcp.wire.documents.operations import decode_operation
 from dwcp.wire.operations import Failure, Result
 from dwcp.wire.query import results_hash
 from dwcp.wire.reports import HandOverRequest
+from dwcp_replica.store.failures import PERMISSION_DENIED
 from dwcp_replica.store.kv import browse, txn
 from dwcp_replica.store.kv.access import AccessRule, AccessTable, Caller
 from dwcp_replica.store.kv.frontiers import documents_max
@@ -122,8 +126,17 @@ def _create_document(
     return store.frontiers.create(one.document, owner, count_max)
 
 
-def _edit_document(store: Tables, one: wire.DocumentRequest, *_: object) -> Result:
-    store.note_document(one)
+def _edit_document(store: Tables, request: wire.DocumentRequest, _: int, client: bytes) -> Result:
+    for data in request.operations:
+        try:
+            author = decode_operation(data).author
+        except msgspec.DecodeError:
+            continue  # it has no author, and the document engine drops it
+        # A retired key can still sign a valid edit for an earlier epoch. No other client may bring
+        # such an edit in. After a rotation, a client sends its own older edits by gossip.
+        if author != client:
+            return PERMISSION_DENIED
+    store.note_document(request)
     return wire.DocumentResponse()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
+import msgspec
 import pytest
 
 from dwcp.wire import operations as op
@@ -15,6 +16,7 @@ from dwcp.wire.documents.names import (
     DocumentDeleteRequest,
     DocumentListRequest,
 )
+from dwcp.wire.documents.operations import Operation as Edit
 from dwcp.wire.documents.strategies import (
     DocumentSettings,
     StrategiesGetRequest,
@@ -215,3 +217,11 @@ def test_a_client_that_is_given_no_rights_sees_no_documents_and_no_users() -> No
     for request, secret in ((listing, "notes"), (AccountsGetRequest(), "hashes")):
         assert secret in repr(log.client(request))
         assert secret not in repr(log.client(request, BOB.public_key))
+
+
+@pytest.mark.parametrize(("author", "count"), [(ADMIN, 1), (b"r" * 32, 0)], ids=["own", "retired"])
+def test_the_log_takes_only_the_senders_own_edits(author: bytes, count: int) -> None:
+    store = store_with(NO_RIGHTS)
+    edit = msgspec.msgpack.encode(Edit(author, b"", bytes(64)))
+    store.execute(op.DocumentRequest("notes", (edit,)), 1000, ADMIN)
+    assert len(store.take_documents()) == count
