@@ -37,10 +37,13 @@ from dwcp.crdt.objects import MapObject, SequenceObject
 from dwcp.crdt.sequence import ElementSequence
 from dwcp.documents.doc import Doc
 from dwcp.driver import driver_of
-from dwcp.keys import prefix_end
+from dwcp.keys import KeyRights, grants_of, prefix_end
+from dwcp.rights import denied, keys_text
 from dwcp.wire.codes import Code
 from dwcp.wire.documents.operations import NAME_MAX
 from dwcp.wire.operations import PutRequest, RangeRequest
+from dwcp.wire.rights import NO_RIGHTS
+from dwcp.wire.sites import rights_in
 from dwcp_console.users import session_of
 from dwcp_gateway.backend import Backend
 
@@ -199,6 +202,7 @@ class OpenDocuments:
         rights_key = _key_of(name)
         await backend.rights.permit(PutRequest(rights_key) if write else RangeRequest(rights_key))
         client = backend.client
+        _check_reader(client, rights_key)
         while (
             name not in (opened := self._open.setdefault(client, {}))
             and len(opened) >= self._open_max
@@ -229,6 +233,13 @@ class OpenDocuments:
         if self._open.get(client) is opened:
             del self._open[client]
             driver_of(client).close_documents()
+
+
+def _check_reader(client: Client, key: bytes) -> None:
+    """Raise errors.Refused unless the client may read a document. Our copy outlasts that right."""
+    rights = rights_in(client.record).get(client.public_key, NO_RIGHTS)
+    if not KeyRights(grants_of(rights)).covers(key, b"", write=False):
+        raise denied(f"to read {keys_text(key, b'')}", client.record)
 
 
 def _key_of(name: str) -> bytes:
@@ -283,6 +294,7 @@ class OpenDocument:
             async for _ in self.doc.changes():
                 # The replica is shared, so the members cannot check this reader for us.
                 await reader.rights.permit(RangeRequest(self._key))
+                _check_reader(reader.client, self._key)
                 yield msgspec.json.encode(self._view())
         finally:
             self.windows -= 1

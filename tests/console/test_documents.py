@@ -14,6 +14,7 @@ import pytest
 from dwcp import errors
 from dwcp.client import Client
 from dwcp.documents.doc import Doc
+from dwcp.wire.rights import NO_RIGHTS
 from dwcp_console import documents
 from dwcp_console.documents import AssignEdit, OpenDocument, SpliceEdit
 from dwcp_gateway.backend import Backend
@@ -107,3 +108,16 @@ async def test_documents_are_dropped_at_the_limit_and_no_edit_is_lost(tmp_path: 
             await anext(one)
         with pytest.raises(errors.Busy, match="close some windows"):
             await console.open(backend, "h")
+
+
+async def test_an_open_document_is_not_shown_after_the_right_has_ended(tmp_path: Path) -> None:
+    async with cluster(tmp_path) as members, members.client(0) as client:
+        backend = Backend(client, 60_000)
+        console = documents.OpenDocuments(sync_ms=60_000)
+        opened = await console.open(backend, "a")
+        await members.tasks.set_client(backend.driver.key.name, rights=NO_RIGHTS)
+        assert await client.rights() == NO_RIGHTS
+        with pytest.raises(errors.Refused, match="permission denied"):
+            await console.open(backend, "a")
+        with pytest.raises(errors.Refused, match="permission denied"):
+            await anext(opened.versions(backend))
