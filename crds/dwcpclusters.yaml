@@ -6952,6 +6952,12 @@ spec:
                 x-kubernetes-list-type: map
                 x-kubernetes-list-map-keys:
                 - name
+              pendingClients:
+                description: The clients whose addition, new key, new rights or revocation is not in force
+                  yet.
+                type: array
+                items:
+                  type: string
               gateway:
                 description: The gateways.
                 type: object

@@ -407,6 +407,8 @@ def _detach(
     if gateway_port is not None and not waits_for_sites(status):
         _await_gateway(layout, gateway_port)
     say(f"The supervisor runs in the background (pid {supervisor.pid}).")
+    if status.pending_clients:
+        fail(EXIT_REFUSED, f"the manifest is not applied yet: see `dwcp status {layout.flag}`")
 
 
 def _print_event(line: str) -> None:
@@ -431,6 +433,8 @@ def _print_up(layout: Layout, status: ClusterStatus) -> None:
 
 
 def _print_warnings(status: ClusterStatus) -> None:
+    if status.pending_clients:
+        say(f"Warning: these clients have not changed yet: {', '.join(status.pending_clients)}")
     # The gateway's problem has been printed as an event, or follows when `up` waits for it.
     for condition in (one for one in status.conditions if one.reason != "GatewaysNotReady"):
         if (condition.type, condition.status) in (("Available", "False"), ("Degraded", "True")):

@@ -75,7 +75,9 @@ class Resource:
 
     @property
     def is_applied(self) -> bool:
-        """Like `is_settled`, but the members also run the mode of the spec."""
+        """Like `is_settled`, but the members also have the mode and the clients of the spec."""
+        if self.status.get("pendingClients"):
+            return False
         return self.is_settled and self.condition("Progressing")["reason"] != Reason.SWITCHING_MODE
 
     def has_settled_since(self, before: Resource) -> bool:

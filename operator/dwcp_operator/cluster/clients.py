@@ -61,12 +61,15 @@ class Clients:
         known = self._genesis.membership()
         if not self._genesis.published or known is None or not known.is_current:
             return False  # the members have not reported the clients yet
-        await self.create_keys()
         failure: ActionError | None = None
+        try:
+            await self.create_keys()
+        except ActionError as error:
+            failure = error
         try:
             changed = await self._genesis.publish()
         except ActionError as error:
-            failure = error  # it must not keep a client from being revoked
+            failure = error  # neither failure may keep a client from being revoked
         if votes and self._genesis.is_admin:  # a site's list changes its clients: see site.py
             await self.order()
         if self._genesis.wanted_clients() == self._genesis.own_clients(self._chain.current):
@@ -85,7 +88,11 @@ class Clients:
             asked = cluster.metadata.annotations.get(rotation_annotation(name))
             if name in lost and asked != _replacement(lost[name]):
                 continue  # a new key would cut off the applications that still have the old one
-            if not self._genesis.usable_key(name) or self._keyring.is_rotating(name):
+            if not self._genesis.usable_key(name):
+                await self._keyring.replace_client(name)
+            elif self._keyring.is_rotating(name):
+                if self._genesis.is_admin:
+                    self._genesis.admin_key()  # without it, we would only lose the key in force
                 await self._keyring.replace_client(name)
 
     def _lost(self) -> dict[str, bytes]:
@@ -157,7 +164,7 @@ class Clients:
     # --- status ----------------------------------------------------------------------------------
 
     def pending(self) -> tuple[str, ...]:
-        """The clients whose name, key or rights are not yet as in the resource, one phrase each."""
+        """The names of the clients whose key or rights are not yet as in the resource."""
         standing = self._genesis.standing
         is_outside = standing is not None and not (standing.is_admin or standing.listed)
         if self._genesis.chain is None or not self._genesis.published or is_outside:
@@ -169,13 +176,11 @@ class Clients:
             client = current.get(wanted.name)
             if client is None or client.rights != wanted.rights or self._awaits_new_key(client):
                 names.add(wanted.name)
-        return tuple(f"client {name}" for name in sorted(names))
+        return tuple(sorted(names))
 
     def _awaits_new_key(self, client: ClientIdentity) -> bool:
         key = self._genesis.usable_key(client.name)
-        if key is None:
-            return False  # `concerns` reports a lost key
-        return key != client.key or self._keyring.is_rotating(client.name)
+        return key not in (None, client.key) or self._keyring.is_rotating(client.name)
 
     def status(self) -> tuple[ClientStatus, ...]:
         """The clients in the newest record, or in the stored status until we have that record."""

@@ -367,8 +367,10 @@ class Reconciler:
             asked = standing.desired(asked)
         replicas = self._observer.replicas()
         wanted = with_settings(asked, record, cluster.spec, replicas, target.template)
-        pending = (*self._executor.clients.pending(), *self._admin_key.pending())
-        return replace(wanted, settings=(*wanted.settings, *pending))
+        clients = self._executor.clients.pending()
+        phrases = [f"client {name}" for name in clients]
+        settings = (*wanted.settings, *phrases, *self._admin_key.pending())
+        return replace(wanted, settings=settings, pending_clients=clients)
 
     async def current_status(self) -> ClusterStatus | None:
         """Compute the status without changing anything. None if the resource is gone."""
@@ -469,6 +471,7 @@ class Reconciler:
             "upgrade": upgrade_status(state.cluster, target, seen),
             "membership": self._membership(before, seen),
             "clients": self._executor.clients.status(),
+            "pending_clients": seen.desired.pending_clients or None,
             "storage_size": state.storage_size,
             "gateway": state.gateway,
             "retained_volumes": newest_names([*state.retained.values()]),

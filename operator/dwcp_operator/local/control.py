@@ -15,8 +15,8 @@ import psutil
 
 from dwcp.directory import CLIENT_KEY_FILE, GENESIS_FILE, no_cluster, read_directory
 from dwcp.errors import BadCluster
+from dwcp.identity import Ed25519Signer
 from dwcp.net.http import open_session
-from dwcp.wire.client_keys import keys_of_client
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.cluster.changes import PROGRESS_S, Emit
 from dwcp_operator.cluster.metrics import OperatorMetrics
@@ -179,10 +179,13 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
     has_files = any((directory / file).exists() for file in (CLIENT_KEY_FILE, GENESIS_FILE))
     if has_files and not _is_export_of(layout, name, directory):
         raise RefusedChangeError(
-            f"{directory} holds another client's files, or those from before a revocation or a "
+            f"{directory} holds another client's files, or those from before a "
             "restore: delete them, or name another directory"
         )
-    key = layout.client_key(names.index(name), name).read_bytes()
+    key_file = layout.client_key(names.index(name), name)
+    if Ed25519Signer.load(key_file).public_key != own_clients(layout)[name]:
+        raise RefusedChangeError(f"the new key of {name} is not in force yet: see `dwcp status`")
+    key = key_file.read_bytes()
     ignore_key_file(directory / CLIENT_KEY_FILE)
     for path in (layout.genesis, layout.epochs):
         if path.exists():
@@ -192,7 +195,7 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
 
 
 def _is_export_of(layout: Layout, name: str, directory: Path) -> bool:
-    """True if a directory has this client's key, or one that a rotation has replaced."""
+    """True if a directory has a key that this name has or once had in this cluster."""
     try:
         exported = read_directory(directory)
         cluster = read_directory(layout.root)
@@ -201,7 +204,8 @@ def _is_export_of(layout: Layout, name: str, directory: Path) -> bool:
     if exported.genesis.record != cluster.genesis.record or Layout(directory).cluster_file.exists():
         return False
     records = [cluster.genesis.record, *(certified.record for certified in cluster.records)]
-    return exported.key.public_key in keys_of_client(records, own_clients(layout)[name])
+    naming = [record for record in records if record.has_client(exported.key.public_key)]
+    return bool(naming) and own_clients(layout, naming[-1]).get(name) == exported.key.public_key
 
 
 # --- up --------------------------------------------------------------------------------------
@@ -249,7 +253,9 @@ class _Start:
         now = time.monotonic()
         if self._stragglers_until is None:
             self._stragglers_until = min(now + STRAGGLERS_S, self.deadline - 1.0)
-        # The manifest may have revoked a client while the cluster was stopped.
+        # The manifest may have changed while the cluster was stopped.
+        if status.pending_clients and now < self.deadline - 1.0:
+            return False
         is_changing = any(
             condition.reason == WaitReason.SETTINGS for condition in status.conditions
         )
@@ -267,6 +273,8 @@ class _Start:
             return f"{line}: {status.policy.pending}"
         if status is None or not status.members:
             return line
+        if status.pending_clients and has_quorum(status):
+            return f"{line} to change the clients {', '.join(status.pending_clients)}"
         missing = _not_ready(status)
         line += f": {status.ready_replicas} of {len(status.members)} members are ready"
         return f"{line}; not ready: {', '.join(missing)}" if missing else line

@@ -134,6 +134,8 @@ class Desired:
     storage_class: str | None = None
     removals: frozenset[str] = frozenset()
     settings: tuple[str, ...] = ()
+    pending_clients: tuple[str, ...] = ()
+    """The clients whose key or rights have yet to change. `settings` names them too."""
     mode: ModePolicy = _AUTO
     hand_over: str | None = None
     has_zones: bool = False

@@ -529,6 +529,8 @@ class ClusterStatus(Model):
     """The admin key."""
     clients: Annotated[tuple[ClientStatus, ...], Field(strict=False)] = ()
     """The clients and their rights, as the members have certified them. A site shows its own."""
+    pending_clients: Annotated[tuple[str, ...], Field(strict=False)] | None = None
+    """The clients whose addition, new key, new rights or revocation is not in force yet."""
     gateway: GatewayStatus | None = None
     """The gateways."""
     certificates: Annotated[tuple[CertificateStatus, ...], Field(strict=False)] = ()

@@ -245,3 +245,24 @@ def test_rights_leases_and_names_survive_a_new_key_and_a_restore(
         with local_cluster(tmp_path / name) as restored:
             cluster.ok("backup restore", backup, "--to", str(restored.root), *options)
             check(restored)
+
+
+@pytest.mark.slow
+def test_a_change_that_cannot_be_ordered_is_not_called_done(cluster: Local) -> None:
+    cluster.start(manifest(cluster, clients=default_and_web(), **ONE_MEMBER))
+    cluster.here("down")
+    (cluster.root / "admin.key").unlink()
+    file = manifest(cluster, ("default",), **ONE_MEMBER)
+    done = cluster.dwcp("up", "-f", str(file), "--detach", "--timeout", "20s")
+    assert done.returncode == 1
+    assert "have not changed yet: default, web" in done.stdout
+    assert put(cluster.root, "a") == "written", "the key in force is not overwritten"
+
+
+@pytest.mark.slow
+def test_the_rotation_of_a_lost_key_is_not_called_applied(cluster: Local) -> None:
+    spec = {"clients": default_and_web(), **ONE_MEMBER}
+    cluster.start(manifest(cluster, **spec))
+    (cluster.root / "clients/web.key").unlink()
+    cluster.refused("up", "-f", str(manifest(cluster, ("web",), **spec)), "--timeout", "5s")
+    assert cluster.status()["pendingClients"] == ["web"]

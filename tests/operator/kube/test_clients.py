@@ -86,7 +86,7 @@ async def test_a_client_has_its_secret_when_an_epoch_names_its_key() -> None:
         assert stage.clients.pending() == ()
         kept = f"demo-{UID[:8]}-key-web"
         await stage.ask_for("app", "batch", "web")
-        assert stage.clients.pending() == ("client web",)
+        assert stage.clients.pending() == ("web",)
         assert kept in server.names("secrets")
         assert "demo-client-web" not in server.names("secrets"), "nobody would know it yet"
         key = stage.key("web")
@@ -113,9 +113,9 @@ async def test_new_rights_and_new_keys_are_pending_until_an_epoch_has_them() -> 
         wanted["metadata"]["annotations"] = {rotation_annotation("app"): "1"}
         server.put("dwcpclusters", wanted)
         await stage.platform.read()
-        assert stage.clients.pending() == ("client app", "client batch")
+        assert stage.clients.pending() == ("app", "batch")
         await stage.clients.create_keys()
-        assert stage.clients.pending() == ("client app", "client batch")
+        assert stage.clients.pending() == ("app", "batch")
         assert [client.rights for client in stage.clients.status()] == ["do everything"] * 2
         stage.begin_epoch()
         assert stage.clients.pending() == ()
