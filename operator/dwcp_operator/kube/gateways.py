@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from datetime import datetime
 
 from dwcp_operator.errors import ActionError, StoreError
@@ -107,7 +107,9 @@ class Gateways:
             message = f"not all gateways are ready: see {logs}"
             yield Concern(EventReason.GATEWAYS_NOT_READY, "Gateways not ready", message)
 
-    def actions(self, snapshot: KubeSnapshot, *, published: bool) -> Iterator[Awaitable[object]]:
+    def actions(
+        self, snapshot: KubeSnapshot, *, published: bool, pending_clients: Collection[str] = ()
+    ) -> Iterator[Awaitable[object]]:
         """The pending actions. Each may raise ActionError.
 
         Parts are removed in reverse order. Before the genesis is published none is created: a
@@ -121,7 +123,10 @@ class Gateways:
                 yield self._authority(snapshot)
                 yield self._certificates(snapshot, asked)
             yield self._service(snapshot, asked)
-            yield self._deployment(snapshot, asked)
+            # One edit can limit a client and hand it to the gateways. The limit comes first.
+            is_early = any(name in pending_clients for name in build.clients(subject, asked))
+            if not is_early or subject.cluster.spec.hibernate:
+                yield self._deployment(snapshot, asked)
             yield self._deliver_keys(snapshot, asked)
             if has_budget:
                 budget = build.disruption_budget(subject, asked.replicas)

@@ -263,7 +263,10 @@ class KubePlatform:
         yield from takeover.labels(self._writer, snapshot)
         for action in self._optional.actions(snapshot):
             yield "objects for other programs", action
-        for action in self._gateways.actions(snapshot, published=seen.begun):
+        pending = seen.desired.pending_clients
+        for action in self._gateways.actions(
+            snapshot, published=seen.begun, pending_clients=pending
+        ):
             yield "gateway", action
         yield from takeover.kept_objects(self._writer, snapshot)
         yield from takeover.stamps(self._writer, snapshot)

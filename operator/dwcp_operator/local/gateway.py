@@ -18,6 +18,8 @@ import psutil
 
 from dwcp.directory import CLIENT_KEY_FILE, read_directory
 from dwcp.errors import BadCluster
+from dwcp.wire.rights import ClientRights, exceeds
+from dwcp.wire.sites import rights_in
 from dwcp_operator.local import ports
 from dwcp_operator.local.layout import Layout, open_layout, read_process
 from dwcp_operator.local.processes import (
@@ -43,6 +45,7 @@ class GatewaySettings:
     """What the manifest asks of the gateway. `key_file` is relative to the data directory."""
 
     key_file: str
+    rights: ClientRights
     options: tuple[str, ...]
     variables: Mapping[str, str]
 
@@ -63,12 +66,13 @@ def gateway_settings(layout: Layout, cluster: DWCPCluster) -> GatewaySettings:
     """The settings that follow from a manifest."""
     spec = cluster.spec
     client = gateway_client(spec)
-    key_file = layout.client_key(spec.client_names.index(client), client).relative_to(layout.root)
+    number = spec.client_names.index(client)
+    key_file = layout.client_key(number, client).relative_to(layout.root)
     options = [f"--key-file={key_file}"]
     if spec.gateway is not None and (interval := spec.gateway.watch_progress_notify_interval):
         options.append(f"--progress-notify-ms={duration_ms(interval)}")
     variables = tracing_variables(spec.tracing, f"{cluster.metadata.name}-gateway")
-    return GatewaySettings(str(key_file), tuple(options), variables)
+    return GatewaySettings(str(key_file), spec.clients[number].rights, tuple(options), variables)
 
 
 def gateway_key_file(directory: Path) -> str:
@@ -90,6 +94,7 @@ class LocalGateway:
         self._attempts = 0
         self._stopped_at = 0.0
         self._answers = False
+        self._is_waiting = False
         self._requested_ns = 0
         self.problem = ""
         """Why the gateway is down although one is wanted, and what to do."""
@@ -116,14 +121,15 @@ class LocalGateway:
             self._emit(f"etcd's clients can use http://{ports.LOOPBACK}:{self._port}")
             self._emit(f"Console: http://{ports.LOOPBACK}:{self._port}/console/")
 
-    def _is_client(self, key_file: str) -> bool:
-        """True if the newest epoch names this key. A gateway could not start before that."""
+    def _may_start(self, settings: GatewaySettings) -> bool:
+        """True if the newest epoch has its key, with no more rights than the manifest gives."""
         try:
-            files = read_directory(self._layout.root, key_file)
+            files = read_directory(self._layout.root, settings.key_file)
         except BadCluster:  # the status reports missing files
             return False
         newest = files.records[-1] if files.records else files.genesis
-        return newest.record.has_client(files.key.public_key)
+        rights = rights_in(newest.record).get(files.key.public_key)
+        return rights is not None and not exceeds(rights, settings.rights)
 
     def _follow_request(self) -> None:
         """Take the port from `request_port`. Each request counts, also for the same port."""
@@ -152,7 +158,11 @@ class LocalGateway:
         if left is not None:
             self._process = MemberProcess(left, None)
             return
-        if not self._is_client(settings.key_file):
+        was_waiting = self._is_waiting
+        self._is_waiting = not self._may_start(settings)
+        if self._is_waiting:
+            if not was_waiting:
+                self._emit("the gateway waits until its client's key and rights are in force")
             return
         if time.monotonic() - self._stopped_at < (restart_delay_ms(self._attempts, 1) or 0) / 1000:
             return

@@ -20,6 +20,7 @@ from dwcp_operator.local.control import wait_gone
 from dwcp_operator.local.gateway import answers
 from support.cli.local import QUICKSTART, Local, local_cluster
 from support.cli.sites import local_sites
+from support.client_specs import with_all_rights
 from support.gateway.json_api import b64
 from support.replica.ports import free_port
 
@@ -95,7 +96,7 @@ def test_the_gateway_keeps_its_client_or_stays_down(cluster: Local) -> None:
 
     (cluster.root / "clients/web.key").write_text("damaged")
     kill(cluster.root / "gateway.json")
-    cluster.wait("a failed start", lambda: "gateway stopped (exit code 3)" in cluster.log())
+    cluster.wait("a refused start", lambda: "the gateway waits until" in cluster.log())
     assert not answers(port)
 
 
@@ -163,3 +164,19 @@ def test_the_users_manifest_limits_a_restored_cluster(cluster: Local, tmp_path: 
         for _ in range(2):
             assert "is applied" in up(restored, is_limited=True)
         assert_limited(port)
+
+
+@pytest.mark.slow
+def test_the_gateway_waits_until_its_client_is_limited(cluster: Local, tmp_path: Path) -> None:
+    port = free_port()
+    spec = {"trust": "Crash", "replicas": 1, "clients": with_all_rights("default", "web")}
+    file = tmp_path / "unlimited.yaml"
+    file.write_text(QUICKSTART.read_text().replace("replicas: 4", json.dumps(spec)))
+    cluster.ok("up", "-f", str(file), "--detach", "--gateway", str(port))
+    admin_key = (cluster.root / "admin.key").rename(tmp_path / "admin.key")
+    with pytest.raises(AssertionError, match="client web"):
+        up(cluster, "--timeout", "12s", is_limited=True)
+    assert not answers(port)
+    admin_key.rename(cluster.root / "admin.key")
+    cluster.wait("the gateway answers", lambda: answers(port))
+    assert_limited(port)

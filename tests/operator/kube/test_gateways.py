@@ -276,3 +276,14 @@ async def test_pods_that_the_quota_refuses_are_reported_with_the_field_to_set() 
         }
         with pytest.raises(ActionError, match=r"limits\.cpu; .* spec\.gateway\.resources"):
             await cluster.round()
+
+
+async def test_gateways_get_a_client_only_when_its_rights_are_in_force() -> None:
+    async with stage(gateway={}) as cluster:
+        for pending, deployments in ((["default"], set()), (["other"], {"demo-gateway"})):
+            snapshot = await cluster.snapshot()
+            for action in cluster.gateways.actions(
+                snapshot, published=True, pending_clients=pending
+            ):
+                await action
+            assert cluster.server.names("deployments") == deployments
