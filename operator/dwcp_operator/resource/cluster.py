@@ -337,6 +337,7 @@ class ClusterSpec(Model):
             refuse(f".clients {sites.TOO_MANY_CLIENTS}")
         if self.policy is None:
             return self
+        refuse(sites.list_size_problem(self.site, self.policy.encoded(), self.clients))
         if (needed_bytes := self.policy.encoded().quota_bytes) > self.quota_bytes:
             size = f"{VOLUME_PER_QUOTA * -(-needed_bytes // MIB)}Mi"
             refuse(f".storage.size is too small for the policy: use {size}, plus spec.logRetention")

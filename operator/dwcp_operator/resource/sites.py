@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from itertools import combinations
 from typing import Annotated, Final, Literal, Self
 
+import msgspec
 from pydantic import Field, model_validator
 
 from dwcp.wire import sites as wire
-from dwcp.wire.records import DEFAULTS, Origin, Settings
+from dwcp.wire.records import DEFAULTS, Member, Origin, Settings
+from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH
 from dwcp.wire.sites import SITE_CLIENTS_MAX
 from dwcp_operator.resource import rules
+from dwcp_operator.resource.access import ClientSpec
 from dwcp_operator.resource.fields import DURATION, EMPTY, Label, Model, Size, cel, checked, refuse
 from dwcp_operator.resource.modes import Modes
 from dwcp_operator.resource.pods import MachineSpec, machine_setting
 from dwcp_operator.resource.services import ADDRESS_PATTERN, SiteService
 from dwcp_operator.resource.store import AppendOnly
 from dwcp_runtime.addresses import join_address, split_address
-from dwcp_runtime.wire.site_rules import is_address, policy_problem
+from dwcp_runtime.wire.site_rules import LIST_BYTES_MAX, is_address, policy_problem
 from dwcp_runtime.wire.volume import QUOTA_BYTES_MAX
 
 SLOTS: Final = 10
@@ -266,6 +270,33 @@ class PolicyStatus(Model):
     """Such as "version 2: approved by paris and ohio, one more needed"."""
     changes: Annotated[tuple[str, ...], Field(strict=False)] = ()
     """What the pending policy would change."""
+
+
+def list_size_problem(
+    site: OwnSite, policy: wire.Policy, clients: Sequence[ClientSpec]
+) -> str | None:
+    """Why these clients do not fit into the site's list, or None.
+
+    The members would refuse such a list, and with it every later rotation or change of rights.
+    """
+    line = policy.site(site.name)
+    proof = bytes(SIGNATURE_BYTES)
+    longest_name = "m" * 63
+    url = slot_urls(site.address)[-1]
+    member = wire.SiteMember(Member(longest_name, ZERO_HASH, ZERO_HASH, url, url), proof)
+    listed = wire.SiteList(
+        site=site.name,
+        policy=ZERO_HASH,
+        expires_ms=2**62,
+        members=(member,) * (line.members if line else 1),
+        clients=tuple(
+            wire.SiteClient(client.name, ZERO_HASH, proof, client.rights) for client in clients
+        ),
+    )
+    excess_bytes = len(msgspec.msgpack.encode(listed)) - LIST_BYTES_MAX
+    if excess_bytes <= 0:
+        return None
+    return f".clients is {excess_bytes} bytes too large for a site: use fewer clients or prefixes"
 
 
 def policy_line(site: OwnSite, key: bytes) -> str:

@@ -4,8 +4,10 @@ import json
 from pathlib import Path
 
 import pytest
+from pydantic import ValidationError
 
 from dwcp_operator.resource import access, store
+from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_operator.resource.manifest import MANIFEST_BYTES_MAX, ManifestError, load_manifest
 from support.client_specs import AT_THE_LIMITS, BEYOND_THE_LIMITS
 
@@ -240,3 +242,16 @@ def test_clients_at_the_limits_are_accepted(case: str) -> None:
 def test_clients_beyond_the_limits_are_refused(sentence: str) -> None:
     with pytest.raises(ManifestError, match=sentence):
         load_manifest(f"{HEAD}spec: {json.dumps(BEYOND_THE_LIMITS[sentence])}")
+
+
+def test_clients_that_do_not_fit_into_a_sites_list_are_refused() -> None:
+    lines = [{"name": name, "address": f"{name}:7000", "key": name * 64} for name in "abcd"]
+    prefixes = [{"prefix": "shared/", "quota": "8Mi", "write": ["a"]}]
+    spec = {
+        "site": {"name": "a", "address": "a:7000"},
+        "policy": {"version": 1, "sites": lines, "prefixes": prefixes},
+    }
+    long = [letter * 500 for letter in "abcdefgh"]
+    ClusterSpec.model_validate(spec | {"clients": [{"name": "web", "read": long[:6]}]})
+    with pytest.raises(ValidationError, match="too large for a site"):
+        ClusterSpec.model_validate(spec | {"clients": [{"name": "web", "read": long}]})
