@@ -13,9 +13,10 @@ from typing import Final
 
 GITIGNORE: Final = ".gitignore"
 _DATA_COMMENT: Final = "# Added by DWCP: a cluster's private keys and data."
+_BACKUPS: Final = "/*.dwcpbackup*"
 _PRIVATE_DATA: Final = (
     "/*.key*",
-    "/*.dwcpbackup*",
+    _BACKUPS,
     "/backups/",
     "/clients/",
     "/members/",
@@ -38,6 +39,17 @@ def ignore_key_file(file: Path) -> None:
     pattern = "/" + re.sub(r"[\\*?\[ ]", r"\\\g<0>", file.name)
     if not _has_line(file.parent, pattern):
         _append(file.parent, "# Added by DWCP: a private key.", pattern)
+
+
+def ignore_backups(directory: Path) -> None:
+    """Make git ignore the backups in a folder, if that is in a repository.
+
+    Most are on volumes of their own, which should get no other files.
+    """
+    directory = directory.resolve()
+    is_in_repository = any((folder / ".git").exists() for folder in (directory, *directory.parents))
+    if is_in_repository and not _has_line(directory, _BACKUPS):
+        _append(directory, "# Added by DWCP: backups contain all of a cluster's data.", _BACKUPS)
 
 
 def _has_line(directory: Path, line: str) -> bool:

@@ -41,6 +41,7 @@ from dwcp_operator.backups.download import NotTakenError
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.storage import S3_SCHEME, open_storage
 from dwcp_runtime.addresses import join_address
+from dwcp_runtime.gitignore import ignore_backups
 from dwcp_runtime.os_errors import explain
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
@@ -177,6 +178,8 @@ def create(
     policy = BackupPolicy(incremental, keep, keep_days)
     with exit_on(EXIT_REFUSED, BackupError, OSError):
         catalog = Catalog(open_storage(location), encryption.read_key(key_file))
+        if key_file is None and not location.startswith(S3_SCHEME):
+            ignore_backups(Path(location))
     while True:
         code, attempt = 0, None
         try:
@@ -275,6 +278,7 @@ def export(
         fail(EXIT_REFUSED, f"{file} exists: name a new file with --to")
     with exit_on(EXIT_REFUSED, BackupError, OSError, AdminError):
         verified = Sources(genesis, warn, encryption.read_key(key_file), at).assemble(names, file)
+        ignore_backups(file.parent)
     _show(verified.row(str(file), file.stat().st_size))
 
 

@@ -38,6 +38,8 @@ def start_one_member(cluster: Local, manifest: Path) -> None:
 def test_new_restored_and_recovered_clusters_are_ignored(cluster: Local, tmp_path: Path) -> None:
     start_one_member(cluster, tmp_path / "cluster.yaml")
     backup = json.loads(cluster.here("backup create", "--to", str(cluster.root), "-o", "json"))
+    assert staged(tmp_path) == {"cluster.yaml"}
+    cluster.here("backup create", "--to", str(tmp_path))
     cluster.here("down")
     with local_cluster(tmp_path / "restored") as restored:
         cluster.ok("backup restore", backup["file"], "--to", str(restored.root))
@@ -45,7 +47,7 @@ def test_new_restored_and_recovered_clusters_are_ignored(cluster: Local, tmp_pat
     index = cluster.refused(*recover).split()[-1]
     cluster.here(*recover, "--lose-above", index)
     assert len(list(tmp_path.glob("*/admin.key"))) == 3
-    assert staged(tmp_path) == {"cluster.yaml"}
+    assert staged(tmp_path) == {"cluster.yaml", ".gitignore"}
 
 
 @pytest.mark.slow
