@@ -105,7 +105,7 @@ def up(
 
     In the foreground, it prints one line per event. Ctrl-C stops the members, and keeps the data.
     """
-    from dwcp_operator.local.control import check_machine, run_here
+    from dwcp_operator.local.control import check_machine
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
     from dwcp_operator.local.layout import check_format
 
@@ -147,7 +147,14 @@ def up(
         say(f"Creating a cluster with four members in {data_dir}.")
     if detach:
         _detach(layout, lock, timeout_s, gateway_port)
-        return
+    else:
+        _run_in_foreground(layout, lock, timeout_s)
+
+
+def _run_in_foreground(layout: Layout, lock: SupervisorLock, timeout_s: float) -> None:
+    from dwcp_operator.local.control import run_here
+    from dwcp_operator.local.errors import LocalError
+
     try:
         asyncio.run(
             run_here(
