@@ -24,6 +24,7 @@ from dwcp.driver import driver_of
 from dwcp.wire.records import ModePolicy, Settings, Trust
 from dwcp_cli.cluster.backup import create
 from dwcp_operator.backups.download import make_permit
+from dwcp_replica.limits import NodeLimits
 from dwcp_torture.links import Links
 from support.client.documents import typed
 from support.client.inside import sockets_of
@@ -44,7 +45,9 @@ async def behind_proxy(
     path: Path, trust: Trust = "Byzantine", limits: Limits | None = None, *, is_shared: bool = False
 ) -> AsyncIterator[tuple[Client, Links]]:
     links = SharedLink() if is_shared else Links()
-    tasks = Tasks(path, 3 if trust == "Crash" else 4)
+    # After a compaction, members would send a small image in place of the edits that we count.
+    no_compaction = NodeLimits(frontier_check_s=3600)
+    tasks = Tasks(path, 3 if trust == "Crash" else 4, limits=no_compaction)
     async with links, tasks:
         for place in tasks.places:
             place.client_proxy_port = free_port()
