@@ -175,15 +175,20 @@ def get(
 
 
 @click.command(name="del", epilog=EXIT_HELP)
-@click.argument("key")
-@click.option("--prefix", is_flag=True, help="All keys that start with KEY.")
+@click.argument("key", required=False)
+@click.option("--prefix", is_flag=True, help="All keys that start with KEY, which cannot be empty.")
+@click.option("--all", "all_keys", is_flag=True, help="Every key in the store. Give no KEY.")
 @click.option("--prev-kv", is_flag=True, help="Print the pairs that were deleted.")
 @RECEIPT
 @options
 @if_interrupted(MAY_BE_EXECUTED)
-def delete(key: str, *, prefix: bool, prev_kv: bool, **common: Any) -> None:
+def delete(key: str | None, *, prefix: bool, all_keys: bool, prev_kv: bool, **common: Any) -> None:
     """Delete KEY and print the number of deleted keys."""
-    low, high = interval(key, prefix=prefix)
+    if all_keys == (key is not None):
+        raise click.UsageError("give either a KEY or --all")
+    if key == "" and prefix:  # most likely, a variable of the shell is not set
+        raise click.UsageError("an empty prefix would delete every key. To do that, use --all")
+    low, high = interval(key or "", prefix=prefix or all_keys)
     result = write(partial(Client.delete, key=low, range_end=high, prev_kv=prev_kv), **common)
     fields: dict[str, Any] = {"deleted": result.deleted}
     if result.prev_kvs:

@@ -184,7 +184,11 @@ def _get(limit: int, rev: int, *, keys_only: bool, **span: Any) -> RangeRequest:
 @click.command()
 @_SPAN
 @click.option("--prev-kv", is_flag=True)
-def _del(*, prev_kv: bool, **span: Any) -> DeleteRangeRequest:
+@click.option("--all", "all_keys", is_flag=True)
+def _del(*, prev_kv: bool, all_keys: bool, **span: Any) -> DeleteRangeRequest:
+    selects_all = not span["key"] and (span["prefix"] or span["from_key"])
+    if selects_all != all_keys:
+        raise click.UsageError('to delete every key, write: del "" --prefix --all')
     return DeleteRangeRequest(*_span(**span), prev_kv)
 
 

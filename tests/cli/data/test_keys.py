@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from dwcp import Put, SyncClient
-from support.cli.local import Local
+from support.cli.local import QUICKSTART, Local
 
 pytestmark = pytest.mark.processes
 
@@ -54,3 +54,16 @@ def test_a_prefix_is_read_across_pages(shared: Local) -> None:
     assert shared.here("get", "many/", "--prefix", "--keys-only").split("\n") == [*keys, ""]
     assert result(shared, "get", "many/", "--prefix")["count"] == len(keys)
     shared.here("del", "many/", "--prefix")
+
+
+def test_only_an_explicit_option_deletes_every_key(cluster: Local, tmp_path: Path) -> None:
+    manifest = tmp_path / "cluster.yaml"
+    manifest.write_text(
+        QUICKSTART.read_text().replace("replicas: 4", "{trust: Crash, replicas: 1}")
+    )
+    cluster.start(manifest)
+    cluster.here("put", "a", "1")
+    cluster.here("put", "b", "2")
+    for words in (("--prefix", ""), ("--prefix",), ("a", "--all")):
+        assert "--all" in cluster.refused("del", *words, code=2)
+    assert cluster.here("del", "--all") == "2\n"

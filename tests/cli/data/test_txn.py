@@ -64,6 +64,8 @@ def test_every_kind_of_line_is_read() -> None:
         ('\nput a "\\d"', "not an escape"),
         ('\nput a "\\ud800"', "not an escape"),
         ("\nget a --prefx", "Did you mean"),
+        ('\ndel "" --prefix', "to delete every key"),
+        ('\ndel "" --from-key', "to delete every key"),
         ("\ndel a b --prefix", "only one of"),
         ("\n\nput a b", "would never run"),
         ("mod(a) = 1\n\n\n\nput a b", "line 5: the third empty line"),
@@ -84,3 +86,7 @@ def test_one_branch_runs(shared: Local, tmp_path: Path) -> None:
     result = json.loads(shared.here("txn", "-f", str(file), "-o", "json"))
     assert not result["succeeded"]
     assert result["responses"][0]["response_range"]["kvs"][0]["value"] == "MQ=="
+
+
+def test_deleting_every_key_can_be_asked_for() -> None:
+    assert parse(["", 'del "" --prefix --all']).success == (DeleteRangeRequest(b"\0", b"\0"),)
