@@ -7099,6 +7099,7 @@ spec:
                       - NodesSpread
                       - StoreFull
                       - LimitReached
+                      - Consistent
                       - SitesIndependent
                       - Ready
                       - Stalled

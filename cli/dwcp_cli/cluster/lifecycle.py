@@ -440,6 +440,11 @@ def _print_up(layout: Layout, status: ClusterStatus) -> None:
 
 
 def _print_warnings(status: ClusterStatus) -> None:
+    from dwcp_operator.status.readiness import inconsistency_in
+
+    if (cause := inconsistency_in(status)) is not None:
+        say(f"Warning: {cause.reason}: {cell_text(cause.message)}")
+        return
     if status.pending_clients:
         say(f"Warning: these clients have not changed yet: {', '.join(status.pending_clients)}")
     # The gateway's problem has been printed as an event, or follows when `up` waits for it.

@@ -76,9 +76,15 @@ class Resource:
     @property
     def is_applied(self) -> bool:
         """Like `is_settled`, but the members also have the mode and the clients of the spec."""
-        if self.status.get("pendingClients"):
+        if self.status.get("pendingClients") or self.inconsistency:
             return False
         return self.is_settled and self.condition("Progressing")["reason"] != Reason.SWITCHING_MODE
+
+    @property
+    def inconsistency(self) -> str | None:
+        """The reason and the message of the condition Consistent, if it is False."""
+        shown = self.condition("Consistent")
+        return f"{shown['reason']}: {shown['message']}" if shown["status"] == "False" else None
 
     def has_settled_since(self, before: Resource) -> bool:
         """Like `is_settled`, but members that were already down, as in a lost zone, may stay so."""
@@ -380,6 +386,9 @@ def wait_until(
         if now.status.get("observedGeneration", 0) >= now.raw["metadata"]["generation"]:
             if is_done(now):
                 return now
+            is_stopped = now.condition("Progressing")["reason"] == Reason.NEEDS_ATTENTION
+            if now.inconsistency and is_stopped:
+                raise ChangeError(f"the change is saved, but not complete. {now.inconsistency}")
             step = now.condition(condition)
             is_due = step["message"] != last or spent_s >= report_s
             if is_due and step["reason"] not in ("", Reason.SETTLED):

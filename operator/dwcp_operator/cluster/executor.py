@@ -62,8 +62,10 @@ class Executor:
         """
         self.failures, self.files_changed = {}, False
         votes = len(seen.good) >= seen.quorum and not seen.desired.hibernate
-        # First, because members carry out only one order in each epoch, and this one is urgent.
-        await self._try("admin key", self.admin_key.round(votes=votes))
+        may_change_keys = seen.inconsistency is None
+        if may_change_keys:
+            # First, because members carry out only one order in each epoch, and this one is urgent.
+            await self._try("admin key", self.admin_key.round(votes=votes))
         for what, action in self._platform.upkeep(seen):
             await self._try(what, action)
         for step in seen.steps:
@@ -71,7 +73,8 @@ class Executor:
                 name, member = type(step).__name__, getattr(step, "member", "")
                 if await self._try(f"{name} {member}".rstrip(), self._do(step, seen, target)):
                     self._metrics.steps.labels(name).inc()
-        await self._try("clients", self._serve_clients(votes=votes))
+        if may_change_keys:
+            await self._try("clients", self._serve_clients(votes=votes))
 
     async def act_for(self, site: SiteAgent) -> bool:
         """Let the site publish its notice and orders. True if it has stored a genesis."""

@@ -70,6 +70,11 @@ class OperatorMetrics:
                 ("spread", "How many of the conditions ZonesSpread and NodesSpread are True"),
             )
         )
+        self.inconsistent = self._gauge(
+            "inconsistent",
+            "1 while a cluster's condition Consistent is False with this reason",
+            [*labels, "reason"],
+        )
 
     def replace_certificates(
         self, old: Iterable[tuple[str, ...]], new: Mapping[tuple[str, ...], Validity]

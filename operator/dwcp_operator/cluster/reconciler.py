@@ -37,6 +37,7 @@ from dwcp_operator.errors import RefusedError, StoreError, UndecidedError, Unrea
 from dwcp_operator.plan.agreement import verified_reports
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, desired, machine_problem, rollout
+from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_operator.plan.observation import Desired, Observed, RequestResult
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.roll import may_drain
@@ -156,6 +157,8 @@ class Reconciler:
             self._metrics.votes_needed.remove(*self._labels)
             self._metrics.votes.remove(*self._labels)
             self._metrics.spread.remove(*self._labels)
+            for reason in InconsistencyReason:
+                self._metrics.inconsistent.remove(*self._labels, reason)
             self._labels = None
         await self._disconnect()
 
@@ -231,12 +234,13 @@ class Reconciler:
             again = acts or bool(failures) or self._executor.files_changed
             again = again or (self._quorum_since is not None and bool(self._admin_key.pending()))
             self._stale = self._stale or again
-        if not paused and await self._executor.act_for(self._site):
+        may_change = not paused and seen.inconsistency is None
+        if may_change and await self._executor.act_for(self._site):
             return await self._round(full=True)
         state = self._platform.state
         documents, before = state.cluster.spec.documents, state.status
         ready = self._genesis.published and has_quorum(before)
-        can_write = seen.begun and len(seen.good) >= seen.quorum and not paused
+        can_write = seen.begun and len(seen.good) >= seen.quorum and may_change
         if documents is not None and can_write and self._genesis.is_admin:
             self._agreed.want(documents.settings())
             # A restarted operator checks the settings again. That must not end Ready.
@@ -254,12 +258,20 @@ class Reconciler:
             await self._platform.report(EventReason.ACTION_FAILED, trouble, kind="Warning")
         self._reported = trouble
         await self._write(seen, target, trouble)
-        if (stored := self._platform.state.status) is not None:
-            self._labels = (state.cluster.metadata.namespace, state.cluster.metadata.name)
-            self._metrics.votes_needed.labels(*self._labels).set(votes_needed(stored, seen.quorum))
-            self._metrics.votes.labels(*self._labels).set(stored.ready_replicas)
-            self._metrics.spread.labels(*self._labels).set(spread_level(seen))
+        self._export_health(seen)
         return self._delay_s(seen.steps)
+
+    def _export_health(self, seen: Situation) -> None:
+        state = self._platform.state
+        if (stored := state.status) is None:
+            return
+        self._labels = (state.cluster.metadata.namespace, state.cluster.metadata.name)
+        self._metrics.votes_needed.labels(*self._labels).set(votes_needed(stored, seen.quorum))
+        self._metrics.votes.labels(*self._labels).set(stored.ready_replicas)
+        self._metrics.spread.labels(*self._labels).set(spread_level(seen))
+        for reason in InconsistencyReason:
+            applies = seen.inconsistency is not None and seen.inconsistency.reason is reason
+            self._metrics.inconsistent.labels(*self._labels, reason).set(applies)
 
     async def _warn_of_read_only(self, policy: Policy) -> None:
         with suppress(BadCluster):  # the status reports a missing key
@@ -338,7 +350,7 @@ class Reconciler:
 
     async def _with_request(self, seen: Situation, *, full: bool) -> Situation:
         """Send a request if a quorum votes. It is urgent if an honest member reports a stall."""
-        if not seen.begun or len(seen.good) < seen.quorum:
+        if not seen.begun or len(seen.good) < seen.quorum or seen.inconsistency is not None:
             return seen
         reports = verified_reports(seen.observed).values()
         ill = sum(bool(report.illness) for report in reports)
@@ -379,7 +391,7 @@ class Reconciler:
         target = rollout(self._platform.state.cluster, self._platform.state.status)
         try:
             seen = await self._observe_and_plan(target)
-            if seen.begun and len(seen.good) >= seen.quorum:
+            if seen.begun and len(seen.good) >= seen.quorum and seen.inconsistency is None:
                 await self._check.run(self._request_timeout_ms)
             observed = replace(seen.observed, request=self._check.result)
             return self._status(self._with_waits(replace(seen, observed=observed)), target)
@@ -420,7 +432,7 @@ class Reconciler:
         self._unconfirmed = self._quorum_loss.is_unconfirmed(before, after, seen.quorum)
         if self._unconfirmed:
             return
-        votes = len(seen.good) >= seen.quorum
+        votes = len(seen.good) >= seen.quorum and seen.inconsistency is None
         if not votes:
             await self._check.close()  # its result says nothing about the next quorum
         if votes and self._quorum_since is None:
@@ -515,6 +527,8 @@ class Reconciler:
         remembered = before.membership if before is not None else None
         if known is None or chain is None or not known.is_current:
             return remembered
+        if seen.inconsistency is not None and remembered is not None:
+            return remembered  # the learners stay too
         change = wanted_change(seen.desired, seen.observed)
         status = MembershipStatus(
             epoch=known.epoch,

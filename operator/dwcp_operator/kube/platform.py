@@ -279,12 +279,18 @@ class KubePlatform:
         for member in self._named - {*subject.everyone, *snapshot.orphans}:
             yield f"token of {member}", self.delete_secret(SecretId("token", member))
         self._named = {*subject.everyone, *snapshot.orphans}
+        if seen.inconsistency is None:
+            yield from self._unused_volumes(seen)
+        yield "restarts", self._report_restarts()
+
+    def _unused_volumes(self, seen: Situation) -> Iterator[tuple[str, Awaitable[None]]]:
+        snapshot = self._current
+        subject = self._subject
         abandoned = never_joined(seen.observed)
         for member in (*subject.everyone, *snapshot.retained):
             node = self.member(member).node_state if member in subject.everyone else None
             if member in abandoned or is_discarded(snapshot, member, node):
                 yield f"volume of {member}", self._discard(member)
-        yield "restarts", self._report_restarts()
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
         """Lost or nearly full Secrets, and why gateways or the restore server do not run."""

@@ -53,7 +53,7 @@ from dwcp_operator.resource.access import rotation_annotation
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.status.cluster_status import available_reason, has_quorum
 from dwcp_operator.status.conditions import Reason
-from dwcp_operator.status.readiness import unusable
+from dwcp_operator.status.readiness import inconsistency_in, unusable
 from dwcp_runtime.files import PUBLIC, replace_file
 from dwcp_runtime.gitignore import ignore_key_file
 
@@ -246,6 +246,8 @@ class _Start:
     def is_complete(self, status: ClusterStatus | None) -> bool:
         """True if the cluster serves, and all members are ready or have had their time."""
         self._status = status
+        if inconsistency_in(status) is not None:
+            return True  # waiting does not help
         if status is not None and (waits_for_sites(status) or status.summary == "Evicted"):
             return True
         if status is None or available_reason(status) not in _SERVING:
@@ -380,6 +382,9 @@ def wait_available(
     start, report_at = _Start(timeout_s), time.monotonic() + PROGRESS_S
     while time.monotonic() < start.deadline:
         status = read_status(layout)
+        if (cause := inconsistency_in(status)) is not None and not is_temporary:
+            advice = f"The cluster keeps running: stop it with `dwcp down {layout.flag}`"
+            raise StartFailedError(f"{cause.reason}: {cause.message}\n{advice}")
         if start.is_complete(status) and status is not None:
             return status
         if time.monotonic() >= report_at:

@@ -183,7 +183,7 @@ class LocalPlatform:
     def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[object]]]:
         """Retire the stopped replicas that no order can make members any more."""
         known = seen.observed.membership
-        if known is not None and known.is_current:
+        if known is not None and known.is_current and seen.inconsistency is None:
             finished = {*never_joined(seen.observed), *known.used.difference(known.members)}
             for name in seen.observed.retained:
                 if name in finished or self.genesis_on_volume(name) is None:

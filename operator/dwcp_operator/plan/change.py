@@ -29,6 +29,7 @@ from dwcp_operator.plan.agreement import (
     verified_reports,
 )
 from dwcp_operator.plan.departures import LAG_MAX, DepartureReason, is_stranded, leaving
+from dwcp_operator.plan.inconsistency import find_inconsistency
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
 from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
 
@@ -46,6 +47,8 @@ def wanted_change(desired: Desired, observed: Observed) -> MembershipChange | No
     """The next change of members; None if they are as they should be."""
     known, begun = observed.membership, observed.begun
     if not begun or known is None or not known.is_current or desired.hibernate or not desired.count:
+        return None
+    if find_inconsistency(desired, observed) is not None:
         return None
     present = known.members
     going = leaving(desired, observed, present)

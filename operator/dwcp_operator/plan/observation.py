@@ -333,6 +333,7 @@ class Observed:
     `retained` are replicas that are no longer wanted, and still have a volume.
     `request` is None until the operator's first request since the quorum formed has a result.
     `nodes` are those that may have room for a new member.
+    `lost_history` says how the members contradict what the operator has verified, and what to do.
     """
 
     keys: bool = False
@@ -345,6 +346,7 @@ class Observed:
     retained: tuple[str, ...] = ()
     request: RequestResult | None = None
     nodes: tuple[Node, ...] = ()
+    lost_history: str | None = None
 
     @property
     def begun(self) -> bool:

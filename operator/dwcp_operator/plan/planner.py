@@ -22,6 +22,7 @@ from dwcp_operator.plan import steps
 from dwcp_operator.plan.backoff import restart_delay_ms
 from dwcp_operator.plan.change import change, is_under_way
 from dwcp_operator.plan.growth import grow
+from dwcp_operator.plan.inconsistency import find_inconsistency
 from dwcp_operator.plan.observation import (
     CauseReason,
     Desired,
@@ -62,6 +63,9 @@ def plan(desired: Desired, observed: Observed) -> tuple[PlanStep, ...]:
         planned.extend(_begin(desired, observed, members))
     elif unknown := tuple(m.name for m in members if m.identity is None):
         planned.append(WaitFor(WaitReason.IDENTITY, unknown))
+    if find_inconsistency(desired, observed) is not None:
+        restarts = dict.fromkeys((*roll(desired, observed), *_unstick(desired, members)))
+        return (*planned, *grow(desired, members), *restarts)
     changing = tuple(change(desired, observed))
     # one change at a time: members are not restarted while others take their places
     rolling = () if any(map(is_under_way, changing)) else tuple(roll(desired, observed))

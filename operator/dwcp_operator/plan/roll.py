@@ -25,6 +25,7 @@ from dwcp_operator.plan.agreement import (
 )
 from dwcp_operator.plan.backoff import restart_delay_ms
 from dwcp_operator.plan.departures import LAG_MAX
+from dwcp_operator.plan.inconsistency import find_inconsistency
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
 from dwcp_operator.plan.steps import PlanStep, ReportRollFailed, RollMember, WaitFor, WaitReason
 
@@ -47,6 +48,11 @@ def roll(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
         yield from (RollMember(m.name) for m in outdated)
         return
     agreed = agreement(verified_reports(observed), desired.members, desired.trust)
+    has_quorum = len(agreed.good) >= quorum(len(desired.members), desired.trust)
+    if not has_quorum and find_inconsistency(desired, observed) is not None:
+        # There is no quorum to protect, and none may form until all run the new revision.
+        yield from (RollMember(m.name) for m in outdated)
+        return
     others = tuple(m for m in members if m not in outdated)
     busy = tuple(m for m in others if _is_returning(m, agreed))
     # A member that votes is late too, if a failing sidecar keeps clients away from its Pod.

@@ -113,6 +113,7 @@ ConditionType = Literal[
     "NodesSpread",
     "StoreFull",
     "LimitReached",
+    "Consistent",
     "SitesIndependent",
     "Ready",
     "Stalled",

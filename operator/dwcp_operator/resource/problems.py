@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-_GOOD_IF_TRUE: Final = ("ZonesSpread", "NodesSpread", "SitesIndependent")
+_GOOD_IF_TRUE: Final = ("ZonesSpread", "NodesSpread", "SitesIndependent", "Consistent")
 _WARNINGS: Final = ("NearlyFull", "DiskLow", "EvidenceClaimed", "NotChecked")
 """Reasons that need attention, whatever the condition's status is."""
 

@@ -19,6 +19,7 @@ from dwcp_operator.plan.agreement import (
     agreement,
     verified_reports,
 )
+from dwcp_operator.plan.inconsistency import Inconsistency, find_inconsistency
 from dwcp_operator.plan.observation import Desired, MemberObserved, NodeState, Observed, Volume
 from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
 from dwcp_operator.resource.cluster import ConditionType, StatusCondition
@@ -85,6 +86,7 @@ class Reason(StrEnum):
     DISK_LOW = "DiskLow"
     WITHIN_LIMITS = "WithinLimits"
     LASTING_REFUSALS = "LastingRefusals"
+    NO_CONTRADICTION = "NoContradiction"
     INDEPENDENT = "NoSiteHoldsTooMany"
     DOMINANT_SITE = "SiteHoldsTooMany"
     VETO = "SiteHasVeto"
@@ -118,6 +120,7 @@ class Situation:
     """Why it is no fault that members do not vote: all are starting, or one is restarted."""
     refusing: tuple[str, ...] = ()
     """The limits that keep refusing an owner."""
+    inconsistency: Inconsistency | None = None
 
     @property
     def n(self) -> int:
@@ -153,7 +156,9 @@ class Situation:
 def situation(desired: Desired, observed: Observed, steps: tuple[PlanStep, ...]) -> Situation:
     """Evaluate an observation once for all conditions."""
     agreed = agreement(verified_reports(observed), desired.members, desired.trust)
-    return Situation(desired, observed, steps, agreed, tuple(sorted(agreed.good)))
+    good = tuple(sorted(agreed.good))
+    inconsistency = find_inconsistency(desired, observed)
+    return Situation(desired, observed, steps, agreed, good, inconsistency=inconsistency)
 
 
 def with_history(seen: Situation, previous: tuple[StatusCondition, ...]) -> Situation:
@@ -232,6 +237,8 @@ def condition(
 def summary(seen: Situation) -> str:
     """The cluster's health in a few words: the worst thing first."""
     down = sum(not seen.observed.member(name).ready for name in seen.desired.members)
+    if seen.inconsistency is not None:
+        return seen.inconsistency.summary
     if seen.desired.paused:
         return "Paused"
     if not seen.begun:
@@ -296,9 +303,18 @@ def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
     yield "NodesSpread", _spread(seen, "node")
     yield "StoreFull", _store_full(seen)
     yield "LimitReached", _limit_reached(seen)
+    yield "Consistent", _consistent(seen)
+
+
+def _consistent(seen: Situation) -> Verdict:
+    if seen.inconsistency is not None:
+        return "False", seen.inconsistency.reason, seen.inconsistency.message
+    return "True", Reason.NO_CONTRADICTION, "nothing shows that the members' data is wrong"
 
 
 def _available(seen: Situation) -> Verdict:
+    if seen.inconsistency is not None:
+        return _consistent(seen)
     votes = _votes(seen)
     need = seen.quorum
     if not seen.begun:
@@ -371,6 +387,8 @@ def _progressing(seen: Situation) -> Verdict:
         return "True", _ACTION_REASONS[type(acts[0])], activities(acts)
     if seen.hibernates:
         return "False", Reason.HIBERNATED, _HIBERNATED
+    if seen.inconsistency is not None:
+        return "False", Reason.NEEDS_ATTENTION, "repairs and changes have stopped: see Consistent"
     if any(isinstance(s, steps.ReportRollFailed) for s in seen.steps):
         return "False", Reason.NEEDS_ATTENTION, "the change has stopped: see Degraded"
     if waits:
@@ -397,6 +415,8 @@ def _causes(seen: Situation) -> tuple[StrEnum, str] | None:
 
 
 def _degraded(seen: Situation) -> Verdict:
+    if seen.inconsistency is not None:
+        return "True", seen.inconsistency.reason, seen.inconsistency.message
     fault, cause = _fault(seen), _causes(seen)
     if (problem := fault or cause) is not None:
         lost = [m for m in seen.observed.members if m.node_state not in (None, NodeState.READY)]

@@ -73,6 +73,7 @@ class EventReason(StrEnum):
     QUORUM_SAFE = "QuorumSafe"
     SPREAD_LOST = "SpreadLost"
     BYZANTINE_FAULT = "ByzantineFault"
+    INCONSISTENT = "Inconsistent"
     STORE_FULL = "StoreFull"
     STORE_HAS_SPACE = "StoreHasSpace"
     ACTION_FAILED = "ActionFailed"
@@ -96,6 +97,7 @@ _CONDITIONS: dict[tuple[str, str], tuple[EventReason, EventKind]] = {
     ("QuorumAtRisk", "False"): (EventReason.QUORUM_SAFE, "Normal"),
     ("ByzantineFault", "True"): (EventReason.BYZANTINE_FAULT, "Warning"),
     ("ByzantineFault", "Unknown"): (EventReason.BYZANTINE_FAULT, "Warning"),
+    ("Consistent", "False"): (EventReason.INCONSISTENT, "Warning"),
     ("StoreFull", "True"): (EventReason.STORE_FULL, "Warning"),
     ("StoreFull", "False"): (EventReason.STORE_HAS_SPACE, "Normal"),
 }

@@ -67,6 +67,8 @@ def failing_since(seen: Situation, before: ClusterStatus | None, now: str) -> Ma
     """Since when each failing member has been failing, for the next status (RFC 3339)."""
     if not seen.begun or seen.desired.paused or seen.desired.hibernate:
         return {}
+    if seen.inconsistency is not None:  # otherwise members would be replaced as soon as it ends
+        return {}
     members = before.members if before is not None else ()
     known = {m.name: m.failing_since for m in members if m.failing_since is not None}
     if len(seen.good) < seen.quorum and not seen.observed.joining:

@@ -33,6 +33,12 @@ def held_conditions(status: ClusterStatus | None, generation: int) -> set[Condit
     return {c.type for c in conditions if (c.status, c.observed_generation) == ("True", generation)}
 
 
+def inconsistency_in(status: ClusterStatus | None) -> StatusCondition | None:
+    """The condition Consistent, if it is False."""
+    conditions = status.conditions if status else ()
+    return next((c for c in conditions if (c.type, c.status) == ("Consistent", "False")), None)
+
+
 class Readiness:
     """Adds Ready and Stalled to the statuses of one cluster."""
 
@@ -63,7 +69,10 @@ class Readiness:
         self._since = {key: self._since.get(key, monotonic_s) for key in keys}
         lasted_s = {name: monotonic_s - since for (name, _), since in self._since.items()}
         stalled = _NOT_STALLED
-        if "Ready" in held and _is_passing(after) and lasted_s.get("unready", 0) < HOLD_S:
+        if (cause := inconsistency_in(after)) is not None:
+            ready = ("False", cause.reason, cause.message)
+            stalled = ("True", cause.reason, cause.message)
+        elif "Ready" in held and _is_passing(after) and lasted_s.get("unready", 0) < HOLD_S:
             ready = _READY
         elif failure and ready[0] == "True" and "Ready" not in held:
             ready = ("False", Reason.RETRYING, failure)

@@ -9,6 +9,7 @@ import pytest
 from dwcp.wire.records import ModePolicy
 from dwcp.wire.status import DiskView, StoreView
 from dwcp_operator.plan.agreement import agreement
+from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_operator.plan.observation import (
     CauseReason,
     Desired,
@@ -98,6 +99,7 @@ def test_a_healthy_cluster_has_healthy_conditions() -> None:
         "NodesSpread": ("Unknown", "NodesUnknown"),
         "StoreFull": ("False", "HasSpace"),
         "LimitReached": ("False", "WithinLimits"),
+        "Consistent": ("True", "NoContradiction"),
     }
 
 
@@ -530,7 +532,7 @@ def test_progress_shows_as_long_as_its_step_is_planned(step: PlanStep, reason: s
 @pytest.mark.lint
 def test_the_reference_explains_every_reason() -> None:
     page = (Path(__file__).parents[3] / "docs" / "reference" / "conditions.md").read_text()
-    reasons = (*Reason, *WaitReason, *CauseReason)
+    reasons = (*Reason, *WaitReason, *CauseReason, *InconsistencyReason)
     assert [reason for reason in reasons if f"`{reason}`" not in page] == []
 
 

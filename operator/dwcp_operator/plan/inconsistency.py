@@ -1,0 +1,39 @@
+"""Faults beyond what the protocol tolerates, after which the members' data cannot be trusted.
+
+Every repair assumes that the majority is right. In an inconsistent cluster, the member that looks
+broken may have the only good copy. So the operator changes no members, and deletes no volume or
+key. It still starts, restarts and hibernates members, because a person needs that for the way out.
+
+This stops all repairs, so the members that may lie must never be enough to cause a finding.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+
+from dwcp_operator.plan.observation import Desired, Observed
+
+
+class InconsistencyReason(StrEnum):
+    """The reasons with which the condition Consistent is False."""
+
+    HISTORY_WENT_BACK = "HistoryWentBack"
+
+
+@dataclass(frozen=True, slots=True)
+class Inconsistency:
+    """What is wrong: `summary` says it in a few words, and `message` also names the way out."""
+
+    reason: InconsistencyReason
+    summary: str
+    message: str
+
+
+def find_inconsistency(desired: Desired, observed: Observed) -> Inconsistency | None:
+    """Why the members' data cannot be trusted, or None if nothing shows that."""
+    del desired
+    if observed.lost_history is not None:
+        reason = InconsistencyReason.HISTORY_WENT_BACK
+        return Inconsistency(reason, "History went back", observed.lost_history)
+    return None
